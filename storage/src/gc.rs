@@ -18,6 +18,7 @@
 //!   data from compaction filters. A consistency check, an outgoing Raft snapshot or a read in the read pool uses the
 //!   threshold in its engine snapshot, and would miss versions above that threshold.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
@@ -44,6 +45,8 @@ pub struct GcThresholds {
 struct State {
     /// The thresholds that new compaction filters use.
     active: Arc<Thresholds>,
+    /// The lowest of them, if it was computed since they changed. A metric polls it, and a store has many ranges.
+    oldest: OnceCell<Option<Timestamp>>,
     /// Thresholds that wait for older engine snapshots to close, with the value of `epoch` when they began to wait.
     sealed: Option<(u64, Thresholds)>,
     /// Thresholds published while `sealed` is occupied. Keeping them separate means that the sealed thresholds never
@@ -72,7 +75,7 @@ impl GcThresholds {
     pub fn withdraw(&self, span: &KeySpan) {
         let span = keys::version_span(span);
         let mut state = self.state();
-        Arc::make_mut(&mut state.active).remove_span(&span);
+        state.active_mut().remove_span(&span);
         state.incoming.remove_span(&span);
         if let Some((_, sealed)) = &mut state.sealed {
             sealed.remove_span(&span);
@@ -105,7 +108,8 @@ impl GcThresholds {
     /// Returns the lowest active threshold, or `None` if none is active.
     #[must_use]
     pub fn oldest(&self) -> Option<Timestamp> {
-        self.state().active.by_start.values().map(|(_, threshold)| *threshold).min()
+        let state = self.state();
+        *state.oldest.get_or_init(|| state.active.by_start.values().map(|(_, threshold)| *threshold).min())
     }
 
     /// Returns the number of versions dropped since the engine was opened, and their total size in bytes.
@@ -117,7 +121,7 @@ impl GcThresholds {
     /// Discards all thresholds, to simulate a process crash.
     pub(crate) fn crash(&self) {
         let mut state = self.state();
-        (state.active, state.sealed, state.incoming) = Default::default();
+        (state.active, state.oldest, state.sealed, state.incoming) = Default::default();
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -126,6 +130,11 @@ impl GcThresholds {
 }
 
 impl State {
+    fn active_mut(&mut self) -> &mut Thresholds {
+        self.oldest.take();
+        Arc::make_mut(&mut self.active)
+    }
+
     /// Seals the incoming thresholds, and activates sealed ones whose older snapshots are all closed.
     fn advance(&mut self) {
         loop {
@@ -135,7 +144,7 @@ impl State {
             }
             let oldest = self.snapshots.first_key_value().map_or(u64::MAX, |(epoch, _)| *epoch);
             let Some((_, sealed)) = self.sealed.take_if(|(epoch, _)| oldest >= *epoch) else { return };
-            let active = Arc::make_mut(&mut self.active);
+            let active = self.active_mut();
             for (start, (end, threshold)) in sealed.by_start {
                 active.raise((start, end), threshold);
             }
@@ -347,9 +356,11 @@ mod tests {
         thresholds.publish(&span(0, 5), at(3));
         drop(second);
         assert_eq!(active_threshold(1), Some(at(2)));
+        assert_eq!(thresholds.oldest(), Some(at(2)));
         drop(third);
         assert_eq!((active_threshold(1), active_threshold(7)), (Some(at(3)), Some(at(2))));
-        assert_eq!(thresholds.oldest(), Some(at(2)));
+        thresholds.withdraw(&span(5, 9));
+        assert_eq!(thresholds.oldest(), Some(at(3)));
     }
 
     fn dropped(full: bool, versions: &[(u8, u64, bool)]) -> Vec<(u8, u64)> {

@@ -5,7 +5,7 @@
 //! ```text
 //! 00 name                                  store-local         flush mark, identity, verdicts, recovery plan
 //! 01 range id (be64), kind                 range-id-local      A applied state, D descriptor, L lease, G thresholds,
-//!                                                              R restore state, S successors
+//!                                                              M merge state, R restore state, S successors
 //! 01 range id (be64), z, kind              replica-local       zi replica id; never leaves the store
 //! 02 range id (be64)                       replica tombstone   lower replica ids are permanently destroyed
 //! 03 enc(anchor), kind, id (16)            key-local           t transaction record, f dedup record
@@ -60,6 +60,13 @@ pub fn store_local(name: &str) -> Vec<u8> {
     [&[STORE], name.as_bytes()].concat()
 }
 
+/// Returns the key of the record that announces a quorum recovery to this store. Its value is the lowest generation of
+/// the ranges that the recovery creates, as a big-endian `u64`.
+#[must_use]
+pub fn pending_recovery() -> Vec<u8> {
+    store_local("pending-recovery")
+}
+
 /// Returns the key of a range's [`crate::state::Verdict`]. The key is store-local, because a Raft snapshot replaces all
 /// of the range's own records.
 #[must_use]
@@ -82,16 +89,27 @@ pub enum RangeRecord {
     Successors,
     /// [`crate::state::Replacements`]. Absent unless a restore or a recovery has used the range.
     Replacements,
+    /// [`crate::state::MergeState`]. Absent unless the range takes part in a merge.
+    Merge,
+    /// The estimate of the MVCC garbage. Absent if there is none.
+    Garbage,
+    /// The progress of the GC scan, if one is requested. It differs between replicas, but a Raft snapshot carries it,
+    /// because it describes the data in that snapshot.
+    GcScan,
     /// The id of this store's replica of the range. This record is not replicated.
     ReplicaId,
 }
 
 impl RangeRecord {
-    const ALL: [Self; 7] = [
+    /// All kinds of record.
+    pub const ALL: [Self; 10] = [
         Self::Applied,
+        Self::GcScan,
         Self::Descriptor,
+        Self::Garbage,
         Self::Thresholds,
         Self::Lease,
+        Self::Merge,
         Self::Replacements,
         Self::Successors,
         Self::ReplicaId,
@@ -100,9 +118,12 @@ impl RangeRecord {
     const fn suffix(self) -> &'static [u8] {
         match self {
             Self::Applied => b"A",
+            Self::GcScan => b"C",
             Self::Descriptor => b"D",
+            Self::Garbage => b"E",
             Self::Lease => b"L",
             Self::Thresholds => b"G",
+            Self::Merge => b"M",
             Self::Replacements => b"R",
             Self::Successors => b"S",
             Self::ReplicaId => b"zi",

@@ -276,7 +276,8 @@ fn config(dir: &Path, sizes: Sizes) -> Config {
         target_file_size: ReadableSize(sizes.file),
         // This threshold cannot change later, so it is the lowest possible, and `purge_above` applies the real one.
         purge_threshold: ReadableSize(sizes.file),
-        purge_rewrite_threshold: Some(ReadableSize(sizes.file.max(sizes.purge / 10))),
+        // raft-engine also waits until most of these files is garbage.
+        purge_rewrite_threshold: Some(ReadableSize(sizes.file)),
         enable_log_recycle: false,
         prefill_for_recycle: false,
         ..Config::default()

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use flotilla_types::{
-    LogIndex, RecordError, RecordReader, RecordWriter, ReplicaId, RestorePhase, RestoreState, StoreId, Term, Timestamp,
+    LogIndex, RangeDescriptor, RangeId, RecordError, RecordReader, RecordWriter, ReplicaId, RestorePhase, RestoreState,
+    StoreId, Term, Timestamp,
 };
 
 use crate::log::LogPos;
 
 const VERSION: u8 = 1;
-const APPLIED_BYTES: usize = 37;
+const APPLIED_BYTES: usize = 49;
 
 /// A replica's applied state. It is written in the same batch as the effects of the entries that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -18,6 +19,9 @@ pub struct Applied {
     /// The closed timestamp. No further write is applied at or below it, except by resolving an existing intent at or
     /// below it.
     pub closed: Timestamp,
+    /// An upper bound for the timestamps of the range's versions. It never decreases, and both sides of a split inherit
+    /// it. Watches and incremental backups skip a range that has no version above their start.
+    pub newest_version: Timestamp,
     /// Running checksum of all applied commands.
     pub checksum: u64,
     /// Whether this state was installed by a Raft snapshot, whose log reset may not be durable yet. Consistency checks
@@ -30,7 +34,8 @@ impl Applied {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = RecordWriter::with_capacity(VERSION, APPLIED_BYTES).u64(self.pos.index.0).u64(self.pos.term.0);
-        record.timestamp(self.closed).u64(self.checksum).u8(u8::from(self.via_snapshot)).finish().into()
+        let record = record.timestamp(self.closed).timestamp(self.newest_version);
+        record.u64(self.checksum).u8(u8::from(self.via_snapshot)).finish().into()
     }
 
     /// Decodes the record.
@@ -40,7 +45,8 @@ impl Applied {
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("applied", VERSION, bytes)?;
         let pos = LogPos { index: LogIndex(record.u64()?), term: Term(record.u64()?) };
-        let state = Self { pos, closed: record.timestamp()?, checksum: record.u64()?, via_snapshot: record.flag()? };
+        let (closed, newest_version) = (record.timestamp()?, record.timestamp()?);
+        let state = Self { pos, closed, newest_version, checksum: record.u64()?, via_snapshot: record.flag()? };
         record.end()?;
         Ok(state)
     }
@@ -203,6 +209,64 @@ pub fn decode_restore_state(bytes: &[u8]) -> Result<RestoreState, RecordError> {
     Ok(RestoreState { job, phase })
 }
 
+/// A range's part in a merge (docs/design/merges.md). `attempt` is the index of the entry that began the attempt in the
+/// log of the left range.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MergeState {
+    /// This range will absorb its right neighbour, unless it aborts.
+    Preparing {
+        /// The attempt.
+        attempt: LogIndex,
+        /// The neighbour, as it must be when it is frozen.
+        right: RangeDescriptor,
+    },
+    /// This range has aborted the attempt, and must make sure that its neighbour does not stay frozen.
+    Aborted {
+        /// The attempt.
+        attempt: LogIndex,
+        /// The neighbour that the attempt named.
+        right: RangeDescriptor,
+    },
+    /// This range starts no lease, because its left neighbour may absorb it.
+    Frozen {
+        /// The attempt.
+        attempt: LogIndex,
+        /// The neighbour.
+        left: RangeId,
+    },
+}
+
+impl MergeState {
+    /// Encodes the record.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let record = RecordWriter::new(VERSION);
+        let record = match self {
+            Self::Preparing { attempt, right } => record.u64(attempt.0).u8(1).bytes(&right.encode()),
+            Self::Aborted { attempt, right } => record.u64(attempt.0).u8(2).bytes(&right.encode()),
+            Self::Frozen { attempt, left } => record.u64(attempt.0).u8(3).u64(left.0),
+        };
+        record.finish().into()
+    }
+
+    /// Decodes the record.
+    ///
+    /// # Errors
+    /// Fails if the record is malformed or has an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        let mut record = RecordReader::new("merge state", VERSION, bytes)?;
+        let attempt = LogIndex(record.u64()?);
+        let state = match record.u8()? {
+            1 => Self::Preparing { attempt, right: RangeDescriptor::decode(record.bytes()?)? },
+            2 => Self::Aborted { attempt, right: RangeDescriptor::decode(record.bytes()?)? },
+            3 => Self::Frozen { attempt, left: RangeId(record.u64()?) },
+            _ => return record.reject("unknown step"),
+        };
+        record.end()?;
+        Ok(state)
+    }
+}
+
 /// What consistency checks have found about a store's replica of a range. The default, a healthy replica, is not
 /// stored.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -241,6 +305,9 @@ impl Verdict {
     }
 }
 
+/// The replica tombstone of a range that was merged into its neighbour. It covers every replica id.
+pub const ALL_REPLICAS: ReplicaId = ReplicaId(u64::MAX);
+
 /// Encodes a replica id as a record. This is the format of both the replica id record and the replica tombstone, where
 /// it means that all lower ids are destroyed.
 #[must_use]
@@ -261,7 +328,7 @@ pub fn decode_replica_id(bytes: &[u8]) -> Result<ReplicaId, RecordError> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaKind};
+    use flotilla_types::{Generation, Key, KeySpan, ReplicaDescriptor, ReplicaKind, SplitExpiry};
     use proptest::prelude::*;
 
     use super::*;
@@ -274,7 +341,7 @@ mod tests {
         #[test]
         fn records_round_trip(n in any::<[u64; 4]>(), t in timestamp(), u in timestamp(), flag in any::<bool>()) {
             let pos = LogPos { index: LogIndex(n[0]), term: Term(n[1]) };
-            let applied = Applied { pos, closed: t, checksum: n[2], via_snapshot: flag };
+            let applied = Applied { pos, closed: t, newest_version: u, checksum: n[2], via_snapshot: flag };
             prop_assert_eq!(Applied::decode(&applied.encode()), Ok(applied));
             let lease = LeaseState {
                 term: Term(n[0]),
@@ -318,8 +385,17 @@ mod tests {
             generation: Generation(9),
             replicas: [replica(1, ReplicaKind::Voter), replica(4, ReplicaKind::Learner)].into_iter().collect(),
             next_replica: ReplicaId(5),
+            split_expiry: SplitExpiry::NONE,
         };
         let bytes = descriptor.encode();
+        let attempt = LogIndex(12);
+        for state in [
+            MergeState::Preparing { attempt, right: descriptor.clone() },
+            MergeState::Aborted { attempt, right: descriptor.clone() },
+            MergeState::Frozen { attempt, left: RangeId(41) },
+        ] {
+            assert_eq!(MergeState::decode(&state.encode()), Ok(state));
+        }
         assert_eq!(RangeDescriptor::decode(&bytes), Ok(descriptor));
         assert!((0..bytes.len()).all(|cut| RangeDescriptor::decode(&bytes[..cut]).is_err()));
     }

@@ -128,7 +128,7 @@ impl Model {
     }
 }
 
-/// Performs the raftstore's tombstone GC (`range/src/raftstore/tombstone_gc.rs`) in a single batch.
+/// Performs the raftstore's GC scan (`range/src/gc/scan.rs`) in a single batch.
 fn tombstone_gc(engine: &dyn Engine, thresholds: &BTreeMap<u8, u64>) {
     let mut batch = WriteBatch::default();
     for (n, threshold) in thresholds {

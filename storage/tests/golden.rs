@@ -20,7 +20,7 @@ use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id
 use flotilla_storage::{flush_mark, mvcc};
 use flotilla_types::{
     Generation, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, RequestId,
-    StoreId, StoreUuid, Term, Timestamp, keys as logical,
+    SplitExpiry, StoreId, StoreUuid, Term, Timestamp, keys as logical,
 };
 
 const VERSION: &str = "v2";
@@ -49,6 +49,7 @@ fn descriptor(range: u64, generation: u64, span: KeySpan) -> RangeDescriptor {
         generation: Generation(generation),
         replicas: [replica(1, ReplicaKind::Voter), replica(2, ReplicaKind::Learner)].into_iter().collect(),
         next_replica: ReplicaId(3),
+        split_expiry: SplitExpiry::NONE,
     }
 }
 
@@ -215,7 +216,7 @@ fn write_golden() {
         // While a snapshot is being applied, the applied state is ahead of the log, which has not been reset yet.
         let at = if via_snapshot { pos(40, 6) } else { pos(12, 6) };
         let mut batch = WriteBatch::default();
-        let applied = Applied { pos: at, closed: Timestamp::ZERO, checksum: 77, via_snapshot };
+        let applied = Applied { pos: at, checksum: 77, via_snapshot, ..Applied::default() };
         engine_content(&mut batch, applied);
         engine.write(&batch).unwrap();
         flush_mark::put(&engine, 3, 9).unwrap();

@@ -252,7 +252,7 @@ fn submission(op: LogOp, done: &Arc<Mutex<Vec<LogSeq>>>) -> Submission {
 fn submissions_during_a_sync_share_one_batch() {
     let (blocking, recorder, done) = (Arc::new(BlockingLog::default()), Recorder::default(), Arc::default());
     let writer =
-        LogWriter::spawn(Arc::clone(&blocking) as Arc<dyn LogStore>, LogPriority::Raised, recorder.clone()).unwrap();
+        LogWriter::spawn(Arc::clone(&blocking) as Arc<dyn LogStore>, LogPriority::Raised, 1, recorder.clone()).unwrap();
     writer.submit(submission(create(1), &done)).unwrap();
     blocking.wait_until_writing();
     for range in 2..6 {
@@ -270,7 +270,7 @@ fn submissions_during_a_sync_share_one_batch() {
 fn urgent_submission_joins_the_next_batch() {
     let (blocking, done, urgent) = (Arc::new(BlockingLog::default()), Arc::default(), Arc::default());
     let log = Arc::clone(&blocking) as Arc<dyn LogStore>;
-    let writer = LogWriter::spawn(log, LogPriority::Normal, Recorder::default()).unwrap();
+    let writer = LogWriter::spawn(log, LogPriority::Normal, 1, Recorder::default()).unwrap();
     writer.submit(submission(create(1), &done)).unwrap();
     blocking.wait_until_writing();
     for index in 11..111 {
@@ -288,7 +288,7 @@ fn urgent_submission_joins_the_next_batch() {
 #[test]
 fn panic_in_a_callback_is_reported_as_a_failure() {
     let (log, recorder) = (Arc::new(MemoryLog::new()), Recorder::default());
-    let writer = LogWriter::spawn(log, LogPriority::Normal, recorder.clone()).unwrap();
+    let writer = LogWriter::spawn(log, LogPriority::Normal, 1, recorder.clone()).unwrap();
     writer.submit(Submission { ops: vec![create(1)], done: Box::new(|_| panic!("on purpose")) }).unwrap();
     drop(writer);
     assert!(recorder.0.lock()[1].contains("on purpose"));
@@ -297,7 +297,7 @@ fn panic_in_a_callback_is_reported_as_a_failure() {
 #[test]
 fn failed_write_runs_no_callbacks() {
     let (log, recorder, done) = (Arc::new(MemoryLog::new()), Recorder::default(), Arc::default());
-    let writer = LogWriter::spawn(log, LogPriority::Normal, recorder.clone()).unwrap();
+    let writer = LogWriter::spawn(log, LogPriority::Normal, 1, recorder.clone()).unwrap();
     writer.submit(submission(LogOp::ClearSplitOrigin { range: RangeId(1) }, &done)).unwrap();
     drop(writer);
     assert!(done.lock().is_empty());

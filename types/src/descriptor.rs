@@ -1,11 +1,12 @@
 //! Range descriptors: the key span and replica set of a range, versioned by a generation.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 use thiserror::Error;
 
-use crate::{Generation, Key, KeySpan, LogIndex, RangeId, ReplicaId, StoreId, Term, stable_hash};
+use crate::{Generation, Key, KeySpan, LogIndex, RangeId, ReplicaId, StoreId, Term, Timestamp, stable_hash};
 
 /// The role of a replica in its Raft group.
 ///
@@ -56,6 +57,30 @@ pub struct ReplicaDescriptor {
     pub kind: ReplicaKind,
 }
 
+/// The time until which the placement driver keeps a range boundary, in nanoseconds since the Unix epoch. CockroachDB
+/// calls it the sticky bit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct SplitExpiry(pub u64);
+
+impl SplitExpiry {
+    /// The boundary may be merged away at any time.
+    pub const NONE: Self = Self(0);
+    /// The boundary stays until somebody releases it.
+    pub const NEVER: Self = Self(u64::MAX);
+
+    /// Returns the expiry that lies `duration` after `now`.
+    #[must_use]
+    pub fn after(now: Timestamp, duration: Duration) -> Self {
+        Self(now.plus(duration).wall)
+    }
+
+    /// Returns whether the boundary may be merged away at `now`.
+    #[must_use]
+    pub const fn has_passed(self, now: Timestamp) -> bool {
+        self.0 <= now.wall
+    }
+}
+
 /// The key span and replica set of a range. Replicated through the range's own Raft log.
 ///
 /// Invariants, checked by [`Self::validate`]:
@@ -69,12 +94,23 @@ pub struct RangeDescriptor {
     pub range: RangeId,
     /// The keys that the range owns.
     pub span: KeySpan,
-    /// The descriptor's version. Every split and membership change increments it.
+    /// The descriptor's version. Every change of the descriptor increments it.
     pub generation: Generation,
     /// The range's replicas, ordered by replica id.
     pub replicas: SmallVec<[ReplicaDescriptor; 3]>,
     /// The id to assign to the next replica that is added.
     pub next_replica: ReplicaId,
+    /// Until when the placement driver does not merge the range into its left neighbour.
+    pub split_expiry: SplitExpiry,
+}
+
+/// The desired replica set of a range. Replicas on stores that are in neither list are removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfTarget {
+    /// The stores that should host voters.
+    pub voters: SmallVec<[StoreId; 3]>,
+    /// The stores that should host learners.
+    pub learners: SmallVec<[StoreId; 3]>,
 }
 
 /// A descriptor violates one of the invariants of [`RangeDescriptor`].
@@ -145,6 +181,17 @@ impl RangeDescriptor {
         self.replicas.iter().filter(move |r| joint && r.kind.votes_outgoing())
     }
 
+    /// Returns the stores of the replicas, with the roles that they have once the range has left a joint configuration.
+    #[must_use]
+    pub fn conf_target(&self) -> ConfTarget {
+        let learners =
+            self.replicas.iter().filter(|r| matches!(r.kind, ReplicaKind::Learner | ReplicaKind::VoterDemoting));
+        ConfTarget {
+            voters: self.voters_incoming().map(|r| r.store).collect(),
+            learners: learners.map(|r| r.store).collect(),
+        }
+    }
+
     /// Returns whether the replicas selected by `chosen` form a quorum. A joint configuration requires a majority of
     /// both the incoming and the outgoing voters.
     pub fn is_quorum(&self, chosen: impl Fn(&ReplicaDescriptor) -> bool) -> bool {
@@ -170,7 +217,8 @@ impl RangeDescriptor {
     }
 
     /// Returns the left and right descriptors that result from a split at `key`. The left one keeps the range id, and
-    /// both get the next generation. Returns `None` unless `key` is strictly inside the span.
+    /// both get the next generation. The right one has no split expiry. Returns `None` unless `key` is strictly inside
+    /// the span.
     #[must_use]
     pub fn split(&self, key: &Key, right: RangeId) -> Option<(Self, Self)> {
         if *key <= self.span.start || *key >= self.span.end {
@@ -178,10 +226,28 @@ impl RangeDescriptor {
         }
         let generation = self.generation.next();
         let mut left = Self { generation, ..self.clone() };
-        let mut child = Self { range: right, generation, ..self.clone() };
+        let mut child = Self { range: right, generation, split_expiry: SplitExpiry::NONE, ..self.clone() };
         left.span.end = key.clone();
         child.span.start = key.clone();
         Some((left, child))
+    }
+
+    /// Returns whether both ranges have their replicas on the same stores, and of the same kinds.
+    #[must_use]
+    pub fn is_colocated_with(&self, other: &Self) -> bool {
+        let is_in_other = |own: &ReplicaDescriptor| other.on_store(own.store).is_some_and(|r| r.kind == own.kind);
+        self.replicas.len() == other.replicas.len() && self.replicas.iter().all(is_in_other)
+    }
+
+    /// Returns the descriptor that results from absorbing `right`. Its generation is above those of both ranges, so the
+    /// generation of a key's owner only increases. Returns `None` unless `right` is the colocated right neighbour.
+    #[must_use]
+    pub fn merge(&self, right: &Self) -> Option<Self> {
+        (self.span.end == right.span.start && self.is_colocated_with(right)).then(|| Self {
+            span: KeySpan { start: self.span.start.clone(), end: right.span.end.clone() },
+            generation: self.generation.max(right.generation).next(),
+            ..self.clone()
+        })
     }
 }
 
@@ -200,6 +266,7 @@ mod tests {
             span: KeySpan::ALL,
             generation: Generation(1),
             next_replica: ReplicaId(replicas.len() as u64 + 1),
+            split_expiry: SplitExpiry::NONE,
             replicas,
         }
     }
@@ -216,6 +283,19 @@ mod tests {
         let plain = descriptor(&[Voter, Voter, Voter]);
         assert!(plain.is_quorum(|r| r.replica.0 != 2));
         assert!(!plain.is_quorum(|r| r.replica.0 == 2));
+    }
+
+    #[test]
+    fn only_a_colocated_right_neighbour_merges() {
+        let whole = descriptor(&[ReplicaKind::Voter, ReplicaKind::Voter]);
+        let (left, mut right) = whole.split(&Key::new(&b"m"[..]), RangeId(8)).unwrap();
+        right.generation = Generation(9);
+        assert_eq!(left.merge(&right), Some(RangeDescriptor { generation: Generation(10), ..whole }));
+        assert_eq!(right.merge(&left), None);
+        right.replicas[1].kind = ReplicaKind::Learner;
+        assert_eq!(left.merge(&right), None);
+        right.replicas.pop();
+        assert_eq!(left.merge(&right), None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     Generation, Key, KeySpan, RangeDescriptor, RangeId, RecordError, RecordReader, RecordWriter, ReplicaDescriptor,
-    ReplicaId, ReplicaKind, StoreId,
+    ReplicaId, ReplicaKind, SplitExpiry, StoreId,
 };
 
 const VERSION: u8 = 1;
@@ -19,6 +19,7 @@ impl RangeDescriptor {
             .bytes(self.span.end.as_bytes())
             .u64(self.generation.0)
             .u64(self.next_replica.0)
+            .u64(self.split_expiry.0)
             .u32(self.replicas.len() as u32);
         for replica in &self.replicas {
             record = record.u64(replica.replica.0).u64(replica.store.0).u8(kind_number(replica.kind));
@@ -36,6 +37,7 @@ impl RangeDescriptor {
         let start = Key::new(record.bytes()?.to_vec());
         let end = Key::new(record.bytes()?.to_vec());
         let (generation, next_replica) = (Generation(record.u64()?), ReplicaId(record.u64()?));
+        let split_expiry = SplitExpiry(record.u64()?);
         let count = record.u32()?;
         let mut replicas = smallvec::SmallVec::new();
         for _ in 0..count {
@@ -45,7 +47,7 @@ impl RangeDescriptor {
             };
             replicas.push(ReplicaDescriptor { replica, store, kind });
         }
-        let descriptor = Self { range, span: KeySpan { start, end }, generation, replicas, next_replica };
+        let descriptor = Self { range, span: KeySpan { start, end }, generation, replicas, next_replica, split_expiry };
         if descriptor.validate().is_err() {
             return record.reject("the descriptor violates an invariant");
         }

@@ -138,8 +138,8 @@ pub enum FeedMessage {
     Change(Change),
     /// This timestamp is resolved for all segments that have started on this feed and have not ended.
     Resolved(Timestamp),
-    /// The store no longer serves the segment: its range has split, lost the lease or entered a phase of a restore, or
-    /// the feed's buffer was full.
+    /// The store no longer serves the segment: its range has split, merged, lost the lease or entered a phase of a
+    /// restore, or the feed's buffer was full.
     Ended(SegmentId),
 }
 

@@ -200,10 +200,15 @@ pub mod keys {
     pub const SQL: Key = Key(bytes::Bytes::from_static(b"\x08"));
     /// The prefix of the SQL catalog, which is table 0.
     pub const SQL_CATALOG: Key = Key(bytes::Bytes::from_static(b"\x08\x28"));
+    /// The first key above the SQL catalog. The ranges below it are the system ranges, whose placement is built in.
+    pub const SQL_TABLES: Key = Key(bytes::Bytes::from_static(b"\x08\x29"));
     /// The first key of the coordination keyspace.
     pub const COORDINATION: Key = Key(bytes::Bytes::from_static(b"\x0c"));
     /// The first key of the user keyspace.
     pub const USER: Key = Key(bytes::Bytes::from_static(b"\x10"));
+
+    /// The boundaries of the ranges with which a cluster starts, in ascending order. No range ever spans one.
+    pub const INITIAL_BOUNDARIES: [Key; 7] = [Key::MIN, META2, SYSTEM, SQL, SQL_TABLES, USER, Key::MAX];
 
     const USER_KEYSPACE: [u8; 5] = [0x10, 0, 0, 0, 0];
 
@@ -271,6 +276,13 @@ pub mod keys {
     pub fn lock_name(key: &Key) -> Option<&str> {
         let body = key.0.strip_prefix(COORDINATION.as_bytes())?;
         str::from_utf8(body.strip_prefix(b"lock/")?.strip_suffix(b"\0holder")?).ok()
+    }
+
+    /// Returns whether the ranges on both sides of `boundary` may be merged. The initial boundaries stay. So do all
+    /// among the addressing and system ranges, on which merges themselves depend.
+    #[must_use]
+    pub fn is_mergeable(boundary: &Key) -> bool {
+        *boundary > SQL && !INITIAL_BOUNDARIES.contains(boundary)
     }
 
     /// Returns the key of the addressing record for the range `[start, end)`.

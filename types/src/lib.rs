@@ -58,7 +58,7 @@ mod version;
 pub use backup_location::BackupLocation;
 pub use bulk::{BulkOp, BulkReply, SkipReason};
 pub use condensed::CondensedSpans;
-pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
+pub use descriptor::{ConfTarget, DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind, SplitExpiry};
 pub use error::RangeError;
 pub use feed::{
     Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, SegmentId, SubscriptionId,
@@ -81,8 +81,8 @@ pub use report::{
     PeerStatus, RangeChanges, RangeLoad, RangeReport, ReportCursor, SplitAdvice, StoreHealth, StoreReport,
 };
 pub use request::{
-    Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
-    ReplicaHash, Reply, SequenceOp, TxnState, Write, WriteResult,
+    Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, RangeReply, RangeRequest, Read, ReadAt, ReplicaHash, Reply,
+    SequenceOp, TxnState, Write, WriteResult,
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};

@@ -95,6 +95,8 @@ pub struct RangeReport {
     pub split: Option<SplitAdvice>,
     /// Whether the last consistency check found that the replicas differ and that no majority of them agrees.
     pub is_diverged: bool,
+    /// Whether the range is offline for a restore.
+    pub is_offline: bool,
 }
 
 /// The load of a range, averaged over the last several seconds.

@@ -7,13 +7,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use crate::{
-    AbortedBy, BulkOp, BulkReply, ChangesRequest, ConditionalOp, ConditionalTxn, FeedReply, FeedRequest, Generation,
-    Increment, Key, KeySpan, LogIndex, Origin, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp, ReplicaId,
-    RequestId, Resolve, RestoreOp, Row, ScanResult, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult,
-    TxnStatus, WaitsFor,
+    AbortedBy, BulkOp, BulkReply, ChangesRequest, ConditionalOp, ConditionalTxn, ConfTarget, FeedReply, FeedRequest,
+    Generation, Increment, Key, KeySpan, LogIndex, Origin, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp,
+    ReplicaId, RequestId, Resolve, RestoreOp, Row, ScanResult, SplitExpiry, Staged, StoreId, Timestamp, TxnHeader,
+    TxnOp, TxnOpResult, TxnStatus, WaitsFor,
 };
 
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
@@ -233,15 +232,6 @@ impl BatchOp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckId(pub u64);
 
-/// The desired replica set of a range. Replicas on stores that are in neither list are removed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConfTarget {
-    /// The stores that should host voters.
-    pub voters: SmallVec<[StoreId; 3]>,
-    /// The stores that should host learners.
-    pub learners: SmallVec<[StoreId; 3]>,
-}
-
 /// A command that concerns the range as a whole.
 ///
 /// Commands that change the descriptor carry the generation that they are based on. A retry of a command that was
@@ -256,6 +246,25 @@ pub enum Admin {
         key: Key,
         /// An unused range id for the right half.
         right: RangeId,
+        /// The split expiry of the right half.
+        expiry: SplitExpiry,
+    },
+    /// Replaces the range's [`RangeDescriptor::split_expiry`], and increments its generation. A merge that was decided
+    /// under the previous expiry therefore fails.
+    SetSplitExpiry {
+        /// The expected generation of the range's descriptor.
+        generation: Generation,
+        /// The new expiry.
+        expiry: SplitExpiry,
+    },
+    /// Merges the range with its right neighbour, which ceases to exist (docs/design/merges.md). The range responds
+    /// with its new descriptor once it has applied the merge. `RangeError::Overloaded` means that this command has
+    /// merged nothing and may be sent again; an aborted attempt increments the generation of the neighbour.
+    Merge {
+        /// The expected generation of the range's descriptor.
+        generation: Generation,
+        /// The expected descriptor of the neighbour, which must be [colocated](RangeDescriptor::is_colocated_with).
+        right: Box<RangeDescriptor>,
     },
     /// Transfers Raft leadership, and with it the lease, to another replica.
     TransferLeader {

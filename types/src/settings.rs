@@ -18,12 +18,24 @@ pub struct RangeSettings {
     pub load_split_requests: u32,
     /// How long a version stays readable after it was overwritten or deleted.
     pub gc_ttl: Duration,
+    /// The highest rate of a store's GC scans and of the compactions that follow them, in bytes per second.
+    pub gc_bytes_per_second: u64,
+    /// The highest rate at which a store sends snapshots, and at which it receives them, in bytes per second.
+    pub snapshot_bytes_per_second: u64,
+    /// The highest rate at which a store reads for consistency checks, in bytes per second.
+    pub check_bytes_per_second: u64,
 }
 
 impl RangeSettings {
     /// The settings of a new cluster.
-    pub const DEFAULT: Self =
-        Self { range_max_bytes: 256 << 20, load_split_requests: 2500, gc_ttl: Duration::from_secs(4 * 3600) };
+    pub const DEFAULT: Self = Self {
+        range_max_bytes: 256 << 20,
+        load_split_requests: 2500,
+        gc_ttl: Duration::from_secs(4 * 3600),
+        gc_bytes_per_second: 128 << 20,
+        snapshot_bytes_per_second: 128 << 20,
+        check_bytes_per_second: 32 << 20,
+    };
 }
 
 impl Default for RangeSettings {

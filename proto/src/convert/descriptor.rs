@@ -1,7 +1,7 @@
 //! Conversions for range descriptors, which the public API and the node-to-node protocol encode in the same way.
 
 use flotilla_types::{
-    Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
+    Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry, StoreId,
 };
 
 use super::{WireError, key_out};
@@ -33,6 +33,7 @@ impl From<&RangeDescriptor> for v1::RangeDescriptor {
             generation: descriptor.generation.0,
             replicas: replicas.collect(),
             next_replica_id: descriptor.next_replica.0,
+            split_expiry_ns: descriptor.split_expiry.0,
         }
     }
 }
@@ -59,6 +60,7 @@ impl TryFrom<v1::RangeDescriptor> for RangeDescriptor {
             generation: Generation(descriptor.generation),
             replicas: descriptor.replicas.into_iter().map(replica).collect::<Result<_, _>>()?,
             next_replica: ReplicaId(descriptor.next_replica_id),
+            split_expiry: SplitExpiry(descriptor.split_expiry_ns),
         };
         descriptor.validate().map_err(|error| WireError::new(error.to_string()))?;
         Ok(descriptor)

@@ -109,6 +109,7 @@ fn range_out(range: RangeReport) -> wire::RangeReport {
             SplitAdvice::WideRequests => Split::WideRequests(wire::WideRequests {}),
         }),
         diverged: range.is_diverged,
+        offline: range.is_offline,
     }
 }
 
@@ -128,6 +129,7 @@ fn range_in(range: wire::RangeReport) -> Result<RangeReport, WireError> {
         lagging: ids(range.lagging),
         split: range.split.map(split_in).transpose()?,
         is_diverged: range.diverged,
+        is_offline: range.offline,
     })
 }
 
@@ -154,7 +156,7 @@ fn rate_in(rate: f32) -> Result<f32, WireError> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, ReplicaDescriptor, ReplicaKind, keys};
+    use flotilla_types::{Generation, ReplicaDescriptor, ReplicaKind, SplitExpiry, keys};
 
     use super::*;
 
@@ -167,6 +169,7 @@ mod tests {
                 generation: Generation(3),
                 replicas: [replica].into_iter().collect(),
                 next_replica: ReplicaId(2),
+                split_expiry: SplitExpiry::NONE,
             },
             term: Term(4),
             size_bytes: Some(0),
@@ -175,6 +178,7 @@ mod tests {
             successors: vec![StoreId(5), StoreId(4)],
             lagging: vec![StoreId(6)],
             is_diverged: true,
+            is_offline: true,
             split,
         };
         StoreReport {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Account, Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, Origin, Purpose, RangeId, RangeRequest,
-    Read, ReadAt, RequestId, SequenceOp, StoreId, WorkClass, Write, nanoseconds,
+    Read, ReadAt, RequestId, SequenceOp, SplitExpiry, StoreId, WorkClass, Write, nanoseconds,
 };
 
 use super::{WireError, key_out, required, restore, txn};
@@ -104,8 +104,18 @@ fn op_out(op: &BatchOp) -> wire::KeyValue {
 
 fn admin_out(admin: &Admin) -> range_request::Command {
     match admin {
-        Admin::Split { generation, key, right } => {
-            range_request::Command::Split(wire::Split { generation: generation.0, key: key_out(key), right: right.0 })
+        Admin::Split { generation, key, right, expiry } => range_request::Command::Split(wire::Split {
+            generation: generation.0,
+            key: key_out(key),
+            right: right.0,
+            expiry_ns: expiry.0,
+        }),
+        Admin::SetSplitExpiry { generation, expiry } => range_request::Command::SetSplitExpiry(wire::SetSplitExpiry {
+            generation: generation.0,
+            expiry_ns: expiry.0,
+        }),
+        Admin::Merge { generation, right } => {
+            range_request::Command::Merge(wire::Merge { generation: generation.0, right: Some((&**right).into()) })
         }
         Admin::TransferLeader { to } => range_request::Command::TransferLeader(wire::TransferLeader { to: to.0 }),
         Admin::ChangeReplicas { generation, target } => range_request::Command::ChangeReplicas(wire::ChangeReplicas {
@@ -161,6 +171,15 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
                 generation: Generation(split.generation),
                 key: key_in(split.key)?,
                 right: RangeId(split.right),
+                expiry: SplitExpiry(split.expiry_ns),
+            }),
+            C::SetSplitExpiry(set) => Command::Admin(Admin::SetSplitExpiry {
+                generation: Generation(set.generation),
+                expiry: SplitExpiry(set.expiry_ns),
+            }),
+            C::Merge(merge) => Command::Admin(Admin::Merge {
+                generation: Generation(merge.generation),
+                right: Box::new(required(merge.right, "a merge's right range")?.try_into()?),
             }),
             C::TransferLeader(transfer) => Command::Admin(Admin::TransferLeader { to: StoreId(transfer.to) }),
             C::ChangeReplicas(change) => Command::Admin(Admin::ChangeReplicas {

@@ -7,7 +7,7 @@ use flotilla_types::{
     Admin, BatchOp, BulkOp, BulkReply, Change, ChangesPage, ChangesRequest, CheckId, Command, ConfTarget, FeedMessage,
     FeedReply, FeedRequest, FeedUpdate, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read, ReadAt,
     ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, RestoreOp, RestorePhase, Row, ScanResult, SegmentId,
-    SequenceOp, SkipReason, StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
+    SequenceOp, SkipReason, SplitExpiry, StoreId, SubscriptionId, Term, Timestamp, Write, WriteResult, keys,
 };
 
 use super::txn_samples;
@@ -32,6 +32,7 @@ pub(super) fn descriptor() -> RangeDescriptor {
         .into_iter()
         .collect(),
         next_replica: ReplicaId(6),
+        split_expiry: SplitExpiry(7),
     }
 }
 
@@ -62,7 +63,13 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
         write(Write::Batch { ops }),
         write(Write::DeleteRange { span, keys_max: 7 }),
         write(Write::PutMeta { key: key(1), descriptor: descriptor() }),
-        Command::Admin(Admin::Split { generation: Generation(3), key: key(4), right: RangeId(8) }),
+        Command::Admin(Admin::Split {
+            generation: Generation(3),
+            key: key(4),
+            right: RangeId(8),
+            expiry: SplitExpiry(5),
+        }),
+        Command::Admin(Admin::SetSplitExpiry { generation: Generation(3), expiry: SplitExpiry::NEVER }),
         Command::Admin(Admin::TransferLeader { to: StoreId(2) }),
         Command::Admin(Admin::ChangeReplicas {
             generation: Generation(3),
@@ -71,6 +78,7 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
                 learners: [StoreId(3)].into_iter().collect(),
             },
         }),
+        Command::Admin(Admin::Merge { generation: Generation(3), right: Box::new(descriptor()) }),
         Command::Admin(Admin::Check { check: CheckId(77) }),
         Command::Admin(Admin::SetSuccessors { stores: vec![StoreId(3), StoreId(1)] }),
     ]

@@ -9,8 +9,8 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use flotilla_types::{
     AbortCause, AbortedBy, Generation, InFlightWrite, Isolation, Key, KeySpan, LockRecord, Outcome, Priority,
-    RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind, RequestId, Seq, SeqRange, Staged,
-    StoreId, Strength, Timestamp, TxnDedupRecord, TxnId, TxnMeta, TxnRecord, TxnStatus,
+    RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind, RequestId, Seq, SeqRange,
+    SplitExpiry, Staged, StoreId, Strength, Timestamp, TxnDedupRecord, TxnId, TxnMeta, TxnRecord, TxnStatus,
 };
 
 use crate::keys::{self, RangeRecord};
@@ -130,6 +130,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         generation: Generation(3),
         replicas: (1..3).map(voter).collect(),
         next_replica: ReplicaId(3),
+        split_expiry: SplitExpiry::NONE,
     };
     let records = [
         lock.encode(),

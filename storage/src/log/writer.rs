@@ -17,10 +17,13 @@ use crossbeam::select;
 use crate::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
 use crate::os::scheduling;
 
-/// Capacity of each submission queue. The raftstore submits once per iteration, so only a stalled disk fills it.
+/// Capacity of a submission queue for each submitting thread. A raftstore thread submits once per iteration, so only a
+/// stalled disk fills it.
 const QUEUE_CAPACITY: usize = 1024;
-/// Target size of a batch in bytes. Batches are limited because reading one entry later reads its whole block.
+/// Target size of a batch in bytes for each submitting thread, and in total. Batches are limited because reading one
+/// entry later reads its whole block.
 const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES_MAX: usize = 2 << 20;
 
 /// Log operations that become durable atomically, with a completion callback.
 pub struct Submission {
@@ -75,23 +78,28 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Starts the writer thread for `log`.
+    /// Starts the writer thread for `log`. Its queue and its batches grow with `submitters`, the number of threads that
+    /// call [`submit`](Self::submit).
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn spawn(
         log: Arc<dyn LogStore>,
         priority: LogPriority,
+        submitters: usize,
         mut observer: impl LogObserver,
     ) -> std::io::Result<Self> {
-        let ((queue, submissions), (urgent, urgent_submissions)) = (bounded(QUEUE_CAPACITY), bounded(QUEUE_CAPACITY));
+        let (queue, submissions) = bounded(QUEUE_CAPACITY * submitters);
+        let (urgent, urgent_submissions) = bounded(QUEUE_CAPACITY);
+        let batch_bytes = (BATCH_BYTES * submitters).min(BATCH_BYTES_MAX);
         let run = move || {
             // A failure here only adds some write latency.
             let _ = scheduling::use_normal_policy();
             if priority == LogPriority::Raised {
                 raise_priority();
             }
-            if let Err(error) = catch_fatal(|| run(log.as_ref(), &urgent_submissions, &submissions, &mut observer)) {
+            let write_all = || run(log.as_ref(), &urgent_submissions, &submissions, batch_bytes, &mut observer);
+            if let Err(error) = catch_fatal(write_all) {
                 observer.failed(error);
             }
         };
@@ -151,12 +159,13 @@ fn run(
     log: &dyn LogStore,
     urgent: &Receiver<Submission>,
     submissions: &Receiver<Submission>,
+    batch_bytes: usize,
     observer: &mut impl LogObserver,
 ) -> Result<(), LogFatal> {
     let mut left_over = None;
     while let Some(first) = left_over.take().or_else(|| wait(urgent, submissions)) {
         let (batch, done);
-        (batch, done, left_over) = build_batch(first, urgent, submissions);
+        (batch, done, left_over) = build_batch(first, urgent, submissions, batch_bytes);
         let started = Instant::now();
         observer.write_started(started);
         let seq = log.write(&batch)?;
@@ -192,11 +201,12 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
 type Callbacks = Vec<Box<dyn FnOnce(LogSeq) + Send>>;
 
 /// Merges `first`, all urgent submissions and queued regular submissions into one batch. Returns the batch, its
-/// callbacks, and the submission that would have exceeded `BATCH_BYTES`, if any.
+/// callbacks, and the submission that would have exceeded `batch_bytes`, if any.
 fn build_batch(
     first: Submission,
     urgent: &Receiver<Submission>,
     submissions: &Receiver<Submission>,
+    batch_bytes: usize,
 ) -> (LogBatch, Callbacks, Option<Submission>) {
     let mut bytes = estimated_bytes(&first.ops);
     let mut batch = LogBatch { ops: first.ops };
@@ -207,7 +217,7 @@ fn build_batch(
     }
     while let Ok(next) = submissions.try_recv() {
         bytes += estimated_bytes(&next.ops);
-        if bytes > BATCH_BYTES {
+        if bytes > batch_bytes {
             return (batch, done, Some(next));
         }
         batch.ops.extend(next.ops);
@@ -245,7 +255,7 @@ mod tests {
     fn any_panic_of_the_writer_thread_is_reported() {
         let (sender, failures) = bounded(1);
         let log = Arc::new(MemoryLog::default());
-        let writer = LogWriter::spawn(log, LogPriority::Normal, PanickingObserver(sender)).unwrap();
+        let writer = LogWriter::spawn(log, LogPriority::Normal, 1, PanickingObserver(sender)).unwrap();
         writer.submit(Submission { ops: Vec::new(), done: Box::new(|_| {}) }).unwrap();
         assert!(failures.recv().unwrap().to_string().contains("injected bug"));
     }

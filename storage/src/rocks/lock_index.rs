@@ -11,6 +11,10 @@
 //! keys did not fit into the index. A large transaction thus takes neither the index's memory nor its CPU time, and an
 //! iterator is the faster way to read its locks (docs/design/adr/0064-many-intents.md).
 //!
+//! The index may also hold keys that are not live. A write adds its keys before it changes the database and removes
+//! keys afterwards, so no mutex is held while RocksDB writes, and the raftstore's threads write concurrently. They must
+//! not write the same keys at the same time.
+//!
 //! The index is a copy-on-write tree, so an engine snapshot copies it in constant time. It is never stored on disk.
 
 use std::collections::BTreeMap;
@@ -19,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_types::{CondensedSpans, Key, KeySpan, TxnId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{DB, ReadOptions};
 use rpds::RedBlackTreeSetSync;
 
@@ -107,6 +111,13 @@ impl LockKeys {
         between(&self.keys.clone(), start, end).for_each(|key| self.remove(key));
     }
 
+    /// Covers a key that is not indexed.
+    fn leave_out(&mut self, key: &[u8]) {
+        if !self.unindexed.contains(key) {
+            self.add_unindexed(key.to_vec(), successor(key));
+        }
+    }
+
     fn add_unindexed(&mut self, start: Vec<u8>, end: Vec<u8>) {
         Arc::make_mut(&mut self.unindexed).insert(KeySpan { start: Key::new(start), end: Key::new(end) });
     }
@@ -124,11 +135,19 @@ impl LiveLocks {
         !self.counts.add(key) && self.index.try_insert(key)
     }
 
+    /// Covers a key that is about to be written.
+    fn add(&mut self, key: &[u8]) {
+        if !self.try_insert(key) {
+            self.index.leave_out(key);
+        }
+    }
+
+    /// Repeats a change that is now in the database. A put matters only if its batch has deleted the key before.
     fn apply(&mut self, change: &Change) {
         match change {
             Change::Put(key, _) => {
-                if !self.try_insert(key) && !self.index.unindexed.contains(key) {
-                    self.index.add_unindexed(key.clone(), successor(key));
+                if !self.index.unindexed.contains(key) && !self.index.try_insert(key) {
+                    self.index.leave_out(key);
                 }
             }
             // Removing a key copies and rebalances its path in the tree, even if the key is absent.
@@ -141,8 +160,10 @@ impl LiveLocks {
 
 /// The lock keys of the engine's live state.
 pub(super) struct LockIndex {
-    /// Locked during each write of locks, so that the keys and the database change together.
     live: Mutex<LiveLocks>,
+    /// Shared during each write of locks. A load excludes those writes whenever it needs the database to have caught up
+    /// with `live`. It is locked before `live`.
+    writes: RwLock<()>,
     /// The span of each finished SST that awaits ingestion, by name.
     files: Mutex<BTreeMap<String, PhysicalSpan>>,
 }
@@ -156,7 +177,7 @@ impl LockIndex {
             index: LockKeys { keys: KeySet::default(), bytes: 0, bytes_max, unindexed, loading },
             counts: LockCounts(Box::new([(TxnId([0; 16]), 0); 256])),
         };
-        let index = Self { live: Mutex::new(live), files: Mutex::default() };
+        let index = Self { live: Mutex::new(live), writes: RwLock::default(), files: Mutex::default() };
         index.load(db, &keys::all_locks());
         index
     }
@@ -173,19 +194,29 @@ impl LockIndex {
         (snapshot(), live.index.clone())
     }
 
-    /// Calls `write`, which writes `batch` to the database, and updates the index if it succeeds.
+    /// Calls `write`, which writes `batch` to the database, and updates the index.
     pub(super) fn write<E>(&self, batch: &WriteBatch, write: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
         let affects_locks = |change: &&Change| match change {
             Change::Put(key, _) | Change::Delete(key) => keys::is_lock(key),
             Change::DeleteRange(..) => true,
         };
-        let mut changes = batch.changes.iter().filter(affects_locks).peekable();
-        if changes.peek().is_none() {
+        let changes: Vec<_> = batch.changes.iter().filter(affects_locks).collect();
+        if changes.is_empty() {
             return write();
         }
+        let _writing = self.writes.read();
         let mut live = self.live.lock();
+        for change in &changes {
+            if let Change::Put(key, _) = change {
+                live.add(key);
+            }
+        }
+        drop(live);
         write()?;
-        changes.for_each(|change| live.apply(change));
+        if let Some(first_delete) = changes.iter().position(|change| !matches!(change, Change::Put(..))) {
+            let mut live = self.live.lock();
+            changes[first_delete..].iter().for_each(|change| live.apply(change));
+        }
         Ok(())
     }
 
@@ -238,6 +269,8 @@ impl LockIndex {
     /// Adds the live keys of `span`, which must be listed in `loading`, and takes it off that list. Writes continue
     /// meanwhile, and index their own keys.
     fn load(&self, db: &DB, span: &PhysicalSpan) {
+        // A write in progress may have relied on the span being unindexed, so the iterator must see its keys.
+        drop(self.writes.write());
         let mut start = span.0.clone();
         while start < span.1
             && let Err(unloaded) = self.insert_from(db, &start, &span.1)
@@ -267,12 +300,12 @@ impl LockIndex {
             if !self.live.lock().try_insert(key) {
                 return Err(position);
             }
-            // A write may have deleted the key after the iterator was created. Check without the mutex first, so that
-            // live keys do not block writes. Check again under the mutex, because the key may have been rewritten.
+            // A write may have deleted the key after the iterator was created. Check without a lock first, so that
+            // live keys do not block writes. Check again between writes, because the key may have been rewritten.
             if is_deleted(key) {
-                let mut live = self.live.lock();
+                let _no_writes = self.writes.write();
                 if is_deleted(key) {
-                    live.index.remove(key);
+                    self.live.lock().index.remove(key);
                 }
             }
             iterator.next();
@@ -439,6 +472,37 @@ mod tests {
         engine.maintain();
         let live = engine.locks.live.lock();
         assert_eq!((live.index.bytes, live.index.unindexed.spans().len(), live.index.loading.len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn a_write_in_progress_blocks_neither_other_writes_nor_snapshots() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), 100);
+        write(&engine, 0..1, true);
+        let mut batch = WriteBatch::default();
+        batch.delete(lock_key(0));
+        let concurrent = || {
+            write(&engine, 1..3, true);
+            count(engine.snapshot().as_ref(), 0..3).0
+        };
+        let slow_write = || {
+            assert_eq!(std::thread::scope(|scope| scope.spawn(concurrent).join().unwrap()), 3);
+            let mut options = rocksdb::WriteOptions::default();
+            options.disable_wal(true);
+            engine.db.delete_opt(lock_key(0), &options)
+        };
+        engine.locks.write(&batch, slow_write).unwrap();
+        assert_eq!(count(&engine, 0..3), (2, 0));
+    }
+
+    #[test]
+    fn a_key_that_one_batch_deletes_and_writes_again_stays_indexed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, mut batch) = (open(dir.path(), 100), WriteBatch::default());
+        batch.delete(lock_key(0));
+        batch.put(lock_key(0), "lock");
+        engine.write(&batch).unwrap();
+        assert_eq!(count(&engine, 0..1), (1, 0));
     }
 
     #[test]
