@@ -144,7 +144,8 @@ fn chunks(
     let thresholds = reader.get(&keys::range_record(range, RangeRecord::Thresholds))?;
     let thresholds = thresholds.map(|bytes| Thresholds::decode(&bytes)).transpose().map_err(damaged)?;
     let (gc, applied) = (thresholds.unwrap_or_default().gc, keys::range_record(range, RangeRecord::Applied));
-    let mut builder = ChunkBuilder { gc, applied, ..ChunkBuilder::default() };
+    let gc_scan = keys::range_record(range, RangeRecord::GcScan);
+    let mut builder = ChunkBuilder { gc, applied, gc_scan, ..ChunkBuilder::default() };
     for (start, end) in keys::spans(range, &descriptor.span) {
         let mut cursor = reader.cursor(&start, &end);
         let mut valid = cursor.seek(&start)?;
@@ -169,6 +170,8 @@ struct ChunkBuilder {
     gc: Timestamp,
     /// The key of the range's applied state.
     applied: Vec<u8>,
+    /// The key of the progress of the GC scan, which differs between replicas.
+    gc_scan: Vec<u8>,
     /// The last key whose newest version at or below the GC threshold has been seen.
     last_retained: Vec<u8>,
     chunks: Vec<Chunk>,
@@ -184,7 +187,7 @@ impl ChunkBuilder {
         if key == self.applied {
             let applied = Applied::decode(value).map_err(damaged)?;
             self.add(key, &Applied { via_snapshot: false, ..applied }.encode());
-        } else if !keys::is_replica_local(key) && !self.is_collectable(key, value)? {
+        } else if !keys::is_replica_local(key) && key != self.gc_scan && !self.is_collectable(key, value)? {
             self.add(key, value);
         }
         Ok(())
@@ -233,7 +236,7 @@ mod tests {
     use flotilla_storage::engine::{Engine, WriteBatch};
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::state::encode_replica_id;
-    use flotilla_types::{Generation, Key, KeySpan, RangeId, StoreId};
+    use flotilla_types::{Generation, Key, KeySpan, RangeId, SplitExpiry, StoreId};
 
     use super::*;
 
@@ -245,6 +248,7 @@ mod tests {
             generation: Generation(1),
             replicas: [replica].into_iter().collect(),
             next_replica: ReplicaId(2),
+            split_expiry: SplitExpiry::NONE,
         }
     }
 

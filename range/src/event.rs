@@ -7,8 +7,13 @@
 //!    the engine write that it acknowledges.
 //! 3. If `RaftStore::has_work` is true, step again immediately. Otherwise wait for an event or until
 //!    `RaftStore::next_wake`.
+//!
+//! A store with several shards has one such loop for each, and `Registry::route` divides the events among them. Each
+//! shard has its own [`AppendSeq`] and [`FlushMark`]. The log writer must sync the appends of all shards in the order
+//! of their submission.
 
 mod reads;
+mod routing;
 
 use std::time::Duration;
 
@@ -23,6 +28,8 @@ use flotilla_types::{
 
 pub use self::reads::{FinishedRead, PoolFull, ReadClass, ReadHandle, ReadTask, Readers};
 pub(crate) use self::reads::{PooledReads, Waiter};
+pub(crate) use self::routing::Destination;
+pub use self::routing::ShardId;
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use crate::stats::measure::{MeasureError, MeasureJob, Measurement};
 
@@ -37,7 +44,7 @@ pub struct Now {
 }
 
 /// Identifies a request so that its reply can be routed to the caller. The I/O layer assigns it, and it must be unique
-/// among the requests in flight.
+/// among the requests in flight on all shards: the reply may come from another shard than the one that got the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallerId(pub u64);
 
@@ -46,16 +53,16 @@ impl CallerId {
     pub const NONE: Self = Self(u64::MAX);
 }
 
-/// The sequence number of a submission to the log writer. Each [`Effect::Append`] increments it by one.
+/// The sequence number of a shard's submission to the log writer. Each [`Effect::Append`] increments it by one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct AppendSeq(pub u64);
 
-/// The number of engine changes since the store started. The first [`Effect::Write`] or [`Effect::Ingest`] has mark 1.
+/// The number of a shard's engine changes since startup. The first [`Effect::Write`] or [`Effect::Ingest`] has mark 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FlushMark(pub u64);
 
 /// An input to the raftstore.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum Event {
     /// A message arrived from another store. The I/O layer has already forwarded the HLC to the sender's clock reading.
     Message {
@@ -183,6 +190,14 @@ pub enum Event {
     /// The process is about to stop, so all leaderships must be transferred. The drain is complete when
     /// `RaftStore::transferable_leaders` returns zero.
     Drain,
+    /// Move the range's replica to another shard, unless it cannot move now. Shards balance their load by themselves,
+    /// so only tests and the simulator send this.
+    HandOver {
+        /// The range.
+        range: RangeId,
+        /// The new owner.
+        to: ShardId,
+    },
 }
 
 /// An action that the I/O layer executes for the raftstore, in the order returned.
@@ -234,8 +249,8 @@ pub enum Effect {
         id: SnapshotId,
         /// The SSTs from [`Event::SnapshotReceived`].
         files: Vec<String>,
-        /// Additional SSTs to build and ingest together with `files`. They hold no key-value pairs and only delete the
-        /// data that the replica held outside the snapshot's span.
+        /// Additional SSTs to build and ingest together with `files`. They delete the data that the replica held
+        /// outside the snapshot's span, and the replica of a range that was merged into it.
         cleared: Vec<SstFile>,
     },
     /// Delete the SSTs of a rejected snapshot.
@@ -273,7 +288,7 @@ pub enum Effect {
         span: KeySpan,
         /// The GC threshold. Reads at or below it are rejected.
         threshold: Timestamp,
-        /// The leader's estimate of the bytes that the threshold lets compactions drop, or 0 if there is no estimate.
+        /// The bytes that a GC scan has just found for a compaction to drop, before compression, or 0.
         garbage: u64,
     },
     /// Remove the GC threshold of a destroyed replica's span. Compactions drop no versions there until another
@@ -282,6 +297,9 @@ pub enum Effect {
         /// The span, in logical keys.
         span: KeySpan,
     },
+    /// Read the protected timestamps soon, because a requested GC threshold waits for a later [`Event::Protections`].
+    /// The request may be ignored, if they are also read periodically.
+    ReadProtections,
     /// Flush the engine soon, because an action is waiting for a flush mark.
     Flush,
     /// Bring the range's addressing records (meta1 or meta2) up to date. Emitted when the local replica becomes leader,
@@ -295,7 +313,7 @@ pub enum Effect {
     LookupDescriptor {
         /// The range that requests the lookup.
         range: RangeId,
-        /// The start key of that range.
+        /// The start key of that range, or of the neighbour with which it has tried to merge.
         key: Key,
     },
     /// Push a transaction that blocks a request: send the push to the transaction's record at its anchor, together with
@@ -320,6 +338,10 @@ pub enum Effect {
         /// Why the replica was quarantined.
         reason: String,
     },
+    /// Route the event as if it had just arrived. It belongs to another shard, or is a message to this store itself.
+    Forward(Box<Event>),
+    /// Make a shard step, even if it has no events.
+    Notify(ShardId),
     /// Increment the named counter by the given amount.
     Count(&'static str, u64),
     /// Record a duration in the named histogram.

@@ -3,23 +3,13 @@
 //! The engine has no write-ahead log, so the Raft log may drop information only after the engine state that replaces it
 //! is durable. Each [`PostFlushAction`] is queued with the number of engine changes that it depends on, and runs when
 //! `Event::Flushed` reports that mark. The raftstore and the I/O layer count changes in the same way: every
-//! `Effect::Write` and `Effect::Ingest` since the store started, in execution order.
+//! `Effect::Write` and `Effect::Ingest` of a shard since startup, in execution order.
 
 use std::collections::VecDeque;
 
-use flotilla_types::{RangeId, Timestamp};
+use flotilla_types::{LogIndex, RangeId, StoreId, Timestamp};
 
 use crate::event::FlushMark;
-
-/// A GC threshold that a replica has applied, with the leader's estimate of what it makes collectable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RaisedThreshold {
-    pub(crate) threshold: Timestamp,
-    /// The estimated number of collectable bytes.
-    pub(crate) garbage: u64,
-    /// Whether enough MVCC tombstones are collectable to justify a tombstone GC scan.
-    pub(crate) tombstone_gc: bool,
-}
 
 /// An action that is safe only after a flush. No other code may perform these actions while the store runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,12 +18,33 @@ pub(crate) enum PostFlushAction {
     MayTruncate { range: RangeId },
     /// The destruction of the replica is durable, so its log may be removed.
     RemoveLog { range: RangeId },
-    /// A raised GC threshold is durable, so compactions may remove the versions below it.
-    PublishGc { range: RangeId, raised: RaisedThreshold },
+    /// A raised GC threshold is durable, so compactions may remove the versions below it. `garbage` is the size of
+    /// those that a GC scan has just found, in bytes, or 0.
+    PublishGc { range: RangeId, threshold: Timestamp, garbage: u64 },
     /// The split that created the range is durable, so its log no longer needs the split origin.
     ClearSplitOrigin { range: RangeId },
+    /// The freeze of `range` for a merge attempt is durable, so the store `leader` of the left range may commit it.
+    MergeBarrier { range: RangeId, attempt: (RangeId, LogIndex), leader: StoreId },
     /// A change to the verdict of a consistency check is durable, so it may be acknowledged.
     AcknowledgeVerdict,
+}
+
+impl PostFlushAction {
+    /// Returns whether the action belongs to the replica of `range`, and moves with it to another shard.
+    fn follows(&self, range: RangeId) -> bool {
+        match *self {
+            Self::MayTruncate { range: of }
+            | Self::PublishGc { range: of, .. }
+            | Self::ClearSplitOrigin { range: of }
+            | Self::MergeBarrier { range: of, .. } => of == range,
+            Self::RemoveLog { .. } | Self::AcknowledgeVerdict => false,
+        }
+    }
+
+    /// Returns whether the action requests a flush when it is queued, instead of waiting for the next one.
+    pub(crate) const fn is_urgent(&self) -> bool {
+        matches!(self, Self::RemoveLog { .. } | Self::AcknowledgeVerdict | Self::MergeBarrier { .. })
+    }
 }
 
 /// The capacity that the queue retains when it shrinks.
@@ -74,6 +85,13 @@ impl FlushQueue {
             Some((other, actions)) if *other == mark => actions.push(action),
             _ => self.waiting.insert(at, (mark, vec![action])),
         }
+    }
+
+    /// Removes the actions of a replica that leaves the shard, and returns those that its new shard must queue. That
+    /// shard derives `MayTruncate` from the replica's applied index.
+    pub(crate) fn take_range(&mut self, range: RangeId) -> Vec<PostFlushAction> {
+        let own = self.waiting.iter_mut().flat_map(|(_, all)| all.extract_if(.., move |action| action.follows(range)));
+        own.filter(|action| !matches!(action, PostFlushAction::MayTruncate { .. })).collect()
     }
 
     /// Removes and returns the actions that are safe now that the engine is durable through the given mark.

@@ -9,9 +9,9 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::log::LogOp;
 use flotilla_types::{RangeId, StoreId};
 
-use crate::event::{AppendSeq, Effect};
+use crate::event::{AppendSeq, Effect, Event};
 use crate::flush::{FlushQueue, PostFlushAction};
-use crate::message::{PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
+use crate::message::{MergeMessage, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{GroupReady, Outbox};
 
 /// The output of one iteration, grouped by kind until [`finish`](Self::finish) orders it.
@@ -32,8 +32,8 @@ pub(crate) struct IterationOutput {
     acks: Vec<(StoreId, PeerMessage)>,
     /// Messages to send immediately.
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
-    heartbeats: BTreeMap<StoreId, Vec<RaftHeartbeat>>,
-    heartbeat_responses: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
+    pub(crate) heartbeats: BTreeMap<StoreId, Vec<RaftHeartbeat>>,
+    pub(crate) heartbeat_responses: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
     /// All effects that have no more specific field.
     pub(crate) effects: Vec<Effect>,
     /// Replies to the commands that this iteration applied.
@@ -47,6 +47,9 @@ pub(crate) struct IterationOutput {
     pub(crate) last_bulk_range: Option<RangeId>,
     /// Actions to run once this iteration's engine changes are flushed.
     pub(crate) post_flush: Vec<PostFlushAction>,
+    /// Whether a replica has arrived from another shard. The iteration then has an engine write and a log append, even
+    /// if they are empty. Once these are durable, so is everything that the other shard did for the replica.
+    pub(crate) has_adopted: bool,
 }
 
 impl IterationOutput {
@@ -60,6 +63,16 @@ impl IterationOutput {
         }
         for (to, response) in outbox.heartbeat_responses {
             self.heartbeat_responses.entry(to).or_default().push(response);
+        }
+    }
+
+    /// Adds a message of a merge from this store, `from`. The receiver may be the same store.
+    pub(crate) fn send_merge(&mut self, from: StoreId, to: StoreId, message: MergeMessage) {
+        let message = PeerMessage::Merge(Box::new(message));
+        if to == from {
+            self.effects.push(Effect::Forward(Box::new(Event::Message { from, message })));
+        } else {
+            self.messages.push((to, message));
         }
     }
 
@@ -94,7 +107,9 @@ impl IterationOutput {
     /// `append` is the sequence number of the log append, or `None` if there is nothing to append.
     pub(crate) fn finish(mut self, append: Option<AppendSeq>, flushes: &mut FlushQueue) -> Vec<Effect> {
         assert!(append.is_some() || self.log_ops.is_empty(), "{} log operations have no append", self.log_ops.len());
-        self.close_batch();
+        if self.has_adopted || !self.batch.is_empty() {
+            self.engine_effects.push(Effect::Write(self.batch));
+        }
         // A task must see the engine as the iteration saw it when it checked the read. The iteration's own writes may
         // already destroy the replica.
         let mut effects = self.engine_effects;

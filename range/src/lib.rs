@@ -7,8 +7,8 @@
 //!
 //! # Main types
 //!
-//! - [`raftstore::RaftStore`] owns all replicas of a store. Its `step` method turns [`event::Event`]s into
-//!   [`event::Effect`]s. Start reading here.
+//! - [`raftstore::RaftStore`] owns the replicas of a store, or of one of its shards. Its `step` method turns
+//!   [`event::Event`]s into [`event::Effect`]s. Start reading here.
 //! - [`liveness::Liveness`] exchanges time-bounded support with other stores. It runs separately, so that a busy
 //!   raftstore cannot delay it. Leases are built on this support, which lets idle ranges sleep without heartbeats.
 //! - `replica::Replica` is one copy of one range: its applied state and its requests in flight.
@@ -29,7 +29,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`raftstore`] | the event loop body, scheduling, and the replica lifecycle |
-//! | `replica` | request handling, apply, splits and membership changes of one range |
+//! | `replica` | request handling, apply, splits, merges and membership changes of one range |
 //! | `eval` | evaluation of reads, writes and transaction operations against the engine |
 //! | [`concurrency`] | latches and the timestamp cache |
 //! | [`codec`] | the encoding of commands in Raft entries |
@@ -37,6 +37,7 @@
 //! | [`liveness`] | store liveness and clock monitoring |
 //! | [`snapshot`] | snapshot framing, sending and receiving |
 //! | [`check`], [`gc`] | replica hashing for consistency checks; the MVCC GC policy |
+//! | [`rate`] | rate limits for background work, which yield to foreground traffic |
 //! | [`recovery`] | planning and applying the recovery from a lost quorum |
 //! | [`stats`] | the size and load of ranges, split keys, and backpressure |
 //! | [`event`], [`message`] | the interface to the I/O layer; the messages between stores |
@@ -72,6 +73,7 @@ pub mod liveness;
 pub mod message;
 pub mod raft;
 pub mod raftstore;
+pub mod rate;
 pub mod recovery;
 mod replica;
 pub mod snapshot;

@@ -3,8 +3,12 @@
 //! The transport adds the sender's HLC reading to every frame, and forwards the receiver's clock before it delivers the
 //! content (docs/design/leases.md, 1.2).
 
+mod merge;
+
 use bytes::Bytes;
 use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
+
+pub use self::merge::{MergeBody, MergeMessage, MergeRequest, MergeResponse};
 
 /// One Raft message of one range, sent on the Raft connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,6 +95,8 @@ pub enum PeerMessage {
         /// The id of the removed replica, plus one.
         next: ReplicaId,
     },
+    /// A step of a range merge.
+    Merge(Box<MergeMessage>),
 }
 
 /// Identifies one snapshot transfer in the cluster.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_range::event::Event;
-use flotilla_types::{Admin, CheckId, Command, RangeError, RangeId, Reply, StoreId};
+use flotilla_types::{Admin, CheckId, Command, RangeError, RangeId, Reply, SplitExpiry, StoreId};
 
 use crate::world::txns::try_exec;
 use crate::world::{USER, World, get, put, text, user};
@@ -38,7 +38,7 @@ fn diverged_counts(world: &World) -> Vec<usize> {
 /// Builds a split that moves the key `k` to `CHILD`.
 fn split(world: &World) -> Command {
     let generation = world.descriptor().unwrap().generation;
-    Command::Admin(Admin::Split { generation, key: user("k"), right: CHILD })
+    Command::Admin(Admin::Split { generation, key: user("k"), right: CHILD, expiry: SplitExpiry::NONE })
 }
 
 /// Reads the key `k` from the child's leader.

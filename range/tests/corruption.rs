@@ -52,34 +52,11 @@ fn measurement_quarantines() {
 }
 
 #[test]
-fn garbage_scan_quarantines() {
-    let mut world = without_measurements(SHORT_GC);
-    let next = world.follower();
-    corrupt(&mut world, next, physical::version_span);
-    transfer_to(&mut world, next);
-    world.run_busy_for(Duration::from_secs(10));
-    expect_quarantine(&mut world);
-}
-
-#[test]
-fn garbage_scan_of_a_sleeping_leader_with_a_full_disk_quarantines() {
-    let mut world = without_measurements(GcConfig { interval: Duration::from_secs(600), ..SHORT_GC });
-    let next = world.follower();
-    transfer_to(&mut world, next);
-    world.run_until("the transferee sleeps", |world| world.leader(USER) == Some(next) && world.all_asleep());
-    corrupt(&mut world, next, physical::version_span);
-    world.fill(next, true);
-    expect_quarantine(&mut world);
-}
-
-#[test]
-fn tombstone_gc_quarantines() {
+fn gc_scan_quarantines() {
     let mut world = without_measurements(SHORT_GC);
     world.write(2, Write::Delete { key: user("k") }).unwrap();
-    world.run_busy_for(Duration::from_secs(20));
     let follower = world.follower();
     corrupt(&mut world, follower, physical::version_span);
-    world.flush(follower);
     expect_quarantine(&mut world);
 }
 

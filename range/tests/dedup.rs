@@ -6,7 +6,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::keys as physical;
 use flotilla_types::{
-    Admin, Command, Generation, KeySpan, RangeError, RangeId, Reply, RequestId, StoreId, Write, WriteResult,
+    Admin, Command, Generation, KeySpan, RangeError, RangeId, Reply, RequestId, SplitExpiry, StoreId, Write,
+    WriteResult,
 };
 
 use crate::world::{self, USER, World, put, user};
@@ -64,7 +65,8 @@ fn range_delete_is_deduplicated_until_its_record_expires() {
         world.restart(*store);
     }
     world.run_until("a leader", |world| world.leader(USER).is_some());
-    let split = Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77) };
+    let split =
+        Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77), expiry: SplitExpiry::NONE };
     assert!(world.call(&Command::Admin(split)).is_ok());
     world.run_until("the child is led", |world| world.leader(RangeId(77)).is_some());
     let leader = world.leader(RangeId(77)).unwrap();

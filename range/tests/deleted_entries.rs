@@ -172,12 +172,12 @@ fn first_row(world: &mut World, mut span: KeySpan, reverse: bool) -> (Key, Vec<S
     }
 }
 
-/// Runs until the GC threshold has passed all writes so far, and tombstone GC has removed nothing for a second.
+/// Runs until the GC threshold has passed all writes so far, and the GC scan has removed nothing for a second.
 fn collect_tombstones(world: &mut World) {
     world.run_busy_for(2 * GC.ttl);
     world.flush(STORE);
     let swept = |world: &World| world.counts.get("flotilla_gc_versions_swept_total").copied();
-    world.run_until("tombstone GC begins", |world| swept(world).is_some());
+    world.run_until("the GC scan begins", |world| swept(world).is_some());
     let mut before = None;
     while std::mem::replace(&mut before, swept(world)) != swept(world) {
         world.run_for(Duration::from_secs(1));
@@ -194,16 +194,14 @@ fn scan_behind_deleted_keys_is_bounded_and_a_cursor_avoids_them() {
     world.kill(STORE);
     world.restart(STORE);
     world.run_until("a leader", |world| world.leader(USER).is_some());
-    // Let the new leader's scan for garbage finish while the range is empty, because it holds back the GC threshold.
-    world.run_busy_for(4 * GC.interval);
-    // Without an older snapshot, RocksDB compacts the flushed file by itself, which races with tombstone GC.
+    // Without an older snapshot, RocksDB compacts the flushed file by itself, which races with the GC scan.
     let _snapshot = world.engine(STORE).snapshot();
     // The queue has two live items, with deleted ones before and after them.
     let (first, last, end) = (DELETED, DELETED + 1, 2 * DELETED + 2);
     let value = Bytes::from_static(b"job");
     let ops = (0..end).map(|n| BatchOp::Put { key: item(n), value: value.clone() }).collect();
     world.write(0, Write::Batch { ops }).unwrap();
-    // Transactions delete the items, so that their MVCC tombstones must count towards tombstone GC.
+    // Transactions delete the items, so that their MVCC tombstones must count towards a GC scan.
     transact(&mut world, 1, (0..first).map(item).collect(), None);
     transact(&mut world, 2, (last + 1..end).map(item).collect(), None);
 
@@ -243,5 +241,6 @@ fn background_scans_request_a_compaction_after_many_deleted_entries() {
     world.engine(STORE).write(&batch).unwrap();
     collect_tombstones(&mut world);
     let span = world.descriptor().unwrap().span;
+    world.compactions.sort();
     assert_eq!(world.compactions, [physical::dedup_record_span(&span), physical::version_span(&span)]);
 }

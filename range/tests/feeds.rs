@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use flotilla_range::event::ShardId;
 use flotilla_types::{
     Admin, Command, FeedMessage, FeedReply, FeedRequest, FeedUpdate, KeySpan, Outcome, RangeError, Reply, RequestId,
     SegmentId, StoreId, SubscriptionId, Timestamp, WriteResult,
 };
 
 use crate::large_txns::{resolve_span, write_intents};
+use crate::splits::split;
 use crate::world::txns::{exec, lock_timestamp, meta, now, resolve, txn, write};
 use crate::world::{USER, World, put, user};
 
@@ -103,6 +105,34 @@ fn a_feed_carries_the_changes_of_its_span_until_the_subscription_is_removed() {
     feed.update(FeedUpdate::Remove);
     feed.world.write(9, put("w/c", "")).unwrap();
     assert_eq!(feed.poll(), []);
+}
+
+#[test]
+fn the_slowest_shard_holds_back_the_resolved_timestamp_until_its_segment_ends() {
+    let mut world = World::with_shards(4, 3, 0);
+    let (left, right) = split(&mut world, "w/m", 102);
+    world.run_for(Duration::from_secs(2));
+    let store = world.leader(USER).unwrap();
+    let (other_segment, other_shard) = (SegmentId(2), world.shard_of(store, right.range));
+    assert_ne!(other_shard, world.shard_of(store, USER));
+    let mut feed = Feed { store, world, polls: 0, updates: 0 };
+    feed.update(FeedUpdate::Add { segment: SEGMENT, range: USER, span: KeySpan { start: user("w/"), ..left.span } });
+    let span = KeySpan { end: user("w0"), ..right.span };
+    feed.update(FeedUpdate::Add { segment: other_segment, range: right.range, span });
+    feed.catch_up();
+
+    feed.world.shard(store, other_shard).is_blocked = true;
+    feed.world.tick();
+    let before = now(&feed.world);
+    feed.world.write(1, put("w/a", "")).unwrap();
+    let messages = [feed.poll(), feed.poll()].concat();
+    assert_changes(&messages, &["w/a"]);
+    assert!(!messages.iter().any(|message| resolves(message, before)), "{messages:?}");
+    feed.world.shard(store, other_shard).is_blocked = false;
+    feed.poll_until(|message| resolves(message, before));
+
+    feed.world.hand_over(store, right.range, ShardId(0));
+    assert!(feed.catch_up().contains(&FeedMessage::Ended(other_segment)));
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Admin, Command, KeySpan, RangeError, RangeId, RangeReply, Read, ReadAt, Reply, RequestId, Row, StoreId, Timestamp,
-    TxnHeader, TxnOp, TxnOpResult, Wait,
+    Admin, Command, KeySpan, RangeError, RangeId, RangeReply, Read, ReadAt, Reply, RequestId, Row, SplitExpiry,
+    StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, Wait,
 };
 
 use crate::world::txns::{header, meta, now, write};
@@ -139,7 +139,7 @@ fn closed_timestamp_survives_split_in_both_halves() {
     write_for(&mut world, CLOSED);
     let right = RangeId(77);
     let generation = world.descriptor().unwrap().generation;
-    let split = Admin::Split { generation, key: user("m"), right };
+    let split = Admin::Split { generation, key: user("m"), right, expiry: SplitExpiry::NONE };
     world.request(leader, Command::Admin(split)).unwrap();
     world.run_until("the follower applies the split", |world| {
         world.nodes[&follower].raftstore.status_of(right).is_some()

@@ -10,7 +10,7 @@ use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys as physical;
 use flotilla_types::{
     Admin, BatchOp, CheckId, Command, Generation, KeySpan, Protection, Protections, RangeError, RangeId, Read, ReadAt,
-    Reply, RequestId, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, Write,
+    Reply, RequestId, SplitExpiry, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, Write,
 };
 
 use crate::world::txns::{header, meta, now};
@@ -153,7 +153,8 @@ fn split_child_inherits_gc_threshold() {
     world.run_busy_for(Duration::from_secs(20));
     let leader = world.leader(USER).unwrap();
     let limit = threshold(&world, leader);
-    let split = Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77) };
+    let split =
+        Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77), expiry: SplitExpiry::NONE };
     assert!(world.call(&Command::Admin(split)).is_ok());
     let expected = |threshold| Err(RangeError::BelowGcThreshold { timestamp: limit, threshold });
     assert_eq!(read_at(&mut world, RangeId(77), "m", limit), expected(limit));
@@ -178,7 +179,7 @@ fn retry_of_possibly_collected_write_is_rejected() {
 }
 
 #[test]
-fn leader_finds_garbage_of_earlier_terms_and_skips_gc_without_garbage() {
+fn leader_collects_garbage_of_earlier_terms_and_skips_gc_without_garbage() {
     let mut world = world();
     for n in 0..40 {
         let key = |at: u32| user(&format!("{:04}", n / 2 * 50 + at));
@@ -190,7 +191,7 @@ fn leader_finds_garbage_of_earlier_terms_and_skips_gc_without_garbage() {
     world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
     assert_eq!(threshold(&world, transferee), Timestamp::ZERO);
     world.run_busy_for(Duration::from_secs(45));
-    assert!(threshold(&world, transferee) > Timestamp::ZERO, "the new leader scanned all 2,000 versions");
+    assert!(threshold(&world, transferee) > Timestamp::ZERO);
     let (limit, raised) = (threshold(&world, transferee), world.counts["flotilla_gc_thresholds_raised_total"]);
     world.run_busy_for(Duration::from_secs(30));
     assert_eq!(threshold(&world, transferee), limit, "new keys create no garbage");
@@ -228,7 +229,7 @@ fn sleeping_range_wakes_once_when_its_garbage_is_collectable() {
 }
 
 #[test]
-fn sleeping_leader_finds_garbage_of_earlier_terms() {
+fn sleeping_leader_collects_garbage_of_earlier_terms() {
     let mut world = World::with_gc(GcConfig { ttl: TTL * 3, interval: TTL, ..SHORT });
     let ops = (0..600).map(|n| BatchOp::Put { key: user(&format!("a{n}")), value: Bytes::new() });
     world.write(1, Write::Batch { ops: ops.collect() }).unwrap();
@@ -249,16 +250,6 @@ fn sleeping_range_is_not_woken_for_protected_garbage() {
     record(&mut world, first, first.plus(HOUR));
     world.run_until("the range sleeps", asleep);
     stay_asleep_for(&mut world, TTL * 2);
-}
-
-#[test]
-fn full_disk_keeps_range_awake_until_garbage_is_collectable() {
-    // With this TTL, the garbage becomes collectable only after the range would normally fall asleep again.
-    let mut world = asleep_on_garbage(GcConfig { ttl: TTL * 2, ..SHORT });
-    world.nodes.values_mut().for_each(|node| node.push(Event::DiskHeadroom(Some(0))));
-    world.run_until("the range wakes", |world| !asleep(world));
-    world.run_until("the range sleeps again", asleep);
-    assert!(stores().all(|store| threshold(&world, store) > Timestamp::ZERO), "the threshold is raised");
 }
 
 #[test]
@@ -303,19 +294,6 @@ fn leader_raises_threshold_for_follower_with_full_disk() {
 }
 
 #[test]
-fn full_disk_makes_sleeping_leader_find_garbage_of_earlier_terms() {
-    let mut world = World::with_gc(GcConfig { interval: Duration::from_secs(20), ..SHORT });
-    world.write(1, put("k", "1")).unwrap();
-    world.write(2, put("k", "2")).unwrap();
-    let transferee = world.follower();
-    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: transferee })).is_ok());
-    world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
-    world.run_until("the range sleeps", asleep);
-    world.nodes.values_mut().for_each(|node| node.push(Event::DiskHeadroom(Some(0))));
-    world.run_until("the threshold is raised", |world| threshold(world, transferee) > Timestamp::ZERO);
-}
-
-#[test]
 fn snapshot_carries_gc_threshold() {
     let mut world = World::build_with(&[1, 2, 3], 4, SHORT);
     world.write(1, put("k", "1")).unwrap();
@@ -331,40 +309,6 @@ fn snapshot_carries_gc_threshold() {
     world.run_until("the transferee leads", |world| world.leader(USER) == Some(StoreId(4)));
     let rejected = read_at(&mut world, USER, "k", limit);
     assert!(matches!(rejected, Err(RangeError::BelowGcThreshold { .. })), "{rejected:?}");
-}
-
-#[test]
-fn tombstone_gc_removes_deleted_keys_without_compaction() {
-    let mut world = World::with_gc(GcConfig { min_tombstones: 2, ..SHORT });
-    world.write(1, put("a", "1")).unwrap();
-    world.write(2, put("b", "1")).unwrap();
-    world.write(3, put("b", "2")).unwrap();
-    world.write(4, Write::Delete { key: user("a") }).unwrap();
-    world.run_busy_for(Duration::from_secs(20));
-    flush(&mut world);
-    world.run_busy_for(Duration::from_secs(2));
-    assert_eq!(everywhere(&world, "a"), [2; 3], "one tombstone does not trigger tombstone GC");
-    world.write(5, Write::Delete { key: user("b") }).unwrap();
-    let deleted = now(&world);
-    world.run_busy_for(Duration::from_secs(20));
-    // Two stores flush their threshold and run tombstone GC.
-    world.flush(StoreId(1));
-    world.flush(StoreId(2));
-    world.run_until("tombstone GC completes", |world| everywhere(world, "b")[..2] == [0, 0]);
-    assert_eq!((everywhere(&world, "a"), everywhere(&world, "b")), (vec![0, 0, 2], vec![0, 0, 3]));
-    assert!(world.call(&Command::Admin(Admin::Check { check: CheckId(7) })).is_ok());
-    world.run_until("all hashed", |world| world.hashes.len() == 3);
-    let found: Vec<_> = world.hashes.values().map(|hash| (hash.applied, hash.hash, hash.pairs)).collect();
-    assert!(found.windows(2).all(|pair| pair[0] == pair[1]), "{found:?}");
-    // The deletes are flushed later than the threshold. A crash must bring back all versions of a key or none.
-    world.kill(StoreId(1));
-    world.restart(StoreId(1));
-    world.run_until("a leader", |world| world.leader(USER).is_some());
-    assert_eq!(versions(&world, StoreId(1), "b"), 3);
-    for key in ["a", "b"] {
-        assert_eq!(world.get(key), None);
-        assert_eq!(read_at(&mut world, USER, key, deleted.plus(Duration::from_secs(15))), Ok(None));
-    }
 }
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -424,6 +368,23 @@ fn store_without_protections_raises_no_threshold() {
     assert!(read_at(&mut world, USER, "k", first).is_err());
 }
 
+#[test]
+fn requested_threshold_asks_for_current_protections() {
+    let mut world = World::with_gc(GcConfig { interval: HOUR, ..SHORT });
+    world.write(1, put("k", "1")).unwrap();
+    world.without_protections = stores().collect();
+    let unused_since = now(&world);
+    world.run_for(TTL * 2);
+    let asked = |world: &World| world.counts.contains_key("requested reads of the protections");
+    assert!(!asked(&world));
+    let clear = flotilla_types::BulkOp::Clear { span: KeySpan::point(user("k")), unused_since };
+    assert!(world.call(&Command::Bulk(clear)).is_ok());
+    world.run_until("the leader asks", asked);
+    world.without_protections.clear();
+    world.run_for(Duration::from_millis(1500));
+    assert!(threshold(&world, world.leader(USER).unwrap()) >= unused_since);
+}
+
 /// The leader knows of the protection only through its own acknowledgement. The transferee last read the record just
 /// before the protection was added. The protected timestamp is older than the TTL, as it would be after a restart with
 /// a shorter TTL.
@@ -465,7 +426,8 @@ fn both_halves_of_split_honour_acknowledged_protection() {
     world.tick();
     assert_eq!(protect(&mut world, USER, first), Ok(Reply::Protected));
     world.nodes.get_mut(&leader).unwrap().push(Event::Protections(read));
-    let split = Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77) };
+    let split =
+        Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77), expiry: SplitExpiry::NONE };
     assert!(world.call(&Command::Admin(split)).is_ok());
     world.run_until("a leader of the right half", |world| world.leader(RangeId(77)).is_some());
     for n in 0..20 {

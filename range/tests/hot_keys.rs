@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_range::event::CallerId;
 use flotilla_types::{
     Admin, BatchOp, Command, Compare, ConditionalOp, ConditionalTxn, Generation, Increment, Origin, Outcome,
-    RangeError, RangeId, RangeReply, RangeRequest, Reply, RequestId, StoreId, TxnMeta, Write, WriteResult,
+    RangeError, RangeId, RangeReply, RangeRequest, Reply, RequestId, SplitExpiry, StoreId, TxnMeta, Write, WriteResult,
 };
 
 use crate::world::txns::{self, exec, meta, new_request_id, now, resolve, txn};
@@ -239,7 +239,8 @@ fn writes_do_not_starve_a_split() {
     hot.submit(increment(1));
     hot.world.tick();
     hot.submit(increment(1));
-    let split = Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77) };
+    let split =
+        Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77), expiry: SplitExpiry::NONE };
     let (split, began) = (hot.world.submit(hot.leader, Command::Admin(split)), hot.world.time);
     let mut callers = Vec::new();
     while !hot.world.responses.contains_key(&split) {

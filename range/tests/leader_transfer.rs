@@ -128,7 +128,7 @@ fn draining_store_transfers_all_leaderships() {
 fn drain_spreads_leaderships_over_other_stores() {
     let mut world = World::new();
     let (drains, rest) = (StoreId(1), others(StoreId(1)));
-    for range in (1..=5).map(RangeId) {
+    for range in (1..=6).map(RangeId) {
         world.call_of(range, &Command::Admin(Admin::TransferLeader { to: drains })).unwrap();
         world.run_until("the transfer", |world| world.leader(range) == Some(drains));
     }

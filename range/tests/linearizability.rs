@@ -79,8 +79,11 @@ struct Run {
 }
 
 fn run(seed: u64) -> Run {
+    run_in(World::new(), seed)
+}
+
+fn run_in(mut world: World, seed: u64) -> Run {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let mut world = World::new();
     let mut open: BTreeMap<CallerId, Attempt> = BTreeMap::new();
     let mut run = Run::default();
     let (mut n, mut down, mut lull) = (0, None, Duration::ZERO);
@@ -160,18 +163,33 @@ fn run(seed: u64) -> Run {
     run
 }
 
+fn assert_linearizable(run: &Run, seed: u64) {
+    for (key, history) in &run.histories {
+        match linearizable(history, 1 << 20) {
+            Verdict::Linearizable => {}
+            Verdict::Violated(violation) => panic!("seed {seed}, key k{key}: {violation}"),
+            Verdict::Undecided => panic!("seed {seed}, key k{key}: too many unknown outcomes to check"),
+        }
+    }
+}
+
+#[test]
+fn every_key_is_linearizable_while_replicas_move_between_shards() {
+    for seed in 0..2 {
+        let mut world = World::with_shards(3, 3, 0);
+        world.rotates_replicas = true;
+        let run = run_in(world, seed);
+        assert_linearizable(&run, seed);
+        assert!(run.answered > 300, "only {} operations completed", run.answered);
+    }
+}
+
 #[test]
 fn every_key_is_linearizable_under_crashes_and_partitions() {
     let mut all = Run::default();
     for seed in 0..16 {
         let run = run(seed);
-        for (key, history) in &run.histories {
-            match linearizable(history, 1 << 20) {
-                Verdict::Linearizable => {}
-                Verdict::Violated(violation) => panic!("seed {seed}, key k{key}: {violation}"),
-                Verdict::Undecided => panic!("seed {seed}, key k{key}: too many unknown outcomes to check"),
-            }
-        }
+        assert_linearizable(&run, seed);
         (all.answered, all.unknown) = (all.answered + run.answered, all.unknown + run.unknown);
         (all.kills, all.handovers) = (all.kills + run.kills, all.handovers + run.handovers);
         (all.asleep, all.by_index) = (all.asleep + run.asleep, all.by_index + run.by_index);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_range::raftstore::RangeStatus;
-use flotilla_types::{Admin, Command, RangeId, Read, ReadAt, ReplicaKind, Reply, StoreId};
+use flotilla_types::{Admin, Command, RangeId, Read, ReadAt, ReplicaKind, Reply, SplitExpiry, StoreId};
 
 use crate::world::txns::now;
 use crate::world::{USER, World, put, text, user};
@@ -31,7 +31,9 @@ fn has_caught_up(world: &World, range: RangeId) -> bool {
 
 fn split(world: &mut World) {
     let generation = world.descriptor().unwrap().generation;
-    world.call(&Command::Admin(Admin::Split { generation, key: user("m"), right: RIGHT })).unwrap();
+    world
+        .call(&Command::Admin(Admin::Split { generation, key: user("m"), right: RIGHT, expiry: SplitExpiry::NONE }))
+        .unwrap();
 }
 
 #[test]

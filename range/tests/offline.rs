@@ -7,7 +7,7 @@ use flotilla_range::event::{CallerId, Event};
 use flotilla_types::RestorePhase::{Clearing, Ended, Loading};
 use flotilla_types::{
     Admin, Command, EndKind, Key, KeySpan, OnePhaseCommit, Outcome, RangeError, RangeId, Read, ReadAt, Reply,
-    RestoreOp, RestorePhase, StoreId, Strength, TxnOp, WriteResult, keys,
+    RestoreOp, RestorePhase, SplitExpiry, StoreId, Strength, TxnOp, WriteResult, keys,
 };
 
 use crate::world::txns::{
@@ -33,7 +33,12 @@ fn load(keys: &[&str]) -> Command {
 }
 
 fn split(world: &World) -> Command {
-    Command::Admin(Admin::Split { generation: world.descriptor().unwrap().generation, key: user("m"), right: CHILD })
+    Command::Admin(Admin::Split {
+        generation: world.descriptor().unwrap().generation,
+        key: user("m"),
+        right: CHILD,
+        expiry: SplitExpiry::NONE,
+    })
 }
 
 /// Returns a cluster with an empty user range, and the range's leader.

@@ -9,8 +9,8 @@ use flotilla_range::message::PeerMessage;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{
     Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Origin, Outcome, RangeError, RangeId,
-    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, ScanMany, StoreId, Strength, Timestamp,
-    TxnHeader, TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
+    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, ScanMany, SplitExpiry, StoreId, Strength,
+    Timestamp, TxnHeader, TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
 };
 
 use crate::world::txns::{end, exec, header, lock_timestamp, meta, new_request_id, now, resolve, txn, write};
@@ -282,7 +282,9 @@ fn read_survives_a_split_and_the_new_range_writes_above_it() {
     let at = now(&world).plus(Duration::from_millis(240));
     let caller = enter_pool(&mut world, leader, scan(ReadAt::Timestamp { timestamp: at, limit: at }));
     let (generation, right) = (world.descriptor().unwrap().generation, RangeId(77));
-    world.call(&Command::Admin(Admin::Split { generation, key: user("r100"), right })).unwrap();
+    world
+        .call(&Command::Admin(Admin::Split { generation, key: user("r100"), right, expiry: SplitExpiry::NONE }))
+        .unwrap();
     world.run_until("the new range has a leader", |world| world.leader(right).is_some());
     let put = Command::Write { id: new_request_id(&world, 2), write: put("r150", "new") };
     assert!(world.request_to(world.leader(right).unwrap(), right, put).unwrap().timestamp > at);
@@ -402,14 +404,12 @@ fn overwrites_of_cold_keys_count_as_garbage() {
 }
 
 #[test]
-fn page_of_tombstone_gc_is_dropped_when_a_snapshot_replaces_the_replica() {
+fn page_of_a_gc_scan_is_dropped_when_a_snapshot_replaces_the_replica() {
     let mut world = World::with_gc(SHORT_TTL);
     load(&mut world);
     world.write(2, Write::Delete { key: user("r000") }).unwrap();
-    world.run_busy_for(Duration::from_secs(20));
     let follower = world.follower();
     world.pool(follower).stalled.push(ReadClass::Background);
-    world.flush(follower);
     world.run_until_queued(follower);
     let others: Vec<_> = (1..=3).filter(|store| *store != follower.0).collect();
     world.move_to(&others);

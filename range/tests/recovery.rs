@@ -3,18 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use flotilla_range::event::Event;
 use flotilla_range::recovery::{self, AffectedTxn, NodeSurvey, Plan, PlanError, RecordState};
 use flotilla_storage::engine::{Change, Engine, Reader, WriteBatch};
 use flotilla_storage::keys::version_span;
 use flotilla_storage::memory::MemoryEngine;
+use flotilla_storage::state::MergeState;
 use flotilla_types::{
-    Admin, ClusterId, Command, ConfTarget, Key, KeySpan, Outcome, PushKind, PushResult, RangeDescriptor, RangeId,
-    Reply, StoreId, Timestamp,
+    Admin, ClusterId, Command, ConfTarget, Generation, Key, KeySpan, Outcome, PushKind, PushResult, RangeDescriptor,
+    RangeId, Reply, SplitExpiry, StoreId, Timestamp,
 };
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use crate::merges::{RIGHT, merge_state, response, split_in_two, stop_at_barrier};
+use crate::splits;
 use crate::world::{USER, World, get, put, txns, user};
 
 const STORES: [u64; 5] = [1, 2, 3, 4, 5];
@@ -65,6 +69,7 @@ fn rewrite_with_crashes(world: &World, store: StoreId) {
 
 /// Applies `plan` on one store after the other, and waits until the leaders cover the keyspace exactly once.
 fn apply(world: &mut World, plan: &Plan) {
+    plan.survivors.iter().for_each(|store| recovery::announce(&world.disk(*store).0, plan.base).unwrap());
     for &store in &plan.survivors {
         assert!(recovery::stage(&world.disk(store).0, plan, txns::now(world)).unwrap());
         world.kill(store);
@@ -120,7 +125,10 @@ fn log_tail_keeps_an_acknowledged_write_and_a_split() {
     let (leader, generation) = (world.leader(USER).unwrap(), world.descriptor().unwrap().generation);
     world.write(2, put("tail", "x")).unwrap();
     let last = world.nodes[&leader].raftstore.status_of(USER).unwrap().last;
-    world.submit(leader, Command::Admin(Admin::Split { generation, key: user("m"), right: RangeId(20) }));
+    world.submit(
+        leader,
+        Command::Admin(Admin::Split { generation, key: user("m"), right: RangeId(20), expiry: SplitExpiry::NONE }),
+    );
     world.cut_ranges.extend([1, 2, 3].map(|from| (StoreId(from), leader)));
     world.run_until("the split entry", |world| world.nodes[&survivor].raftstore.status_of(USER).unwrap().last > last);
     kill_all_but(&mut world, survivor);
@@ -160,13 +168,98 @@ fn transaction_whose_commit_was_lost_is_listed_and_aborted() {
     assert!(matches!(pushed, Reply::Pushed(PushResult::Final { outcome: Outcome::Aborted, .. })), "{pushed:?}");
 }
 
-/// A cluster under random writes, splits, membership changes, partitions and crashes.
+/// Asserts that `keys` exist, and that nothing is left of the merge on the only running store.
+fn assert_recovered_from_merge(world: &mut World, survivor: StoreId, keys: &[&str]) {
+    assert!(keys.iter().all(|key| exists(world, key)));
+    let replicas = world.nodes[&survivor].raftstore.status();
+    assert!(replicas.iter().all(|replica| replica.merge.is_none() && replica.descriptor.range != RIGHT));
+    assert_eq!(plan(world), Err(PlanError::QuorumExists));
+}
+
+#[test]
+fn undecided_merge_ends_with_both_halves_serving() {
+    let mut world = split_in_two(World::new());
+    stop_at_barrier(&mut world);
+    let survivor = world.follower();
+    kill_all_but(&mut world, survivor);
+    world.held_flushes.clear();
+    world.run_for(SETTLE);
+    assert!(matches!(merge_state(&world, survivor, RIGHT), Some(MergeState::Frozen { .. })));
+
+    let (plan, _) = plan(&world).unwrap();
+    apply(&mut world, &plan);
+    assert_recovered_from_merge(&mut world, survivor, &["a", "z"]);
+}
+
+#[test]
+fn log_tail_keeps_a_merge_and_the_writes_after_it() {
+    for has_write in [false, true] {
+        let mut world = split_in_two(World::new());
+        let (_, caller) = stop_at_barrier(&mut world);
+        let survivor = world.follower();
+        world.held_flushes = [survivor].into();
+        response(&mut world, caller).unwrap();
+        if has_write {
+            splits::write(&mut world, 3, "y", "merged");
+            world.run_for(Duration::from_millis(200));
+        }
+        kill_all_but(&mut world, survivor);
+        world.kill(survivor);
+        world.held_flushes.clear();
+        world.restart(survivor);
+        assert!(matches!(merge_state(&world, survivor, USER), Some(MergeState::Preparing { .. })));
+
+        // Without a write, nothing in the tail proves that the merge was committed.
+        let (plan, _) = plan(&world).unwrap();
+        let source = plan.ranges.last().unwrap().source.unwrap();
+        assert_eq!((source.range, source.damaged), (if has_write { USER } else { RIGHT }, false));
+        apply(&mut world, &plan);
+        assert_recovered_from_merge(&mut world, survivor, if has_write { &["a", "y", "z"] } else { &["a", "z"] });
+    }
+}
+
+#[test]
+fn tombstone_of_a_merged_range_does_not_raise_the_base() {
+    let mut world = split_in_two(World::new());
+    let (_, caller) = stop_at_barrier(&mut world);
+    world.held_flushes.clear();
+    response(&mut world, caller).unwrap();
+    splits::write(&mut world, 3, "y", "merged");
+    world.run_for(Duration::from_secs(1));
+    let survivor = world.follower();
+    kill_all_but(&mut world, survivor);
+
+    let (plan, _) = plan(&world).unwrap();
+    assert_eq!(plan.base, Generation::RECOVERED_MIN.0);
+    apply(&mut world, &plan);
+    assert_recovered_from_merge(&mut world, survivor, &["a", "y", "z"]);
+}
+
+#[test]
+fn store_that_applies_the_plan_late_does_not_take_a_new_range_for_a_merge() {
+    let (mut world, survivor) = three_stores();
+    kill_all_but(&mut world, survivor);
+    let (plan, _) = plan(&world).unwrap();
+    recovery::announce(&world.disk(survivor).0, plan.base).unwrap();
+    let mut keeps_replica = |generation| {
+        let current = RangeDescriptor { generation, ..plan.descriptor(plan.ranges.last().unwrap()) };
+        world.nodes.get_mut(&survivor).unwrap().push(Event::DescriptorFound { range: USER, current });
+        world.tick();
+        world.nodes[&survivor].raftstore.status_of(USER).is_some()
+    };
+    assert!(keeps_replica(Generation(plan.base)));
+    assert!(!keeps_replica(Generation(plan.base - 1)), "an older range does prove a merge");
+}
+
+/// A cluster under random writes, splits, merges, membership changes, partitions and crashes.
 struct RandomRun {
     world: World,
     rng: ChaCha8Rng,
     acknowledged: BTreeMap<String, Timestamp>,
     /// Numbers the keys, the requests and the ranges.
     counter: u32,
+    /// Whether all ranges move to the same stores, which lets them merge.
+    is_colocated: bool,
 }
 
 impl RandomRun {
@@ -192,10 +285,22 @@ impl RandomRun {
     fn random_command(&mut self, key: &str, range: &RangeDescriptor) -> Command {
         let generation = range.generation;
         match self.rng.random_range(0..100) {
-            0..3 => Command::Admin(Admin::Split { generation, key: user(key), right: RangeId(self.counter.into()) }),
+            0..3 => Command::Admin(Admin::Split {
+                generation,
+                key: user(key),
+                right: RangeId(self.counter.into()),
+                expiry: SplitExpiry::NONE,
+            }),
+            3..9 if self.is_colocated => {
+                let mut ranges = leaders(&self.world).into_iter().map(|(_, other)| other);
+                // The last range has no neighbour, and rejects the request.
+                let right = ranges.find(|other| other.span.start == range.span.end).unwrap_or_else(|| range.clone());
+                Command::Admin(Admin::Merge { generation, right: Box::new(right) })
+            }
             3..45 => {
                 // A range keeps its target for a while, so that most changes complete.
-                let mut rng = ChaCha8Rng::seed_from_u64(range.range.0 + u64::from(self.counter / 150));
+                let group = if self.is_colocated { 0 } else { range.range.0 };
+                let mut rng = ChaCha8Rng::seed_from_u64(group + u64::from(self.counter / 150));
                 let count = rng.random_range(2..=5);
                 let voters = running(&self.world).choose_multiple(&mut rng, count).copied().collect();
                 let target = ConfTarget { voters, learners: Default::default() };
@@ -249,16 +354,19 @@ impl RandomRun {
 #[test]
 fn random_clusters_recover_and_lose_only_the_listed_writes() {
     let seeds = std::env::var("RECOVERY_SEEDS").map_or(12, |count| count.parse().unwrap());
-    let (mut lost, mut kept) = (0, 0);
+    let (mut lost, mut kept, mut merges) = (0, 0, 0);
     for seed in 0..seeds {
         eprintln!("seed {seed}");
         let (world, rng) = (World::with(&[1, 2, 3], 5), ChaCha8Rng::seed_from_u64(seed));
-        let mut run = RandomRun { world, rng, acknowledged: BTreeMap::new(), counter: 100 };
+        let mut run =
+            RandomRun { world, rng, acknowledged: BTreeMap::new(), counter: 100, is_colocated: seed % 2 == 1 };
         while running(&run.world).len() > 1 {
             run.run_workload();
             lost += run.lose_stores();
         }
         kept += run.acknowledged.len();
+        merges += run.world.counts.get("flotilla_range_merges_total").copied().unwrap_or_default();
     }
+    assert!(merges > 0, "no run has merged ranges");
     assert!(0 < lost && lost < kept, "{lost} writes were lost, and {kept} were kept");
 }

@@ -8,7 +8,7 @@ use flotilla_range::event::Event;
 use flotilla_range::gc::GcConfig;
 use flotilla_types::{
     Admin, Command, Key, Origin, RangeError, RangeId, RangeLoad, RangeReply, RangeReport, RangeRequest, ReportCursor,
-    SplitAdvice, StoreId, Write, keys,
+    SplitAdvice, SplitExpiry, StoreId, Write, keys,
 };
 
 use crate::world::txns::new_request_id;
@@ -119,7 +119,7 @@ impl Polled {
 
     fn split(&mut self, key: Key) {
         let generation = self.world.descriptor().unwrap().generation;
-        self.admin(Admin::Split { generation, key, right: RIGHT });
+        self.admin(Admin::Split { generation, key, right: RIGHT, expiry: SplitExpiry::NONE });
     }
 
     fn split_keys(&self) -> Vec<Key> {
@@ -148,7 +148,7 @@ fn polls_wake_no_range_and_heartbeats_do_not_grow_with_the_ranges() {
     let messages = |extra: u64| {
         let mut cluster = Polled::new(World::with_ranges(extra));
         cluster.settle();
-        assert_eq!(cluster.ranges.len() as u64, extra + 5);
+        assert_eq!(cluster.ranges.len() as u64, extra + 6);
         assert!(cluster.ranges.values().all(|(_, range)| range.size_bytes.is_some() && range.load.is_some()));
         let (before, measured) =
             (cluster.world.range_messages + cluster.world.liveness_messages, cluster.measurements());
@@ -157,7 +157,7 @@ fn polls_wake_no_range_and_heartbeats_do_not_grow_with_the_ranges() {
         }
         // A new driver gets all ranges, and does not wake them either.
         cluster.cursors.clear();
-        assert_eq!((cluster.run(2) as u64, awake(&cluster.world)), (extra + 5, 0));
+        assert_eq!((cluster.run(2) as u64, awake(&cluster.world)), (extra + 6, 0));
         for node in cluster.world.nodes.values() {
             assert_eq!(node.raftstore.active_leader_count(), 0, "no idle range is visited");
         }
@@ -294,8 +294,10 @@ fn new_limit_reaches_sleeping_ranges_without_waking_them() {
     cluster.world.change_settings(|settings| settings.range_max_bytes = 10);
     cluster.run(2);
     assert_eq!(cluster.split_keys().len(), 16);
-    let system = cluster.ranges.values().filter(|(_, range)| range.descriptor.span.start < keys::SQL);
-    assert_eq!(system.map(|(_, range)| range.split.clone()).collect::<Vec<_>>(), [None, None, None]);
+    let is_advised = |start: Key| {
+        cluster.ranges.values().any(|(_, range)| range.descriptor.span.start == start && range.split.is_some())
+    };
+    assert_eq!([Key::MIN, keys::META2, keys::SYSTEM].map(is_advised), [false, true, false]);
     cluster.world.change_settings(|settings| settings.range_max_bytes = MIB);
     cluster.run(1);
     assert_eq!((&cluster.report(USER).split, cluster.world.range_messages), (&None, messages));

@@ -232,7 +232,7 @@ fn idle_ranges_send_nothing_and_dead_store_wakes_only_its_ranges() {
     }
     assert!(all(&world, &[1, 2, 3]), "all replicas sleep and know their leader");
     let led: Vec<_> = world.nodes.values().map(|node| node.raftstore.leader_count()).collect();
-    assert_eq!(led.iter().sum::<usize>(), RANGES + 5, "{led:?}");
+    assert_eq!(led.iter().sum::<usize>(), RANGES + 6, "{led:?}");
     let sent = world.range_messages;
     world.run_for(Duration::from_secs(20));
     assert_eq!(world.range_messages, sent);
@@ -245,5 +245,5 @@ fn idle_ranges_send_nothing_and_dead_store_wakes_only_its_ranges() {
     }
     assert!(most_awake <= led[0] + 200, "{most_awake} ranges woke; the dead store led {}", led[0]);
     let led: usize = [2, 3].iter().map(|store| world.nodes[&StoreId(*store)].raftstore.leader_count()).sum();
-    assert_eq!(led, RANGES + 5);
+    assert_eq!(led, RANGES + 6);
 }

@@ -15,8 +15,8 @@ use flotilla_storage::mvcc;
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
 use flotilla_storage::state::{Applied, decode_replica_id, encode_replica_id};
 use flotilla_types::{
-    Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
-    Timestamp, keys as logical,
+    Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind,
+    SplitExpiry, StoreId, Timestamp, keys as logical,
 };
 
 const RANGE: RangeId = RangeId(7);
@@ -37,6 +37,7 @@ fn descriptor(from: u32, to: u32) -> RangeDescriptor {
         generation: Generation(4),
         replicas: [replica(1), replica(2)].into_iter().collect(),
         next_replica: ReplicaId(3),
+        split_expiry: SplitExpiry::NONE,
     }
 }
 

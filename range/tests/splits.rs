@@ -6,8 +6,8 @@ use std::time::Duration;
 use flotilla_range::event::Event;
 use flotilla_range::message::PeerMessage;
 use flotilla_types::{
-    Admin, CheckId, Command, Key, RangeDescriptor, RangeError, RangeId, Read, ReadAt, Reply, RequestId, StoreId,
-    Timestamp, Write,
+    Admin, CheckId, Command, Key, RangeDescriptor, RangeError, RangeId, Read, ReadAt, Reply, RequestId, SplitExpiry,
+    StoreId, Timestamp, Write,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -15,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::world::{self, USER, World, put, text, user};
 
 /// Returns the descriptor of the range that owns a key, according to its leader.
-fn owner(world: &mut World, key: &Key) -> RangeDescriptor {
+pub(crate) fn owner(world: &mut World, key: &Key) -> RangeDescriptor {
     let mut found = None;
     world.run_until("a leader for the key's range", |world| {
         let up = world.nodes.values().filter(|node| !node.down);
@@ -27,7 +27,7 @@ fn owner(world: &mut World, key: &Key) -> RangeDescriptor {
 }
 
 /// Sends a command to the range that owns the key, and re-routes after a range mismatch, as the router does.
-fn call(world: &mut World, key: &Key, command: &Command) -> Reply {
+pub(crate) fn call(world: &mut World, key: &Key, command: &Command) -> Reply {
     for _ in 0..100 {
         let range = owner(world, key).range;
         match world.call_of(range, command) {
@@ -39,13 +39,13 @@ fn call(world: &mut World, key: &Key, command: &Command) -> Reply {
     panic!("no range owns {key}");
 }
 
-fn write(world: &mut World, n: u32, key: &str, value: &str) {
+pub(crate) fn write(world: &mut World, n: u32, key: &str, value: &str) {
     let id = RequestId::new(world.time.as_millis() as u64, 1, n);
     let write = put(key, value);
     call(world, &user(key), &Command::Write { id, write });
 }
 
-fn get(world: &mut World, key: &str) -> Option<String> {
+pub(crate) fn get(world: &mut World, key: &str) -> Option<String> {
     match call(world, &user(key), &world::get(key)) {
         Reply::Get(row) => text(row.map(|row| row.value)),
         other => panic!("a get returned {other:?}"),
@@ -53,10 +53,15 @@ fn get(world: &mut World, key: &str) -> Option<String> {
 }
 
 /// Splits at a key, retrying with the current generation as the router does. Returns both descriptors.
-fn split(world: &mut World, key: &str, right: u64) -> (RangeDescriptor, RangeDescriptor) {
+pub(crate) fn split(world: &mut World, key: &str, right: u64) -> (RangeDescriptor, RangeDescriptor) {
     for _ in 0..20 {
         let now = owner(world, &user(key));
-        let admin = Admin::Split { generation: now.generation, key: user(key), right: RangeId(right) };
+        let admin = Admin::Split {
+            generation: now.generation,
+            key: user(key),
+            right: RangeId(right),
+            expiry: SplitExpiry::NONE,
+        };
         match world.call_of(now.range, &Command::Admin(admin)) {
             Ok(Reply::Admin(halves)) => return (halves[0].clone(), halves[1].clone()),
             Err(RangeError::GenerationMismatch { current }) if current.span.end == user(key) => {
@@ -70,7 +75,7 @@ fn split(world: &mut World, key: &str, right: u64) -> (RangeDescriptor, RangeDes
 }
 
 /// Runs a consistency check on every range and asserts that all replicas are equal.
-fn compare(world: &mut World, check: u64) {
+pub(crate) fn compare(world: &mut World, check: u64) {
     let up: Vec<_> = world.nodes.values().filter(|node| !node.down).map(|node| node.raftstore.status()).collect();
     let ranges: BTreeMap<_, _> = up.iter().flatten().map(|status| (status.descriptor.range, ())).collect();
     for range in ranges.into_keys() {
@@ -111,7 +116,7 @@ fn invalid_split_is_rejected() {
     write(&mut world, 1, "k", "v");
     let now = owner(&mut world, &user("k"));
     let mut split = |generation, key: Key, right| {
-        world.call(&Command::Admin(Admin::Split { generation, key, right: RangeId(right) }))
+        world.call(&Command::Admin(Admin::Split { generation, key, right: RangeId(right), expiry: SplitExpiry::NONE }))
     };
     let stale = flotilla_types::Generation(now.generation.0 + 1);
     assert!(matches!(split(stale, user("k"), 101), Err(RangeError::GenerationMismatch { .. })));

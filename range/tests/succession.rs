@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_range::event::Event;
 use flotilla_range::raftstore::RangeStatus;
-use flotilla_types::{Admin, CheckId, Command, RangeError, RangeId, Reply, StoreId, Term};
+use flotilla_types::{Admin, CheckId, Command, RangeError, RangeId, Reply, SplitExpiry, StoreId, Term};
 
 use crate::world::{USER, World, put, user};
 
@@ -202,7 +202,9 @@ fn both_halves_of_a_split_inherit_the_list() {
         transfer(&mut world, USER, OLD);
         set_successors(&mut world, USER, &list).unwrap();
         let generation = world.descriptor().unwrap().generation;
-        world.call(&Command::Admin(Admin::Split { generation, key: user("m"), right })).unwrap();
+        world
+            .call(&Command::Admin(Admin::Split { generation, key: user("m"), right, expiry: SplitExpiry::NONE }))
+            .unwrap();
         world.run_for(Duration::from_secs(2));
         assert_eq!(world.leader(right), Some(OLD), "the first election of a range is not a failover");
         world.flush(StoreId(3));

@@ -6,11 +6,13 @@
 use bytes::Bytes;
 use flotilla_storage::state::{decode_restore_state, decode_successors, encode_restore_state, encode_successors};
 use flotilla_types::{
-    CheckId, Key, KeySpan, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId,
-    RestoreState, StoreId, Timestamp,
+    CheckId, Generation, Key, KeySpan, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId,
+    RestoreState, SplitExpiry, StoreId, Timestamp,
 };
 
 use crate::codec::edit::Edit;
+use crate::codec::merge::MergeCommand;
+use crate::gc::GarbagePeriod;
 
 /// The format version, which is the first byte of a command. The second byte is one of the tags below.
 const VERSION: u8 = 1;
@@ -27,6 +29,9 @@ const CLOSE: u8 = 10;
 const SET_SUCCESSORS: u8 = 11;
 const SET_RESTORE_STATE: u8 = 12;
 const CLEAR_VERSIONS: u8 = 13;
+const ADD_GARBAGE: u8 = 14;
+const MERGE: u8 = 23;
+const SET_SPLIT_EXPIRY: u8 = 24;
 /// Encoded size of a `Write` without its changes, in bytes.
 const WRITE_HEADER_BYTES: usize = 18;
 /// Encoded size of an `Edit` without its edits, in bytes.
@@ -72,6 +77,15 @@ pub enum Command {
         /// split until its own first lease.
         floor: Timestamp,
     },
+    /// Replaces the split expiry in the descriptor, and increments the generation.
+    SetSplitExpiry {
+        /// The generation that the descriptor must have.
+        generation: Generation,
+        /// The new expiry.
+        expiry: SplitExpiry,
+    },
+    /// One step of a merge of two ranges.
+    Merge(Box<MergeCommand>),
     /// Makes every replica hash its state as of this entry, for a consistency check.
     Check {
         /// Identifies the consistency check.
@@ -97,11 +111,11 @@ pub enum Command {
     Gc {
         /// The new threshold. Reads at or below it are rejected. A value below the current threshold has no effect.
         threshold: Timestamp,
-        /// The leader's estimate of the reclaimable bytes, used to decide whether a compaction is worthwhile.
-        garbage: u64,
-        /// Whether enough keys were deleted for each replica to run tombstone GC.
-        tombstone_gc: bool,
+        /// Whether each replica runs a GC scan, after which it may compact the range.
+        scan: bool,
     },
+    /// Adds to the estimate of the range's MVCC garbage. It is usually in the entry whose writes create that garbage.
+    AddGarbage(GarbagePeriod),
     /// Replaces the successor list (docs/design/leases.md, section 8).
     SetSuccessors {
         /// The stores that campaign first, in order.
@@ -178,6 +192,10 @@ impl Command {
             Self::Split { left, right, floor } => {
                 record.u8(SPLIT).bytes(&left.encode()).bytes(&right.encode()).timestamp(*floor).finish().into()
             }
+            Self::SetSplitExpiry { generation, expiry } => {
+                record.u8(SET_SPLIT_EXPIRY).u64(generation.0).u64(expiry.0).finish().into()
+            }
+            Self::Merge(step) => step.write(record.u8(MERGE)).finish().into(),
             Self::Check { check } => record.u8(CHECK).u64(check.0).finish().into(),
             Self::DedupGc { floor_ms, records } => {
                 let mut record = record.u8(DEDUP_GC).u64(*floor_ms).u32(records.len() as u32);
@@ -186,9 +204,8 @@ impl Command {
                 }
                 record.finish().into()
             }
-            Self::Gc { threshold, garbage, tombstone_gc } => {
-                record.u8(GC).timestamp(*threshold).u64(*garbage).u8(u8::from(*tombstone_gc)).finish().into()
-            }
+            Self::Gc { threshold, scan } => record.u8(GC).timestamp(*threshold).u8(u8::from(*scan)).finish().into(),
+            Self::AddGarbage(garbage) => garbage.write(record.u8(ADD_GARBAGE)).finish().into(),
             Self::Close { at } => record.u8(CLOSE).timestamp(*at).finish().into(),
             Self::EndLease { floor } => record.u8(END_LEASE).timestamp(*floor).finish().into(),
             Self::SetRestoreState { state, at } => {
@@ -226,9 +243,14 @@ impl Command {
                 right: RangeDescriptor::decode(record.bytes()?)?,
                 floor: record.timestamp()?,
             },
+            SET_SPLIT_EXPIRY => {
+                Self::SetSplitExpiry { generation: Generation(record.u64()?), expiry: SplitExpiry(record.u64()?) }
+            }
+            MERGE => Self::Merge(Box::new(MergeCommand::read(&mut record)?)),
             CHECK => Self::Check { check: CheckId(record.u64()?) },
             DEDUP_GC => decode_dedup_gc(&mut record)?,
-            GC => Self::Gc { threshold: record.timestamp()?, garbage: record.u64()?, tombstone_gc: record.flag()? },
+            GC => Self::Gc { threshold: record.timestamp()?, scan: record.flag()? },
+            ADD_GARBAGE => Self::AddGarbage(GarbagePeriod::read(&mut record)?),
             CLOSE => Self::Close { at: record.timestamp()? },
             END_LEASE => Self::EndLease { floor: record.timestamp()? },
             SET_SUCCESSORS => Self::SetSuccessors { stores: decode_successors(record.bytes()?)? },

@@ -3,5 +3,6 @@
 pub mod command;
 pub mod edit;
 pub mod entry;
+pub mod merge;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod samples;

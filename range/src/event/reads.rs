@@ -19,7 +19,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_types::{RangeError, RangeId};
 use parking_lot::Mutex;
 
-use super::CallerId;
+use super::{CallerId, ShardId};
 use crate::concurrency::latches::LatchId;
 
 /// Backoff suggested to a caller whose read found the pool full.
@@ -52,8 +52,8 @@ pub enum ReadClass {
 pub(crate) enum Waiter {
     /// A read at the leaseholder.
     Read(CallerId),
-    /// A follower read.
-    FollowerRead(CallerId),
+    /// A follower read, which stays on this shard even if its replica moves.
+    FollowerRead(ShardId, CallerId),
     /// The request that holds this latch.
     Prefetch(LatchId),
     /// The background work of the range or the store.

@@ -97,6 +97,19 @@ impl Group {
         self.append(ctx, EntryType::EntryNormal, data, Bytes::new())
     }
 
+    /// Proposes the `Unfreeze` of a range that is frozen for a merge, and whose leader therefore has no lease.
+    ///
+    /// # Errors
+    /// This replica is not the leader, has yet to propose its `LeaseStart` or is ending its term, or raft-rs dropped
+    /// the proposal.
+    pub(crate) fn propose_without_lease(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, ProposeError> {
+        self.check_leads()?;
+        if !self.leader.as_ref().is_some_and(|leader| leader.start_proposed && !leader.ending) {
+            return Err(ProposeError::NotUsable);
+        }
+        self.append(ctx, EntryType::EntryNormal, data, Bytes::new())
+    }
+
     /// Returns whether `replica` has all of this leader's log, or lacks only entries that are probably in flight.
     #[must_use]
     pub fn is_nearly_caught_up(&self, replica: ReplicaId) -> bool {

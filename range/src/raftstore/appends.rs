@@ -35,7 +35,7 @@ impl LogAppends {
 
     /// Registers the iteration's append and returns its sequence number, or `None` if there is nothing to persist.
     pub(super) fn submit(&mut self, out: &mut IterationOutput) -> Option<AppendSeq> {
-        let seq = (!out.log_ops.is_empty() || !out.readies.is_empty()).then(|| self.allocate());
+        let seq = (!out.log_ops.is_empty() || !out.readies.is_empty() || out.has_adopted).then(|| self.allocate());
         if let Some(seq) = seq {
             self.in_flight.insert(seq, std::mem::take(&mut out.readies));
         }
@@ -58,7 +58,7 @@ impl LogAppends {
     /// Returns the append after which `ready` and all earlier log operations are durable, or `None` if they already
     /// are.
     pub(super) fn barrier(&self, ready: &GroupReady, out: &IterationOutput) -> Option<AppendSeq> {
-        if ready.log_ops.is_empty() && out.log_ops.is_empty() {
+        if ready.log_ops.is_empty() && out.log_ops.is_empty() && !out.has_adopted {
             self.in_flight.keys().next_back().copied()
         } else {
             Some(self.next())
@@ -69,6 +69,12 @@ impl LogAppends {
     pub(super) fn pop_durable(&mut self, through: AppendSeq) -> Option<Vec<(RangeId, u64)>> {
         assert!(through <= self.last, "{through:?} is reported durable, but the last append is {:?}", self.last);
         self.in_flight.first_entry().filter(|entry| *entry.key() <= through).map(|entry| entry.remove())
+    }
+
+    /// Removes the pending readies of a replica that leaves the shard, and returns the number of the latest.
+    pub(super) fn take_range(&mut self, range: RangeId) -> Option<u64> {
+        let own = self.in_flight.values_mut().flat_map(|all| all.extract_if(.., move |(other, _)| *other == range));
+        own.map(|(_, number)| number).max()
     }
 
     /// Drops the pending readies of a range whose Raft group is being replaced. The new group numbers its readies from

@@ -11,21 +11,21 @@ use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{
-    Applied, LeaseState, Replacements, Thresholds, decode_replica_id, decode_successors, encode_replica_id,
+    Applied, LeaseState, MergeState, Replacements, Thresholds, decode_replica_id, decode_successors, encode_replica_id,
 };
 use flotilla_types::{
-    Generation, Key, KeySpan, RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind,
+    Generation, KeySpan, RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry,
     StoreId, Timestamp, keys as logical,
 };
 use thiserror::Error;
 
 use super::destroy::is_tombstoned;
+use crate::gc::GcState;
 use crate::raft::LogRead;
 use crate::replica::apply::{INITIAL, RangeState};
 
-/// The boundaries of the ranges with which a cluster starts.
-pub(crate) const INITIAL_BOUNDARIES: [Key; 6] =
-    [Key::MIN, logical::META2, logical::SYSTEM, logical::SQL, logical::USER, Key::MAX];
+/// The ids of the ranges between the [`logical::INITIAL_BOUNDARIES`], in key order.
+const INITIAL_RANGES: [u64; 6] = [1, 2, 3, 4, 6, 5];
 
 /// An error that prevents the store from starting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -51,13 +51,16 @@ pub enum BootError {
     },
 }
 
-/// Builds the initial state of `local_store` in a new cluster. The cluster starts with five ranges (meta1, meta2,
-/// system, SQL and user data), each replicated on `stores`.
+/// The timestamp of the records with which a cluster starts. It is below that of any request.
+const INITIAL_RECORDS_AT: Timestamp = Timestamp::from_wall(1);
+
+/// Builds the initial state of `local_store` in a new cluster. The cluster starts with six ranges (meta1, meta2,
+/// system, SQL catalog, SQL tables and user data), each replicated on `stores`.
 ///
 /// The caller must write and flush the engine batch first, and then write the log operations.
 #[must_use]
 pub fn bootstrap(stores: &[StoreId], local_store: StoreId) -> (WriteBatch, Vec<LogOp>) {
-    let bounds = INITIAL_BOUNDARIES;
+    let bounds = logical::INITIAL_BOUNDARIES;
     let replicas = stores.iter().zip(1..).map(|(store, replica)| ReplicaDescriptor {
         replica: ReplicaId(replica),
         store: *store,
@@ -65,23 +68,24 @@ pub fn bootstrap(stores: &[StoreId], local_store: StoreId) -> (WriteBatch, Vec<L
     });
     let descriptors: Vec<_> = bounds
         .windows(2)
-        .zip(1..)
+        .zip(INITIAL_RANGES)
         .map(|(ends, range)| RangeDescriptor {
             range: RangeId(range),
             span: KeySpan { start: ends[0].clone(), end: ends[1].clone() },
             generation: Generation(1),
             replicas: replicas.clone().collect(),
             next_replica: ReplicaId(stores.len() as u64 + 1),
+            split_expiry: SplitExpiry::NONE,
         })
         .collect();
     let (mut batch, mut ops) = (WriteBatch::default(), Vec::new());
     for descriptor in &descriptors {
         if let Some(key) = logical::meta_record(&descriptor.span.start, &descriptor.span.end) {
-            mvcc::write(&mut batch, &key, Timestamp { wall: 1, logical: 0 }, Some(&descriptor.encode()), None);
+            mvcc::write(&mut batch, &key, INITIAL_RECORDS_AT, Some(&descriptor.encode()), None);
         }
         let Some(me) = descriptor.on_store(local_store) else { continue };
         let record = |record| keys::range_record(descriptor.range, record);
-        let applied = Applied { pos: INITIAL, ..Applied::default() };
+        let applied = Applied { pos: INITIAL, newest_version: INITIAL_RECORDS_AT, ..Applied::default() };
         batch.put(record(RangeRecord::Descriptor), descriptor.encode());
         batch.put(record(RangeRecord::Applied), applied.encode());
         batch.put(record(RangeRecord::Lease), LeaseState::default().encode());
@@ -224,7 +228,12 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
     let replacements = engine.get(&keys::range_record(range, RangeRecord::Replacements))?;
     let replacements =
         replacements.map(|bytes| Replacements::decode(&bytes).map(Box::new)).transpose().map_err(failed)?;
-    Ok(RangeState { descriptor, applied, lease, thresholds, successors, replacements })
+    let merge = engine.get(&keys::range_record(range, RangeRecord::Merge))?;
+    let merge = merge.map(|bytes| MergeState::decode(&bytes).map(Box::new)).transpose().map_err(failed)?;
+    let garbage = engine.get(&keys::range_record(range, RangeRecord::Garbage))?;
+    let scan = engine.get(&keys::range_record(range, RangeRecord::GcScan))?;
+    let gc = GcState::decode(garbage.as_deref(), scan.as_deref()).map_err(failed)?;
+    Ok(RangeState { descriptor, applied, lease, thresholds, gc, successors, replacements, merge })
 }
 
 /// Reads a record that every initialized replica has.
@@ -254,7 +263,7 @@ pub(crate) mod tests {
     use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::log::{LogBatch, LogStore};
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::{LogIndex, Term};
+    use flotilla_types::{Key, LogIndex, Term};
 
     use super::*;
 
@@ -287,12 +296,12 @@ pub(crate) mod tests {
         let (engine, log) = new_store();
         let found = find(&engine, &NoLog, &log.heads()).unwrap();
         let mut at = Key::MIN;
-        for found in found.values() {
+        for found in INITIAL_RANGES.map(|range| &found[&RangeId(range)]) {
             assert_eq!(found.state.descriptor.span.start, at);
             at = found.state.descriptor.span.end.clone();
             assert!(found.head.is_ok());
         }
-        assert_eq!((at, found.len()), (Key::MAX, 5));
+        assert_eq!((at, found.len()), (Key::MAX, 6));
         let start = |range: RangeId| found[&range].state.descriptor.span.start.clone();
         assert_eq!([RangeId::META1, RangeId::SYSTEM].map(start), [Key::MIN, logical::SYSTEM]);
     }

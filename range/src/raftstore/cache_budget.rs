@@ -1,6 +1,7 @@
-//! The memory budget shared by all Raft entry caches of a store (docs/design/durability.md, "Log").
+//! The memory budget shared by all Raft entry caches of a shard (docs/design/durability.md, "Log").
 //!
-//! When the budget is exceeded, the largest caches evict the entries that they keep only to serve followers faster.
+//! The shards have equal parts of the store's budget. When one is exceeded, the largest caches evict the entries that
+//! they keep only to serve followers faster.
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,8 @@
 //!
 //! - The replica applied its own removal, or a replica that applied it says so.
 //! - A message is addressed to a newer replica of the range on this store.
-//! - A consistent read of the addressing records returns a descriptor without the replica.
+//! - A consistent read of the addressing records returns a descriptor without the replica, or shows that the range
+//!   was merged into another one.
 //!
 //! ```text
 //!  live ─ one engine batch deletes the spans and writes a replica tombstone ─► destroying ─ flush ─► log removed
@@ -17,9 +18,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_storage::keys;
+use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::LogOp;
-use flotilla_storage::state::{decode_replica_id, encode_replica_id};
+use flotilla_storage::state::{ALL_REPLICAS, decode_replica_id, encode_replica_id};
 use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaId};
 
 use super::table::ReplicaTable;
@@ -70,6 +71,14 @@ impl Destroyer {
     /// Destroys a replica that has a log but no data, and writes a tombstone for all replica ids below `next`.
     pub(super) fn destroy_empty(&mut self, range: RangeId, next: ReplicaId, out: &mut IterationOutput) {
         self.write_tombstone(range, next, None, out);
+    }
+
+    /// Deletes the records of a replica whose keys another one has taken over in a merge, and writes a tombstone for
+    /// all replica ids.
+    pub(super) fn destroy_merged(&mut self, range: RangeId, out: &mut IterationOutput) {
+        // A range tombstone would slow down all reads of range records until the next compaction.
+        RangeRecord::ALL.into_iter().for_each(|record| out.batch.delete(keys::range_record(range, record)));
+        self.write_tombstone(range, ALL_REPLICAS, None, out);
     }
 
     fn write_tombstone(
@@ -143,6 +152,13 @@ pub(super) fn tombstone_covers(engine: &dyn Reader, range: RangeId, replica: Rep
     // No replica owns the record, so there is none to quarantine.
     let log = |error: &String| tracing::error!(%range, error, "cannot read a replica tombstone; check the disk");
     covers.inspect_err(log).ok()
+}
+
+/// Returns whether `current` may descend from a quorum recovery that this store has yet to apply. It then proves no
+/// merge, and the recovery still needs the data of the replicas that it replaces. An unreadable record counts too.
+pub(super) fn is_from_pending_recovery(engine: &dyn Reader, current: &RangeDescriptor) -> bool {
+    let generation = current.generation.0.to_be_bytes();
+    !engine.get(&keys::pending_recovery()).is_ok_and(|base| base.is_none_or(|base| generation[..] < base[..]))
 }
 
 /// Returns whether a readable tombstone proves that `replica` was destroyed on this store.

@@ -9,9 +9,11 @@
 //! change ranges: settings, jobs and membership changes are how an operator gets the space back.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{Account, Origin, Purpose, RangeDescriptor, RangeError, RangeRequest, StoreId};
+use parking_lot::Mutex;
 
 use super::footprint::Footprint;
 use super::table::ReplicaTable;
@@ -23,9 +25,13 @@ const QUOTAS_PER_HEADROOM: u64 = 8;
 /// How much of their quotas the accounts have used in the ranges that this store leads.
 ///
 /// An account has a quota for each [`Purpose`], so that a large `DELETE` neither blocks its user's `DROP` nor ends that
-/// user's sessions. There are thus at most three entries per user.
-#[derive(Debug, Default)]
-pub(super) struct DiskQuotas(BTreeMap<(Account, Purpose), Usage>);
+/// user's sessions. There are thus at most three entries per user. Each shard has a clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct DiskQuotas {
+    usage: Arc<Mutex<BTreeMap<(Account, Purpose), Usage>>>,
+    /// Whether this shard has added to `usage` since it last saw no full disk.
+    has_counted: bool,
+}
 
 #[derive(Debug, Default)]
 struct Usage {
@@ -45,7 +51,9 @@ impl DiskQuotas {
         request: &RangeRequest,
     ) -> Result<(), RangeError> {
         if local.is_none() && ctx.support.full_disks().is_empty() {
-            self.0.clear();
+            if std::mem::take(&mut self.has_counted) {
+                self.usage.lock().clear();
+            }
             return Ok(());
         }
         let (footprint, Origin { account, purpose, .. }) = (Footprint::of(&request.command), request.origin);
@@ -65,7 +73,9 @@ impl DiskQuotas {
             Purpose::Data if footprint.is_system_only => Purpose::FreeSpace,
             purpose => purpose,
         };
-        let usage = self.0.entry((account, purpose)).or_default();
+        self.has_counted = true;
+        let mut all = self.usage.lock();
+        let usage = all.entry((account, purpose)).or_default();
         if usage.try_add(footprint.bytes, headroom / QUOTAS_PER_HEADROOM, gc_ttl, ctx.mono) {
             Ok(())
         } else {
@@ -79,7 +89,9 @@ impl Usage {
     /// is above a quota that has shrunk.
     fn try_add(&mut self, bytes: u64, quota: u64, period: Duration, mono: Duration) -> bool {
         let (bytes, quota) = (bytes as f64, quota as f64);
-        let periods = mono.saturating_sub(std::mem::replace(&mut self.updated_at, mono)).div_duration_f64(period);
+        let periods = mono.saturating_sub(self.updated_at).div_duration_f64(period);
+        // Another shard may have read the clock later.
+        self.updated_at = self.updated_at.max(mono);
         self.bytes = (self.bytes - periods * quota.max(self.bytes)).max(0.0);
         let fits = self.bytes + bytes <= quota;
         if fits {

@@ -1,12 +1,14 @@
 //! Store-wide conditions that the I/O layer reports, and their consequences for leadership.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A store that stays suspended for this long transfers its leaderships, so that its peers can serve the ranges.
 const TRANSFER_AFTER_SUSPENSION: Duration = Duration::from_secs(5);
 /// Loads and streamed writes yield for `YIELD_TIME` after the store has received this many foreground requests within
 /// `REQUEST_PERIOD`. That is far more than the polls and heartbeats of an idle cluster.
-const MANY_REQUESTS: u32 = 100;
+const MANY_REQUESTS: u64 = 100;
 const REQUEST_PERIOD: Duration = Duration::from_millis(250);
 const YIELD_TIME: Duration = Duration::from_secs(1);
 
@@ -21,15 +23,18 @@ pub(super) struct StoreHealth {
     backlog: u8,
     /// Whether the node is CPU-bound.
     busy: bool,
-    requests: RequestCount,
+    requests: Arc<RequestCount>,
+    /// The foreground requests of this iteration, which are not in `requests` yet.
+    new_requests: u64,
 }
 
-/// Counts foreground requests in periods. Times are monotonic.
+/// Counts the foreground requests of all shards in periods. Times are monotonic, in nanoseconds. Shards that start a
+/// period at the same instant may lose a few requests.
 #[derive(Debug, Default)]
-struct RequestCount {
-    count: u32,
-    period_end: Duration,
-    is_high_until: Duration,
+pub(super) struct RequestCount {
+    count: AtomicU64,
+    period_end: AtomicU64,
+    is_high_until: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -41,6 +46,10 @@ struct Suspension {
 }
 
 impl StoreHealth {
+    pub(super) fn new(requests: Arc<RequestCount>) -> Self {
+        Self { requests, ..Self::default() }
+    }
+
     pub(super) fn set_suspended(&mut self, suspended: bool, mono: Duration) {
         let transfer_at = mono + TRANSFER_AFTER_SUSPENSION;
         self.suspension = suspended.then_some(Suspension { transfer_at, leaders_woken: false });
@@ -82,19 +91,28 @@ impl StoreHealth {
         self.busy
     }
 
-    pub(super) fn count_foreground_request(&mut self, mono: Duration) {
-        let requests = &mut self.requests;
-        if mono >= requests.period_end {
-            (requests.count, requests.period_end) = (0, mono + REQUEST_PERIOD);
+    pub(super) const fn count_foreground_request(&mut self) {
+        self.new_requests += 1;
+    }
+
+    /// Adds the iteration's requests to those of the store.
+    pub(super) fn finish_iteration(&mut self, mono: Duration) {
+        let (requests, new) = (&self.requests, std::mem::take(&mut self.new_requests));
+        if new == 0 {
+            return;
         }
-        requests.count += 1;
-        if requests.count == MANY_REQUESTS {
-            requests.is_high_until = mono + YIELD_TIME;
+        if nanos(mono) >= requests.period_end.load(Ordering::Relaxed) {
+            requests.count.store(0, Ordering::Relaxed);
+            requests.period_end.store(nanos(mono + REQUEST_PERIOD), Ordering::Relaxed);
+        }
+        let before = requests.count.fetch_add(new, Ordering::Relaxed);
+        if before < MANY_REQUESTS && before + new >= MANY_REQUESTS {
+            requests.is_high_until.store(nanos(mono + YIELD_TIME), Ordering::Relaxed);
         }
     }
 
     pub(super) fn has_many_requests(&self, mono: Duration) -> bool {
-        mono < self.requests.is_high_until
+        nanos(mono) < self.requests.is_high_until.load(Ordering::Relaxed)
     }
 
     pub(super) const fn may_campaign(&self) -> bool {
@@ -115,4 +133,8 @@ impl StoreHealth {
     pub(super) fn next_wake(&self) -> Option<Duration> {
         self.suspension.as_ref().filter(|suspension| !suspension.leaders_woken).map(|suspension| suspension.transfer_at)
     }
+}
+
+const fn nanos(time: Duration) -> u64 {
+    time.as_nanos() as u64
 }

@@ -8,24 +8,32 @@
 //!
 //! A replica id is never reused, and a store holds at most one replica of a range. A higher id for the same range on
 //! this store therefore proves that the lower one was removed.
+//!
+//! A shard claims a range id in the registry before it creates, replaces or destroys a replica without data. A split on
+//! another shard may be about to initialize that replica.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos, SplitOrigin};
-use flotilla_types::{RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId};
+use flotilla_storage::state::ALL_REPLICAS;
+use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, Timestamp};
 
 use super::appends::LogAppends;
 use super::boot::{self, BootError, Found};
 use super::cache_budget::CacheBudget;
 use super::destroy::{self, Destroyer};
 use super::disk_quota::DiskQuotas;
-use super::health::StoreHealth;
+use super::feeds::{Feeds, SharedOutboxes};
+use super::health::{RequestCount, StoreHealth};
 use super::mvcc_gc::{self, MvccGc};
+use super::peers::Peers;
 use super::reporter::Reporter;
 use super::requests::FollowerReads;
 use super::scheduler::Scheduler;
+use super::shards::{ChildClaim, NewChild, Registry, Shard};
 use super::sleep::SleepTracker;
 use super::snapshots::Snapshots;
 use super::splits::PendingSplits;
@@ -40,10 +48,11 @@ use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use crate::raft::{Ctx, LogRead, QuarantineReason, Role};
 use crate::replica::Replica;
 use crate::replica::apply::{INITIAL, SplitChild};
+use crate::util::shared_count::SharedCount;
 
 impl RaftStore {
-    /// Loads the store's replicas from the engine and from `heads`, the heads of all Raft logs. The returned effects
-    /// must be executed before the first [`step`](Self::step).
+    /// Loads the store's replicas from the engine and from `heads`, the heads of all Raft logs. Returns the shards in
+    /// order of id, each with the effects to execute before its first [`step`](Self::step).
     ///
     /// A replica whose log does not match its state, or that was found inconsistent, is quarantined. It does not
     /// prevent the start.
@@ -51,52 +60,97 @@ impl RaftStore {
     /// # Errors
     /// Fails if the engine cannot be read or is inconsistent. The store must not start then.
     pub fn boot(
-        config: RaftStoreConfig,
+        config: &RaftStoreConfig,
         engine: &dyn Reader,
-        log: Arc<dyn LogRead>,
+        log: &Arc<dyn LogRead>,
         heads: &[(RangeId, LogHead)],
         mono: Duration,
-    ) -> Result<(Self, Vec<Effect>), BootError> {
-        let found = boot::find(engine, log.as_ref(), heads)?;
-        let mut store = Self {
-            sleep: SleepTracker::new(config.store, config.group.heartbeat_interval),
-            cache_budget: CacheBudget::new(config.group.store_cache_bytes_max),
-            replicas: ReplicaTable::new(config.store, config.group, log),
+    ) -> Result<Vec<(Self, Vec<Effect>)>, BootError> {
+        let mut found = boot::find(engine, log.as_ref(), heads)?;
+        let without_state: Vec<_> = heads.iter().filter(|(range, _)| !found.contains_key(range)).copied().collect();
+        let companions = companions(&found, &without_state);
+        let mut shards = Vec::new();
+        for mut store in Self::create_shards(config, log, mono) {
+            let (registry, id) = (Arc::clone(store.registry()), store.shard.id());
+            let is_here = |range: RangeId| registry.home(last_companion(&companions, range)) == id;
+            let here: BTreeMap<_, _>;
+            (here, found) = found.into_iter().partition(|(range, _)| is_here(*range));
+            store.verdicts = Verdicts::load(engine, here.keys().copied())?;
+            let logs = without_state.iter().copied().filter(|(range, _)| is_here(*range));
+            let effects = store.start_replicas(engine, logs, here, mono);
+            shards.push((store, effects));
+        }
+        let (first, effects) = &mut shards[0];
+        effects.push(first.replicas.peers_mut().announce());
+        Ok(shards)
+    }
+
+    /// Creates the shards of a store, without replicas.
+    fn create_shards(config: &RaftStoreConfig, log: &Arc<dyn LogRead>, mono: Duration) -> Vec<Self> {
+        let RaftStoreConfig { store, boot, shards, ref group, gc } = *config;
+        let registry = Arc::new(Registry::new(shards, boot));
+        let (peers, outboxes) = (Peers::new(store), Arc::new(SharedOutboxes::new(registry.count())));
+        let (requests, disk_quotas) = (Arc::new(RequestCount::default()), DiskQuotas::default());
+        let (transfers, measurements) = (SharedCount::default(), SharedCount::default());
+        let gc_limiter = Arc::default();
+        let create = |shard: Shard| Self {
+            sleep: SleepTracker::new(store, group.heartbeat_interval),
+            cache_budget: CacheBudget::new(group.store_cache_bytes_max / shard.count()),
+            replicas: ReplicaTable::new(store, Arc::clone(group), Arc::clone(log), peers.clone()),
             scheduler: Scheduler::default(),
             appends: LogAppends::default(),
             flushes: FlushQueue::default(),
-            health: StoreHealth::default(),
-            disk_quotas: DiskQuotas::default(),
-            snapshots: Snapshots::new(config.store, config.boot),
+            health: StoreHealth::new(Arc::clone(&requests)),
+            disk_quotas: disk_quotas.clone(),
+            snapshots: Snapshots::new(store, boot, shard.id(), transfers.clone()),
             pending_splits: PendingSplits::default(),
             destroyer: Destroyer::new(mono),
             truncator: LogTruncator::default(),
-            gc: MvccGc::new(config.gc, mono),
-            reporter: Reporter::new(config.boot, mono),
+            gc: MvccGc::new(gc, Arc::clone(&gc_limiter), mono),
+            reporter: Reporter::new(shard.id(), Arc::clone(&registry), measurements.clone(), mono),
             follower_reads: FollowerReads::default(),
-            feeds: super::Feeds::default(),
-            verdicts: Verdicts::load(engine, found.keys().copied())?,
+            feeds: Feeds::new(shard.id(), Arc::clone(&registry), Arc::clone(&outboxes)),
+            verdicts: Verdicts::default(),
+            shard,
         };
-        let (mut effects, mut repairs) = (Vec::new(), Vec::new());
-        for &(range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
+        Shard::create_all(&registry, group.heartbeat_interval, mono).into_iter().map(create).collect()
+    }
+
+    /// Starts this shard's replicas: those that have only a log, and those that were found in the engine.
+    fn start_replicas(
+        &mut self,
+        engine: &dyn Reader,
+        without_state: impl Iterator<Item = (RangeId, LogHead)>,
+        found: BTreeMap<RangeId, Found>,
+        mono: Duration,
+    ) -> Vec<Effect> {
+        let (mut effects, mut repairs, mut destroyed) = (Vec::new(), Vec::new(), Vec::new());
+        for (range, head) in without_state {
+            self.replicas.note_change(range);
             if destroy::is_tombstoned(engine, range, head.replica) {
                 repairs.push(LogOp::Remove { range });
+                destroyed.push(range);
             } else if head.split_origin.is_some() {
-                store.pending_splits.insert(range, head);
+                self.pending_splits.insert(range, head);
             } else {
-                store.replicas.start_uninit(range, head, mono);
+                self.replicas.start_uninit(range, head, mono);
             }
         }
         for (range, found) in found {
-            store.start_found(range, found, mono, &mut repairs, &mut effects);
+            self.start_found(range, found, mono, &mut repairs, &mut effects);
         }
-        store.pending_splits.report_orphans(None, &store.replicas, &mut effects);
+        self.pending_splits.report_orphans(None, &self.replicas, &mut effects);
         if !repairs.is_empty() {
             // The repairs take the first sequence number, so they reach the log before anything that a group appends.
-            effects.insert(0, Effect::Append { seq: store.appends.allocate(), ops: repairs, acks: Vec::new() });
+            effects.insert(0, Effect::Append { seq: self.appends.allocate(), ops: repairs, acks: Vec::new() });
         }
-        effects.push(Effect::Peers(store.replicas.peer_stores()));
-        Ok((store, effects))
+        // No shard has stepped yet, so none needs to be notified.
+        self.publish_changes(Timestamp::ZERO, &mut Vec::new());
+        for range in destroyed {
+            // No other shard may create a log for the range before the removal of this one has been submitted.
+            self.claim(range, ALL_REPLICAS);
+        }
+        effects
     }
 
     /// Starts a replica that was found in the engine at startup, or quarantines it.
@@ -153,7 +207,7 @@ impl RaftStore {
             return self.destroy_if_older(ctx, range, to, out);
         }
         let vacant = self.replicas.uninit_id(range).is_none_or(|id| id < to && !self.snapshots.is_receiving(range));
-        if !vacant || to == ReplicaId(0) || self.destroyer.is_destroying(range) {
+        if !vacant || to == ReplicaId(0) || self.destroyer.is_destroying(range) || !self.claim(range, to) {
             return;
         }
         // An unreadable tombstone also prevents creation. Dropping the message is always safe.
@@ -168,6 +222,13 @@ impl RaftStore {
             // The replica's first response waits for its first term to be synced, which is logged after this operation.
             out.log_ops.push(LogOp::Create { range, replica: to, split_origin: None, trunc, hard });
         }
+    }
+
+    /// Claims a range whose replicas with ids below `lowest` were removed. The next step releases the range again if
+    /// the shard has no replica of it then.
+    fn claim(&mut self, range: RangeId, lowest: ReplicaId) -> bool {
+        self.replicas.note_change(range);
+        self.shard.claim(range, lowest)
     }
 
     /// Creates the child of a split that `parent` has just applied. The child's records go into the same engine batch
@@ -185,13 +246,34 @@ impl RaftStore {
         let parent_leads = replica.group().role().role == Role::Leader;
         let range = state.descriptor.range;
         let Some(me) = state.descriptor.on_store(self.replicas.store()).map(|replica| replica.replica) else { return };
-        if self.is_superseded(range, me, engine) {
+        let inherited = replica.inherited();
+        // The claim comes first, because another shard may write a tombstone until then.
+        let claim = self.registry().claim_child(self.shard.id(), range, me);
+        self.replicas.note_change(range);
+        if claim == ChildClaim::Superseded || self.is_superseded(range, me, engine) {
+            if claim == ChildClaim::Foreign {
+                self.registry().abandon_child(range);
+            }
             // This replica of the child was already removed, and any successor gets a snapshot. Nothing owns the data
             // that the parent held for the child's span.
             return destroy::delete_spans(&state.descriptor, out);
         }
         state.write_records(me, &mut out.batch);
         self.verdicts.inherit(parent, range, out);
+        let child = NewChild { me, state, origin, inherited, verdict: self.verdicts.detach(range), parent_leads };
+        if claim == ChildClaim::Foreign {
+            return self.shard.send_child(child);
+        }
+        self.start_split_child(ctx, child, out);
+        // All tables descend from one range, so its shard would otherwise get all of their ranges.
+        self.shard.request_move(range, self.registry().home(range));
+    }
+
+    /// Creates the log and the Raft group of a split child whose records are in the engine or in `out`.
+    pub(super) fn start_split_child(&mut self, ctx: &Ctx<'_>, child: NewChild, out: &mut IterationOutput) {
+        let NewChild { me, state, origin, inherited, verdict, parent_leads } = child;
+        let range = state.descriptor.range;
+        self.verdicts.attach(range, verdict);
         let head = self.pending_splits.take(range, me).unwrap_or_else(|| self.create_child_log(range, me, origin, out));
         out.post_flush.push(PostFlushAction::ClearSplitOrigin { range });
         match self.replicas.start_group(&state, me, head, self.pending_splits.proven_commit(range, me), ctx.mono) {
@@ -199,9 +281,7 @@ impl RaftStore {
                 if parent_leads {
                     group.campaign_eagerly(ctx);
                 }
-                let Some(parent) = self.replicas.get(parent) else { return };
-                let child = parent.new_child(group, state, ctx.mono);
-                out.effects.extend(self.replicas.insert(child));
+                out.effects.extend(self.replicas.insert(Replica::new_child(group, state, inherited, ctx.mono)));
                 self.scheduler.enqueue(range);
             }
             Err(reason) => {
@@ -280,6 +360,13 @@ impl RaftStore {
             }
             return out.effects.push(Effect::Discard { files });
         }
+        if let Err(overlapping) = self.shard.reserve(range, &header.descriptor.span) {
+            tracing::info!(%range, %overlapping, "rejected a snapshot that overlaps a replica on another shard");
+            let lookup = |span: KeySpan| Effect::LookupDescriptor { range: overlapping, key: span.start };
+            out.effects.extend(self.registry().span_of(overlapping).map(lookup));
+            return out.effects.push(Effect::Discard { files });
+        }
+        self.stop_absorbed(ctx, &header.descriptor, out);
         let (from, envelope) = (header.id.from, header.envelope.clone());
         self.snapshots.accept(header, files);
         if let Some(group) = self.schedule_group(range) {
@@ -305,7 +392,6 @@ impl RaftStore {
         out: &mut IterationOutput,
     ) {
         let Some(range) = self.snapshots.finish_ingest(id) else { return };
-        self.gc.on_restored(range);
         let state = match boot::load_state(engine, range) {
             Ok(state) => state,
             Err(error) => {
@@ -317,6 +403,9 @@ impl RaftStore {
         };
         let (descriptor, successors, lease) = (state.descriptor.clone(), state.successors.clone(), state.lease);
         let applied = state.applied.pos;
+        if let Some(right) = self.replicas.absorbed_by(&descriptor).map(|right| right.range) {
+            self.remove_absorbed(ctx, right, &descriptor, out);
+        }
         out.effects.extend(self.replicas.restore(range, state));
         if self.health.is_disk_full() {
             // The replaced data takes space until a compaction, and an idle store starts none by itself.
@@ -361,10 +450,21 @@ impl RaftStore {
         ctx: &Ctx<'_>,
         range: RangeId,
         current: &RangeDescriptor,
+        engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
+        if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.state().merge.is_some()) {
+            replica.on_descriptor_found(current);
+            self.scheduler.enqueue(range);
+        }
         let Some((me, local)) = self.replicas.with_data(range) else { return };
-        if current.range == range && current.generation >= local.generation && current.replica(me).is_none() {
+        // Only a merge takes its start key from a range.
+        if current.range != range && current.generation > local.generation && current.span.contains(&local.span.start) {
+            // A left replica that has yet to learn of the merge needs the data.
+            if self.replicas.left_of_frozen(range).is_none() && !destroy::is_from_pending_recovery(engine, current) {
+                self.destroy_if_older(ctx, range, ALL_REPLICAS, out);
+            }
+        } else if current.range == range && current.generation >= local.generation && current.replica(me).is_none() {
             self.destroy_if_older(ctx, range, me.next(), out);
         }
     }
@@ -385,9 +485,14 @@ impl RaftStore {
             self.destroyer.destroy_data(&replica.descriptor, next, damaged, out);
             self.verdicts.remove(range, out);
         } else if self.replicas.uninit_id(range).is_some_and(|id| id < next) && !self.snapshots.is_receiving(range) {
-            self.replicas.remove_uninit(range);
-            self.destroyer.destroy_empty(range, next, out);
-        } else if self.pending_splits.remove_orphan(range, next, &self.replicas) {
+            if self.claim(range, next) {
+                self.replicas.remove_uninit(range);
+                self.destroyer.destroy_empty(range, next, out);
+            }
+        } else if self.pending_splits.contains(range)
+            && self.claim(range, next)
+            && self.pending_splits.remove_orphan(range, next, &self.replicas)
+        {
             self.destroyer.destroy_empty(range, next, out);
         }
     }
@@ -398,25 +503,47 @@ impl RaftStore {
             // The ingestion could bring the data back after the delete. The removal will be proven again later.
             return;
         }
+        let Some(replica) = self.replicas.get(range) else { return };
+        let (descriptor, damaged) = (replica.descriptor().clone(), replica.is_damaged());
+        self.remove_initialized(ctx, range, out);
+        self.destroyer.destroy_data(&descriptor, next, damaged, out);
+    }
+
+    /// Removes an initialized replica from memory and fails its pending requests. The caller must write its tombstone.
+    pub(super) fn remove_initialized(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
         self.snapshots.cancel(range, out);
         let Some((mut replica, peers)) = self.replicas.remove(range) else { return };
         self.sleep.remove(range);
         self.reporter.activate(range, ctx.mono);
         self.scheduler.cancel_timer(range);
-        let damaged = replica.group().quarantine_reason().is_some();
+        self.cache_budget.record(range, 0);
         replica.shut_down(ctx, &mut out.effects);
         out.effects.extend(peers);
-        self.destroyer.destroy_data(replica.descriptor(), next, damaged, out);
         self.verdicts.remove(range, out);
         self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
     }
+}
+
+/// Returns, for each range that must start on the shard of another one, that other range. A pending split child belongs
+/// with its parent, and the right-hand range of a merge with the left-hand one.
+fn companions(found: &BTreeMap<RangeId, Found>, without_state: &[(RangeId, LogHead)]) -> BTreeMap<RangeId, RangeId> {
+    let merges = found.iter().filter_map(|(left, found)| Some((found.state.merge_partner()?, *left)));
+    let splits = without_state.iter().filter_map(|(child, head)| Some((*child, head.split_origin?.parent)));
+    merges.chain(splits).collect()
+}
+
+/// Follows `companions` from `range` to a range that has none.
+fn last_companion(companions: &BTreeMap<RangeId, RangeId>, range: RangeId) -> RangeId {
+    let chain = std::iter::successors(Some(range), |range| companions.get(range).copied());
+    // Each companion starts at a lower key, so only corrupt records could form a cycle.
+    chain.take(companions.len() + 1).last().unwrap_or(range)
 }
 
 #[cfg(test)]
 mod tests {
 
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::{StoreId, Timestamp};
+    use flotilla_types::StoreId;
     use raft::eraftpb::{Message, MessageType};
 
     use super::*;
@@ -443,8 +570,9 @@ mod tests {
     fn replacement_replica_votes_only_after_its_own_log_is_durable() {
         let engine = MemoryEngine::new();
         let group = Arc::new(GroupConfig::default());
-        let config = RaftStoreConfig { store: StoreId(3), boot: 1, group, gc: GcConfig::default() };
-        let (mut store, _) = RaftStore::boot(config, &engine, Arc::new(NoLog), &[], Duration::ZERO).unwrap();
+        let config = RaftStoreConfig { store: StoreId(3), boot: 1, shards: 1, group, gc: GcConfig::default() };
+        let log: Arc<dyn LogRead> = Arc::new(NoLog);
+        let (mut store, _) = RaftStore::boot(&config, &engine, &log, &[], Duration::ZERO).unwrap().remove(0);
         let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::ZERO };
         let mut step = |event| {
             store.step(vec![event], now, Readers { cached: &engine, blocking: &engine }, &SupportView::default())

@@ -1,4 +1,4 @@
-//! The raftstore: all replicas of one store, driven by one thread.
+//! The raftstore: the replicas of one store, driven by one thread for each of its shards.
 //!
 //! [`RaftStore::step`] runs one iteration:
 //!
@@ -15,6 +15,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `table`, `peers` | the replicas, and the stores that they share ranges with |
+//! | `shards` | dividing the store's replicas among several threads |
 //! | `scheduler` | the ready queue and the per-range timers |
 //! | `appends` | the log appends in flight |
 //! | `health`, `admission` | suspension, drain, disk space and load, and the requests rejected because of them |
@@ -22,10 +23,11 @@
 //! | `sleep`, `sleepers` | putting idle ranges to sleep and waking them |
 //! | `snapshots` | sending, validating and ingesting snapshots |
 //! | `splits` | split children that wait for their parent's replay after a crash |
+//! | `merges` | the flush barrier of a merge, and removing the replica that it absorbs |
 //! | `destroy` | deleting removed replicas |
 //! | `verdicts` | storing the results of consistency checks |
 //! | `truncate`, `cache_budget` | bounding the Raft logs on disk and in memory |
-//! | `mvcc_gc`, `tombstone_gc` | garbage collection of old versions |
+//! | `mvcc_gc` | garbage collection of old versions |
 //! | `feeds` | the changes and resolved timestamps that gateways poll for their watches |
 //! | `reporter` | the size and load of the leaders, and the reports for the placement driver |
 
@@ -39,18 +41,19 @@ mod feeds;
 mod footprint;
 mod health;
 mod lifecycle;
+mod merges;
 mod mvcc_gc;
 mod peers;
 mod reporter;
 mod requests;
 mod scheduler;
+mod shards;
 mod sleep;
 mod sleepers;
 mod snapshots;
 mod splits;
 mod status;
 mod table;
-mod tombstone_gc;
 mod truncate;
 mod verdicts;
 
@@ -60,7 +63,7 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::engine::nonblocking::NonBlocking;
 use flotilla_storage::log::{LogEntry, LogOp};
-use flotilla_types::{RangeChanges, RangeId, ReplicaId, ReportCursor, StoreId};
+use flotilla_types::{RangeId, ReplicaId, StoreId};
 
 use crate::event::{AppendSeq, Effect, Event, FlushMark, Now, Readers};
 use crate::flush::{FlushQueue, PostFlushAction};
@@ -69,7 +72,7 @@ use crate::iteration::IterationOutput;
 use crate::message::{Envelope, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason, Role, Support};
 pub use crate::replica::LockStats;
-use crate::replica::{MeteredReader, Replica};
+use crate::replica::{MeteredReader, Replica, SpanChange};
 use crate::stats::leader::SplitLimits;
 use crate::stats::measure::MeasureError;
 use appends::LogAppends;
@@ -83,6 +86,8 @@ pub use reporter::MEASUREMENTS_MAX;
 use reporter::Reporter;
 use requests::FollowerReads;
 use scheduler::Scheduler;
+use shards::Shard;
+pub use shards::{Registry, ShardSet};
 use sleep::SleepTracker;
 use snapshots::Snapshots;
 use splits::PendingSplits;
@@ -102,16 +107,19 @@ pub struct RaftStoreConfig {
     pub store: StoreId,
     /// How many times the store has started. It makes snapshot ids unique across restarts.
     pub boot: u32,
+    /// The number of shards, from 1 to [`ShardId::COUNT_MAX`](crate::event::ShardId::COUNT_MAX).
+    pub shards: u8,
     /// The settings of every Raft group.
     pub group: Arc<GroupConfig>,
     /// The settings of MVCC garbage collection.
     pub gc: GcConfig,
 }
 
-/// The deterministic state machine that drives all replicas of one store.
+/// The deterministic state machine that drives the replicas of one shard of a store.
 ///
 /// Create it with [`boot`](Self::boot), then call [`step`](Self::step) in a loop as [`crate::event`] describes.
 pub struct RaftStore {
+    shard: Shard,
     replicas: ReplicaTable,
     scheduler: Scheduler,
     appends: LogAppends,
@@ -145,9 +153,12 @@ impl RaftStore {
         let limited = NonBlocking::new(&metered, |_: &[u8]| metered.bytes() < ITERATION_READ_BYTES_MAX);
         let engine = Readers { cached: &limited, blocking: engine.blocking };
         let mut out = IterationOutput::default();
+        self.release_replicas(ctx, &mut out);
         self.replay_splits(ctx, engine, &mut out);
         self.sleep.start_once(ctx, &mut self.replicas);
-        for event in events {
+        self.adopt_replicas(ctx, &mut out);
+        self.feeds.run_tasks(ctx, &mut self.replicas, &mut out.effects);
+        for event in self.forward_foreign(events, &mut out) {
             self.handle_event(ctx, event, engine, &mut out);
         }
         self.run_store_timers(ctx, &mut out);
@@ -159,21 +170,26 @@ impl RaftStore {
         self.scheduler.start_after(out.last_bulk_range);
         self.feeds.finish_iteration(ctx, &mut self.replicas, &mut out);
         self.evict_entry_caches(&mut out);
-        if let Err((range, error)) = self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, &mut out)
-            && let Some(group) = self.schedule_group(range)
-        {
-            group.quarantine(ctx, QuarantineReason::Damaged(error.to_string()));
+        if self.snapshots.send_due(ctx, &mut self.replicas, &mut out) {
+            self.shard.notify_siblings(&mut out);
         }
-        self.snapshots.send_due(ctx, &mut self.replicas, &mut out);
         self.reporter.update_if_due(&mut self.replicas, ctx.mono);
         self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
+        self.health.finish_iteration(ctx.mono);
+        self.coordinate_shards(ctx, &mut out);
         self.finish(out)
+    }
+
+    /// Returns the registry that all shards of the store share.
+    #[must_use]
+    pub const fn registry(&self) -> &Arc<Registry> {
+        self.shard.registry()
     }
 
     /// Returns whether the caller should step again immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        self.scheduler.has_ready()
+        self.scheduler.has_ready() || self.has_work_for_siblings()
     }
 
     /// Returns whether the store has received many foreground requests shortly before the monotonic time `mono`.
@@ -201,6 +217,7 @@ impl RaftStore {
             self.gc.next_wake(),
             self.reporter.next_wake(),
             self.health.next_wake(),
+            self.shard.next_wake(),
             self.destroyer.next_wake(&self.replicas),
         ];
         timers.into_iter().flatten().min()
@@ -229,9 +246,9 @@ impl RaftStore {
             Event::SnapshotReceived { header, files } => self.snapshot_received(ctx, header, files, out),
             Event::Ingested(id) => self.snapshot_ingested(ctx, id, engine.blocking, out),
             Event::SnapshotSent { id, delivered } => {
-                if let Some(transfer) = self.snapshots.finish_send(id, delivered, ctx.mono)
-                    && let Some(group) = self.schedule_group(transfer.range)
-                {
+                let Some(transfer) = self.snapshots.finish_send(id, delivered, ctx.mono) else { return };
+                self.shard.notify_siblings(out);
+                if let Some(group) = self.schedule_group(transfer.range) {
                     group.report_snapshot(ctx, transfer.to, delivered);
                 }
             }
@@ -257,7 +274,9 @@ impl RaftStore {
                     self.reporter.activate(range, ctx.mono);
                 }
             }
-            Event::DescriptorFound { range, current } => self.descriptor_found(ctx, range, &current, out),
+            Event::DescriptorFound { range, current } => {
+                self.descriptor_found(ctx, range, &current, engine.blocking, out);
+            }
             Event::Pushed { range, number: push_id, result } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
                     self.feeds.on_push_result(replica, push_id, result.as_ref());
@@ -281,11 +300,12 @@ impl RaftStore {
             Event::Protections(protections) => self.gc.set_protections(protections),
             Event::GcTtls(ttls) => self.gc.set_span_ttls(ttls),
             Event::Settings(settings) => {
-                self.gc.set_ttl(settings.gc_ttl);
+                self.gc.set_settings(&settings);
                 self.reporter.set_limits(SplitLimits::of(&settings), &mut self.replicas, ctx.mono);
             }
             Event::DiskHeadroom(headroom) => self.health.set_disk_headroom(headroom),
             Event::Backlog(percent) => self.health.set_backlog(percent),
+            Event::HandOver { range, to } => self.shard.request_move(range, to),
             Event::Busy(busy) => self.health.set_busy(busy),
         }
     }
@@ -320,6 +340,7 @@ impl RaftStore {
                     group.receive_release(ctx, replica, term);
                 }
             }
+            PeerMessage::Merge(message) => self.handle_merge_message(ctx, from, *message, out),
             PeerMessage::Removed { range, next } => self.destroy_if_older(ctx, range, next, out),
         }
     }
@@ -408,14 +429,23 @@ impl RaftStore {
                     self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
                 }
                 PostFlushAction::AcknowledgeVerdict => self.verdicts.flushed(),
-                PostFlushAction::RemoveLog { range } => self.destroyer.flushed(range, &self.replicas, out),
+                PostFlushAction::MergeBarrier { range, attempt, leader } => {
+                    self.barrier_flushed(range, attempt, leader, out);
+                }
+                PostFlushAction::RemoveLog { range } => {
+                    self.destroyer.flushed(range, &self.replicas, out);
+                    self.replicas.note_change(range);
+                }
                 PostFlushAction::ClearSplitOrigin { range } => {
                     if self.replicas.get(range).is_some() {
                         out.log_ops.push(LogOp::ClearSplitOrigin { range });
                     }
                 }
-                PostFlushAction::PublishGc { range, raised } => {
-                    self.gc.threshold_flushed(range, raised, &self.replicas, out);
+                PostFlushAction::PublishGc { range, threshold, garbage } => {
+                    // A quarantined replica is skipped, because compacting a corrupt SST would stop the whole engine.
+                    // Keys that a merge has added since have a flushed threshold that is at least as high.
+                    let descriptor = self.replicas.get_healthy(range).map(Replica::descriptor);
+                    out.effects.extend(descriptor.and_then(|it| mvcc_gc::publish(it, threshold, garbage)));
                 }
             }
         }
@@ -442,10 +472,12 @@ impl RaftStore {
             self.sleep.wake_leaders();
         }
         self.destroyer.look_up_unstartable(ctx.mono, &self.replicas, out);
-        self.sleep.wake_slowly(self.gc.check_sleeping_leaders(ctx, &self.replicas));
+        self.sleep.wake_slowly(self.gc.check_sleeping_leaders(ctx, self.health.is_disk_full(), &self.replicas));
         self.sleep.wake_queued(ctx, &mut self.replicas, &mut self.scheduler);
-        if let Some(range) = self.gc.estimate(ctx, self.health.is_disk_full(), &mut self.replicas, out) {
-            self.wake(ctx, range);
+        if let Some(range) = self.gc.scan(ctx, &self.health, &mut self.replicas, &self.snapshots, out) {
+            if self.replicas.get(range).is_some_and(Replica::has_unreported_garbage) {
+                self.wake(ctx, range);
+            }
             self.scheduler.enqueue(range);
         }
     }
@@ -544,8 +576,8 @@ impl RaftStore {
         self.send(ctx, range, ready.sends, out);
     }
 
-    /// Applies committed entries. The replica pauses after a split, so that the child is created before later entries
-    /// are applied. An entry that cannot be applied quarantines the replica.
+    /// Applies committed entries. The replica pauses after a split or a merge, so that the other replica is created or
+    /// removed before later entries are applied. An entry that cannot be applied quarantines the replica.
     fn apply(
         &mut self,
         ctx: &Ctx<'_>,
@@ -554,20 +586,30 @@ impl RaftStore {
         engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
-        while !entries.is_empty()
-            && let Some(replica) = self.replicas.get_mut(range)
-        {
-            let descriptor = replica.descriptor();
+        while !entries.is_empty() {
+            let holds_partner = self.holds_merge_partner(range);
+            let Some(replica) = self.replicas.get_mut(range) else { return };
+            let (descriptor, partner) = (replica.descriptor(), replica.merge_partner());
             let (generation, replicas_before) = (descriptor.generation, descriptor.replicas.clone());
-            let (count, child) = replica.apply_committed(ctx, entries, out).unwrap_or_else(|reason| {
+            let (count, change) = replica.apply_committed(ctx, entries, holds_partner, out).unwrap_or_else(|reason| {
                 replica.group_mut().quarantine(ctx, QuarantineReason::Damaged(reason));
                 (entries.len(), None)
             });
             entries = &entries[count..];
             out.entries_applied += count as u64;
+            self.shard.count_applied(range, count);
             let descriptor_changed = replica.descriptor().generation != generation;
-            if let Some(child) = child {
-                self.create_split_child(ctx, range, *child, engine, out);
+            let partner_changed = replica.merge_partner() != partner;
+            match change {
+                Some(SpanChange::Split(child)) => self.create_split_child(ctx, range, *child, engine, out),
+                Some(SpanChange::Merge(right)) => {
+                    let merged = replica.descriptor().clone();
+                    self.remove_absorbed(ctx, right, &merged, out);
+                }
+                None => {}
+            }
+            if partner_changed {
+                self.replicas.note_change(range);
             }
             if descriptor_changed {
                 self.descriptor_applied(ctx, range, &replicas_before, out);
@@ -611,11 +653,12 @@ impl RaftStore {
         replica.resume_confirmed_reads(ctx, &mut out.effects);
         self.snapshots.discard_if_rejected(range, out);
         destroy::look_up_if_leaderless(ctx, replica, out);
-        let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, self.health.is_disk_full(), replica);
+        let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, replica);
         if self.sleep.update(ctx, replica, keep_awake, &mut self.scheduler) {
             // An empty log takes no memory, and a sleeping range has no heartbeats that would trigger a truncation.
             self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
         }
+        self.gc.observe(ctx, replica);
         self.cache_budget.record(range, replica.group().cached_bytes());
         out.awaits_log |= replica.group().awaits_log();
         if let Some(reason) = replica.take_new_quarantine() {
@@ -712,143 +755,5 @@ impl RaftStore {
                 self.scheduler.enqueue(range);
             }
         }
-    }
-}
-
-/// Status and metrics.
-impl RaftStore {
-    /// Returns the status of every initialized replica, ordered by range id.
-    #[must_use]
-    pub fn status(&self) -> Vec<RangeStatus> {
-        let mut status: Vec<_> = self.replicas.iter().map(RangeStatus::of).collect();
-        status.sort_unstable_by_key(|range| range.descriptor.range);
-        status
-    }
-
-    /// Returns the status of a range, or `None` if the store has no initialized replica of it.
-    #[must_use]
-    pub fn status_of(&self, range: RangeId) -> Option<RangeStatus> {
-        self.replicas.get(range).map(RangeStatus::of)
-    }
-
-    /// Answers a poll of the placement driver: returns one page of the ranges that this store leads and that changed
-    /// after `cursor`. `mono` is the monotonic time. The call wakes no range, and its cost does not depend on the
-    /// number of idle ranges.
-    pub fn range_changes(&mut self, cursor: ReportCursor, mono: Duration) -> RangeChanges {
-        self.reporter.update_if_due(&mut self.replicas, mono);
-        RangeChanges { unhealthy: self.unhealthy_replicas(), ..self.reporter.changes(cursor, &self.replicas) }
-    }
-
-    /// Returns the number of initialized replicas.
-    #[must_use]
-    pub fn replica_count(&self) -> usize {
-        self.replicas.len()
-    }
-
-    /// Returns the number of replicas that are Raft leaders.
-    #[must_use]
-    pub fn leader_count(&self) -> usize {
-        self.replicas.leaders().len()
-    }
-
-    /// Returns the number of leaders whose statistics are still changing. The cost of a poll is proportional to it.
-    #[must_use]
-    pub fn active_leader_count(&self) -> usize {
-        self.reporter.active_count()
-    }
-
-    /// Returns the number of sleeping replicas.
-    #[must_use]
-    pub fn asleep_count(&self) -> usize {
-        self.sleep.asleep_count()
-    }
-
-    /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so
-    /// only awake leaders count.
-    #[must_use]
-    pub fn lock_stats(&self) -> LockStats {
-        self.awake_leaders().map(Replica::lock_stats).fold(LockStats::default(), LockStats::merge)
-    }
-
-    /// Returns the longest time for which an awake leader on this store has not advanced its closed timestamp.
-    /// Followers can serve reads that are older than this plus `CLOSED_TIMESTAMP_LAG`.
-    #[must_use]
-    pub fn max_closed_timestamp_stall(&self, mono: Duration) -> Duration {
-        let leaders = self.awake_leaders().filter(|leader| leader.group().usable());
-        leaders.map(|leader| leader.closed_timestamp_stall(mono)).max().unwrap_or_default()
-    }
-
-    /// Returns the number of voters that are far behind their leaders on this store. Until they catch up, their ranges
-    /// tolerate fewer failures.
-    #[must_use]
-    pub fn lagging_voters(&self) -> usize {
-        let awake = self.awake_leaders().map(|leader| {
-            let others = leader.descriptor().voters_incoming().filter(|voter| voter.replica != leader.id());
-            others.filter(|voter| !leader.has_caught_up(voter.replica)).count()
-        });
-        awake.sum::<usize>() + self.sleep.lagging_voters()
-    }
-
-    /// Returns the ranges whose replica on this store has no working leader: it supports none, or is itself a leader
-    /// that no quorum of stores supports. Quarantined replicas are left out. The call wakes no range, and visits only
-    /// the ranges that are awake or leaderless.
-    pub fn leaderless(&self, support: &dyn Support) -> impl Iterator<Item = RangeId> {
-        let store = self.replicas.store();
-        let has_leader = move |replica: &Replica| match replica.group().role().role {
-            Role::Leader => {
-                replica.descriptor().is_quorum(|voter| voter.store == store || support.is_supported_by(voter.store))
-            }
-            Role::Follower => replica.group().lead_support().is_some_and(|lead| support.supports(lead.leader_store)),
-            Role::Candidate => false,
-        };
-        let is_leaderless = move |range: &RangeId| self.replicas.get_healthy(*range).is_some_and(|r| !has_leader(r));
-        self.sleep.awake().filter(is_leaderless).chain(self.sleep.awaiting_election())
-    }
-
-    /// Returns the number of ranges that a drain still waits for. These have a voter on another store, and are either
-    /// led here or hold requests that wait for the next leader.
-    #[must_use]
-    pub fn transferable_leaders(&self) -> usize {
-        let in_use =
-            |replica: &Replica| replica.group().role().role == Role::Leader || replica.has_requests_awaiting_leader();
-        let has_other_voter = |replica: &Replica| {
-            replica.descriptor().voters_incoming().any(|voter| voter.store != self.replicas.store())
-        };
-        self.replicas.iter().filter(|replica| in_use(replica) && has_other_voter(replica)).count()
-    }
-
-    /// Returns the replicas that must be replaced although their stores are live: quarantined replicas on this store,
-    /// and followers whose apply checksum differs from that of a leader on this store.
-    #[must_use]
-    pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
-        let unstartable = self.replicas.unstartable().map(|replica| (replica.descriptor.range, replica.id));
-        let mut unhealthy: Vec<_> = unstartable.collect();
-        for replica in self.replicas.suspects() {
-            let range = replica.descriptor().range;
-            unhealthy.extend(replica.group().quarantine_reason().map(|_| (range, replica.id())));
-            if replica.group().usable() {
-                unhealthy.extend(replica.diverged_followers().into_iter().map(|follower| (range, follower)));
-            }
-        }
-        unhealthy.extend(self.pending_splits.orphans(&self.replicas).map(|(range, head)| (range, head.replica)));
-        unhealthy
-    }
-
-    /// Returns the status of the replicas that reject requests because their range has diverged. Quarantined replicas
-    /// are left out.
-    #[must_use]
-    pub fn diverged_ranges(&self) -> Vec<RangeStatus> {
-        let diverged = self.replicas.iter().filter(|replica| replica.is_diverged());
-        diverged.map(RangeStatus::of).filter(|status| !status.is_quarantined).collect()
-    }
-
-    /// Returns whether everything written for [`Event::Inconsistent`] and [`Event::Diverged`] would survive a crash.
-    #[must_use]
-    pub const fn verdicts_are_durable(&self) -> bool {
-        self.verdicts.are_durable()
-    }
-
-    fn awake_leaders(&self) -> impl Iterator<Item = &Replica> {
-        self.sleep.awake().filter(|range| self.replicas.is_leader(*range)).filter_map(|range| self.replicas.get(range))
     }
 }

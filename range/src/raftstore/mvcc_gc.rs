@@ -1,34 +1,39 @@
-//! The store-wide part of MVCC garbage collection (docs/design/durability.md, "MVCC garbage collection").
+//! The part of MVCC garbage collection that the ranges share (docs/design/durability.md, "MVCC garbage collection").
 //!
-//! Leaders raise their GC thresholds (`replica::leader::gc`) with the settings and protected timestamps held here. Once
-//! a threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan.
+//! - It holds the settings and the protected timestamps with which leaders raise their GC thresholds
+//!   (`replica::leader::gc`).
+//! - It wakes the sleeping leaders whose garbage has become collectable. They have no timers, and a range whose data
+//!   was deleted may never receive another request. Ranges without garbage are never visited.
+//! - It paces the GC scans (`replica::gc_scan`), one range after the other.
 //!
-//! A sleeping leader has no timers, and a range whose data was deleted may never receive another request. The store
-//! therefore scans sleeping ranges for garbage, and wakes those whose garbage has become collectable. While a disk is
-//! nearly full, it scans faster, wakes a range as soon as it has garbage of any age, and raises thresholds more often.
+//! The lists of ranges here are only hints. `observe` adds a range whenever it is processed, and a range that has left
+//! or has no more work is dropped when its turn comes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_storage::engine::EngineError;
-use flotilla_types::{GcTtls, Protections, RangeDescriptor, RangeId, Timestamp};
+use flotilla_types::{GcTtls, Protections, RangeDescriptor, RangeId, RangeSettings, Timestamp};
 
+use super::health::StoreHealth;
 use super::snapshots::Snapshots;
 use super::table::ReplicaTable;
-use super::tombstone_gc::{PAGE_INTERVAL, TombstoneGc};
 use crate::event::Effect;
-use crate::flush::RaisedThreshold;
-use crate::gc::{GcConfig, max_threshold};
+use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
-use crate::replica::Replica;
+use crate::rate::{RateLimiter, StoreLoad};
+use crate::replica::{PageStatus, Replica};
+use crate::util::hash::RangeSet;
 
-/// The pause between two pages of the scan of sleeping ranges, unless a disk is nearly full.
-const IDLE_PAGE_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest GC interval while a disk is nearly full.
 const LOW_SPACE_INTERVAL: Duration = Duration::from_secs(15);
+/// The pause after a page of a scan could not be read or used.
+const PAGE_RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How often a page in the read pool is polled. A finished page causes an iteration, but a cancelled one does not.
+const PAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The garbage collection state that all ranges of a store share.
+/// The garbage collection state that the ranges share.
 pub(super) struct MvccGc {
     config: GcConfig,
     /// The configured interval. That of `config` is shorter while a disk is nearly full.
@@ -39,30 +44,40 @@ pub(super) struct MvccGc {
     span_ttls: GcTtls,
     /// Whether `config` has the cluster's TTL.
     ttl_is_known: bool,
-    tombstones: TombstoneGc,
+    is_disk_full: bool,
     /// Whether the disk of this store or of a live peer is nearly full. A peer holds the same garbage, and depends on
     /// the leaders here to raise the threshold.
     low_on_space: bool,
-    /// The leaders that have yet to estimate their garbage, and when the next page is read.
-    estimate_queue: VecDeque<RangeId>,
-    next_estimate_at: Duration,
-    /// When `check_sleeping_leaders` is next due.
-    next_check_at: Duration,
+    /// The sleeping leaders that will have enough garbage once it is older than the TTL.
+    sleeping: BTreeSet<RangeId>,
+    /// When `check_sleeping_leaders` last examined them.
+    checked_at: Duration,
+    /// The replicas with a scan to run, in order and as a set. Only the first one reads.
+    scans: VecDeque<RangeId>,
+    queued: RangeSet,
+    next_page_at: Duration,
+    scan_bytes_per_second: u64,
+    limiter: Arc<RateLimiter>,
 }
 
 impl MvccGc {
-    pub(super) fn new(config: GcConfig, mono: Duration) -> Self {
+    /// `limiter` must be the same for all ranges of the store.
+    pub(super) fn new(config: GcConfig, limiter: Arc<RateLimiter>, mono: Duration) -> Self {
         Self {
             config,
             interval: config.interval,
             protections: Protections::default(),
             span_ttls: GcTtls::default(),
             ttl_is_known: false,
-            tombstones: TombstoneGc::default(),
+            is_disk_full: false,
             low_on_space: false,
-            estimate_queue: VecDeque::new(),
-            next_estimate_at: mono,
-            next_check_at: mono + config.interval,
+            sleeping: BTreeSet::new(),
+            checked_at: mono,
+            scans: VecDeque::new(),
+            queued: RangeSet::default(),
+            next_page_at: mono,
+            scan_bytes_per_second: RangeSettings::DEFAULT.gc_bytes_per_second,
+            limiter,
         }
     }
 
@@ -70,8 +85,9 @@ impl MvccGc {
         self.protections = protections;
     }
 
-    pub(super) const fn set_ttl(&mut self, ttl: Duration) {
-        (self.config.ttl, self.ttl_is_known) = (ttl, true);
+    pub(super) const fn set_settings(&mut self, settings: &RangeSettings) {
+        (self.config.ttl, self.ttl_is_known) = (settings.gc_ttl, true);
+        self.scan_bytes_per_second = settings.gc_bytes_per_second;
     }
 
     pub(super) fn set_span_ttls(&mut self, ttls: GcTtls) {
@@ -87,152 +103,136 @@ impl MvccGc {
         GcConfig { ttl: self.span_ttls.of(&replica.descriptor().span, self.config.ttl), ..self.config }
     }
 
+    fn rules(&self, ctx: &Ctx<'_>, replica: &Replica) -> GcRules<'_> {
+        let is_disk_full = self.low_on_space && replica.has_full_disk(ctx, self.is_disk_full);
+        GcRules { config: self.config_of(replica), protections: &self.protections, is_disk_full }
+    }
+
     /// Runs a leader's periodic work, which includes proposing a higher GC threshold.
     pub(super) fn run_maintenance(&self, ctx: &Ctx<'_>, replica: &mut Replica, out: &mut IterationOutput) {
         // Without the cluster's TTL, proceed as if the protections had never been read, which raises no threshold.
         let unread = Protections::default();
         let protections = if self.ttl_is_known { &self.protections } else { &unread };
-        replica.run_maintenance(ctx, &self.config_of(replica), protections, &mut out.effects);
+        let rules = GcRules { protections, ..self.rules(ctx, replica) };
+        replica.run_maintenance(ctx, &rules, &mut out.effects);
     }
 
-    /// Publishes a threshold that is now durable, and schedules the tombstone GC scan if the leader requested one.
-    pub(super) fn threshold_flushed(
-        &mut self,
-        range: RangeId,
-        raised: RaisedThreshold,
-        replicas: &ReplicaTable,
-        out: &mut IterationOutput,
-    ) {
-        // A quarantined replica is skipped, because compacting a corrupt SST would stop the whole engine.
-        if let Some(replica) = replicas.get_healthy(range) {
-            // The threshold applies to the current span. Keys that were split off in the meantime wait for their own
-            // range's next threshold.
-            //
-            // HAZARD: range merges must not widen the span here, because the other half's threshold may not be flushed.
-            out.effects.extend(publish(replica.descriptor(), raised.threshold, raised.garbage));
+    /// Returns whether a leader must be awake to raise its threshold.
+    pub(super) fn keeps_awake(&self, ctx: &Ctx<'_>, replica: &Replica) -> bool {
+        self.ttl_is_known && replica.is_gc_due(ctx, &self.rules(ctx, replica))
+    }
+
+    /// Records the work that a replica needs from the store. Called whenever it has been processed.
+    pub(super) fn observe(&mut self, ctx: &Ctx<'_>, replica: &Replica) {
+        let range = replica.descriptor().range;
+        if replica.needs_gc_scan() && self.queued.insert(range) {
+            self.scans.push_back(range);
         }
-        if raised.tombstone_gc {
-            self.tombstones.add(range, raised.threshold);
+        if self.sleeps_on_garbage(ctx, replica) {
+            self.sleeping.insert(range);
         }
     }
 
-    /// Advances tombstone GC, if it has work that is due. The error names the range that could not be read.
-    pub(super) fn collect_tombstones(
+    fn sleeps_on_garbage(&self, ctx: &Ctx<'_>, replica: &Replica) -> bool {
+        replica.is_asleep() && replica.state().gc.has_garbage() && replica.has_enough_garbage(&self.rules(ctx, replica))
+    }
+
+    /// Returns the sleeping leaders that must be woken to raise their thresholds, twice per GC interval.
+    pub(super) fn check_sleeping_leaders(
         &mut self,
         ctx: &Ctx<'_>,
+        is_disk_full: bool,
         replicas: &ReplicaTable,
-        snapshots: &Snapshots,
-        out: &mut IterationOutput,
-    ) -> Result<(), (RangeId, EngineError)> {
-        self.tombstones.run(ctx, replicas, snapshots, out)
-    }
-
-    /// Records that a Raft snapshot has replaced the data of a range.
-    pub(super) fn on_restored(&mut self, range: RangeId) {
-        self.tombstones.on_restored(range);
-    }
-
-    /// Once per GC interval, queues the sleeping leaders that have not estimated their garbage, and returns those that
-    /// must be woken to raise their thresholds.
-    pub(super) fn check_sleeping_leaders(&mut self, ctx: &Ctx<'_>, replicas: &ReplicaTable) -> Vec<RangeId> {
-        if ctx.mono < self.next_check_at {
+    ) -> Vec<RangeId> {
+        let low_on_space = is_disk_full || ctx.support.full_disks().keys().any(|peer| ctx.support.supports(*peer));
+        if low_on_space && !self.low_on_space {
+            // Less garbage is enough from now on.
+            self.sleeping.extend(replicas.leaders());
+        }
+        (self.is_disk_full, self.low_on_space) = (is_disk_full, low_on_space);
+        self.config.interval = if low_on_space { self.interval.min(LOW_SPACE_INTERVAL) } else { self.interval };
+        if self.next_check().is_none_or(|at| ctx.mono < at) {
             return Vec::new();
         }
-        self.next_check_at = ctx.mono + self.config.interval;
-        let sleeping = || replicas.leaders().filter_map(|range| replicas.get(range)).filter(|it| it.is_asleep());
-        let range_of = |replica: &Replica| replica.descriptor().range;
-        if self.estimate_queue.is_empty() && !self.low_on_space {
-            self.estimate_queue.extend(sleeping().filter(|replica| replica.is_scanning_for_garbage()).map(range_of));
-        }
-        // Garbage that a scan finds below the threshold is not counted, and so would not trigger a compaction.
-        let is_being_scanned = |range: &RangeId| !self.low_on_space && self.estimate_queue.front() == Some(range);
-        let due = sleeping().filter(|replica| self.is_due(ctx, replica)).map(range_of);
-        due.filter(|range| !is_being_scanned(range)).collect()
+        self.checked_at = ctx.mono;
+        let mut sleeping = std::mem::take(&mut self.sleeping);
+        sleeping.retain(|range| replicas.get(*range).is_some_and(|replica| self.sleeps_on_garbage(ctx, replica)));
+        self.sleeping = sleeping;
+        let is_due = |range: &RangeId| replicas.get(*range).is_some_and(|replica| self.keeps_awake(ctx, replica));
+        self.sleeping.iter().copied().filter(is_due).collect()
     }
 
-    /// Returns whether a leader knows of enough garbage that is older than the TTL and not protected.
-    fn is_due(&self, ctx: &Ctx<'_>, replica: &Replica) -> bool {
-        let protected = self.protections.min_timestamp(&replica.descriptor().span);
-        // Only idle ranges are checked, and they have no locks.
-        let config = self.config_of(replica);
-        let threshold = max_threshold(ctx.now.min(self.protections.as_of), config.ttl, protected, None);
-        self.ttl_is_known && replica.is_gc_due(&config, threshold)
+    fn next_check(&self) -> Option<Duration> {
+        (!self.sleeping.is_empty()).then(|| self.checked_at + self.config.interval / 2)
     }
 
-    /// Lets one leader read one page to estimate its garbage, even if it is asleep. Returns the range if it must be
-    /// woken: to raise its GC threshold, or because the read failed and quarantined it.
-    pub(super) fn estimate(
+    /// Writes the page that the read pool has finished, and starts the next one if the rate limit allows it. Call it
+    /// before the iteration applies entries. Returns the range if its pass has ended or failed, so that it must be
+    /// processed.
+    pub(super) fn scan(
         &mut self,
         ctx: &Ctx<'_>,
-        disk_full: bool,
+        health: &StoreHealth,
         replicas: &mut ReplicaTable,
+        snapshots: &Snapshots,
         out: &mut IterationOutput,
     ) -> Option<RangeId> {
-        let low_on_space = disk_full || ctx.support.full_disks().keys().any(|peer| ctx.support.supports(*peer));
-        if std::mem::replace(&mut self.low_on_space, low_on_space) != low_on_space {
-            self.estimate_queue.clear();
-            self.config.interval = if low_on_space { self.interval.min(LOW_SPACE_INTERVAL) } else { self.interval };
+        while let Some(range) = self.scans.front()
+            && !replicas.get(*range).is_some_and(Replica::needs_gc_scan)
+        {
+            self.queued.remove(range);
+            self.scans.pop_front();
         }
-        match self.next_estimate() {
-            Some(at) if at <= ctx.mono && low_on_space => self.estimate_in_turn(ctx, disk_full, replicas, out),
-            Some(at) if at <= ctx.mono => self.estimate_first(ctx, replicas, out),
-            _ => None,
-        }
-    }
-
-    /// Serves the leaders round-robin, so that the garbage of any range is found soon.
-    fn estimate_in_turn(
-        &mut self,
-        ctx: &Ctx<'_>,
-        disk_full: bool,
-        replicas: &mut ReplicaTable,
-        out: &mut IterationOutput,
-    ) -> Option<RangeId> {
-        self.next_estimate_at = ctx.mono + PAGE_INTERVAL;
-        let Some(range) = self.estimate_queue.pop_front() else {
-            self.estimate_queue.extend(replicas.leaders());
-            return None;
-        };
-        let replica = replicas.get_mut(range).filter(|replica| replica.has_full_disk(ctx, disk_full))?;
-        if replica.scan_for_garbage(ctx, &self.config_of(replica), &mut out.effects) {
-            self.estimate_queue.push_back(range);
-        }
-        (replica.has_enough_garbage(&self.config) || !replica.group().usable()).then_some(range)
-    }
-
-    /// Scans one range after the other, so that each is woken only once, with a complete estimate.
-    fn estimate_first(
-        &mut self,
-        ctx: &Ctx<'_>,
-        replicas: &mut ReplicaTable,
-        out: &mut IterationOutput,
-    ) -> Option<RangeId> {
-        self.next_estimate_at = ctx.mono + IDLE_PAGE_INTERVAL;
-        let range = self.estimate_queue.pop_front()?;
+        let range = *self.scans.front()?;
         let replica = replicas.get_mut(range)?;
-        if replica.scan_for_garbage(ctx, &self.config_of(replica), &mut out.effects) {
-            self.estimate_queue.push_front(range);
+        if snapshots.is_receiving(range) {
+            replica.cancel_gc_page();
+            self.scans.rotate_left(1);
+            self.next_page_at = self.next_page_at.max(ctx.mono + PAGE_RETRY_AFTER);
+            return None;
         }
-        replica.group().quarantine_reason().map(|_| range)
+        // Deletes are foreground requests too. A scan that yielded to them after it has fallen behind would never catch
+        // up, and its work is at most a few times theirs.
+        let yields = !replica.is_gc_scan_behind() && !self.is_disk_full;
+        match replica.poll_gc_page(ctx, out) {
+            Some(PageStatus::Reading) => {
+                self.next_page_at = ctx.mono + PAGE_POLL_INTERVAL;
+                return None;
+            }
+            Some(PageStatus::Failed) => {
+                self.next_page_at = ctx.mono + PAGE_RETRY_AFTER;
+                return Some(range);
+            }
+            Some(PageStatus::Written { cost, is_last }) => {
+                let load = StoreLoad { backlog: health.backlog(), has_many_requests: yields && ctx.has_many_requests };
+                let rate = load.limit(self.scan_bytes_per_second);
+                self.next_page_at = ctx.mono + self.limiter.reserve(cost, rate, ctx.mono);
+                if is_last {
+                    self.scans.rotate_left(1);
+                    return Some(range);
+                }
+            }
+            None => {}
+        }
+        if self.next_page_at <= ctx.mono {
+            replica.start_gc_page(&mut out.effects);
+            self.next_page_at = ctx.mono + PAGE_POLL_INTERVAL;
+        }
+        None
     }
 
-    /// Returns whether an idle leader must stay awake to raise its threshold. If one of the range's disks is nearly
-    /// full, it also stays awake until its garbage is older than the GC TTL.
-    pub(super) fn keeps_awake(&self, ctx: &Ctx<'_>, disk_full: bool, replica: &Replica) -> bool {
-        self.is_due(ctx, replica) || (replica.has_full_disk(ctx, disk_full) && replica.has_enough_garbage(&self.config))
-    }
-
-    fn next_estimate(&self) -> Option<Duration> {
-        (self.low_on_space || !self.estimate_queue.is_empty()).then_some(self.next_estimate_at)
+    /// Returns the number of replicas that wait for a scan or are running one.
+    pub(super) fn pending_scans(&self) -> usize {
+        self.scans.len()
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        [self.tombstones.next_wake(), self.next_estimate(), Some(self.next_check_at)].into_iter().flatten().min()
+        (!self.scans.is_empty()).then_some(self.next_page_at).into_iter().chain(self.next_check()).min()
     }
 }
 
 /// Returns the effect that publishes a durable GC threshold, or `None` if the range has no threshold yet. `garbage` is
-/// the estimated number of bytes below the threshold, or 0 if unknown.
+/// the number of bytes that a scan has found below the threshold, or 0.
 pub(super) fn publish(descriptor: &RangeDescriptor, threshold: Timestamp, garbage: u64) -> Option<Effect> {
     (threshold > Timestamp::ZERO).then(|| Effect::PublishGc { span: descriptor.span.clone(), threshold, garbage })
 }

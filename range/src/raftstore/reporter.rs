@@ -5,48 +5,58 @@
 //! poll to detect changes. An idle range therefore costs nothing. Visiting a leader reads its state and never wakes it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{RangeChanges, RangeId, ReportCursor};
+use flotilla_types::RangeId;
 
+use super::shards::Registry;
 use super::table::ReplicaTable;
-use crate::event::Effect;
+use crate::event::{Effect, ShardId};
 use crate::iteration::IterationOutput;
 use crate::replica::Replica;
-use crate::stats::changes::ChangeLog;
 use crate::stats::leader::SplitLimits;
 use crate::stats::measure::{MeasureJob, Measurement};
 use crate::util::hash::RangeSet;
+use crate::util::shared_count::SharedCount;
 
 /// The interval at which the active leaders are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of measurements in progress. Each holds an engine snapshot.
+/// The maximum number of measurements in progress on a store. Each holds an engine snapshot.
 pub const MEASUREMENTS_MAX: usize = 8;
 
-/// The store-wide state for range statistics.
+/// The state for the statistics of one shard's ranges.
 pub(super) struct Reporter {
     limits: SplitLimits,
-    changes: ChangeLog,
+    /// Holds the reports of all shards.
+    registry: Arc<Registry>,
     /// The active leaders, and the ranges that lost leadership since the last update.
     active: RangeSet,
     /// The start of the current interval.
     updated_at: Duration,
     /// The ranges that wanted a measurement at the last update. Oversized ranges come first.
     to_measure: VecDeque<RangeId>,
-    measurements_started: u64,
-    measurements_running: usize,
+    /// The number of the latest measurement. Its lowest bits are the shard, so numbers are unique on the store.
+    last_measurement: u64,
+    /// Shared by all shards, because a measurement may end on another one than it started on.
+    measurements_running: SharedCount,
 }
 
 impl Reporter {
-    pub(super) fn new(boot: u32, mono: Duration) -> Self {
+    pub(super) fn new(
+        shard: ShardId,
+        registry: Arc<Registry>,
+        measurements_running: SharedCount,
+        mono: Duration,
+    ) -> Self {
         Self {
             limits: SplitLimits::NONE,
-            changes: ChangeLog::new(boot),
+            registry,
             active: RangeSet::default(),
             updated_at: mono,
             to_measure: VecDeque::new(),
-            measurements_started: 0,
-            measurements_running: 0,
+            last_measurement: u64::from(shard.0),
+            measurements_running,
         }
     }
 
@@ -74,6 +84,20 @@ impl Reporter {
             self.updated_at = mono;
         }
         self.active.insert(range);
+    }
+
+    /// Stops visiting a replica that leaves the shard, and returns the size limit that applied to it. Its report stays.
+    pub(super) fn detach(&mut self, range: RangeId) -> u64 {
+        self.active.remove(&range);
+        self.limits.bytes
+    }
+
+    /// Takes over a replica from another shard, whose size limit was `size_limit`.
+    pub(super) fn adopt(&mut self, replica: &mut Replica, size_limit: u64, mono: Duration) {
+        if let Some((stats, _)) = replica.stats_mut().filter(|_| size_limit != self.limits.bytes) {
+            stats.on_size_limit_changed();
+        }
+        self.activate(replica.descriptor().range, mono);
     }
 
     pub(super) fn active_count(&self) -> usize {
@@ -127,17 +151,17 @@ impl Reporter {
         mono: Duration,
         out: &mut IterationOutput,
     ) {
-        while self.measurements_running < MEASUREMENTS_MAX
-            && let Some(range) = self.to_measure.pop_front()
-        {
+        while let Some(range) = self.to_measure.pop_front() {
             let Some(replica) = replicas.get_mut(range).filter(|replica| replica.group().usable()) else { continue };
             let (limits, span) = (self.limits(replica), replica.descriptor().span.clone());
             let gc_threshold = replica.state().thresholds.gc;
             let wanted = replica.stats_mut().filter(|(stats, size)| stats.wants_measurement(size, limits, mono));
             let Some((stats, size)) = wanted else { continue };
-            self.measurements_started += 1;
-            self.measurements_running += 1;
-            let number = self.measurements_started;
+            if !self.measurements_running.try_increment(MEASUREMENTS_MAX) {
+                return self.to_measure.push_front(range);
+            }
+            self.last_measurement += u64::from(ShardId::COUNT_MAX);
+            let number = self.last_measurement;
             stats.start_measurement(number);
             // An approximation is no better than an existing estimate.
             let unflushed = size.bytes().is_none().then_some(size.unflushed());
@@ -156,8 +180,7 @@ impl Reporter {
         mono: Duration,
         out: &mut IterationOutput,
     ) {
-        assert!(self.measurements_running > 0, "measurement {number} ended, but none was running");
-        self.measurements_running -= 1;
+        self.measurements_running.subtract(1);
         if let Some(Measurement { bytes_read, .. }) = &result {
             out.effects.push(Effect::Count("flotilla_range_measurements_total", 1));
             out.effects.push(Effect::Count("flotilla_range_measured_bytes_total", *bytes_read));
@@ -171,18 +194,15 @@ impl Reporter {
         }
     }
 
-    /// Returns one page of the ranges that changed after `cursor`.
-    pub(super) fn changes(&mut self, cursor: ReportCursor, replicas: &ReplicaTable) -> RangeChanges {
-        let active = std::mem::take(&mut self.active);
-        active.iter().for_each(|range| self.refresh_report(*range, replicas));
-        self.active = active;
-        self.changes.after(cursor)
+    /// Brings the reports of all active leaders up to date.
+    pub(super) fn refresh_reports(&self, replicas: &ReplicaTable) {
+        self.active.iter().for_each(|range| self.refresh_report(*range, replicas));
     }
 
-    fn refresh_report(&mut self, range: RangeId, replicas: &ReplicaTable) {
+    fn refresh_report(&self, range: RangeId, replicas: &ReplicaTable) {
         match replicas.get(range).and_then(|replica| replica.report(self.limits(replica))) {
-            Some(report) => self.changes.update(report),
-            None => self.changes.remove(range),
+            Some(report) => self.registry.reports().update(report),
+            None => self.registry.reports().remove(range),
         }
     }
 }

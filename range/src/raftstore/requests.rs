@@ -1,6 +1,6 @@
 //! Dispatches requests, and the results of the read pool, to the replicas.
 //!
-//! A follower read that is in the pool belongs to the store and not to its replica, because its result does not depend
+//! A follower read that is in the pool belongs to the shard and not to its replica, because its result does not depend
 //! on what happens to the replica in the meantime.
 
 use std::time::Duration;
@@ -9,7 +9,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_types::{Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId, WorkClass};
 
 use super::{RaftStore, admission};
-use crate::event::{CallerId, Effect, FinishedRead, PooledReads, Waiter};
+use crate::event::{CallerId, Effect, Event, FinishedRead, PooledReads, Waiter};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 use crate::replica::{FollowerRead, FollowerResult, is_bulk_work};
@@ -64,7 +64,7 @@ impl RaftStore {
         }
         // Bulk work must not yield to its own requests.
         if request.origin.class == WorkClass::Foreground && !is_bulk_work(&request.command) {
-            self.health.count_foreground_request(ctx.mono);
+            self.health.count_foreground_request();
         }
         let Some(replica) = self.replicas.get_mut(range) else {
             return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
@@ -84,7 +84,7 @@ impl RaftStore {
             Some(FollowerRead::Evaluated(result)) => self.finish_dispatch(ctx, dispatched, result, out),
             Some(FollowerRead::NeedsPool(task, handle)) => {
                 self.follower_reads.insert(caller, deadline, Box::new(dispatched), handle);
-                out.effects.push(Effect::Read(task.awaited_by(Waiter::FollowerRead(caller))));
+                out.effects.push(Effect::Read(task.awaited_by(Waiter::FollowerRead(self.shard.id(), caller))));
             }
             _ => self.finish_dispatch(ctx, dispatched, Ok(None), out),
         }
@@ -107,6 +107,10 @@ impl RaftStore {
                     out.effects.push(Effect::Count("flotilla_follower_reads_total", 1));
                 }
                 Ok(reply)
+            }
+            (_, None) if !self.shard.owns(range) => {
+                request.timeout = deadline.saturating_sub(ctx.mono);
+                return out.effects.push(Effect::Forward(Box::new(Event::Request { caller, gateway, request })));
             }
             (_, None) => Err(RangeError::RangeNotFound { range, store }),
             (Err(failure), Some(replica)) => {
@@ -133,7 +137,7 @@ impl RaftStore {
     ) {
         let replica = self.replicas.get_mut(read.range);
         match (read.waiter, replica) {
-            (Waiter::FollowerRead(caller), _) => return self.follower_read_finished(ctx, caller, out),
+            (Waiter::FollowerRead(_, caller), _) => return self.follower_read_finished(ctx, caller, out),
             (_, None) => return,
             (Waiter::Read(caller), Some(replica)) => replica.on_read_finished(ctx, caller, engine, &mut out.effects),
             (Waiter::Prefetch(latch), Some(replica)) => replica.on_prefetched(latch),

@@ -193,7 +193,31 @@ impl SleepTracker {
         }
     }
 
-    /// Stops tracking a destroyed replica.
+    /// Starts tracking a replica from another shard, and lets it catch up on changes in support. Only a follower of a
+    /// supported leader stays asleep.
+    pub(super) fn adopt(&mut self, ctx: &Ctx<'_>, replica: &mut Replica) {
+        let group = replica.group();
+        let (is_active, is_follower) = (group.lead_support_is_active(ctx), group.role().role == Role::Follower);
+        match (replica.is_asleep(), group.lead_support()) {
+            (true, Some(support)) if is_active && is_follower => {
+                return self.add_follower(replica, support.leader_store);
+            }
+            (true, _) => {
+                let briefly = true;
+                replica.wake(ctx, self.idle_after, briefly);
+            }
+            // A follower that knows no leader, or a later one, has nothing to learn from the withdrawal.
+            (false, Some(support))
+                if !is_active && group.role().leader == Some(support.leader_replica) && is_follower =>
+            {
+                replica.group_mut().support_withdrawn(ctx, support.leader_store, support.epoch);
+            }
+            (false, _) => replica.group_mut().support_changed(ctx),
+        }
+        self.awake.insert(replica.descriptor().range);
+    }
+
+    /// Stops tracking a replica that is destroyed or leaves the shard.
     pub(super) fn remove(&mut self, range: RangeId) {
         self.sleepers.remove(range);
         self.awake.remove(&range);

@@ -8,13 +8,14 @@ use std::time::Duration;
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 
 use super::table::ReplicaTable;
-use crate::event::{AppendSeq, Effect};
+use crate::event::{AppendSeq, Effect, ShardId};
 use crate::iteration::IterationOutput;
 use crate::message::{SnapshotHeader, SnapshotId};
 use crate::raft::Ctx;
 use crate::replica::Replica;
-use crate::snapshot::receiver::cleared;
+use crate::snapshot::receiver::{cleared, cleared_by_merge};
 use crate::snapshot::{IncomingSnapshots, LogSize, OutgoingSnapshots, Stage, Transfer};
+use crate::util::shared_count::SharedCount;
 
 /// A replica rejects snapshots for this long after a split created it. The delay is longer than the leader needs to
 /// retry replication from its log.
@@ -26,15 +27,16 @@ const ACCEPT_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(5);
 /// snapshot would skip those later splits, and each of their children would then need a snapshot too.
 const SEND_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(10);
 
-/// The snapshots that a store is sending and receiving.
+/// The snapshots that a shard is sending and receiving.
 pub(super) struct Snapshots {
     outgoing: OutgoingSnapshots,
     incoming: IncomingSnapshots,
 }
 
 impl Snapshots {
-    pub(super) fn new(store: StoreId, boot: u32) -> Self {
-        Self { outgoing: OutgoingSnapshots::new(store, boot), incoming: IncomingSnapshots::default() }
+    /// Creates the state of one shard. `transfers` counts the outgoing transfers of the whole store.
+    pub(super) fn new(store: StoreId, boot: u32, shard: ShardId, transfers: SharedCount) -> Self {
+        Self { outgoing: OutgoingSnapshots::new(store, boot, shard, transfers), incoming: IncomingSnapshots::default() }
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -47,8 +49,8 @@ impl Snapshots {
     }
 
     /// Starts the transfers that are due. Call it after the iteration has applied all entries, so that the engine
-    /// snapshot matches the applied index in the header.
-    pub(super) fn send_due(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) {
+    /// snapshot matches the applied index in the header. Returns whether other shards may now start more transfers.
+    pub(super) fn send_due(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) -> bool {
         for (range, to) in self.outgoing.due(ctx.mono) {
             let Some(replica) = replicas.get_mut(range) else { continue };
             if replica.split_within(to, SEND_DELAY_AFTER_SPLIT, ctx.mono) {
@@ -67,6 +69,7 @@ impl Snapshots {
             let header = Box::new(SnapshotHeader { id, descriptor, envelope });
             out.push_engine_read(Effect::SendSnapshot { to: store, header });
         }
+        self.outgoing.release_unused()
     }
 
     /// Ends an outgoing transfer and returns it. The caller must report the outcome to the Raft group.
@@ -117,6 +120,12 @@ impl Snapshots {
         if replica.is_some_and(|replica| replica.split_within(to, ACCEPT_DELAY_AFTER_SPLIT, ctx.mono)) {
             return Err("a split just created the replica, which can catch up from the log");
         }
+        // The ingestion could bring the replica back after the merge. A later generation shows that it was aborted.
+        if replicas.left_of_frozen(range).is_some()
+            && replica.is_some_and(|frozen| descriptor.generation <= frozen.descriptor().generation)
+        {
+            return Err("the replica is frozen, and may be merged at any time");
+        }
         if self.incoming.overlapping(descriptor).is_some() || replicas.overlapping(descriptor).is_some() {
             return Err("the span overlaps another replica on this store");
         }
@@ -158,12 +167,17 @@ impl Snapshots {
         let Some(snapshot) = self.incoming.get_mut(range) else { return };
         let SnapshotHeader { id, descriptor, .. } = &snapshot.header;
         assert!(snapshot.stage != Stage::Ingesting, "{range} ingests {id:?} twice");
-        // Since `validate`, other replicas can only have shrunk or installed snapshots that do not overlap this one.
+        // Since `validate`, other replicas can only have taken keys from each other, or installed snapshots that do not
+        // overlap this one.
         let other = replicas.overlapping(descriptor);
         assert!(other.is_none(), "a snapshot of {range} in {} would overwrite {other:?}", descriptor.span);
         snapshot.stage = Stage::Ingesting;
         let old = replicas.get(range).map(|replica| replica.descriptor());
-        let cleared = old.map(|old| cleared(range, old, &snapshot.header.descriptor)).unwrap_or_default();
+        let cleared = match (old, replicas.absorbed_by(descriptor)) {
+            (Some(left), Some(right)) => cleared_by_merge(left, right, descriptor),
+            (Some(old), None) => cleared(range, old, descriptor),
+            (None, _) => Vec::new(),
+        };
         let files = std::mem::take(&mut snapshot.files);
         out.effects.push(Effect::Ingest { id: snapshot.header.id, files, cleared });
     }
@@ -183,6 +197,11 @@ impl Snapshots {
     /// Discards the range's incoming snapshot, unless its ingestion has started.
     pub(super) fn cancel(&mut self, range: RangeId, out: &mut IterationOutput) {
         out.effects.extend(self.incoming.cancel(range).map(|snapshot| Effect::Discard { files: snapshot.files }));
+    }
+
+    /// Returns whether the range has state here, which ties its replica to this shard.
+    pub(super) fn is_in_use(&self, range: RangeId) -> bool {
+        self.is_receiving(range) || self.outgoing.is_in_use(range)
     }
 
     /// Returns whether the range has an incoming snapshot at any stage.

@@ -34,6 +34,11 @@ impl PendingSplits {
         self.children.contains_key(&range)
     }
 
+    /// Returns the replica id of a pending child.
+    pub(super) fn id(&self, range: RangeId) -> Option<ReplicaId> {
+        self.children.get(&range).map(|head| head.replica)
+    }
+
     /// Removes a child whose split was replayed. Returns its log head if the log belongs to the replica `me`.
     pub(super) fn take(&mut self, range: RangeId, me: ReplicaId) -> Option<LogHead> {
         self.children.remove(&range).filter(|head| head.replica == me)

@@ -1,4 +1,4 @@
-//! The table of a store's replicas.
+//! The table of a shard's replicas.
 //!
 //! A store holds at most one replica of a range, in one of three forms:
 //!
@@ -29,7 +29,7 @@ pub(super) struct Unstartable {
     pub(super) descriptor: RangeDescriptor,
 }
 
-/// All replicas of a store. Methods refer to initialized replicas unless their name or doc says otherwise.
+/// All replicas of a shard. Methods refer to initialized replicas unless their name or doc says otherwise.
 ///
 /// The table also maintains the set of peer stores. A method that can change that set returns the [`Effect::Peers`] to
 /// emit, if it did.
@@ -45,10 +45,12 @@ pub(super) struct ReplicaTable {
     /// The replicas that were quarantined, or that found a follower to have diverged.
     suspects: BTreeSet<RangeId>,
     peers: Peers,
+    /// The ranges whose replica has changed in a way that concerns the other shards.
+    changed: BTreeSet<RangeId>,
 }
 
 impl ReplicaTable {
-    pub(super) fn new(store: StoreId, group_config: Arc<GroupConfig>, log: Arc<dyn LogRead>) -> Self {
+    pub(super) fn new(store: StoreId, group_config: Arc<GroupConfig>, log: Arc<dyn LogRead>, peers: Peers) -> Self {
         Self {
             store,
             group_config,
@@ -58,7 +60,8 @@ impl ReplicaTable {
             unstartable: BTreeMap::new(),
             leaders: RangeSet::default(),
             suspects: BTreeSet::new(),
-            peers: Peers::new(store),
+            peers,
+            changed: BTreeSet::new(),
         }
     }
 
@@ -111,12 +114,30 @@ impl ReplicaTable {
     }
 
     /// Returns a range whose local data overlaps the span of `descriptor`. The initialized replica of the descriptor's
-    /// own range does not count.
+    /// own range does not count, and neither does the one that it [absorbs](Self::absorbed_by).
     pub(super) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
-        let others =
-            self.iter().map(|replica| replica.descriptor()).filter(|existing| existing.range != descriptor.range);
+        let absorbed = self.absorbed_by(descriptor).map(|right| right.range);
+        let is_other =
+            |existing: &&RangeDescriptor| existing.range != descriptor.range && Some(existing.range) != absorbed;
+        let others = self.iter().map(|replica| replica.descriptor()).filter(is_other);
         let mut existing = others.chain(self.unstartable().map(|replica| &replica.descriptor));
         existing.find(|existing| existing.span.overlaps(&descriptor.span)).map(|existing| existing.range)
+    }
+
+    /// Returns the replica that has frozen the replica of `right`, and may still apply the commit of that merge.
+    pub(super) fn left_of_frozen(&self, right: RangeId) -> Option<&Replica> {
+        let right = self.get(right)?.state();
+        self.get(right.frozen_for()?.0).filter(|left| left.state().has_frozen(right))
+    }
+
+    /// Returns the descriptor of the frozen replica whose keys a snapshot with the descriptor `merged` takes over, at
+    /// least in part. The flush barrier lets a replica miss only one merge, so there is no second one.
+    pub(super) fn absorbed_by(&self, merged: &RangeDescriptor) -> Option<&RangeDescriptor> {
+        let left = self.get(merged.range)?.state();
+        let right = self.get(left.merge_partner()?)?.state();
+        let is_later = merged.generation > right.descriptor.generation;
+        (left.has_frozen(right) && is_later && merged.span.overlaps(&right.descriptor.span))
+            .then_some(&right.descriptor)
     }
 
     /// Starts the Raft group for a replica with the given applied state. The log is known to be committed through at
@@ -151,21 +172,51 @@ impl ReplicaTable {
         self.assert_vacant(range, replica.id());
         let peers = self.peers.update(&[], &replica.descriptor().replicas);
         self.initialized.insert(range, Box::new(replica));
+        self.note_change(range);
         peers
     }
 
     /// Removes and returns a replica.
     pub(super) fn remove(&mut self, range: RangeId) -> Option<(Box<Replica>, Option<Effect>)> {
-        let replica = self.initialized.remove(&range)?;
-        self.leaders.remove(&range);
-        self.suspects.remove(&range);
+        let (replica, _) = self.detach(range)?;
+        self.note_change(range);
         let peers = self.peers.update(&replica.descriptor().replicas, &[]);
         Some((replica, peers))
+    }
+
+    /// Removes a replica that stays on the store. Returns it, and whether it is a [suspect](Self::mark_suspect).
+    pub(super) fn detach(&mut self, range: RangeId) -> Option<(Box<Replica>, bool)> {
+        let replica = self.initialized.remove(&range)?;
+        self.leaders.remove(&range);
+        Some((replica, self.suspects.remove(&range)))
+    }
+
+    /// Adds a replica that another shard has detached.
+    pub(super) fn attach(&mut self, replica: Box<Replica>, is_suspect: bool) {
+        let range = replica.descriptor().range;
+        self.assert_vacant(range, replica.id());
+        self.initialized.insert(range, replica);
+        self.suspects.extend(is_suspect.then_some(range));
+        self.refresh_role(range);
+    }
+
+    /// Records that the form, the span or the merge partner of the range's replica may have changed.
+    pub(super) fn note_change(&mut self, range: RangeId) {
+        self.changed.insert(range);
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    pub(super) fn take_changes(&mut self) -> BTreeSet<RangeId> {
+        std::mem::take(&mut self.changed)
     }
 
     /// Installs the state of an ingested snapshot. An uninitialized replica becomes initialized.
     #[must_use]
     pub(super) fn restore(&mut self, range: RangeId, state: RangeState) -> Option<Effect> {
+        self.note_change(range);
         let Some(replica) = self.initialized.get_mut(&range) else {
             let group = self.uninit.remove(&range)?;
             return self.insert(Replica::new(group, state));
@@ -178,12 +229,13 @@ impl ReplicaTable {
     /// Records that a replica applied a new descriptor. `before` lists the replicas of the previous one.
     #[must_use]
     pub(super) fn descriptor_changed(&mut self, range: RangeId, before: &[ReplicaDescriptor]) -> Option<Effect> {
+        self.note_change(range);
         let replica = self.initialized.get(&range)?;
         self.peers.update(before, &replica.descriptor().replicas)
     }
 
-    pub(super) fn peer_stores(&self) -> BTreeSet<StoreId> {
-        self.peers.stores()
+    pub(super) const fn peers_mut(&mut self) -> &mut Peers {
+        &mut self.peers
     }
 
     /// Updates the set of leaders from the replica's current Raft role. Returns whether it leads, or did until now.
@@ -256,12 +308,14 @@ impl ReplicaTable {
 
     pub(super) fn insert_unstartable(&mut self, replica: Unstartable) {
         self.assert_vacant(replica.descriptor.range, replica.id);
+        self.note_change(replica.descriptor.range);
         self.unstartable.insert(replica.descriptor.range, replica);
     }
 
     /// Removes and returns the range's unstartable replica if its id is below `next`.
     pub(super) fn remove_unstartable(&mut self, range: RangeId, next: ReplicaId) -> Option<Unstartable> {
         self.unstartable.get(&range).filter(|replica| replica.id < next)?;
+        self.note_change(range);
         self.unstartable.remove(&range)
     }
 

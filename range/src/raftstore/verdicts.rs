@@ -18,7 +18,7 @@ use crate::event::Effect;
 use crate::flush::PostFlushAction;
 use crate::iteration::IterationOutput;
 
-/// The verdicts that a store has written to its engine.
+/// The verdicts in the engine that belong to the replicas of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
     /// Healthy replicas have no entry.
@@ -43,6 +43,11 @@ impl Verdicts {
         self.stored.get(&range).cloned().unwrap_or_default()
     }
 
+    /// Returns the ranges that have diverged.
+    pub(super) fn diverged(&self) -> impl Iterator<Item = RangeId> {
+        self.stored.iter().filter(|(_, verdict)| verdict.diverged).map(|(range, _)| *range)
+    }
+
     pub(super) fn set_inconsistent(&mut self, range: RangeId, reason: String, out: &mut IterationOutput) {
         self.set(range, Verdict { inconsistency: Some(reason), ..self.get(range) }, out);
     }
@@ -54,6 +59,16 @@ impl Verdicts {
     /// Copies the verdict of `parent` to the range that was split off from it.
     pub(super) fn inherit(&mut self, parent: RangeId, child: RangeId, out: &mut IterationOutput) {
         self.set(child, self.get(parent), out);
+    }
+
+    /// Removes and returns the verdict of a replica that leaves the shard. Its record stays in the engine.
+    pub(super) fn detach(&mut self, range: RangeId) -> Verdict {
+        self.stored.remove(&range).unwrap_or_default()
+    }
+
+    /// Adds the result of `detach`.
+    pub(super) fn attach(&mut self, range: RangeId, verdict: Verdict) {
+        self.stored.extend((verdict != Verdict::default()).then_some((range, verdict)));
     }
 
     /// Deletes the verdict of a destroyed replica, so that it does not apply to the store's next replica of the range.

@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use flotilla_storage::log::LogPos;
+use flotilla_storage::state::MergeState;
 use flotilla_types::{
     ClusterId, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, RecordError, RecordReader, RecordWriter, ReplicaId,
-    StoreId, Term, TxnId,
+    SplitExpiry, StoreId, Term, TxnId,
 };
 
 use super::{Plan, PlannedRange, RecordState, ReplicaSurvey, Source, Staged, StoreSurvey, TxnFragment};
@@ -86,13 +87,14 @@ impl StoreSurvey {
 }
 
 fn write_range(record: RecordWriter, range: &PlannedRange) -> RecordWriter {
-    let record = write_span(record.u64(range.range.0), &range.span).u64(range.store.0);
+    let record = write_span(record.u64(range.range.0), &range.span).u64(range.store.0).u64(range.split_expiry.0);
     let Some(Source { range, last, complete_until, damaged }) = range.source else { return record.u8(0) };
     write_position(record.u8(1).u64(range.0), last).timestamp(complete_until).u8(damaged.into())
 }
 
 fn read_range(record: &mut RecordReader<'_>) -> Decoded<PlannedRange> {
     let (range, span, store) = (RangeId(record.u64()?), read_span(record)?, StoreId(record.u64()?));
+    let split_expiry = SplitExpiry(record.u64()?);
     let source = match record.flag()? {
         false => None,
         true => Some(Source {
@@ -102,11 +104,12 @@ fn read_range(record: &mut RecordReader<'_>) -> Decoded<PlannedRange> {
             damaged: record.flag()?,
         }),
     };
-    Ok(PlannedRange { range, span, store, source })
+    Ok(PlannedRange { range, span, split_expiry, store, source })
 }
 
 fn write_replica(record: RecordWriter, replica: &ReplicaSurvey) -> RecordWriter {
     let record = record.u64(replica.replica.0).bytes(&replica.descriptor.encode());
+    let record = write_list(record, replica.merge.iter(), |record, merge| record.bytes(&merge.encode()));
     let record = write_list(record, replica.unapplied.iter(), |record, next| record.bytes(&next.encode()));
     let record = write_position(record, replica.last).timestamp(replica.closed).u8(replica.damaged.into());
     write_list(record, replica.transactions.iter(), write_fragment)
@@ -116,6 +119,7 @@ fn read_replica(record: &mut RecordReader<'_>) -> Decoded<ReplicaSurvey> {
     Ok(ReplicaSurvey {
         replica: ReplicaId(record.u64()?),
         descriptor: RangeDescriptor::decode(record.bytes()?)?,
+        merge: read_list(record, |record| MergeState::decode(record.bytes()?)).map(|mut list: Vec<_>| list.pop())?,
         unapplied: read_list(record, |record| RangeDescriptor::decode(record.bytes()?))?,
         last: read_position(record)?,
         closed: record.timestamp()?,

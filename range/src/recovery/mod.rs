@@ -10,7 +10,8 @@
 //! with one voter over the most recent surviving copy of the span's data. The running raftstore takes no part in this.
 //!
 //! The functions here use only the storage traits, so the node and the tests in virtual time run the same code. The
-//! caller must make every surviving store reject the removed ones before it stages a plan on any.
+//! caller must make every surviving store reject the removed ones, and [`announce`] the plan to it, before it
+//! stages the plan on any.
 
 mod codec;
 mod plan;
@@ -22,7 +23,7 @@ mod tests;
 mod transactions;
 
 pub use plan::{NodeSurvey, Plan, PlanError, PlannedRange, Source, plan};
-pub use rewrite::{Staged, rewrite, stage, staged};
+pub use rewrite::{Staged, announce, rewrite, stage, staged};
 pub use survey::{ReplicaSurvey, StoreSurvey, survey};
 pub use transactions::{AffectedTxn, RecordState, TxnFragment};
 

@@ -13,15 +13,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_storage::log::LogPos;
+use flotilla_storage::state::MergeState;
 use flotilla_types::{
-    ClusterId, Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
-    Timestamp,
+    ClusterId, Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind,
+    SplitExpiry, StoreId, Timestamp,
 };
 use thiserror::Error;
 
 use super::survey::{ReplicaSurvey, StoreSurvey};
 use super::transactions::{AffectedTxn, affected};
-use crate::raftstore::boot::INITIAL_BOUNDARIES;
 
 /// [`Plan::base`] is a multiple of this, and exceeds every known number by at least half of it.
 const BASE_STEP: u64 = Generation::RECOVERED_MIN.0;
@@ -66,6 +66,8 @@ pub struct PlannedRange {
     pub range: RangeId,
     /// Its keys.
     pub span: KeySpan,
+    /// Until when the placement driver keeps its start key as a boundary.
+    pub split_expiry: SplitExpiry,
     /// The store of its only replica.
     pub store: StoreId,
     /// The replica on that store whose data it takes over. `None` if no copy has survived, so that it starts empty.
@@ -101,7 +103,7 @@ pub enum PlanError {
     #[error("node {} has not applied the previous plan; run `flotilla recover apply` with that plan again", .0.0)]
     Unfinished(StoreId),
     /// A replica would have to be destroyed although its range has a quorum and may depend on it.
-    #[error("the replica of {} on node {} is still catching up with a split; retry shortly", .0, .1.0)]
+    #[error("the replica of {} on node {} is still catching up with a split or a merge; retry shortly", .0, .1.0)]
     CatchingUp(RangeId, StoreId),
     /// Nothing needs to be recovered.
     #[error("every range still has a quorum; to replace lost nodes without any loss, use `flotilla node decommission`")]
@@ -113,10 +115,10 @@ type Surveys = BTreeMap<StoreId, NodeSurvey>;
 /// A surviving replica, with its store.
 type Survivor<'a> = (StoreId, &'a ReplicaSurvey);
 
-/// The keys between two adjacent boundaries, and their most recent copy.
+/// The keys between two adjacent boundaries, and their surviving copies.
 struct Segment<'a> {
     span: KeySpan,
-    best: Option<Survivor<'a>>,
+    copies: Vec<Survivor<'a>>,
 }
 
 /// Plans the recovery from the loss of the stores in `remove`, and lists the transactions that it affects.
@@ -141,7 +143,8 @@ pub fn plan(
     let (healthy, segments) = (ranges_with_quorum(surveys), segments(surveys));
     let current = |replica: &ReplicaSurvey| healthy.get(&replica.descriptor.range);
     for segment in &segments {
-        let owner = segment.best.and_then(|(_, replica)| current(replica));
+        let latest = segment.copies.iter().map(|(_, replica)| *replica).max_by_key(|copy| copy.descriptor.generation);
+        let owner = latest.and_then(current);
         if !owner.is_some_and(|owner| owner.span.covers(&segment.span)) {
             plan.add_range(segment);
         }
@@ -149,14 +152,15 @@ pub fn plan(
     if plan.ranges.is_empty() {
         return Err(PlanError::QuorumExists);
     }
-    for (store, replica) in replicas(surveys).filter(|(_, replica)| plan.overlaps(&replica.descriptor.span)) {
+    for (store, replica) in replicas(surveys).filter(|(_, replica)| plan.affects(replica)) {
         let is_member = current(replica).is_some_and(|range| range.replica(replica.replica).is_some());
         if is_member && surveys[&store].store.is_usable(replica.descriptor.range, replica.replica) {
             return Err(PlanError::CatchingUp(replica.descriptor.range, store));
         }
     }
-    let fragments = segments.iter().flat_map(|Segment { span, best }| {
-        best.iter().flat_map(|(_, replica)| &replica.transactions).filter(|fragment| fragment.is_stored_in(span))
+    let fragments = segments.iter().flat_map(|segment| {
+        let stored = segment.best().into_iter().flat_map(|(_, replica)| &replica.transactions);
+        stored.filter(move |fragment| fragment.is_stored_in(&segment.span))
     });
     let transactions = affected(fragments, |span| plan.overlaps(span));
     Ok((plan, transactions))
@@ -195,12 +199,15 @@ fn check_previous_plan(surveys: &Surveys) -> Result<(), PlanError> {
 ///
 /// Such a range has lost nothing. Every committed entry, including the next membership change, is in the log of a
 /// quorum and therefore of a survivor.
+///
+/// A frozen range counts only if the left range has a quorum and is still in that attempt. Nothing else would ever
+/// unfreeze it, and it may be the remains of a merge that has committed.
 fn ranges_with_quorum(surveys: &Surveys) -> BTreeMap<RangeId, &RangeDescriptor> {
     let mut by_range: BTreeMap<RangeId, Vec<&ReplicaSurvey>> = BTreeMap::new();
     for (_, replica) in replicas(surveys) {
         by_range.entry(replica.descriptor.range).or_default().push(replica);
     }
-    let healthy = by_range.into_iter().filter_map(|(range, replicas)| {
+    let healthy = by_range.iter().filter_map(|(&range, replicas)| {
         let can_vote = |voter: &ReplicaDescriptor| {
             surveys.get(&voter.store).is_some_and(|node| node.store.is_usable(range, voter.replica))
         };
@@ -212,40 +219,73 @@ fn ranges_with_quorum(surveys: &Surveys) -> BTreeMap<RangeId, &RangeDescriptor> 
         let has_candidate = initialized.any(|replica| replica.kind != ReplicaKind::Learner && can_vote(replica));
         (has_candidate && configurations.all(|range| range.is_quorum(can_vote))).then_some((range, newest))
     });
-    healthy.collect()
+    let mut healthy: BTreeMap<_, _> = healthy.collect();
+    let merges = |range: RangeId, newest: &RangeDescriptor| -> Vec<&MergeState> {
+        let current = by_range[&range].iter().filter(|replica| replica.descriptor.generation == newest.generation);
+        current.filter_map(|replica| replica.merge.as_ref()).collect()
+    };
+    let (mut attempts, mut frozen) = (BTreeSet::new(), Vec::new());
+    for (&range, newest) in &healthy {
+        for merge in merges(range, newest) {
+            match *merge {
+                MergeState::Preparing { attempt, .. } | MergeState::Aborted { attempt, .. } => {
+                    attempts.insert((range, attempt));
+                }
+                MergeState::Frozen { attempt, left } => frozen.push((range, (left, attempt))),
+            }
+        }
+    }
+    for (range, _) in frozen.iter().filter(|(_, attempt)| !attempts.contains(attempt)) {
+        healthy.remove(range);
+    }
+    healthy
 }
 
-/// Divides the keyspace at all known boundaries, and finds the most recent copy of each part.
+/// Divides the keyspace at all known boundaries, and finds the copies of each part.
 ///
 /// The boundaries include those of the surviving addressing records. Each outdated record is therefore overwritten by
 /// the new range that ends at the same key, and none has to be deleted.
 fn segments(surveys: &Surveys) -> Vec<Segment<'_>> {
     let known = surveys.values().flat_map(|node| &node.store.boundaries).cloned();
-    let boundaries: BTreeSet<Key> = known.chain(INITIAL_BOUNDARIES).collect();
+    let boundaries: BTreeSet<Key> = known.chain(flotilla_types::keys::INITIAL_BOUNDARIES).collect();
     let spans = boundaries.iter().cloned().zip(boundaries.iter().skip(1).cloned());
-    let mut segments: Vec<_> = spans.map(|(start, end)| Segment { span: KeySpan { start, end }, best: None }).collect();
+    let mut segments: Vec<_> =
+        spans.map(|(start, end)| Segment { span: KeySpan { start, end }, copies: Vec::new() }).collect();
     for survivor in replicas(surveys) {
         let span = &survivor.1.descriptor.span;
         let first = segments.partition_point(|segment| segment.span.start < span.start);
         for segment in segments[first..].iter_mut().take_while(|segment| segment.span.end <= span.end) {
-            segment.best = segment.best.into_iter().chain([survivor]).max_by_key(|survivor| recency(*survivor));
+            segment.copies.push(survivor);
         }
     }
     segments
 }
 
-/// Orders the copies of one key from the least to the most recent.
-///
-/// Ranges never merge or change their start key. Of two ranges that have held the key, the one that starts later was
-/// therefore split off the other, and has all of its writes to the key. Within a range, Raft's election restriction
-/// applies: the log with the later last entry has every committed entry that the other has.
-fn recency((store, replica): Survivor<'_>) -> impl Ord {
-    let LogPos { index, term } = replica.last;
-    (!replica.damaged, &replica.descriptor.span.start, term, index, replica.closed, Reverse(store))
+impl<'a> Segment<'a> {
+    /// Returns the most recent copy. A damaged one is chosen only if there is no other.
+    ///
+    /// Splits and merges both increase the generation of a key's owner. Of two ranges that have held the key, the one
+    /// with the later generation therefore took it over later, with all writes of the other. Within a range, Raft's
+    /// election restriction applies: the log with the later last entry has every committed entry that the other has.
+    fn best(&self) -> Option<Survivor<'a>> {
+        let copies = self.copies.iter().copied();
+        let (_, latest) = copies.clone().max_by_key(|(_, copy)| (!copy.damaged, copy.descriptor.generation))?;
+        copies
+            .filter(|(_, copy)| copy.descriptor.range == latest.descriptor.range)
+            .max_by_key(|(store, copy)| (!copy.damaged, copy.last.term, copy.last.index, copy.closed, Reverse(*store)))
+    }
 }
 
 impl Plan {
-    fn add_range(&mut self, Segment { span, best }: &Segment<'_>) {
+    /// Returns whether the plan replaces a replica's keys, or those that it takes over if its merge commits.
+    fn affects(&self, replica: &ReplicaSurvey) -> bool {
+        let needs_right =
+            matches!(&replica.merge, Some(MergeState::Preparing { right, .. }) if self.overlaps(&right.span));
+        needs_right || self.overlaps(&replica.descriptor.span)
+    }
+
+    fn add_range(&mut self, segment: &Segment<'_>) {
+        let (span, best) = (&segment.span, segment.best());
         // A new id keeps the range's messages from destroying an old replica on a store that has yet to apply the plan.
         // Meta1 and the system range keep their ids, which are hard-coded.
         let range = match &span.start {
@@ -261,7 +301,9 @@ impl Plan {
             complete_until: if replica.damaged { Timestamp::ZERO } else { replica.closed },
             damaged: replica.damaged,
         });
-        self.ranges.push(PlannedRange { range, span: span.clone(), store, source });
+        let same_start = best.map(|(_, replica)| &replica.descriptor).filter(|copy| copy.span.start == span.start);
+        let split_expiry = same_start.map_or(SplitExpiry::NONE, |copy| copy.split_expiry);
+        self.ranges.push(PlannedRange { range, span: span.clone(), split_expiry, store, source });
     }
 
     /// Returns a range id above all that the plan uses.
@@ -292,6 +334,7 @@ impl Plan {
             generation: Generation(self.base),
             replicas: [voter].into_iter().collect(),
             next_replica: voter.replica.next(),
+            split_expiry: range.split_expiry,
         }
     }
 }

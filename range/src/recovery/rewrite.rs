@@ -20,6 +20,7 @@ use flotilla_types::{KeySpan, LogIndex, ReplicaId, StoreId, Term, Timestamp, key
 use super::RecoveryError;
 use super::plan::{Plan, PlannedRange};
 use super::tail::StoredReplica;
+use crate::gc::GcState;
 use crate::replica::apply::RangeState;
 
 /// Name of the store-local record that holds a [`Staged`].
@@ -44,6 +45,25 @@ pub struct Staged {
 /// Fails if the record cannot be read or is corrupt.
 pub fn staged(engine: &dyn Reader) -> Result<Option<Staged>, RecoveryError> {
     Ok(engine.get(&keys::store_local(RECORD))?.map(|bytes| Staged::decode(&bytes)).transpose()?)
+}
+
+/// Durably records that other stores may soon create the ranges of a plan with this `base`. Every survivor must do so
+/// before any applies the plan.
+///
+/// A new range owns the start key of a replica that it replaces, just as after a merge. Without this record, a store
+/// that applies the plan late would destroy that replica, which may be the source of another new range.
+///
+/// # Errors
+/// Fails if the engine does.
+pub fn announce(engine: &dyn Engine, base: u64) -> Result<(), RecoveryError> {
+    // A delayed request must not bring the record back after the plan was applied.
+    if staged(engine)?.is_none_or(|known| known.plan.base < base) {
+        let mut batch = WriteBatch::default();
+        batch.put(keys::pending_recovery(), base.to_be_bytes().to_vec());
+        engine.write(&batch)?;
+        engine.flush()?;
+    }
+    Ok(())
 }
 
 /// Durably stores `plan` for the next start. Returns false, and changes nothing, if the store has another plan that is
@@ -78,6 +98,7 @@ pub fn rewrite(store: StoreId, engine: &dyn Engine, log: &dyn LogStore) -> Resul
     if !applied {
         let mut batch = rewrite.replace_replicas()?;
         batch.put(keys::store_local(RECORD), Staged { plan: plan.clone(), at, applied: true }.encode());
+        batch.delete(keys::pending_recovery());
         engine.write(&batch)?;
         engine.flush()?;
         tracing::warn!(new_ranges = rewrite.local(&KeySpan::ALL).count(), "applied a recovery plan");
@@ -109,25 +130,28 @@ impl Rewrite<'_> {
     /// Performs step 1, and returns the batch of step 2.
     fn replace_replicas(&self) -> Result<WriteBatch, RecoveryError> {
         let (mut batch, mut gc_thresholds) = (WriteBatch::default(), BTreeMap::new());
-        for replica in StoredReplica::load_all(self.engine, &self.log.heads())? {
-            let descriptor = &replica.state.descriptor;
+        let mut newest_version = Timestamp::ZERO;
+        for replica in StoredReplica::load_copies(self.engine, &self.log.heads(), self.log)? {
+            let descriptor = replica.descriptor();
             // A store that restarts late may already have received a replica of a new range.
             if descriptor.generation.0 >= self.plan.base || !self.plan.overlaps(&descriptor.span) {
                 continue;
             }
             if self.local(&descriptor.span).next().is_some() {
-                let threshold = self.write_tail(&replica)?.thresholds.gc;
-                gc_thresholds.extend(self.local(&descriptor.span).map(|range| (range.range, threshold)));
+                let state = self.write_tail(&replica)?;
+                let gc = (state.thresholds.gc, state.gc.clone());
+                newest_version = newest_version.max(state.applied.newest_version);
+                gc_thresholds.extend(self.local(&descriptor.span).map(|range| (range.range, gc.clone())));
             }
-            self.destroy(&replica, &mut batch);
+            replica.parts().for_each(|part| self.destroy(part, &mut batch));
         }
         for range in self.local(&KeySpan::ALL) {
-            let threshold = gc_thresholds.get(&range.range).copied();
+            let threshold = gc_thresholds.remove(&range.range);
             if range.source.is_some() && threshold.is_none() {
                 let range = range.range;
                 tracing::error!(%range, "the source replica was destroyed after planning; the range starts empty");
             }
-            self.create(range, threshold.unwrap_or_default(), &mut batch);
+            self.create(range, threshold.unwrap_or_default(), newest_version, &mut batch);
         }
         self.raise_range_id_counter(&mut batch)?;
         Ok(batch)
@@ -136,9 +160,10 @@ impl Rewrite<'_> {
     /// Writes the data in a replica's log tail, and returns the state after it.
     fn write_tail(&self, replica: &StoredReplica) -> Result<RangeState, RecoveryError> {
         let replayed = replica.replay(self.log, |_, mut batch, _| {
-            batch
-                .changes
-                .retain(|change| !matches!(change, Change::Put(key, _) if keys::decode_range_record(key).is_ok()));
+            batch.changes.retain(|change| match change {
+                Change::Put(key, _) | Change::Delete(key) => keys::decode_range_record(key).is_err(),
+                _ => true,
+            });
             Ok(self.engine.write(&batch)?)
         });
         Ok(replayed?.state)
@@ -161,18 +186,29 @@ impl Rewrite<'_> {
         }
     }
 
-    fn create(&self, range: &PlannedRange, gc: Timestamp, batch: &mut WriteBatch) {
+    /// Creates a new range. `newest_version` is at or above all versions that the store's new ranges take over.
+    fn create(
+        &self,
+        range: &PlannedRange,
+        (threshold, gc): (Timestamp, GcState),
+        newest_version: Timestamp,
+        batch: &mut WriteBatch,
+    ) {
+        // This also covers the version that `raise_range_id_counter` writes.
+        let newest_version = self.at.max(newest_version.next());
         let state = RangeState {
             descriptor: self.plan.descriptor(range),
-            applied: Applied { pos: self.start(), ..Applied::default() },
+            applied: Applied { pos: self.start(), newest_version, ..Applied::default() },
             // The first lease must start above the reads that the lost leaders have served.
             lease: LeaseState { read_floor: self.at, ..LeaseState::default() },
             // Dedup records may be lost. Below the floor, a missing one no longer proves that a request had no effect,
             // and a transaction that has ended cannot create its record again.
-            thresholds: Thresholds { gc, dedup_floor_ms: self.at.wall / 1_000_000 },
+            thresholds: Thresholds { gc: threshold, dedup_floor_ms: self.at.wall / 1_000_000 },
+            gc,
             successors: Box::default(),
             // The job that took the source offline may have ended in the lost entries, and would never bring it back.
             replacements: Some(Box::new(Replacements { restore: None, history_start: self.at, recovered_at: self.at })),
+            merge: None,
         };
         state.write_records(ReplicaId(self.plan.base), batch);
     }

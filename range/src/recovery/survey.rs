@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::log::{LogPos, LogStore};
-use flotilla_storage::state::decode_replica_id;
+use flotilla_storage::state::{ALL_REPLICAS, MergeState, decode_replica_id};
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{Key, KeySpan, RangeDescriptor, RangeId, ReplicaId, Timestamp, keys as logical};
 
@@ -35,8 +35,10 @@ pub struct StoreSurvey {
 pub struct ReplicaSurvey {
     /// The replica's id.
     pub replica: ReplicaId,
-    /// The applied descriptor. The replica holds data for its whole span.
+    /// The applied descriptor, or that of a committed merge in the log tail. The store has data for its whole span.
     pub descriptor: RangeDescriptor,
+    /// The replica's part in a merge: the applied one, or else the first in the log tail.
+    pub merge: Option<MergeState>,
     /// The descriptors of the membership changes in the log tail.
     pub unapplied: Vec<RangeDescriptor>,
     /// The last entry that recovery would keep.
@@ -67,17 +69,17 @@ pub fn survey(
     let highest_number = staged(engine)?.map_or(0, |staged| staged.plan.base);
     let mut survey = StoreSurvey { highest_number, ..StoreSurvey::default() };
     survey.add_tombstones(engine)?;
-    let replicas = StoredReplica::load_all(engine, &heads)?;
+    let replicas = StoredReplica::load_copies(engine, &heads, log)?;
     let first_usable = |range, id: ReplicaId| if unhealthy.contains(&(range, id)) { id.next() } else { id };
     for replica in &replicas {
         survey.raise_usable(replica.range(), first_usable(replica.range(), replica.id));
         survey.add_replica(replica, engine, log)?;
     }
+    let with_state: BTreeSet<_> = replicas.iter().flat_map(StoredReplica::parts).map(StoredReplica::range).collect();
     for (range, head) in heads {
         survey.raise_usable(range, first_usable(range, head.replica));
         survey.add_numbers([head.hard.term.0]);
-        let has_state = replicas.binary_search_by_key(&range, StoredReplica::range).is_ok();
-        if head.split_origin.is_some() && !has_state && survey.is_usable(range, head.replica) {
+        if head.split_origin.is_some() && !with_state.contains(&range) && survey.is_usable(range, head.replica) {
             return Err(RecoveryError::PendingSplit(range));
         }
     }
@@ -103,7 +105,7 @@ impl StoreSurvey {
     fn raise_usable(&mut self, range: RangeId, from: ReplicaId) {
         let known = self.usable_from.entry(range).or_default();
         *known = from.max(*known);
-        self.add_numbers([range.0, from.0]);
+        self.add_numbers([range.0].into_iter().chain((from != ALL_REPLICAS).then_some(from.0)));
     }
 
     fn add_tombstones(&mut self, engine: &dyn Reader) -> Result<(), RecoveryError> {
@@ -121,13 +123,15 @@ impl StoreSurvey {
         engine: &dyn Reader,
         log: &dyn LogStore,
     ) -> Result<(), RecoveryError> {
-        let descriptor = replica.state.descriptor.clone();
+        let descriptor = replica.descriptor().clone();
         let (mut open, mut unapplied) = (OpenTxns::default(), Vec::new());
+        let mut merge = replica.open_merge(&replica.state);
         self.add_descriptor(&descriptor);
         // One corrupt block must not prevent the recovery of the store's other replicas.
         let read = open.load(engine, &descriptor.span).and(self.add_stored_records(engine, &descriptor.span));
         let replayed = replica.replay(log, |entry, _, state| {
             unapplied.extend(entry.conf_change.map(|_| state.descriptor.clone()));
+            merge = merge.take().or_else(|| replica.open_merge(state));
             let mut commands = entry.commands.into_iter().flatten();
             commands.try_for_each(|(_, command)| self.add_command(command, &mut open))
         })?;
@@ -139,6 +143,7 @@ impl StoreSurvey {
             damaged: read.is_err() || replayed.damaged || has_verdict || !self.is_usable(descriptor.range, replica.id),
             transactions: open.into_fragments(),
             descriptor,
+            merge,
             unapplied,
         });
         Ok(())

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_storage::log::LogPos;
+use flotilla_storage::state::MergeState;
 use flotilla_types::{
     ClusterId, Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind,
-    StoreId, Term, Timestamp, TxnId, keys,
+    SplitExpiry, StoreId, Term, Timestamp, TxnId, keys,
 };
 
 use super::*;
@@ -25,7 +26,14 @@ fn span(text: &str) -> KeySpan {
 fn range(id: u64, keys: &str, generation: u64, voters: &[u64]) -> RangeDescriptor {
     let voter = |n: &u64| ReplicaDescriptor { replica: ReplicaId(*n), store: StoreId(*n), kind: ReplicaKind::Voter };
     let (range, generation, replicas) = (RangeId(id), Generation(generation), voters.iter().map(voter).collect());
-    RangeDescriptor { range, span: span(keys), generation, replicas, next_replica: ReplicaId(9) }
+    RangeDescriptor {
+        range,
+        span: span(keys),
+        generation,
+        replicas,
+        next_replica: ReplicaId(9),
+        split_expiry: SplitExpiry::NONE,
+    }
 }
 
 /// Stores 1 and 2 of five. All keys below the user keyspace have a quorum.
@@ -50,6 +58,7 @@ impl Survivors {
         survey.replicas.push(ReplicaSurvey {
             replica: ReplicaId(store),
             descriptor,
+            merge: None,
             unapplied: Vec::new(),
             last: LogPos { index: LogIndex(index), term: Term(term) },
             closed: Timestamp::from_wall(index),
@@ -164,12 +173,78 @@ fn member_of_a_range_with_quorum_is_never_destroyed() {
     survivors.assert_sources(&[("m-", Some(1))]);
 }
 
+const ATTEMPT: LogIndex = LogIndex(19);
+const FROZEN: Option<MergeState> = Some(MergeState::Frozen { attempt: ATTEMPT, left: RangeId(5) });
+
+#[test]
+fn merged_range_precedes_the_range_that_it_absorbed() {
+    let mut survivors = Survivors::new();
+    survivors.add(1, range(5, "-", 4, &[1, 2, 3, 4]), (7, 30));
+    survivors.add(2, range(5, "-m", 2, &[1, 2, 3, 4]), (6, 20));
+    survivors.add(2, range(16, "m-", 3, &[1, 2, 3, 4]), (9, 90)).merge = FROZEN;
+    survivors.assert_sources(&[("-m", Some(1)), ("m-", Some(1))]);
+    survivors.node(1).store.replicas[1].damaged = true;
+    survivors.assert_sources(&[("-m", Some(2)), ("m-", Some(2))]);
+}
+
+#[test]
+fn range_that_was_split_off_again_precedes_both_earlier_owners() {
+    let mut survivors = Survivors::new();
+    survivors.add(1, range(5, "-f", 5, &[1, 3, 4]), (7, 40));
+    survivors.add(1, range(16, "m-", 3, &[1, 3, 4]), (9, 90)).merge = FROZEN;
+    survivors.add(2, range(17, "f-", 7, &[2, 3, 4]), (6, 11));
+    survivors.assert_sources(&[("-f", Some(1)), ("f-m", Some(2)), ("m-", Some(2))]);
+}
+
+#[test]
+fn frozen_range_keeps_its_quorum_only_while_the_left_range_can_unfreeze_it() {
+    let right = range(16, "m-", 3, &[1, 2, 3]);
+    let cluster = |left: RangeDescriptor, merge| {
+        let mut survivors = Survivors::new();
+        survivors.add(1, left, (6, 20)).merge = merge;
+        for store in [1, 2] {
+            survivors.add(store, right.clone(), (6, 20)).merge = FROZEN;
+        }
+        survivors
+    };
+    let aborted = |attempt| Some(MergeState::Aborted { attempt, right: right.clone() });
+    assert_eq!(cluster(range(5, "-m", 4, &[1]), aborted(ATTEMPT)).plan(), Err(PlanError::QuorumExists));
+    cluster(range(5, "-m", 4, &[1, 3, 4]), aborted(ATTEMPT)).assert_sources(&[("-m", Some(1)), ("m-", Some(1))]);
+    // The left range has merged and split again, and no copy of the new right range survives.
+    cluster(range(5, "-m", 5, &[1]), None).assert_sources(&[("m-", Some(1))]);
+    cluster(range(5, "-m", 5, &[1]), aborted(ATTEMPT.next())).assert_sources(&[("m-", Some(1))]);
+}
+
+#[test]
+fn range_is_not_replaced_while_its_neighbour_may_absorb_it() {
+    let (mut survivors, right) = (Survivors::new(), range(16, "m-", 3, &[1, 2, 3]));
+    let preparing = MergeState::Preparing { attempt: ATTEMPT, right: right.clone() };
+    survivors.add(1, range(5, "-m", 2, &[1, 2, 3]), (6, 20)).merge = Some(preparing);
+    survivors.add(1, right.clone(), (6, 20)).merge = FROZEN;
+    survivors.node(2).store.usable_from.insert(RangeId(16), ReplicaId(3));
+    assert_eq!(survivors.plan(), Err(PlanError::CatchingUp(RangeId(5), StoreId(1))));
+    survivors.node(1).store.replicas[1].merge = Some(MergeState::Aborted { attempt: ATTEMPT, right });
+    survivors.assert_sources(&[("m-", Some(1))]);
+}
+
+#[test]
+fn new_range_keeps_the_split_expiry_of_its_start_key() {
+    let mut survivors = Survivors::new();
+    let manual = RangeDescriptor { split_expiry: SplitExpiry::NEVER, ..range(16, "m-", 3, &[1, 3, 4]) };
+    survivors.add(1, manual, (6, 20));
+    survivors.node(1).store.add_descriptor(&range(17, "t-", 4, &[3]));
+    let plan = survivors.plan().unwrap();
+    assert_eq!(Plan::decode(&plan.encode()).as_ref(), Ok(&plan));
+    let expiries = plan.ranges.iter().map(|range| plan.descriptor(range).split_expiry);
+    assert_eq!(Vec::from_iter(expiries), [SplitExpiry::NONE, SplitExpiry::NEVER, SplitExpiry::NONE]);
+}
+
 #[test]
 fn initial_ranges_are_recreated_with_their_well_known_ids() {
     let mut survivors = Survivors::new();
     survivors.node(1).store = StoreSurvey::default();
     let ids = survivors.plan().unwrap().ranges.into_iter().map(|range| range.range.0);
-    assert_eq!(Vec::from_iter(ids), [1, 1_000_001, 3, 1_000_003, 1_000_004]);
+    assert_eq!(Vec::from_iter(ids), [1, 1_000_001, 3, 1_000_003, 1_000_004, 1_000_005]);
 }
 
 #[test]

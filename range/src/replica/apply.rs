@@ -9,10 +9,12 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
-use flotilla_storage::state::{Applied, LeaseState, Replacements, Thresholds, encode_replica_id, encode_successors};
+use flotilla_storage::state::{
+    Applied, LeaseState, MergeState, Replacements, Thresholds, encode_replica_id, encode_successors,
+};
 use flotilla_types::{
-    CheckId, Key, KeySpan, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, RestoreState, StoreId, Term,
-    Timestamp, TxnId, TxnRecord,
+    CheckId, Key, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeId, ReplicaId, RequestId, RestoreState, StoreId,
+    Term, Timestamp, TxnId, TxnRecord,
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
@@ -22,7 +24,8 @@ use super::core::NO_REQUEST_ID;
 use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::codec::entry::Payload;
-use crate::flush::RaisedThreshold;
+use crate::codec::merge::MergeCommand;
+use crate::gc::GcState;
 use crate::stats::size::LockSize;
 
 /// The log position at which every range starts, whether it was bootstrapped or split off.
@@ -36,10 +39,13 @@ pub(crate) struct RangeState {
     pub(crate) applied: Applied,
     pub(crate) lease: LeaseState,
     pub(crate) thresholds: Thresholds,
+    pub(crate) gc: GcState,
     /// The stores that campaign first when the range loses its leader, in order.
     pub(crate) successors: Box<[StoreId]>,
     /// Boxed, because most ranges have been neither restored nor recovered.
     pub(crate) replacements: Option<Box<Replacements>>,
+    /// Present while the range takes part in a merge. `merge::apply` has the transitions.
+    pub(crate) merge: Option<Box<MergeState>>,
 }
 
 /// The right-hand side of a split that was just applied.
@@ -63,19 +69,23 @@ pub(crate) struct AppliedEntry {
     /// The membership change to apply to the Raft group.
     pub(crate) conf_change: Option<ConfChangeV2>,
     pub(crate) split: Option<Box<SplitChild>>,
+    /// Whether the entry's split was rejected. The locks that precede it in the entry take effect regardless.
+    pub(crate) split_rejected: bool,
+    /// Whether the entry contained a step of a merge.
+    pub(crate) merge_advanced: bool,
+    /// The right neighbour that the entry merged into this range.
+    pub(crate) absorbed: Option<RangeId>,
     /// A consistency check that must hash the range as of this entry.
     pub(crate) check: Option<CheckId>,
     pub(crate) txns: TxnChanges,
     /// The size of the MVCC versions that were written.
     pub(crate) version_bytes: u64,
-    /// The highest timestamp of those versions, or zero if there are none.
-    pub(crate) newest_version: Timestamp,
     /// The locks that were written.
     pub(crate) locks: LockSize,
     /// The commands that took effect, with their request ids. `None` unless the caller requested them.
     pub(crate) commands: Option<Vec<(RequestId, Command)>>,
-    /// The new GC threshold, if the entry raised it.
-    pub(crate) gc: Option<RaisedThreshold>,
+    /// If the entry raised the GC threshold, the estimated bytes that this has made collectable.
+    pub(crate) collected: Option<u64>,
     /// The spans whose versions were removed.
     pub(crate) cleared: Vec<KeySpan>,
 }
@@ -174,11 +184,15 @@ impl RangeState {
         if self.thresholds != Thresholds::default() {
             batch.put(record(RangeRecord::Thresholds), self.thresholds.encode());
         }
+        self.gc.write_records(self.descriptor.range, batch);
         if !self.successors.is_empty() {
             batch.put(record(RangeRecord::Successors), encode_successors(&self.successors));
         }
         if let Some(replacements) = &self.replacements {
             batch.put(record(RangeRecord::Replacements), replacements.encode());
+        }
+        if let Some(merge) = &self.merge {
+            batch.put(record(RangeRecord::Merge), merge.encode());
         }
     }
 
@@ -219,6 +233,8 @@ impl RangeState {
                     commands.push((command.request, decoded.clone()));
                 }
                 self.apply_command(command.request, decoded, pos, batch, outcome);
+            } else {
+                outcome.split_rejected |= matches!(decoded, Command::Split { .. });
             }
         }
         if outcome.accepted {
@@ -247,10 +263,11 @@ impl RangeState {
         };
         let term = entry.pos.term;
         let current = term == payload.term && term == self.lease.term && !self.lease.ended;
-        if !current || descriptor.generation != self.descriptor.generation.next() {
+        // A merge relies on both ranges staying on the same stores.
+        if !current || descriptor.generation != self.descriptor.generation.next() || self.preparing().is_some() {
             return Ok(());
         }
-        // Only a split changes the span, and a replica id is never reused.
+        // Only splits and merges change the span, and a replica id is never reused.
         let old = &self.descriptor;
         if descriptor.range != old.range || descriptor.span != old.span || descriptor.next_replica < old.next_replica {
             return Err(format!("a membership change cannot replace {old:?} with {descriptor:?}"));
@@ -273,12 +290,20 @@ impl RangeState {
     fn accepts(&self, command: &Command, term: Term) -> bool {
         let span = &self.descriptor.span;
         let fits = match command {
-            Command::LeaseStart { .. } => return term > self.lease.term,
+            Command::LeaseStart { .. } => return term > self.lease.term && self.frozen_for().is_none(),
+            Command::Merge(step) if matches!(**step, MergeCommand::Unfreeze { .. }) => return self.accepts_merge(step),
+            Command::Merge(step) => self.accepts_merge(step),
+            // The range must stay the left neighbour of the one that it may have frozen.
+            Command::Split { .. } if self.merge.is_some() => false,
             Command::Write(versions) => versions.changes.iter().all(|(key, _)| span.contains(key)),
             Command::Edit(edits) => edits.iter().all(|edit| span.contains(edit.key())),
             Command::Split { left, right, .. } => {
-                left.generation == self.descriptor.generation.next()
-                    && self.descriptor.split(&right.span.start, right.range) == Some((left.clone(), right.clone()))
+                self.descriptor.split(&right.span.start, right.range).is_some_and(|halves| {
+                    halves.0 == *left && RangeDescriptor { split_expiry: right.split_expiry, ..halves.1 } == *right
+                })
+            }
+            Command::SetSplitExpiry { generation, .. } => {
+                *generation == self.descriptor.generation && self.merge.is_none()
             }
             // This command takes no latches, so a split may have been applied since it was proposed. It would then
             // delete records of the right-hand side but raise the dedup floor only on the left.
@@ -288,6 +313,7 @@ impl RangeState {
             Command::Check { .. }
             | Command::EndLease { .. }
             | Command::Gc { .. }
+            | Command::AddGarbage(_)
             | Command::Close { .. }
             | Command::SetSuccessors { .. } => true,
             // A new descriptor is valid only inside a membership change entry.
@@ -320,7 +346,7 @@ impl RangeState {
                     mvcc::write(batch, key, versions.timestamp, value.as_deref(), writer);
                 }
                 outcome.version_bytes += (batch.bytes - before) as u64;
-                outcome.newest_version = outcome.newest_version.max(versions.timestamp);
+                self.applied.newest_version = self.applied.newest_version.max(versions.timestamp);
                 if let Some((anchor, record)) = versions.dedup_record {
                     batch.put(keys::dedup_record(&anchor, request), record);
                 }
@@ -330,7 +356,7 @@ impl RangeState {
                 let before = batch.bytes;
                 for edit in edits.extract_if(.., |edit| matches!(edit, Edit::Version { .. })) {
                     if let Edit::Version { timestamp, .. } = edit {
-                        outcome.newest_version = outcome.newest_version.max(timestamp);
+                        self.applied.newest_version = self.applied.newest_version.max(timestamp);
                     }
                     edit.apply(batch);
                 }
@@ -354,7 +380,8 @@ impl RangeState {
                 );
                 batch.put(keys::range_record(left.range, RangeRecord::Descriptor), left.encode());
                 self.descriptor = left;
-                let applied = Applied { pos: INITIAL, closed: self.applied.closed, ..Applied::default() };
+                let Applied { closed, newest_version, .. } = self.applied;
+                let applied = Applied { pos: INITIAL, closed, newest_version, ..Applied::default() };
                 let lease = LeaseState { read_floor: floor, ..LeaseState::default() };
                 // Versions and dedup records are stored by key, so the right-hand side inherits both thresholds.
                 let state = Self {
@@ -362,10 +389,20 @@ impl RangeState {
                     applied,
                     lease,
                     thresholds: self.thresholds,
+                    gc: self.gc.clone(),
                     successors: self.successors.clone(),
                     replacements: self.replacements.clone(),
+                    merge: None,
                 };
                 outcome.split = Some(Box::new(SplitChild { at: pos.index, state }));
+            }
+            Command::SetSplitExpiry { generation, expiry } => {
+                (self.descriptor.generation, self.descriptor.split_expiry) = (generation.next(), expiry);
+                batch.put(keys::range_record(self.descriptor.range, RangeRecord::Descriptor), self.descriptor.encode());
+            }
+            Command::Merge(step) => {
+                outcome.merge_advanced = true;
+                outcome.absorbed = self.apply_merge(*step, pos.index, batch);
             }
             Command::Check { check } => outcome.check = Some(check),
             Command::Close { at } => self.applied.closed = self.applied.closed.max(at),
@@ -381,12 +418,13 @@ impl RangeState {
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
             }
-            Command::Gc { threshold, garbage, tombstone_gc } if threshold > self.thresholds.gc => {
+            Command::Gc { threshold, scan } if threshold > self.thresholds.gc => {
                 self.thresholds.gc = threshold;
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
-                outcome.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc });
+                outcome.collected = Some(self.gc.raise(self.descriptor.range, threshold, scan, batch).bytes);
             }
+            Command::AddGarbage(garbage) => self.gc.add(self.descriptor.range, garbage, batch),
             Command::SetSuccessors { stores } => {
                 batch.put(
                     keys::range_record(self.descriptor.range, RangeRecord::Successors),
@@ -422,7 +460,7 @@ pub(super) fn check_above(threshold: Timestamp, timestamp: Timestamp) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, KeySpan, RangeId, ReplicaDescriptor, ReplicaKind, keys::user};
+    use flotilla_types::{Generation, KeySpan, ReplicaDescriptor, ReplicaKind, SplitExpiry, keys::user};
 
     use super::*;
     use crate::codec::command::Versions;
@@ -439,14 +477,17 @@ mod tests {
             generation: Generation(2),
             replicas: Default::default(),
             next_replica: ReplicaId(3),
+            split_expiry: SplitExpiry::NONE,
         };
         RangeState {
             descriptor,
             applied: Applied::default(),
             lease: LeaseState { term: TERM, ..LeaseState::default() },
             thresholds: Thresholds::default(),
+            gc: GcState::default(),
             successors: Box::default(),
             replacements: None,
+            merge: None,
         }
     }
 

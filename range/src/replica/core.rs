@@ -15,9 +15,9 @@ use super::apply::{AppliedEntry, RangeState};
 use super::clock_queue::ClockQueue;
 use super::health::Health;
 use super::leader_wait::LeaderWaitQueue;
+use super::merge::FlushBarrier;
 use super::request::{LeadershipProof, MAX_QUEUED_REQUESTS, overloaded};
 use super::sleep::SleepState;
-use super::stored_changes::NewestVersion;
 use super::truncation::LogRetention;
 use crate::codec::command::Command;
 use crate::codec::entry::{EntryCommand, Payload};
@@ -52,8 +52,8 @@ pub(super) struct ReplicaCore {
     pub(super) health: Health,
     pub(super) size: LazyBox<SizeEstimate>,
     pub(super) sleep: SleepState,
-    pub(super) newest_version: NewestVersion,
     pub(super) leader_wait: LeaderWaitQueue,
+    pub(super) flush_barrier: FlushBarrier,
     /// Replies that are held until the clock reaches their timestamp (commit wait). They stay valid when leadership is
     /// lost.
     commit_waits: ClockQueue<(CallerId, RangeReply)>,
@@ -73,8 +73,8 @@ impl ReplicaCore {
             health: Health::default(),
             size: LazyBox::default(),
             sleep: SleepState::default(),
-            newest_version: NewestVersion::default(),
             leader_wait: LeaderWaitQueue::default(),
+            flush_barrier: FlushBarrier::default(),
             commit_waits: ClockQueue::default(),
             max_served: Timestamp::ZERO,
             locks: LockProbe::default(),
@@ -295,15 +295,19 @@ impl ReplicaCore {
         self.encode_entry(vec![internal(command)])
     }
 
+    /// Returns the command that gives this replica the lease.
+    pub(super) fn lease_start(&self, ctx: &Ctx<'_>) -> Command {
+        let start = ctx.now.max(self.max_served.next());
+        Command::LeaseStart { replica: self.group.me(), store: self.group.store(), start }
+    }
+
     /// Proposes the `LeaseStart` of a newly elected leader. It must be the first command of the term.
     pub(super) fn propose_lease_start(&mut self, ctx: &Ctx<'_>) {
         if !self.group.needs_lease_start() {
             return;
         }
-        let start = ctx.now.max(self.max_served.next());
-        let lease_start = Command::LeaseStart { replica: self.group.me(), store: self.group.store(), start };
         let close = Command::Close { at: ctx.now.minus(CLOSED_TIMESTAMP_LAG) };
-        let data = self.encode_entry(vec![internal(&lease_start), internal(&close)]);
+        let data = self.encode_entry(vec![internal(&self.lease_start(ctx)), internal(&close)]);
         if let Err(error) = self.group.propose_lease_start(ctx, data) {
             tracing::debug!(range = %self.range(), %error, "could not propose LeaseStart; will retry");
         }
@@ -329,21 +333,29 @@ impl ReplicaCore {
         if applied.txns.wrote_lock {
             self.locks.known_empty = false;
         }
-        self.newest_version.on_applied(applied.newest_version, ctx.now, self.group.max_offset());
         if applied.version_bytes > 0 {
             self.size.on_written(applied.version_bytes);
         }
         if applied.txns.wrote_lock || self.size.has_locks() {
             self.size.on_locks_changed(applied.locks, applied.txns.released.len() as u64);
         }
-        if let Some(raised) = applied.gc {
-            self.size.on_collected(raised.garbage);
+        if let Some(garbage) = applied.collected {
+            self.size.on_collected(garbage);
         }
         if !applied.cleared.is_empty() {
             self.size.on_cleared();
         }
+        if applied.merge_advanced {
+            self.flush_barrier = FlushBarrier::default();
+        }
+        if applied.absorbed.is_some() {
+            // With the old probe, requests would ignore the intents of the right half.
+            self.locks = LockProbe::default();
+            self.size.on_resized();
+            self.split_off = None;
+        }
         if let Some(child) = &applied.split {
-            self.size.on_split();
+            self.size.on_resized();
             self.split_off = Some(Box::new(child.state.descriptor.clone()));
             self.group.set_eager_commit_broadcast(false);
         }
@@ -353,8 +365,8 @@ impl ReplicaCore {
     /// Replaces the applied state with that of an ingested snapshot.
     pub(super) fn restore(&mut self, state: RangeState) {
         self.locks = LockProbe::default();
-        self.newest_version = NewestVersion::default();
         self.size = LazyBox::default();
+        self.flush_barrier = FlushBarrier::default();
         self.retention.reset(state.applied.pos.index);
         self.state = state;
     }

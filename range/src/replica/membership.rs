@@ -139,7 +139,7 @@ pub(crate) fn leave_joint(current: &RangeDescriptor) -> Step {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, KeySpan, RangeId};
+    use flotilla_types::{Generation, KeySpan, RangeId, SplitExpiry};
 
     use super::*;
 
@@ -155,6 +155,7 @@ mod tests {
             generation: Generation(1),
             replicas: stores.iter().map(voter).collect(),
             next_replica: ReplicaId(10),
+            split_expiry: SplitExpiry::NONE,
         }
     }
 

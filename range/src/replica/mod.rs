@@ -20,10 +20,12 @@ mod checksums;
 mod clock_queue;
 mod core;
 mod follower_read;
+mod gc_scan;
 mod health;
 mod leader;
 mod leader_wait;
 mod membership;
+mod merge;
 mod request;
 mod sleep;
 mod stored_changes;
@@ -32,8 +34,10 @@ mod tests;
 pub(crate) mod truncation;
 
 pub(crate) use follower_read::{FollowerRead, FollowerResult};
+pub(crate) use gc_scan::PageStatus;
 pub use leader::LockStats;
 pub(crate) use leader::{ChangeTracker, MeteredReader};
+pub(crate) use merge::FlushBarrier;
 pub(crate) use request::is_bulk_work;
 pub(crate) use sleep::Supporter;
 
@@ -42,13 +46,14 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogEntry;
 use flotilla_types::{
-    Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeDescriptor, RangeError,
-    RangeReport, RangeRequest, ReplicaId, StoreId, Timestamp, keys,
+    Admin, Command as RangeCommand, KeySpan, LogIndex, PushResult, RangeDescriptor, RangeError, RangeId, RangeReport,
+    RangeRequest, ReplicaId, StoreId, Timestamp, keys,
 };
 
 use self::apply::{AppliedEntry, RangeState, SplitChild};
 use self::checksums::ApplyChecksums;
 use self::core::ReplicaCore;
+use self::gc_scan::PendingPage;
 use self::leader::Leader;
 use self::request::{PendingRequest, read_class};
 use self::truncation::LogRetention;
@@ -56,7 +61,7 @@ use crate::concurrency::latches::LatchId;
 use crate::eval::EvalError;
 use crate::event::{CallerId, Effect, Readers};
 use crate::flush::PostFlushAction;
-use crate::gc::GcConfig;
+use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, QuarantineReason, Role, RoleState};
@@ -77,6 +82,8 @@ pub(crate) struct Replica {
     split: Option<Box<CreatedBySplit>>,
     /// When this replica last looked up its descriptor in the addressing records.
     looked_up_at: Duration,
+    /// The page of the GC scan that the read pool is reading.
+    gc_page: Option<PendingPage>,
 }
 
 /// The split that created a range.
@@ -87,6 +94,23 @@ struct CreatedBySplit {
     next_replica: ReplicaId,
 }
 
+/// An applied entry that the raftstore must complete before the next one is applied.
+#[derive(Debug)]
+pub(crate) enum SpanChange {
+    /// The right-hand side of a split must be created.
+    Split(Box<SplitChild>),
+    /// The replica of the range that was absorbed must be removed.
+    Merge(RangeId),
+}
+
+/// The volatile state that a split child takes over from its parent.
+pub(crate) struct Inherited {
+    /// The child holds the same data, so the results of the parent's consistency checks apply to it.
+    health: health::Health,
+    /// The size is unknown on both sides, and the parent's unflushed writes may belong to either.
+    size: SizeEstimate,
+}
+
 // A store holds many thousands of replicas, and the allocator's next size class is 2,560 bytes.
 const _: () = assert!(size_of::<Replica>() <= 2048);
 
@@ -94,18 +118,26 @@ impl Replica {
     /// Creates a follower from a started Raft group and the state that it has applied.
     pub(crate) fn new(group: Group, state: RangeState) -> Self {
         let core = ReplicaCore::new(group, state);
-        Self { core, leader: None, checksums: LazyBox::default(), split: None, looked_up_at: Duration::ZERO }
+        Self {
+            core,
+            leader: None,
+            checksums: LazyBox::default(),
+            split: None,
+            looked_up_at: Duration::ZERO,
+            gc_page: None,
+        }
     }
 
-    /// Creates the right-hand side of a split of this replica. The child holds the same data, so it inherits the result
-    /// of the parent's consistency checks.
-    pub(crate) fn new_child(&self, group: Group, state: RangeState, mono: Duration) -> Self {
+    /// Returns what the right-hand side of the split that this replica has just applied takes over from it.
+    pub(crate) fn inherited(&self) -> Inherited {
+        Inherited { health: self.core.health.inherit(), size: *self.core.size }
+    }
+
+    /// Creates the right-hand side of a split.
+    pub(crate) fn new_child(group: Group, state: RangeState, inherited: Inherited, mono: Duration) -> Self {
         let split = CreatedBySplit { at: mono, next_replica: state.descriptor.next_replica };
         let mut child = Self { split: Some(Box::new(split)), ..Self::new(group, state) };
-        child.core.health = self.core.health.inherit();
-        child.core.newest_version = self.core.newest_version;
-        // The size is unknown on both sides, and the parent's unflushed writes may belong to either.
-        *child.core.size = *self.core.size;
+        (child.core.health, *child.core.size) = (inherited.health, inherited.size);
         child
     }
 
@@ -185,7 +217,8 @@ impl Replica {
     /// Returns the monotonic time of the next deadline or Raft timer.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         let leader = self.leader.as_ref().and_then(|leader| leader.next_wake());
-        [leader, self.core.next_wake(), self.next_descriptor_lookup()].into_iter().flatten().min()
+        let gc = self.leader.as_ref().and_then(|leader| leader.garbage.next_requested_run(&self.core));
+        [leader, gc, self.core.next_wake(), self.next_descriptor_lookup()].into_iter().flatten().min()
     }
 
     /// Returns when `run_maintenance` next has work. Returns `None` while it would do nothing, because a timer that is
@@ -195,8 +228,12 @@ impl Replica {
     }
 
     /// Returns when this replica should look up its descriptor: it may have been removed from the range without being
-    /// notified. Returns `None` on the leader.
+    /// notified. Returns `None` on the leader, unless the range is frozen.
     pub(crate) fn next_descriptor_lookup(&self) -> Option<Duration> {
+        if self.core.state.frozen_for().is_some() {
+            // The replicas that have missed the merge of their range can be a quorum, and have a leader.
+            return Some(self.looked_up_at + ORPHAN_TIMEOUT);
+        }
         // A sleeping follower receives no heartbeats, so silence from its leader is normal.
         let silence_expected = self.is_asleep() && self.group().role().leader.is_some();
         let timeout = if silence_expected { ORPHAN_TIMEOUT * 60 } else { ORPHAN_TIMEOUT };
@@ -336,6 +373,7 @@ impl Replica {
         if let Some((leader, core)) = self.leading() {
             leader.evaluate(core, ctx, gc, engine, out);
             leader.start_read_index(core, ctx);
+            leader.drive_merge(core, ctx, out);
         }
     }
 
@@ -399,7 +437,7 @@ impl Replica {
         }
         leader.start_tracking_changes(core, effects);
         // A watch from below the GC threshold must attempt to catch up, so that it gets the error.
-        Some(core.newest_version.get().max(core.state.thresholds.gc.next()))
+        Some(core.state.applied.newest_version.max(core.state.thresholds.gc.next()))
     }
 
     /// Returns when a restore or a recovery last replaced the range's data, or zero if none has.
@@ -484,35 +522,51 @@ impl Replica {
 
     // Applying entries.
 
-    /// Applies committed entries to the iteration's write batch, stopping after the first split. Returns the number of
-    /// entries applied and the right-hand side of the split, if there was one. Replies are queued behind the batch.
+    /// Applies committed entries to the iteration's write batch, stopping after the first split or merge. Returns the
+    /// number of entries applied, and that split or merge. Replies are queued behind the batch.
     ///
     /// # Errors
-    /// An entry cannot be decoded, is out of order, or contradicts the Raft configuration. The caller must quarantine
-    /// the replica.
+    /// An entry cannot be decoded, is out of order, or contradicts the Raft configuration. Or it commits a merge, and
+    /// the caller has not confirmed with `holds_partner` that the store has the data of the right range. The caller
+    /// must quarantine the replica.
     pub(crate) fn apply_committed(
         &mut self,
         ctx: &Ctx<'_>,
         entries: &[LogEntry],
+        holds_partner: bool,
         out: &mut IterationOutput,
-    ) -> Result<(usize, Option<Box<SplitChild>>), String> {
+    ) -> Result<(usize, Option<SpanChange>), String> {
         // The writes are staged in a separate batch, so that a corrupt entry leaves no data in the engine without the
         // matching applied index (docs/design/durability.md, "Apply").
         let mut batch = std::mem::take(&mut out.scratch_batch);
-        let (mut count, mut child) = (0, None);
+        let (mut count, mut change) = (0, None);
         for entry in entries {
             let previous = self.core.state.applied.pos;
             if entry.pos.index != previous.index.next() || entry.pos.term < previous.term {
                 return Err(format!("entry {:?} does not follow the applied entry {previous:?}", entry.pos));
             }
             let is_watched = self.leader.as_ref().is_some_and(|leader| leader.changes.is_some());
+            let before = (!holds_partner && self.merge_partner().is_some()).then(|| Box::new(self.core.state.clone()));
             let applied = self.core.state.apply(entry, &mut batch, is_watched)?;
+            if let Some((right, before)) = applied.absorbed.zip(before) {
+                // Even a quarantined replica must not own keys that belong to another one.
+                self.core.state = *before;
+                return Err(format!("the range has absorbed {right}, but this store has no intact replica of it"));
+            }
             count += 1;
             self.checksums.record(&self.core.state.applied);
             self.core.on_applied(ctx, &applied)?;
-            let AppliedEntry { gc, check, .. } = applied;
-            if let Some(raised) = gc {
-                out.post_flush.push(PostFlushAction::PublishGc { range: self.descriptor().range, raised });
+            if applied.merge_advanced {
+                // A range that was just frozen is no orphan yet.
+                self.looked_up_at = ctx.mono;
+            }
+            let AppliedEntry { collected, check, .. } = applied;
+            if collected.is_some() {
+                let (range, threshold) = (self.core.range(), self.core.state.thresholds.gc);
+                out.post_flush.push(PostFlushAction::PublishGc { range, threshold, garbage: 0 });
+            }
+            if !applied.cleared.is_empty() {
+                self.cancel_gc_page();
             }
             out.replies.extend(applied.cleared.iter().map(|span| Effect::Reclaim { span: span.clone() }));
             if let Some(check) = check {
@@ -525,8 +579,8 @@ impl Replica {
             if let Some((leader, core)) = self.leading() {
                 leader.on_applied(core, ctx, entry.pos, &applied, &mut out.replies);
             }
-            if applied.split.is_some() {
-                child = applied.split;
+            change = applied.split.map(SpanChange::Split).or(applied.absorbed.map(SpanChange::Merge));
+            if change.is_some() {
                 break;
             }
         }
@@ -534,12 +588,13 @@ impl Replica {
         out.batch.append(&mut batch);
         out.scratch_batch = batch;
         self.core.group.advance_applied(ctx, self.core.state.applied.pos);
-        Ok((count, child))
+        Ok((count, change))
     }
 
     /// Replaces the applied state with that of an ingested snapshot.
     pub(crate) fn restore(&mut self, state: RangeState) {
         self.checksums.take();
+        self.cancel_gc_page();
         self.core.restore(state);
     }
 
@@ -624,6 +679,7 @@ impl Replica {
             lagging: lagging.map(|follower| follower.store).collect(),
             split: stats.advice(self.size(), limits).cloned(),
             is_diverged: self.core.health.is_diverged(),
+            is_offline: self.core.state.offline_job().is_some(),
         })
     }
 
@@ -631,38 +687,26 @@ impl Replica {
 
     /// Runs the leader's periodic work that is due: dedup record expiry, abandoned lock cleanup and MVCC garbage
     /// collection.
-    pub(crate) fn run_maintenance(
-        &mut self,
-        ctx: &Ctx<'_>,
-        gc: &GcConfig,
-        protections: &Protections,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(crate) fn run_maintenance(&mut self, ctx: &Ctx<'_>, gc: &GcRules<'_>, effects: &mut Vec<Effect>) {
         if let Some((leader, core)) = self.leading() {
-            leader.run_maintenance(core, ctx, gc, protections, effects);
+            leader.run_maintenance(core, ctx, gc, effects);
         }
     }
 
-    /// Returns whether the leader's estimate of its MVCC garbage, of any age, is enough to justify raising the GC
-    /// threshold.
-    pub(crate) fn has_enough_garbage(&self, gc: &GcConfig) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.has_enough_garbage(gc))
+    /// Returns whether this replica leads, and its MVCC garbage of any age may justify raising the GC threshold.
+    pub(crate) fn has_enough_garbage(&self, gc: &GcRules<'_>) -> bool {
+        let size = self.size().bytes().unwrap_or(0);
+        self.leader.is_some() && gc.justifies_raise(self.core.state.gc.estimate(), Timestamp::MAX, Some(size))
     }
 
-    /// Returns whether this leader knows of enough garbage below `threshold` to justify raising its GC threshold to it.
-    pub(crate) fn is_gc_due(&self, gc: &GcConfig, threshold: Timestamp) -> bool {
-        threshold > self.core.state.thresholds.gc
-            && self.leader.as_ref().is_some_and(|leader| leader.is_gc_due(gc, threshold))
+    /// Returns whether this leader should raise its GC threshold now, unless locks prevent that.
+    pub(crate) fn is_gc_due(&self, ctx: &Ctx<'_>, gc: &GcRules<'_>) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.garbage.is_due(&self.core, ctx, gc))
     }
 
-    /// Returns whether this leader has yet to finish its scan for garbage left by earlier terms.
-    pub(crate) fn is_scanning_for_garbage(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.is_scanning_for_garbage())
-    }
-
-    /// Advances the scan for garbage left by earlier terms by one page. Returns whether more pages remain.
-    pub(crate) fn scan_for_garbage(&mut self, ctx: &Ctx<'_>, gc: &GcConfig, effects: &mut Vec<Effect>) -> bool {
-        self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, ctx, gc, effects))
+    /// Returns whether this leader has found garbage that it must be awake to report.
+    pub(crate) fn has_unreported_garbage(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.garbage.has_unreported())
     }
 
     /// Returns whether this store, or a live store with a replica of the range, has a nearly full disk. Followers count

@@ -4,43 +4,16 @@
 //! current leaseholder has applied them. The read therefore runs like a follower read: without latches, without a
 //! check for locks, and without waking the range.
 
-use std::time::Duration;
-
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc;
 use flotilla_storage::state::Replacements;
-use flotilla_types::{ChangesPage, ChangesRequest, FeedReply, RangeReply, Reply, Timestamp};
+use flotilla_types::{ChangesPage, ChangesRequest, FeedReply, RangeReply, Reply};
 
 use super::core::ReplicaCore;
 use super::follower_read::{FollowerRead, FollowerResult};
 use crate::eval::{EvalError, reads};
 use crate::event::{ReadClass, ReadTask};
 use crate::raft::Ctx;
-
-/// An upper bound for the timestamps of a replica's versions. It lets a watch skip a range that has not changed.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct NewestVersion {
-    /// Zero from when the replica is loaded from the disk or a snapshot until it applies an entry.
-    bound: Timestamp,
-}
-
-impl NewestVersion {
-    /// Accounts for an applied entry whose newest version is at `written`.
-    pub(super) fn on_applied(&mut self, written: Timestamp, now: Timestamp, max_offset: Duration) {
-        if self.bound == Timestamp::ZERO {
-            // HAZARD: the versions that the replica was loaded with may be ahead of this store's clock, but only by a
-            // few clock offsets. A new leader's `RecentWrites` relies on the same margin.
-            self.bound = now.plus(max_offset * 4);
-        }
-        self.bound = self.bound.max(written);
-    }
-
-    /// Returns the bound. Only a leaseholder may call this: it has applied at least its `LeaseStart`.
-    pub(super) fn get(self) -> Timestamp {
-        assert!(self.bound > Timestamp::ZERO, "a leaseholder has applied no entry since its state was loaded");
-        self.bound
-    }
-}
 
 /// Evaluates `request`, whose span lies in the range, if this replica holds the lease. `engine` must not block.
 pub(super) fn serve(
@@ -61,7 +34,7 @@ pub(super) fn serve(
     if let Err(error) = core.state.check_gc_threshold(request.after) {
         return FollowerRead::Evaluated(Err(error.into()));
     }
-    if request.after >= request.up_to.min(core.newest_version.get()) {
+    if request.after >= request.up_to.min(core.state.applied.newest_version) {
         return FollowerRead::Evaluated(Ok(reply(ChangesPage::default())));
     }
     let request = request.clone();

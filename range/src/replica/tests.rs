@@ -53,7 +53,7 @@ fn entry(index: u64, data: &'static [u8]) -> LogEntry {
 fn corrupt_entry_discards_the_writes_of_earlier_entries() {
     let (mut replica, support, mut out) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
-    assert!(replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut out).is_err());
+    assert!(replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], false, &mut out).is_err());
     assert!(out.batch.is_empty());
 }
 
@@ -62,7 +62,8 @@ fn entry_out_of_order_is_an_error() {
     let support = SupportView::default();
     let earlier_term = LogEntry { pos: LogPos { index: LogIndex(11), term: Term(1) }, ..entry(11, b"") };
     for entry in [entry(10, b""), entry(12, b""), earlier_term] {
-        let error = replica().apply_committed(&ctx(&support), &[entry], &mut IterationOutput::default()).unwrap_err();
+        let error =
+            replica().apply_committed(&ctx(&support), &[entry], false, &mut IterationOutput::default()).unwrap_err();
         assert!(error.contains("does not follow"), "{error}");
     }
 }
@@ -72,7 +73,7 @@ fn applied_index_is_written_even_if_raft_rs_has_panicked() {
     let (mut replica, support, mut out) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
     replica.group_mut().quarantine(&ctx, QuarantineReason::Panic("injected by the test".to_owned()));
-    replica.apply_committed(&ctx, &[entry(11, b"")], &mut out).unwrap();
+    replica.apply_committed(&ctx, &[entry(11, b"")], false, &mut out).unwrap();
     let mut expected = flotilla_storage::engine::WriteBatch::default();
     replica.core.state.write_applied(&mut expected);
     assert_eq!(replica.state().applied.pos.index, LogIndex(11));

@@ -87,6 +87,11 @@ impl LogRetention {
         self.marks.front().map(|(mark, _)| *mark)
     }
 
+    /// Forgets the flush marks, because the replica moves to a shard that counts its own.
+    pub(crate) fn forget_marks(&mut self) {
+        self.marks.clear();
+    }
+
     /// Adds appended entries to the size estimate.
     pub(crate) fn appended(&mut self, entries: &[LogEntry]) {
         let weight = |entry: &LogEntry| (entry.data.len() + entry.context.len()) as u64 + ENTRY_OVERHEAD;

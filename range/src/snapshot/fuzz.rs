@@ -15,8 +15,8 @@ use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::state::{Applied, encode_replica_id};
 use flotilla_types::keys::user;
 use flotilla_types::{
-    Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId, Strength,
-    Timestamp, TxnId,
+    Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry, StoreId,
+    Strength, Timestamp, TxnId,
 };
 
 use super::frames::{FRAME_BYTES_MAX, FrameWriter, HEADER, TRAILER_SPAN, VERSION};
@@ -115,6 +115,7 @@ fn descriptor() -> RangeDescriptor {
         generation: Generation(3),
         replicas: [replica].into_iter().collect(),
         next_replica: RECEIVER.next(),
+        split_expiry: SplitExpiry::NONE,
     }
 }
 

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 
+use crate::event::ShardId;
 use crate::message::SnapshotId;
 use crate::raft::{CAUGHT_UP_LAG, Peer};
+use crate::util::shared_count::SharedCount;
 
 /// Maximum number of concurrent transfers per store.
 const TRANSFERS_MAX: usize = 4;
@@ -50,12 +52,16 @@ struct CatchUp {
     log_bytes: u64,
 }
 
-/// The requested, running and recently finished transfers of a store.
+/// The requested, running and recently finished transfers of one shard.
 #[derive(Debug)]
 pub(crate) struct OutgoingSnapshots {
     store: StoreId,
-    /// The number of the last transfer. Its upper 32 bits are the boot counter, so ids are unique across restarts.
+    /// The number of the last transfer. Its upper 32 bits are the boot counter and its lowest bits the shard, so ids
+    /// are unique across restarts and shards.
     last_number: u64,
+    /// The transfers of all shards that are running or about to begin, and how many of them are this shard's.
+    slots: SharedCount,
+    own_slots: usize,
     running: BTreeMap<SnapshotId, Transfer>,
     /// Requested snapshots, with the earliest monotonic time at which each may start.
     requested: BTreeMap<(RangeId, ReplicaId), Duration>,
@@ -65,10 +71,10 @@ pub(crate) struct OutgoingSnapshots {
 }
 
 impl OutgoingSnapshots {
-    pub(crate) fn new(store: StoreId, boot: u32) -> Self {
-        let last_number = u64::from(boot) << 32;
+    pub(crate) fn new(store: StoreId, boot: u32, shard: ShardId, slots: SharedCount) -> Self {
+        let last_number = (u64::from(boot) << 32) + u64::from(shard.0);
         let (running, requested, pauses, catching_up) = Default::default();
-        Self { store, last_number, running, requested, pauses, catching_up }
+        Self { store, last_number, slots, own_slots: 0, running, requested, pauses, catching_up }
     }
 
     /// Queues a snapshot for replica `to`.
@@ -77,13 +83,15 @@ impl OutgoingSnapshots {
         self.requested.entry((range, to)).or_insert(from);
     }
 
-    /// Dequeues the requests that may start now. A range has at most one transfer at a time.
+    /// Dequeues the requests that may start now. A range has at most one transfer at a time. The caller must then call
+    /// `begin` for those that it starts, and `release_unused`.
     pub(crate) fn due(&mut self, mono: Duration) -> Vec<(RangeId, ReplicaId)> {
         let mut due: Vec<(RangeId, ReplicaId)> = Vec::new();
         for (key, from) in &self.requested {
             let busy = self.running.values().any(|transfer| transfer.range == key.0)
                 || due.iter().any(|other| other.0 == key.0);
-            if self.running.len() + due.len() < TRANSFERS_MAX && *from <= mono && !busy {
+            if *from <= mono && !busy && self.slots.try_increment(TRANSFERS_MAX) {
+                self.own_slots += 1;
                 due.push(*key);
             }
         }
@@ -93,10 +101,26 @@ impl OutgoingSnapshots {
         due
     }
 
+    /// Returns the slots that no running transfer occupies to the store, and whether there were any.
+    pub(crate) fn release_unused(&mut self) -> bool {
+        let unused = self.own_slots.saturating_sub(self.running.len());
+        if unused > 0 {
+            self.own_slots -= unused;
+            self.slots.subtract(unused);
+        }
+        unused > 0
+    }
+
+    /// Returns whether a snapshot of the range is requested or running, or its receiver is still catching up.
+    pub(crate) fn is_in_use(&self, range: RangeId) -> bool {
+        let mut requested = self.requested.range((range, ReplicaId(0))..=(range, ReplicaId(u64::MAX)));
+        requested.next().is_some() || self.retained_index(range).is_some()
+    }
+
     /// Returns the earliest monotonic time at which a queued request may start, or `None` if none can until a transfer
     /// ends.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        if self.running.len() >= TRANSFERS_MAX {
+        if self.requested.is_empty() || self.slots.get() >= TRANSFERS_MAX {
             return None;
         }
         let free = self
@@ -108,7 +132,7 @@ impl OutgoingSnapshots {
 
     /// Registers a transfer and returns its id.
     pub(crate) fn begin(&mut self, transfer: Transfer) -> SnapshotId {
-        self.last_number += 1;
+        self.last_number += u64::from(ShardId::COUNT_MAX);
         let id = SnapshotId { from: self.store, number: self.last_number };
         self.running.insert(id, transfer);
         id
@@ -117,6 +141,7 @@ impl OutgoingSnapshots {
     /// Records the end of a transfer. Returns `None` if the id is unknown.
     pub(crate) fn finish(&mut self, id: SnapshotId, delivered: bool, mono: Duration) -> Option<Transfer> {
         let transfer = self.running.remove(&id)?;
+        self.release_unused();
         if delivered {
             self.catching_up
                 .insert((transfer.range, transfer.to), CatchUp { at: transfer.at, since: mono, log_bytes: u64::MAX });
@@ -178,7 +203,7 @@ mod tests {
     #[test]
     fn transfers_are_limited_per_store_range_and_replica() {
         let (start, second) = (Duration::from_secs(9), Duration::from_secs(1));
-        let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3);
+        let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3, ShardId(0), SharedCount::default());
         for range in 1..=6 {
             outgoing.request(RangeId(range), ReplicaId(4), start);
         }
@@ -196,14 +221,30 @@ mod tests {
         let other = outgoing.begin(begin((RangeId(1), ReplicaId(5))));
         outgoing.finish(ids[1], true, start);
         assert_eq!(outgoing.due(start), [(RangeId(5), ReplicaId(4))]);
+        assert!(outgoing.release_unused(), "that transfer did not begin");
         assert_eq!(outgoing.next_wake(), Some(start), "range 6 is still queued");
         outgoing.finish(other, true, start);
         assert_eq!(outgoing.due(start + second), [(RangeId(1), ReplicaId(4)), (RangeId(6), ReplicaId(4))]);
     }
 
+    #[test]
+    fn shards_share_the_limit_and_use_distinct_ids() {
+        let slots = SharedCount::default();
+        let mut shards = [0, 1].map(|shard| OutgoingSnapshots::new(StoreId(1), 3, ShardId(shard), slots.clone()));
+        let ids = shards.each_mut().map(|outgoing| {
+            (1..=3).for_each(|range| outgoing.request(RangeId(range), ReplicaId(4), Duration::ZERO));
+            let due = outgoing.due(Duration::ZERO).into_iter();
+            due.map(|(range, to)| outgoing.begin(Transfer { range, to, at: LogIndex(1) })).collect::<Vec<_>>()
+        });
+        assert_eq!((ids[0].len(), ids[1].len(), shards[1].next_wake()), (3, 1, None));
+        assert_eq!(shards[1].finish(ids[0][0], true, Duration::ZERO), None);
+        shards[0].finish(ids[0][0], true, Duration::ZERO).unwrap();
+        assert_eq!(shards[1].due(Duration::ZERO).len(), 1);
+    }
+
     /// Returns the state after a snapshot at index `at` was delivered at time 1 s.
     fn deliver(at: u64) -> OutgoingSnapshots {
-        let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3);
+        let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3, ShardId(0), SharedCount::default());
         let id = outgoing.begin(Transfer { range: RangeId(1), to: ReplicaId(4), at: LogIndex(at) });
         assert!(outgoing.finish(id, true, Duration::from_secs(1)).is_some());
         outgoing

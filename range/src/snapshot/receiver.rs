@@ -5,7 +5,7 @@
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, SstBuilder};
 use flotilla_storage::keys::{self, RangeRecord};
-use flotilla_storage::state::{Applied, encode_replica_id};
+use flotilla_storage::state::{ALL_REPLICAS, Applied, encode_replica_id};
 use flotilla_types::{RangeDescriptor, RangeId, ReplicaId};
 use thiserror::Error;
 
@@ -188,13 +188,24 @@ pub(crate) fn cleared(range: RangeId, old: &RangeDescriptor, new: &RangeDescript
     files
 }
 
+/// Returns the SSTs for a snapshot with the descriptor `new` that takes the replica `left` past its merge with `right`.
+/// They delete the records of `right`, write its tombstone, and delete the data of both outside the new span.
+pub(crate) fn cleared_by_merge(left: &RangeDescriptor, right: &RangeDescriptor, new: &RangeDescriptor) -> Vec<SstFile> {
+    let [(start, end), ..] = keys::spans(right.range, &right.span);
+    let records = SstFile { start, end, pairs: Vec::new() };
+    let (start, end) = (keys::replica_tombstone(right.range), keys::replica_tombstone(right.range.next()));
+    let tombstone = SstFile { pairs: vec![(start.clone(), encode_replica_id(ALL_REPLICAS))], start, end };
+    let both = RangeDescriptor { span: left.span.hull(&right.span), ..left.clone() };
+    [records, tombstone].into_iter().chain(cleared(left.range, &both, new)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use flotilla_storage::engine::{Reader, WriteBatch};
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::mvcc;
-    use flotilla_types::{Generation, Key, KeySpan, ReplicaDescriptor, ReplicaKind, StoreId, Timestamp};
+    use flotilla_types::{Generation, Key, KeySpan, ReplicaDescriptor, ReplicaKind, SplitExpiry, StoreId, Timestamp};
 
     use super::*;
     use crate::message::Envelope;
@@ -211,6 +222,7 @@ mod tests {
             generation: Generation(3),
             replicas: [replica].into_iter().collect(),
             next_replica: ReplicaId(5),
+            split_expiry: SplitExpiry::NONE,
         }
     }
 

@@ -82,7 +82,7 @@ fn has_changed(old: &RangeReport, new: &RangeReport) -> bool {
     size_changed
         || load_changed
         || (old.term, old.descriptor.generation) != (new.term, new.descriptor.generation)
-        || old.is_diverged != new.is_diverged
+        || (old.is_diverged, old.is_offline) != (new.is_diverged, new.is_offline)
         || (&old.successors, &old.lagging, &old.split) != (&new.successors, &new.lagging, &new.split)
 }
 
@@ -98,7 +98,7 @@ fn gain(old: &[(StoreId, f32)], new: &[(StoreId, f32)]) -> f32 {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, KeySpan, RangeDescriptor, ReplicaId, Term};
+    use flotilla_types::{Generation, KeySpan, RangeDescriptor, ReplicaId, SplitExpiry, Term};
 
     use super::*;
 
@@ -109,6 +109,7 @@ mod tests {
             generation: Generation(1),
             replicas: Default::default(),
             next_replica: ReplicaId(1),
+            split_expiry: SplitExpiry::NONE,
         };
         RangeReport {
             descriptor,
@@ -120,6 +121,7 @@ mod tests {
             lagging: Vec::new(),
             split: None,
             is_diverged: false,
+            is_offline: false,
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::{Command, KeySpan, RangeLoad, RangeSettings, SplitAdvice, StoreId, keys};
+use flotilla_types::{Command, KeySpan, Keyspace, RangeLoad, RangeSettings, SplitAdvice, StoreId};
 
 use super::load::LoadMeter;
 use super::measure::Measurement;
@@ -42,10 +42,10 @@ impl SplitLimits {
         Self { bytes: settings.range_max_bytes, requests: settings.load_split_requests }
     }
 
-    /// Returns the limits for the range with `span`. The addressing ranges and the system range have none: they stay
-    /// small, and the placement driver that would split them depends on them.
+    /// Returns the limits for the range with `span`. Meta1 has none, because addressing has only two levels. Nor has
+    /// the system range: it stays small, and the placement driver runs on its leader.
     pub(crate) fn for_span(self, span: &KeySpan) -> Self {
-        if span.start < keys::SQL { Self::NONE } else { self }
+        if matches!(span.start.keyspace(), Keyspace::Meta1 | Keyspace::System) { Self::NONE } else { self }
     }
 }
 

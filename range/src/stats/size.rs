@@ -38,11 +38,11 @@ impl LockSize {
 /// One replica's estimate of its size. All fields are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SizeEstimate {
-    /// `None` after a restart, a split or a snapshot, until the replica leads and measures the range.
+    /// `None` after a restart, a split, a merge or a snapshot, until the replica leads and measures the range.
     bytes: Option<u64>,
     /// The part of `bytes` that is locks.
     locks: LockSize,
-    /// The garbage that has been subtracted since the last measurement.
+    /// The garbage that has been subtracted since the last measurement, or `u64::MAX` if another one is needed.
     collected: u64,
     /// The written bytes that may still be in memtables.
     unflushed: u64,
@@ -91,9 +91,19 @@ impl SizeEstimate {
         self.bytes = self.bytes.map(|bytes| (bytes + written.bytes).saturating_sub(freed));
     }
 
+    /// Subtracts the estimated `garbage`. If that is much, the size stays until it is measured: both halves of a split
+    /// count the garbage of their parent, and a range that seemed empty would be merged.
     pub(crate) fn on_collected(&mut self, garbage: u64) {
-        self.bytes = self.bytes.map(|bytes| bytes.saturating_sub(garbage));
-        self.collected = self.collected.saturating_add(garbage);
+        let rest = self.bytes.map(|bytes| bytes.saturating_sub(garbage));
+        let next = Self { bytes: rest, collected: self.collected.saturating_add(garbage), ..*self };
+        *self = if next.is_reliable() { next } else { Self { collected: u64::MAX, ..*self } };
+    }
+
+    /// Requires a measurement if a GC scan has found far fewer `bytes` than estimated.
+    pub(crate) fn on_scanned(&mut self, bytes: u64) {
+        if self.bytes.is_some_and(|estimate| bytes < estimate - estimate / REMEASURE_AFTER_COLLECTING_ONE_IN) {
+            self.collected = u64::MAX;
+        }
     }
 
     /// Records a flush of the engine. If it did not include all of the replica's writes, it is assumed to include those
@@ -108,8 +118,8 @@ impl SizeEstimate {
         self.bytes = None;
     }
 
-    /// Discards the estimate, because it is unknown how a split divided the bytes.
-    pub(crate) const fn on_split(&mut self) {
+    /// Discards the estimate, because a split or a merge has changed the span.
+    pub(crate) const fn on_resized(&mut self) {
         self.bytes = None;
     }
 

@@ -10,6 +10,7 @@ pub mod corrupt;
 mod counting;
 mod on_disk;
 pub mod read_pool;
+mod shards;
 pub mod txns;
 
 use std::cell::Cell;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_range::check::hash;
-use flotilla_range::event::{CallerId, Effect, Event, FlushMark, Now, Readers};
+use flotilla_range::event::{CallerId, Effect, Event, FlushMark, Now, Readers, ShardId};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
     Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
@@ -27,7 +28,7 @@ use flotilla_range::liveness::{
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_range::raft::{GroupConfig, LogRead};
 use flotilla_range::raftstore::boot::bootstrap;
-use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
@@ -41,12 +42,13 @@ use flotilla_storage::state::{Applied, LeaseState, encode_replica_id};
 use flotilla_types::{
     Admin, CheckId, Command, ConfTarget, Generation, Hlc, Key, KeySpan, LogIndex, Origin, Protection, Protections,
     RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest, RangeSettings, Read, ReadAt, ReplicaDescriptor,
-    ReplicaHash, ReplicaId, ReplicaKind, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
+    ReplicaHash, ReplicaId, ReplicaKind, Reply, RequestId, SplitExpiry, StoreId, Timestamp, Write, WriteResult, keys,
 };
 
 use self::counting::Counting;
 use self::on_disk::OnDisk;
 use self::read_pool::ReadPool;
+use self::shards::ShardInput;
 
 pub const USER: RangeId = RangeId(5);
 pub const START: Duration = Duration::from_secs(1_000_000);
@@ -93,16 +95,16 @@ fn crashes_at(plan: &mut Option<(StoreId, CrashPoint)>, store: StoreId, point: C
 }
 
 pub struct Node {
-    pub raftstore: RaftStore,
+    pub raftstore: ShardSet,
     liveness: Liveness,
     clock: Hlc,
+    /// The events that have not been routed to the shards yet.
     pub(crate) events: Vec<Event>,
+    shards: Vec<ShardInput>,
     /// The support view that was last reported to the raftstore.
     reported_view: Arc<SupportView>,
     boot: u32,
     pub down: bool,
-    /// The number of engine changes since the store started.
-    written: u64,
     pub reads: ReadPool,
 }
 
@@ -153,6 +155,10 @@ pub struct World {
     /// How far each store's wall clock is ahead of true time.
     pub ahead: BTreeMap<StoreId, Duration>,
     gc: GcConfig,
+    /// The number of shards of a store. Applies from its next start.
+    pub shards: u8,
+    /// Whether every store hands a replica to another shard in every tick.
+    pub rotates_replicas: bool,
     /// See `GroupConfig::deleted_keys_min`. Applies from a store's next start.
     pub deleted_keys_min: u64,
     /// The settings that a store receives when it starts, if any.
@@ -191,8 +197,10 @@ pub struct World {
     pub alter_snapshot: Option<corrupt::AlterState>,
     /// Stores that requested a flush.
     flushes: Vec<StoreId>,
+    /// Stores whose requested flushes are postponed.
+    pub held_flushes: BTreeSet<StoreId>,
     /// Pending descriptor lookups, by requesting store and range.
-    lookups: Vec<(StoreId, RangeId)>,
+    lookups: Vec<(StoreId, RangeId, Key)>,
     /// The results of measurements, by store and boot. They are delivered in the next tick unless `hold_measurements`.
     measured: Vec<(StoreId, u32, Event)>,
     pub hold_measurements: bool,
@@ -200,6 +208,8 @@ pub struct World {
     pub snapshots: u32,
     /// The number of range messages sent.
     pub range_messages: u32,
+    /// The number of those that were batches of heartbeats.
+    pub heartbeat_messages: u32,
     /// The number of store liveness messages sent.
     pub liveness_messages: u32,
     /// The number of raftstore iterations, over all stores.
@@ -258,6 +268,8 @@ impl World {
             latency: BTreeMap::new(),
             ahead: BTreeMap::new(),
             gc,
+            shards: 1,
+            rotates_replicas: false,
             deleted_keys_min: GroupConfig::default().deleted_keys_min,
             settings: Some(RangeSettings { gc_ttl: gc.ttl, ..RangeSettings::DEFAULT }),
             times,
@@ -278,11 +290,13 @@ impl World {
             during_ingest: None,
             alter_snapshot: None,
             flushes: Vec::new(),
+            held_flushes: BTreeSet::new(),
             lookups: Vec::new(),
             measured: Vec::new(),
             hold_measurements: false,
             snapshots: 0,
             range_messages: 0,
+            heartbeat_messages: 0,
             liveness_messages: 0,
             iterations: 0,
             hashes: BTreeMap::new(),
@@ -311,32 +325,34 @@ impl World {
         let (seed, deleted_keys_min) = (store.0, self.deleted_keys_min);
         let group =
             GroupConfig { seed, heartbeat_interval, support_duration, deleted_keys_min, ..GroupConfig::default() };
-        let config = RaftStoreConfig { store, boot, group: Arc::new(group), gc: self.gc };
-        let reader = Arc::new(SharedLog(Arc::clone(log)));
-        let (raftstore, effects) = RaftStore::boot(config, engine, reader, &log.heads(), self.time).unwrap();
+        let config = RaftStoreConfig { store, boot, shards: self.shards, group: Arc::new(group), gc: self.gc };
+        let reader: Arc<dyn LogRead> = Arc::new(SharedLog(Arc::clone(log)));
+        let booted = RaftStore::boot(&config, engine, &reader, &log.heads(), self.time).unwrap();
+        let (shards, effects): (Vec<_>, Vec<_>) = booted.into_iter().unzip();
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: self.time };
         let phase = Duration::from_millis(store.0 * 30);
         let liveness = Liveness::restore(self.times, boot, phase, &log.metas(), now).unwrap();
         let clock = Hlc::starting_at(liveness.bound(), Duration::from_millis(250));
         engine.discard_ssts("").unwrap();
         let node = Node {
-            raftstore,
+            shards: shards.iter().map(|_| ShardInput::default()).collect(),
+            raftstore: ShardSet::new(shards),
             liveness,
             clock,
             events: self.settings.map(Event::Settings).into_iter().collect(),
             reported_view: Arc::default(),
             boot,
             down: false,
-            written: 0,
             reads: ReadPool::default(),
         };
         self.nodes.insert(store, node);
-        for effect in effects {
+        let of_shard = |(effects, shard): (Vec<Effect>, u8)| effects.into_iter().map(move |it| (ShardId(shard), it));
+        for (shard, effect) in effects.into_iter().zip(0..).flat_map(of_shard) {
             match effect {
                 Effect::Peers(peers) => self.liveness(store, LivenessEvent::Peers(peers)),
                 Effect::Append { seq, ops, .. } => {
                     self.disks[&store].1.write(&LogBatch { ops }).unwrap();
-                    self.nodes.get_mut(&store).unwrap().events.push(Event::Persisted(seq));
+                    self.nodes.get_mut(&store).unwrap().push_to(shard, Event::Persisted(seq));
                 }
                 Effect::Quarantined { range, .. } if self.may_quarantine == Some(store) => self.quarantined.push(range),
                 Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
@@ -388,7 +404,7 @@ impl World {
         let wall = self.wall(store);
         let node = self.nodes.get_mut(&store).unwrap();
         let view = node.liveness.view(node.clock.peek(wall));
-        node.raftstore.leaderless(view.as_ref()).collect()
+        node.raftstore.iter().flat_map(|shard| shard.leaderless(view.as_ref())).collect()
     }
 
     fn liveness(&mut self, store: StoreId, event: LivenessEvent) {
@@ -419,7 +435,7 @@ impl World {
         }
     }
 
-    fn step_raftstore(&mut self, store: StoreId) {
+    fn step_shard(&mut self, store: StoreId, shard: ShardId) {
         let (wall, engine) = (self.wall(store), &*self.engine(store));
         let node = self.nodes.get_mut(&store).unwrap();
         let mut peers = None;
@@ -433,14 +449,18 @@ impl World {
             let reader: &dyn Reader = if self.unreadable == Some(store) { &unreadable } else { &readable };
             let reader = &Counting { inner: reader, reads: &self.engine_reads };
             self.iterations += 1;
-            let cached = NonBlocking::new(reader, |key: &[u8]| node.reads.is_cached(key));
-            let readers = Readers { cached: &cached, blocking: reader };
-            for effect in node.raftstore.step(std::mem::take(&mut node.events), now, readers, view.as_ref()) {
+            node.route_events();
+            let events = std::mem::take(&mut node.shards[shard.index()].events);
+            let effects = {
+                let cached = NonBlocking::new(reader, |key: &[u8]| node.reads.is_cached(key));
+                node.raftstore[shard].step(events, now, Readers { cached: &cached, blocking: reader }, view.as_ref())
+            };
+            for effect in effects {
                 match effect {
                     Effect::Read(task) => node.events.extend(node.reads.submit(task, engine.snapshot(), key)),
                     Effect::Write(batch) => {
                         engine.write(&batch).unwrap();
-                        node.written += 1;
+                        node.shards[shard.index()].written += 1;
                     }
                     Effect::Append { seq, ops, acks } => {
                         let resets = ops.iter().any(|op| matches!(op, LogOp::Reset { .. }));
@@ -451,13 +471,16 @@ impl World {
                         if resets && crashes_at(&mut self.crash_at, store, CrashPoint::AfterReset) {
                             return self.kill(store);
                         }
-                        node.events.push(Event::Persisted(seq));
+                        if !node.shards[shard.index()].misses_syncs {
+                            node.push_to(shard, Event::Persisted(seq));
+                        }
                         self.range_messages += acks.len() as u32;
                         let acks = acks.into_iter().map(|(to, message)| (store, to, hlc, Packet::Range(message)));
                         self.network.extend(acks);
                     }
                     Effect::Send { to, message } => {
                         self.range_messages += 1;
+                        self.heartbeat_messages += u32::from(matches!(message, PeerMessage::RaftHeartbeats(_)));
                         self.network.push_back((store, to, hlc, Packet::Range(message)));
                     }
                     Effect::Reply { caller, result } => {
@@ -473,7 +496,7 @@ impl World {
                         self.snapshots += 1;
                     }
                     Effect::Ingest { id, files, cleared } => {
-                        node.written += 1;
+                        node.shards[shard.index()].written += 1;
                         if crashes_at(&mut self.crash_at, store, CrashPoint::BeforeIngest) {
                             return self.kill(store);
                         }
@@ -492,8 +515,11 @@ impl World {
                     Effect::Reclaim { .. } => *self.counts.entry("reclaimed spans").or_default() += 1,
                     Effect::Compact(span) => self.compactions.push(span),
                     Effect::Peers(stores) => peers = Some(stores),
+                    Effect::ReadProtections => {
+                        *self.counts.entry("requested reads of the protections").or_default() += 1
+                    }
                     Effect::Flush => self.flushes.push(store),
-                    Effect::LookupDescriptor { range, .. } => self.lookups.push((store, range)),
+                    Effect::LookupDescriptor { range, key } => self.lookups.push((store, range, key)),
                     Effect::Discard { files } => {
                         files.iter().for_each(|file| engine.discard_ssts(file).unwrap());
                     }
@@ -513,12 +539,18 @@ impl World {
                         self.quarantined.push(range);
                     }
                     Effect::Quarantined { range, reason } => panic!("{range} is quarantined on {store}: {reason}"),
-                    Effect::Count(what, by) => *self.counts.entry(what).or_default() += by,
+                    Effect::Forward(event) => node.events.push(*event),
+                    Effect::Count(what, by) => {
+                        *self.counts.entry(what).or_default() += by;
+                        node.shards[shard.index()].applied += by * u64::from(what == "flotilla_entries_applied_total");
+                    }
                     Effect::Timing("flotilla_txn_lock_wait_seconds", _) => self.lock_waits += 1,
                     _ => {}
                 }
             }
-            if node.events.is_empty() && !node.raftstore.has_work() {
+            node.route_events();
+            let input = &mut node.shards[shard.index()];
+            if std::mem::take(&mut input.steps_once) || (input.events.is_empty() && !node.raftstore[shard].has_work()) {
                 break;
             }
         }
@@ -547,7 +579,9 @@ impl World {
     pub fn flush(&mut self, store: StoreId) {
         self.engine(store).flush().unwrap();
         let node = self.nodes.get_mut(&store).unwrap();
-        node.events.push(Event::Flushed(FlushMark(node.written)));
+        for shard in node.raftstore.registry().shards() {
+            node.push_to(shard, Event::Flushed(FlushMark(node.shards[shard.index()].written)));
+        }
     }
 
     /// Marks a store's disk as full or not full. Other stores learn of it within a second.
@@ -572,6 +606,9 @@ impl World {
 
     pub fn tick(&mut self) {
         self.time += TICK;
+        if self.rotates_replicas {
+            self.rotate_replicas();
+        }
         let up: Vec<_> = self.nodes.iter().filter(|(_, node)| !node.down).map(|(store, _)| *store).collect();
         if self.time.subsec_nanos() == 0 {
             let as_of = Timestamp::from_wall(self.time.as_nanos() as u64);
@@ -594,7 +631,9 @@ impl World {
             self.step_raftstore(*store);
         }
         for store in std::mem::take(&mut self.flushes) {
-            if !self.nodes[&store].down {
+            if self.held_flushes.contains(&store) {
+                self.flushes.push(store);
+            } else if !self.nodes[&store].down {
                 self.flush(store);
             }
         }
@@ -603,8 +642,9 @@ impl World {
                 node.push(event);
             }
         }
-        for (store, range) in std::mem::take(&mut self.lookups) {
-            if let Some(current) = self.descriptor_of(range) {
+        for (store, range, key) in std::mem::take(&mut self.lookups) {
+            let own = self.descriptor_of(range).filter(|descriptor| descriptor.span.contains(&key));
+            if let Some(current) = own.or_else(|| self.owner_of(&key)) {
                 self.nodes.get_mut(&store).unwrap().events.push(Event::DescriptorFound { range, current });
             }
         }
@@ -751,6 +791,13 @@ impl World {
         self.nodes[&leader].raftstore.status_of(range).map(|status| status.descriptor)
     }
 
+    /// Returns the latest descriptor with which any leader owns `key`.
+    fn owner_of(&self, key: &Key) -> Option<RangeDescriptor> {
+        let all = self.nodes.values().filter(|node| !node.down).flat_map(|node| node.raftstore.status());
+        let owners = all.filter(|status| status.leads && status.descriptor.span.contains(key));
+        owners.map(|status| status.descriptor).max_by_key(|descriptor| descriptor.generation)
+    }
+
     /// Requests one membership change step towards the given voters. Returns `None` without a leader or a response.
     pub fn step_towards(&mut self, voters: &[u64]) -> Option<Result<RangeReply, RangeError>> {
         let (descriptor, leader) = (self.descriptor()?, self.leader(USER)?);
@@ -838,6 +885,7 @@ fn presplit(batch: &mut WriteBatch, ops: &mut Vec<LogOp>, stores: &[StoreId], he
             generation: Generation(1),
             replicas: replicas.iter().copied().collect(),
             next_replica: ReplicaId(replicas.len() as u64 + 1),
+            split_expiry: SplitExpiry::NONE,
         };
         let record = |record| flotilla_storage::keys::range_record(range, record);
         batch.put(record(RangeRecord::Descriptor), descriptor.encode());

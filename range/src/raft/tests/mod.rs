@@ -18,8 +18,8 @@ use bytes::Bytes;
 use flotilla_storage::log::{HardState, LogEntry, LogHead, LogOp, LogPos, ReadLogError, SplitOrigin};
 use flotilla_storage::state::LeaseState;
 use flotilla_types::{
-    Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
-    Term, Timestamp,
+    Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind,
+    SplitExpiry, StoreId, Term, Timestamp,
 };
 use parking_lot::Mutex;
 use protobuf::Message as _;
@@ -165,6 +165,7 @@ fn descriptor(kinds: &[ReplicaKind]) -> RangeDescriptor {
         generation: Generation(1),
         replicas: kinds.iter().zip(1..).map(replica).collect(),
         next_replica: ReplicaId(kinds.len() as u64 + 1),
+        split_expiry: SplitExpiry::NONE,
     }
 }
 

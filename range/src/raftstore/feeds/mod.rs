@@ -21,10 +21,15 @@
 //! segments. Step 2 is postponed until the raftstore next processes the range, which it must do before the range can
 //! evaluate a write or give up its lease. A sleeping range is therefore neither woken nor visited for each target.
 //!
+//! # Shards
+//!
+//! Each shard keeps the segments of its own ranges, and resolves its part of each subscription. `outboxes` combines the
+//! parts, and passes requests between the shards.
+//!
 //! # Failures
 //!
-//! The store never waits for a gateway. If a range splits or loses its lease, or a feed's buffer is full, the segment
-//! ends. The gateway then adds a new one, and reads what it has missed from storage.
+//! The store never waits for a gateway. If a range splits, loses its lease or moves to another shard, or a feed's
+//! buffer is full, the segment ends. The gateway then adds a new one, and reads what it has missed from storage.
 
 mod outboxes;
 mod pushes;
@@ -32,6 +37,7 @@ mod span_index;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
@@ -39,11 +45,13 @@ use flotilla_types::{
     SubscriptionId, Timestamp,
 };
 
-use self::outboxes::{Outboxes, RequestKind};
+pub(super) use self::outboxes::SharedOutboxes;
+use self::outboxes::{Outboxes, Task};
 use self::pushes::Pushes;
 use self::span_index::SpanIndex;
+use super::shards::Registry;
 use super::table::ReplicaTable;
-use crate::event::{CallerId, Effect};
+use crate::event::{CallerId, Effect, ShardId};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 use crate::replica::{ChangeTracker, Replica};
@@ -60,7 +68,7 @@ const WRITER_LAG: Duration = Duration::from_millis(125);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A segment ends when its lease has been expired for this long. A shorter lapse only delays it.
 const LEASE_LAPSE_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of segments on a store. Each takes roughly a kilobyte.
+/// Maximum number of segments on a store, of which its shards have equal parts. Each takes roughly a kilobyte.
 const SEGMENTS_MAX: usize = 256 << 10;
 
 /// Identifies a subscription on this store by its feed and its id.
@@ -73,7 +81,7 @@ struct Segment {
     span: KeySpan,
 }
 
-/// The part of a gateway's subscription that this store serves. It exists while it has segments.
+/// The part of a gateway's subscription that this shard serves. It exists while it has segments.
 #[derive(Debug, Default)]
 struct Subscription {
     /// The segments that are not idle.
@@ -99,9 +107,9 @@ struct WatchedRange {
     blocked: BTreeSet<SubscriptionKey>,
 }
 
-/// All feeds of a store.
-#[derive(Debug, Default)]
+/// One shard's part of the feeds of a store.
 pub(super) struct Feeds {
+    registry: Arc<Registry>,
     outboxes: Outboxes,
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
     segments: BTreeMap<SegmentKey, Segment>,
@@ -120,6 +128,22 @@ pub(super) struct Feeds {
 
 /// Requests from gateways.
 impl Feeds {
+    pub(super) fn new(shard: ShardId, registry: Arc<Registry>, outboxes: Arc<SharedOutboxes>) -> Self {
+        Self {
+            outboxes: Outboxes::new(shard, outboxes),
+            subscriptions: BTreeMap::new(),
+            segments: BTreeMap::new(),
+            ranges: RangeMap::default(),
+            due: BTreeSet::new(),
+            delayed: BTreeSet::new(),
+            retry_at: None,
+            periodic_target: Timestamp::ZERO,
+            period_end: Duration::ZERO,
+            pushes: Pushes::new(shard, registry.count()),
+            registry,
+        }
+    }
+
     /// Accepts a poll. `finish_iteration` responds to it, at the latest after `timeout`.
     pub(super) fn poll(
         &mut self,
@@ -129,9 +153,7 @@ impl Feeds {
         caller: CallerId,
         timeout: Duration,
     ) -> Result<(), RangeError> {
-        self.outboxes.admit(ctx, feed, RequestKind::Poll, sequence)?;
-        self.outboxes.hold_poll(feed, caller, ctx.mono.saturating_add(timeout));
-        Ok(())
+        self.outboxes.hold_poll(ctx, feed, sequence, caller, ctx.mono.saturating_add(timeout))
     }
 
     /// Applies updates to the subscriptions of `feed`, and returns the response.
@@ -144,20 +166,26 @@ impl Feeds {
         replicas: &mut ReplicaTable,
         effects: &mut Vec<Effect>,
     ) -> Result<RangeReply, RangeError> {
-        let response = self.outboxes.admit(ctx, feed, RequestKind::Update, sequence)?;
-        for (id, update) in updates {
-            let key = (feed, *id);
-            match update {
-                FeedUpdate::Add { segment, range, span } => {
-                    let replica = replicas.get_mut(*range);
-                    let started = replica.and_then(|replica| self.add(ctx, (key, *segment), span, replica, effects));
-                    self.outboxes.push(feed, *id, started.unwrap_or(FeedMessage::Ended(*segment)));
+        let response = self.outboxes.distribute(ctx, feed, sequence, updates, |range| self.registry.owner(range))?;
+        self.run_tasks(ctx, replicas, effects);
+        Ok(response)
+    }
+
+    /// Performs the updates that concern this shard. Must be called before the iteration processes any range, because a
+    /// new segment reads the intents of its range from the engine.
+    pub(super) fn run_tasks(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, effects: &mut Vec<Effect>) {
+        for task in self.outboxes.take_tasks() {
+            match task {
+                Task::Update(key, FeedUpdate::Add { segment, range, span }) => {
+                    let replica = replicas.get_mut(range);
+                    let started = replica.and_then(|replica| self.add(ctx, (key, segment), &span, replica, effects));
+                    self.outboxes.push(key.0, key.1, started.unwrap_or(FeedMessage::Ended(segment)));
                 }
-                FeedUpdate::Resolve(timestamp) => self.want(key, *timestamp),
-                FeedUpdate::Remove => self.remove_subscription(key, replicas),
+                Task::Update(key, FeedUpdate::Resolve(timestamp)) => self.want_here(key, timestamp),
+                Task::Update(key, FeedUpdate::Remove) => self.remove_subscription(key, replicas),
+                Task::RemoveFeed(feed) => self.remove_subscriptions(feed, replicas),
             }
         }
-        Ok(response)
     }
 
     /// Adds a segment and returns its `Started` message, or returns `None` if the replica cannot serve it.
@@ -169,7 +197,7 @@ impl Feeds {
         replica: &mut Replica,
         effects: &mut Vec<Effect>,
     ) -> Option<FeedMessage> {
-        if self.segments.len() >= SEGMENTS_MAX || self.segments.contains_key(&key) {
+        if self.segments.len() >= SEGMENTS_MAX / self.registry.count() || self.segments.contains_key(&key) {
             return None;
         }
         let complete_above = replica.start_tracking_changes(ctx, span, effects)?;
@@ -186,8 +214,13 @@ impl Feeds {
         Some(FeedMessage::Started { segment, complete_above, history_start: replica.history_start() })
     }
 
-    /// Requests that a subscription be resolved up to `timestamp`.
+    /// Requests that a subscription be resolved up to `timestamp`, on all shards.
     fn want(&mut self, key: SubscriptionKey, timestamp: Timestamp) {
+        self.want_here(key, timestamp);
+        self.outboxes.want_elsewhere(key, timestamp);
+    }
+
+    fn want_here(&mut self, key: SubscriptionKey, timestamp: Timestamp) {
         if let Some(subscription) = self.subscriptions.get_mut(&key).filter(|found| found.sent < timestamp) {
             subscription.wanted = subscription.wanted.max(timestamp);
             self.due.insert(key);
@@ -200,8 +233,15 @@ impl Feeds {
     /// Removes a segment and notifies its gateway.
     fn end_segment(&mut self, key: SegmentKey, replicas: &mut ReplicaTable) {
         let ((feed, subscription), segment) = key;
-        self.remove_segment(key, replicas);
+        // The gateway must learn of the end before a resolved timestamp that leaves the segment out.
         self.outboxes.push(feed, subscription, FeedMessage::Ended(segment));
+        self.remove_segment(key, replicas);
+    }
+
+    /// Ends all segments in a range.
+    pub(super) fn end_segments_of(&mut self, range: RangeId, replicas: &mut ReplicaTable) {
+        let segments: Vec<_> = self.ranges.get(&range).into_iter().flat_map(|it| it.segments.values()).collect();
+        segments.into_iter().for_each(|key| self.end_segment(key, replicas));
     }
 
     fn remove_segment(&mut self, key: SegmentKey, replicas: &mut ReplicaTable) {
@@ -231,6 +271,7 @@ impl Feeds {
             self.subscriptions.remove(&subscription_key);
             self.due.remove(&subscription_key);
             self.delayed.remove(&subscription_key);
+            self.outboxes.leave(subscription_key);
         }
     }
 
@@ -240,11 +281,15 @@ impl Feeds {
         }
     }
 
-    fn remove_feed(&mut self, feed: RequestId, replicas: &mut ReplicaTable, replies: &mut Vec<Effect>) {
+    fn remove_subscriptions(&mut self, feed: RequestId, replicas: &mut ReplicaTable) {
         while let Some((&subscription, _)) = self.subscriptions.range(subscriptions_of(feed)).next() {
             self.remove_subscription(subscription, replicas);
         }
+    }
+
+    fn remove_feed(&mut self, feed: RequestId, replicas: &mut ReplicaTable, replies: &mut Vec<Effect>) {
         self.outboxes.remove(feed, replies);
+        self.remove_subscriptions(feed, replicas);
     }
 
     /// Removes all feeds, because the store is suspended and its leases cannot be trusted.
@@ -277,10 +322,7 @@ impl Feeds {
     pub(super) fn after_processing(&mut self, range: RangeId, replicas: &mut ReplicaTable, effects: &mut Vec<Effect>) {
         let Some(watched) = self.ranges.get_mut(&range) else { return };
         let changes = tracker(replicas, range).and_then(ChangeTracker::take_changes);
-        let Some(changes) = changes else {
-            let segments: Vec<_> = watched.segments.values().collect();
-            return segments.into_iter().for_each(|key| self.end_segment(key, replicas));
-        };
+        let Some(changes) = changes else { return self.end_segments_of(range, replicas) };
         self.due.extend(std::mem::take(&mut watched.blocked));
         changes.iter().for_each(|change| self.publish(range, change, replicas, effects));
     }
@@ -315,21 +357,26 @@ impl Feeds {
     /// Resolves the subscriptions that are due, and responds to polls. Must be called after all ranges of the iteration
     /// have been processed, so that each change is queued before the resolved timestamps that cover it.
     pub(super) fn finish_iteration(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) {
-        if self.outboxes.is_empty() {
-            return;
+        if !self.outboxes.is_idle() {
+            self.serve_polls(ctx, replicas, out);
         }
+        self.outboxes.notify_shards(&mut out.effects);
+    }
+
+    fn serve_polls(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) {
         for feed in self.outboxes.expired(ctx.mono) {
             self.remove_feed(feed, replicas, &mut out.replies);
         }
         if self.period_end <= ctx.mono {
-            (self.periodic_target, self.period_end) = (ctx.now.minus(PERIODIC_LAG), ctx.mono + PERIOD);
+            let next = (ctx.now.minus(PERIODIC_LAG), ctx.mono + PERIOD);
+            (self.periodic_target, self.period_end) = self.outboxes.join_period(ctx.mono, next);
             self.due = self.subscriptions.keys().copied().collect();
             self.pushes.start_period(ctx.mono);
         }
         if self.retry_at.take_if(|at| *at <= ctx.mono).is_some() {
             self.due.extend(std::mem::take(&mut self.delayed));
         }
-        for feed in self.outboxes.polled() {
+        for feed in self.outboxes.polled(|feed| self.due.range(subscriptions_of(feed)).next().is_some()) {
             while let Some(&key) = self.due.range(subscriptions_of(feed)).next() {
                 self.due.remove(&key);
                 self.resolve(ctx, key, replicas, &mut out.effects);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_types::{KeySpan, PushKind, RangeId, Timestamp, TxnId};
 
-use crate::event::Effect;
+use crate::event::{Effect, ShardId};
 use crate::raft::Ctx;
 use crate::replica::ChangeTracker;
 
@@ -13,7 +13,7 @@ use crate::replica::ChangeTracker;
 const ID_FLAG: u64 = 1 << 63;
 /// A push whose result has not arrived after this long is forgotten.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of pushes that a store starts in one period.
+/// Maximum number of pushes that a store starts in one period. Its shards have equal parts.
 const PUSHES_MAX: usize = 1024;
 
 /// A push whose result has not arrived.
@@ -26,14 +26,21 @@ pub(super) struct SentPush {
 }
 
 /// Limits the pushes to one per transaction, range and period, however many segments the transaction holds back.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Pushes {
+    /// The lowest bits are the shard. A result follows its replica, and must not match a push of another shard.
     last_id: u64,
+    per_period: usize,
     in_flight: BTreeMap<u64, SentPush>,
     sent_in_period: BTreeSet<(RangeId, TxnId)>,
 }
 
 impl Pushes {
+    pub(super) fn new(shard: ShardId, shards: usize) -> Self {
+        let (in_flight, sent_in_period) = Default::default();
+        Self { last_id: u64::from(shard.0), per_period: PUSHES_MAX / shards, in_flight, sent_in_period }
+    }
+
     /// Starts a new period, in which each transaction may be pushed again.
     pub(super) fn start_period(&mut self, mono: Duration) {
         self.sent_in_period.clear();
@@ -49,11 +56,11 @@ impl Pushes {
         tracker: &ChangeTracker,
         effects: &mut Vec<Effect>,
     ) {
-        let left = PUSHES_MAX - self.sent_in_period.len();
+        let left = self.per_period - self.sent_in_period.len();
         let due = tracker.due_pushes(span, ctx.now, |txn| left > 0 && !self.sent_in_period.contains(&(range, txn)));
         for (push, keys) in due.into_iter().take(left) {
             let PushKind::Timestamp { above, .. } = push.kind else { unreachable!("a watch sent {push:?}") };
-            self.last_id += 1;
+            self.last_id += u64::from(ShardId::COUNT_MAX);
             let (number, txn) = (ID_FLAG | self.last_id, push.pushee.id);
             self.sent_in_period.insert((range, txn));
             self.in_flight.insert(number, SentPush { txn, above, sent_at: ctx.mono });

@@ -38,7 +38,8 @@ pub struct LockStats {
 
 impl LockStats {
     /// Returns the summary of both sets of locks.
-    pub(crate) fn merge(self, other: Self) -> Self {
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
         Self { count: self.count + other.count, oldest: self.oldest.into_iter().chain(other.oldest).min() }
     }
 }

@@ -12,10 +12,11 @@ use bytes::Bytes;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
     Admin, ConfTarget, Generation, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeReply, ReplicaDescriptor,
-    ReplicaId, ReplicaKind, Reply, StoreId, Term, stable_hash,
+    ReplicaId, ReplicaKind, Reply, SplitExpiry, StoreId, Term, stable_hash,
 };
 use raft::eraftpb::ConfChangeV2;
 
+use super::merge::MERGE_QUEUE;
 use super::sequencer::Sequencer;
 use super::txn_state::TxnState;
 use crate::codec::command::Command;
@@ -42,11 +43,11 @@ pub(super) fn retry_later(queue: &'static str) -> RangeError {
     RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
 }
 
-/// Encodes an entry that replicates the unreplicated locks in `span` and then runs `command`, which takes the span
+/// Encodes an entry that replicates the unreplicated locks in `span` and then runs `commands`, which take the span
 /// from this lease.
-pub(super) fn encode_with_locks(core: &ReplicaCore, txns: &TxnState, span: &KeySpan, command: &Command) -> Bytes {
+pub(super) fn encode_with_locks(core: &ReplicaCore, txns: &TxnState, span: &KeySpan, commands: &[&Command]) -> Bytes {
     let locks = txns.handover(span).filter(|_| core.group.hands_over_locks());
-    core.encode_entry(locks.iter().chain([command]).map(internal).collect())
+    core.encode_entry(locks.iter().chain(commands.iter().copied()).map(internal).collect())
 }
 
 /// Proposes `command` in an entry of its own.
@@ -108,8 +109,8 @@ impl RangeAdmin {
         self.follower_applied.record(follower, applied);
     }
 
-    /// Runs an admin command other than a split. Returns the reply if there is nothing to do, and `None` if a command
-    /// was proposed, in which case `on_applied` replies.
+    /// Runs an admin command other than a split or a merge. Returns the reply if there is nothing to do, and `None` if
+    /// a command was proposed, in which case `on_applied` replies.
     pub(super) fn run(
         &mut self,
         core: &mut ReplicaCore,
@@ -125,10 +126,12 @@ impl RangeAdmin {
         }
         let proposed = match admin {
             Admin::Split { .. } => unreachable!("a split is sequenced like a write"),
+            Admin::Merge { .. } => unreachable!("a merge has its own coordinator"),
             Admin::TransferLeader { to } => self.transfer(core, handover, ctx, *to)?,
             Admin::ChangeReplicas { generation, target } => {
                 self.change_replicas(core, handover, ctx, *generation, target)?
             }
+            Admin::SetSplitExpiry { generation, expiry } => set_split_expiry(core, ctx, *generation, *expiry)?,
             Admin::Check { check } => Some(propose(core, ctx, &Command::Check { check: *check })?),
             Admin::SetSuccessors { stores } => self.set_successors(core, ctx, stores)?,
         };
@@ -191,6 +194,9 @@ impl RangeAdmin {
         let (me, current) = (core.group.me(), &core.state.descriptor);
         if generation != current.generation {
             return Err(RangeError::GenerationMismatch { current: Box::new(current.clone()) });
+        }
+        if core.state.preparing().is_some() {
+            return Err(retry_later(MERGE_QUEUE));
         }
         // This replica was elected in a joint configuration that demotes it. Only a voter of the new configuration can
         // finish the change (docs/design/leases.md, 5.6).
@@ -328,8 +334,20 @@ impl RangeAdmin {
             && self.follower_applied.get(replica).is_none_or(|applied| last.saturating_sub(applied.0) <= CAUGHT_UP_LAG)
     }
 
-    /// Proposes `EndLease`, and moves all unproposed requests to the queue that waits for the next leader. Commands
-    /// that are already in the log precede `EndLease` and still take effect.
+    /// Proposes `command`, ends the lease in the same entry, and campaigns in the next term.
+    pub(super) fn end_lease_with(
+        &mut self,
+        core: &mut ReplicaCore,
+        (sequencer, txns): Handover<'_>,
+        ctx: &Ctx<'_>,
+        command: &Command,
+    ) -> Result<LogPos, ProposeError> {
+        // The clock covers the resolved timestamps of idle watch segments, which are not recorded as reads yet.
+        let end = Command::EndLease { floor: core.max_served().max(ctx.now) };
+        let data = encode_with_locks(core, txns, core.span(), &[command, &end]);
+        self.propose_end(core, sequencer, ctx, data, AfterEnd::SelfTransfer)
+    }
+
     fn end_lease(
         &mut self,
         core: &mut ReplicaCore,
@@ -337,7 +355,20 @@ impl RangeAdmin {
         ctx: &Ctx<'_>,
         then: AfterEnd,
     ) -> Result<LogPos, ProposeError> {
-        let data = encode_with_locks(core, txns, core.span(), &Command::EndLease { floor: core.max_served() });
+        let data = encode_with_locks(core, txns, core.span(), &[&Command::EndLease { floor: core.max_served() }]);
+        self.propose_end(core, sequencer, ctx, data, then)
+    }
+
+    /// Proposes an entry that ends with `EndLease`, and moves all unproposed requests to the queue that waits for the
+    /// next leader. Commands that are already in the log precede the entry and still take effect.
+    fn propose_end(
+        &mut self,
+        core: &mut ReplicaCore,
+        sequencer: &mut Sequencer,
+        ctx: &Ctx<'_>,
+        data: Bytes,
+        then: AfterEnd,
+    ) -> Result<LogPos, ProposeError> {
         let pos = core.group.propose_end(ctx, data, then)?;
         if let AfterEnd::Transfer(transferee) = then {
             self.transferee = core.state.descriptor.replica(transferee).map(|replica| replica.store);
@@ -346,6 +377,29 @@ impl RangeAdmin {
         sequencer.take_all().into_iter().for_each(|pending| core.leader_wait.push(pending));
         Ok(pos)
     }
+}
+
+/// Proposes a new split expiry. Returns `None` if the range already has it.
+fn set_split_expiry(
+    core: &mut ReplicaCore,
+    ctx: &Ctx<'_>,
+    generation: Generation,
+    expiry: SplitExpiry,
+) -> Result<Option<LogPos>, RangeError> {
+    let current = &core.state.descriptor;
+    if generation != current.generation {
+        return Err(RangeError::GenerationMismatch { current: Box::new(current.clone()) });
+    }
+    if expiry == current.split_expiry {
+        return Ok(None);
+    }
+    if core.state.merge.is_some() {
+        return Err(retry_later(MERGE_QUEUE));
+    }
+    if current.is_joint() || core.group.has_pending_conf() {
+        return Err(retry_later(MEMBERSHIP_QUEUE));
+    }
+    propose(core, ctx, &Command::SetSplitExpiry { generation, expiry }).map(Some)
 }
 
 fn descriptor_reply(core: &ReplicaCore, ctx: &Ctx<'_>) -> RangeReply {

@@ -1,69 +1,51 @@
-//! Estimates a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md,
-//! "MVCC garbage collection").
+//! Reports a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md, "MVCC garbage
+//! collection").
 //!
 //! The leader learns how much a write overwrites from the reads that evaluate it. Blind puts read nothing, so they
-//! are sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
-//! garbage is older than the TTL, the leader proposes a higher threshold, and compactions then drop the versions below
-//! it. A sleeping range is woken for this by its store (`raftstore::mvcc_gc`).
+//! are sampled (see `eval::recent_writes`). It adds that garbage to the replicated estimate (`gc::estimate`). When
+//! enough is older than the TTL, it proposes a higher threshold. A sleeping range is woken for this by its store
+//! (`raftstore::mvcc_gc`).
 
 use std::time::Duration;
 
 use flotilla_storage::engine::{EngineError, Reader};
-use flotilla_storage::{keys, locks, mvcc};
-use flotilla_types::{KeySpan, Protections, RangeError, RequestId, Timestamp, Write};
+use flotilla_storage::locks;
+use flotilla_types::{Key, KeySpan, RangeError, RequestId, Timestamp, Write};
 
 use super::metered_reader::MeteredReader;
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
+use crate::codec::entry::EntryCommand;
 use crate::eval::ISSUE_TIME_SLACK;
 use crate::eval::recent_writes::WriteHint;
 use crate::event::{Effect, ReadHandle, ReadTask};
-use crate::flush::RaisedThreshold;
-use crate::gc::{GarbageByAge, GcConfig, max_threshold};
+use crate::gc::{Garbage, GarbagePeriod, GcConfig, GcRules, max_threshold};
 use crate::raft::Ctx;
 use crate::replica::apply::{self, RangeState};
-use crate::replica::core::ReplicaCore;
+use crate::replica::core::{ReplicaCore, internal};
 
-/// Versions per page of the background scan. After a restart many ranges scan on the same thread of the read pool, so a
-/// page is kept to about 0.1 ms.
-const PAGE_VERSIONS: usize = 256;
-/// Pages that are scanned before the threshold is reconsidered.
-const PAGES_PER_PASS: u32 = 32;
-const PAGE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of writes that are recorded individually between two runs. Further writes are merged into the last
-/// one.
-const MAX_RECENT_WRITES: usize = 64;
+/// How often per GC interval an awake leader compares its garbage with the TTL.
+const CHECKS_PER_INTERVAL: u32 = 4;
+/// How often a leader tries again to raise the threshold for a merge that old protections, or a lock, have blocked.
+const PROTECTIONS_RETRY: Duration = Duration::from_millis(100);
+const LOCK_SEARCH_RETRY: Duration = Duration::from_secs(1);
+/// Garbage is reported once there is this much, or one part in `REPORT_AT_ONE_IN` of a small range. Each report makes
+/// every replica write the estimate.
+const REPORT_BYTES: u64 = 4 << 10;
+const REPORT_AT_ONE_IN: u64 = 8;
 /// Approximate size of a version in addition to its key and value.
 const VERSION_OVERHEAD_BYTES: u64 = 40;
-
-/// The garbage that one write created.
-#[derive(Debug, Clone, Copy)]
-struct Overwrite {
-    at: Timestamp,
-    bytes: u64,
-    tombstones: u64,
-}
 
 /// The result of the search for the oldest lock, with the time at which it began.
 type OldestLock = (Timestamp, Result<Option<Timestamp>, EngineError>);
 
-/// The leader's estimate of its range's garbage.
+/// The leader's part in garbage collection.
 #[derive(Debug)]
-pub(super) struct GarbageTracker {
-    /// Bytes of garbage, by the time at which it was overwritten.
-    bytes: GarbageByAge,
-    /// MVCC tombstones for which no tombstone GC has been requested, by timestamp.
-    tombstones: GarbageByAge,
-    /// Writes since the last run, not yet added to the histograms.
-    recent: Vec<Overwrite>,
-    /// The scan for garbage from earlier terms, or `None` once it has finished.
-    scan: Option<GarbageScan>,
+pub(in crate::replica) struct GarbageTracker {
+    /// The garbage that is not in the log yet. An election loses it.
+    unreported: Option<GarbagePeriod>,
     /// The search for the oldest lock that the read pool is running before the threshold is raised.
     oldest_lock: Option<ReadHandle<OldestLock>>,
-    /// Whether `run` has yet to be called. The first call only schedules the next one.
-    first_run: bool,
-    /// The TTL at the last call of `run`.
-    ttl: Duration,
     run_at: Duration,
     /// The highest threshold proposed in this term. It may still be applied.
     proposed: Timestamp,
@@ -71,48 +53,26 @@ pub(super) struct GarbageTracker {
     protections_needed: Timestamp,
     /// The threshold for which the clearing of a span is waiting, if any.
     requested: Option<Timestamp>,
+    /// The threshold for which a merge is waiting, if any. The next `Gc` does not go beyond it.
+    exact: Option<Timestamp>,
 }
 
+fn tombstone(key: &Key) -> Garbage {
+    Garbage { bytes: key.as_bytes().len() as u64 + VERSION_OVERHEAD_BYTES, tombstones: 1 }
+}
+
+/// Counting garbage.
 impl GarbageTracker {
-    pub(super) fn new(mono: Duration) -> Self {
+    pub(super) const fn new(mono: Duration) -> Self {
         Self {
-            bytes: GarbageByAge::NONE,
-            tombstones: GarbageByAge::NONE,
-            recent: Vec::new(),
-            scan: Some(GarbageScan::default()),
+            unreported: None,
             oldest_lock: None,
-            first_run: true,
-            ttl: Duration::MAX,
             run_at: mono,
             proposed: Timestamp::ZERO,
             protections_needed: Timestamp::ZERO,
             requested: None,
+            exact: None,
         }
-    }
-
-    /// Returns when `run` is due, or `None` if there is no known or possible garbage.
-    pub(super) fn next_wake(&self) -> Option<Duration> {
-        let has_garbage = !self.recent.is_empty() || !self.bytes.is_empty() || !self.tombstones.is_empty();
-        (self.scan.is_some() || has_garbage || self.requested.is_some()).then_some(self.run_at)
-    }
-
-    /// Returns whether the known garbage, of any age, is enough to justify raising the threshold.
-    pub(super) fn has_enough(&self, config: &GcConfig) -> bool {
-        let recent: u64 = self.recent.iter().map(|write| write.bytes).sum();
-        recent + self.bytes.up_to(Timestamp::MAX) >= config.min_garbage_bytes.max(1)
-    }
-
-    /// Returns whether `threshold` would make enough of the known garbage collectable to justify proposing it.
-    pub(super) fn is_due(&self, config: &GcConfig, threshold: Timestamp) -> bool {
-        let recent = self.recent.iter().filter(|write| write.at <= threshold);
-        let (bytes, tombstones) = recent.fold((0, 0), |sum, write| (sum.0 + write.bytes, sum.1 + write.tombstones));
-        bytes + self.bytes.up_to(threshold) >= config.min_garbage_bytes.max(1)
-            || tombstones + self.tombstones.up_to(threshold) >= config.min_tombstones.max(1)
-    }
-
-    /// Returns whether the scan for garbage from earlier terms is incomplete.
-    pub(super) const fn is_scanning(&self) -> bool {
-        self.scan.is_some()
     }
 
     /// Records the garbage of a write that was evaluated on `reader`: the versions that it overwrites and its own
@@ -132,18 +92,14 @@ impl GarbageTracker {
 
     /// Records the MVCC tombstones among `versions`, and the `overwritten` bytes of older versions.
     pub(super) fn record_versions(&mut self, versions: &Versions, overwritten: u64) {
-        let mut garbage = Overwrite { at: versions.timestamp, bytes: overwritten, tombstones: 0 };
-        for (key, _) in versions.changes.iter().filter(|(_, value)| value.is_none()) {
-            garbage.bytes += key.as_bytes().len() as u64 + VERSION_OVERHEAD_BYTES;
-            garbage.tombstones += 1;
-        }
-        self.record(garbage);
+        let tombstones = versions.changes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| tombstone(key));
+        self.record(versions.timestamp, tombstones.fold(Garbage { bytes: overwritten, tombstones: 0 }, Garbage::plus));
     }
 
     /// Records the versions that a transaction's new locks or versions overwrite, assuming that it commits, as most do.
     pub(super) fn record_txn_writes(&mut self, reader: &MeteredReader<'_>, edits: &[Edit], at: Timestamp) {
         if edits.iter().any(|edit| matches!(edit, Edit::PutLock { .. } | Edit::Version { .. })) {
-            self.record(Overwrite { at, bytes: reader.point_bytes(), tombstones: 0 });
+            self.record(at, Garbage { bytes: reader.point_bytes(), tombstones: 0 });
         }
     }
 
@@ -152,23 +108,50 @@ impl GarbageTracker {
         let Command::Edit(edits) = command else { return };
         for edit in edits {
             if let Edit::Version { key, timestamp, value: None, .. } = edit {
-                let bytes = key.as_bytes().len() as u64 + VERSION_OVERHEAD_BYTES;
-                self.record(Overwrite { at: *timestamp, bytes, tombstones: 1 });
+                self.record(*timestamp, tombstone(key));
             }
         }
     }
 
-    fn record(&mut self, new: Overwrite) {
-        let is_full = self.recent.len() >= MAX_RECENT_WRITES;
-        match self.recent.last_mut() {
-            _ if new.bytes == 0 => {}
-            Some(last) if is_full => {
-                last.at = last.at.max(new.at);
-                last.bytes += new.bytes;
-                last.tombstones += new.tombstones;
-            }
-            _ => self.recent.push(new),
+    fn record(&mut self, at: Timestamp, garbage: Garbage) {
+        if garbage.bytes > 0 {
+            self.unreported = Some(GarbagePeriod::at(at, garbage).join(self.unreported));
         }
+    }
+
+    /// Records the part of the garbage that a GC scan has `found` above the threshold, but that the estimate lacks. A
+    /// long transaction, for example, is counted when it writes, but makes garbage only as of its commit.
+    pub(in crate::replica) fn on_scanned(&mut self, core: &ReplicaCore, found: GarbagePeriod) {
+        let amount = found.amount.minus(core.state.gc.estimate().below(Timestamp::MAX));
+        if amount.bytes >= REPORT_BYTES {
+            self.unreported = Some(GarbagePeriod { amount, ..found }.join(self.unreported));
+        }
+    }
+
+    pub(in crate::replica) fn has_unreported(&self) -> bool {
+        self.unreported.is_some_and(|garbage| garbage.amount.bytes >= REPORT_BYTES)
+    }
+
+    /// Returns the command that adds the recorded garbage to the estimate, unless that is too little.
+    pub(super) fn take_report(&mut self, core: &ReplicaCore, config: &GcConfig) -> Option<EntryCommand> {
+        let garbage = self.unreported.take_if(|garbage| {
+            let share = core.size.bytes().map_or(u64::MAX, |size| size / REPORT_AT_ONE_IN);
+            garbage.amount.bytes >= REPORT_BYTES.min(share).min(config.min_garbage_bytes)
+        })?;
+        Some(internal(&Command::AddGarbage(garbage)))
+    }
+}
+
+/// Raising the threshold.
+impl GarbageTracker {
+    /// Returns when `run` is due, or `None` if there is no garbage.
+    pub(super) fn next_wake(&self, core: &ReplicaCore) -> Option<Duration> {
+        (core.state.gc.has_garbage() || self.requested.is_some() || self.exact.is_some()).then_some(self.run_at)
+    }
+
+    /// Returns when `run` is due, if a merge or the clearing of a span is waiting for it.
+    pub(in crate::replica) fn next_requested_run(&self, core: &ReplicaCore) -> Option<Duration> {
+        ((self.requested.is_some() || self.exact.is_some()) && super::is_active(core)).then_some(self.run_at)
     }
 
     /// Acknowledges a protected timestamp at `timestamp`, whose protection record was written at `recorded`
@@ -192,205 +175,122 @@ impl GarbageTracker {
     /// Makes a run due, and lets it raise the threshold if that can reach `at`, however little garbage is known.
     pub(super) fn request_threshold(&mut self, at: Timestamp, mono: Duration) {
         self.requested = Some(self.requested.map_or(at, |earlier| earlier.min(at)));
-        (self.first_run, self.run_at) = (false, self.run_at.min(mono));
+        self.run_at = self.run_at.min(mono);
     }
 
-    /// Drops the garbage below an applied threshold from the estimate.
-    pub(super) fn on_threshold_applied(&mut self, raised: RaisedThreshold) {
-        self.bytes.forget(raised.threshold);
-        self.requested.take_if(|requested| *requested <= raised.threshold);
-        if raised.tombstone_gc {
-            self.tombstones.forget(raised.threshold);
+    /// Like `request_threshold`, but raises the threshold only to `at`.
+    pub(super) fn request_exact_threshold(&mut self, at: Timestamp, mono: Duration) {
+        // The caller repeats the request while it waits, which must not make every iteration run.
+        let delay = if self.exact.replace(at) == Some(at) { LOCK_SEARCH_RETRY } else { Duration::ZERO };
+        if self.proposed < at {
+            self.run_at = self.run_at.min(mono + delay);
         }
     }
 
-    /// Updates the estimate and proposes a higher threshold if that is worthwhile. Before `next_wake`, it only
-    /// handles the results of the read pool.
+    pub(super) fn on_threshold_applied(&mut self, threshold: Timestamp) {
+        self.requested.take_if(|requested| *requested <= threshold);
+        self.exact.take_if(|exact| *exact <= threshold);
+    }
+
+    /// Returns whether the threshold should be raised now, unless a lock prevents that.
+    pub(in crate::replica) fn is_due(&self, core: &ReplicaCore, ctx: &Ctx<'_>, rules: &GcRules<'_>) -> bool {
+        self.next_wake(core).is_some() && self.next_threshold(core, rules, ctx.now, None).is_some()
+    }
+
+    /// Returns the threshold to propose at the time `now`, if one is safe and worthwhile. `lock` is the timestamp of
+    /// the oldest lock.
+    fn next_threshold(
+        &self,
+        core: &ReplicaCore,
+        rules: &GcRules<'_>,
+        now: Timestamp,
+        lock: Option<Timestamp>,
+    ) -> Option<Timestamp> {
+        let GcRules { config, protections, .. } = rules;
+        // The protections must include every acknowledged one. Each was acknowledged either by this leader, which
+        // `protections_needed` covers, or before its lease started.
+        if protections.as_of < core.state.lease.start.max(self.protections_needed) {
+            return None;
+        }
+        let (current, protected) = (core.state.thresholds.gc, protections.min_timestamp(core.span()));
+        let highest = max_threshold(now.min(protections.as_of), config.ttl, protected, lock);
+        if let Some(exact) = self.exact.filter(|exact| current < *exact && *exact <= highest) {
+            return Some(exact);
+        }
+        // The steps are measured against the replicated threshold, so that elections neither delay nor multiply them.
+        let is_worthwhile = highest >= current.plus(config.interval)
+            && rules.justifies_raise(core.state.gc.estimate(), highest, core.size.bytes());
+        let is_requested = self.requested.is_some_and(|requested| requested <= highest);
+        (highest > current && (is_worthwhile || is_requested)).then_some(highest)
+    }
+
+    /// Proposes a higher threshold if that is worthwhile. Before `next_wake`, it only handles the result of the read
+    /// pool.
     pub(super) fn run(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
-        config: &GcConfig,
-        protections: &Protections,
+        rules: &GcRules<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        self.finish_page(core, ctx, config);
         match ReadHandle::take_from(&mut self.oldest_lock) {
+            // Locks that the search has missed are less than half a TTL older than its beginning.
             Some(Ok((began, Ok(oldest)))) => {
-                // Locks that the search has missed are less than half a TTL older than its beginning.
-                let protected = protections.min_timestamp(core.span());
-                let threshold = max_threshold(began.min(protections.as_of), config.ttl, protected, oldest);
-                self.raise_threshold(core, ctx, config, protections.as_of, threshold, effects);
+                if let Some(threshold) = self.next_threshold(core, rules, began, oldest) {
+                    self.propose(core, ctx, rules, threshold, effects);
+                }
             }
             Some(Ok((_, Err(error)))) => return core.quarantine_unreadable(ctx, &error),
             Some(Err(_)) | None => {}
         }
-        // The TTL and the interval are lowered to free a full disk, which must not wait for their old values.
-        if config.ttl < std::mem::replace(&mut self.ttl, config.ttl) {
-            self.bytes.limit_to(ctx.now);
-            self.tombstones.limit_to(ctx.now);
-        }
-        self.run_at = self.run_at.min(ctx.mono + (2 * config.interval).max(PAGE_INTERVAL));
-        if self.next_wake().is_none_or(|at| ctx.mono < at) {
+        // The interval is lowered to free a full disk, which must not wait for its old value.
+        let interval = rules.config.interval;
+        if self.next_wake(core).is_none_or(|at| ctx.mono < at && at <= ctx.mono + interval) {
             return;
         }
-        if std::mem::take(&mut self.first_run) {
-            // Stagger the ranges of a store, which often elect their leaders at the same time.
-            let stagger = config.interval.mul_f64((core.range().0 % 16) as f64 / 16.0);
-            self.run_at = ctx.mono + config.interval + stagger;
-            return;
-        }
-        for write in std::mem::take(&mut self.recent) {
-            self.bytes.add(config.ttl, write.at, write.bytes);
-            self.tombstones.add(config.ttl, write.at, write.tombstones);
-        }
-        if self.scan_page(core, ctx, config, effects)
-            && let Some(scan) = &mut self.scan
-        {
-            scan.pages += 1;
-            if scan.pages % PAGES_PER_PASS != 0 && self.requested.is_none() {
-                self.run_at = ctx.mono + PAGE_INTERVAL;
-                return;
-            }
-        }
-        self.run_at = ctx.mono + config.interval;
-        // The search reads all locks, of which a large transaction may have a million in this range.
-        let is_due = self.requested.is_some() || self.is_due(config, ctx.now.minus(config.ttl));
-        if is_due && self.oldest_lock.is_none() {
+        self.run_at = ctx.mono + interval / CHECKS_PER_INTERVAL;
+        if self.oldest_lock.is_none() && self.is_due(core, ctx, rules) {
+            // The search reads all locks, of which a large transaction may have a million in this range.
+            self.run_at = ctx.mono + interval;
             let (span, now) = (core.span().clone(), ctx.now);
             let (task, oldest) =
                 ReadTask::background(core.range(), move |snapshot| (now, oldest_lock(snapshot, &span)));
             self.oldest_lock = Some(oldest);
             effects.push(Effect::Read(task));
+        } else if self.awaits_protections(core, ctx, rules) {
+            self.run_at = self.run_at.min(ctx.mono + PROTECTIONS_RETRY);
+            effects.push(Effect::ReadProtections);
         }
     }
 
-    /// Proposes `threshold`, which respects the protections as of `as_of`, if that is safe and worthwhile.
-    fn raise_threshold(
+    /// Returns whether a requested threshold is older than the TTL, but the protections were read too early for it.
+    fn awaits_protections(&self, core: &ReplicaCore, ctx: &Ctx<'_>, rules: &GcRules<'_>) -> bool {
+        let needed = core.state.lease.start.max(self.protections_needed);
+        let mut wanted = self.requested.into_iter().chain(self.exact).filter(|at| *at > core.state.thresholds.gc);
+        wanted.any(|at| {
+            let expired = at.plus(rules.config.ttl);
+            expired <= ctx.now && rules.protections.as_of < needed.max(expired)
+        })
+    }
+
+    /// Proposes `threshold`. If the proposal is lost, a later run repeats it.
+    fn propose(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
-        config: &GcConfig,
-        as_of: Timestamp,
+        rules: &GcRules<'_>,
         threshold: Timestamp,
         effects: &mut Vec<Effect>,
     ) {
-        let range = core.range();
-        // The protections must include every acknowledged one. Each was acknowledged either by this leader, which
-        // `protections_needed` covers, or before its lease started.
-        if as_of < core.state.lease.start.max(self.protections_needed) {
-            tracing::debug!(%range, %as_of, "skipping GC: protections may be stale");
-            return;
-        }
-        let garbage = self.bytes.up_to(threshold);
-        let tombstone_gc = self.tombstones.up_to(threshold) >= config.min_tombstones.max(1);
-        let is_requested = self.requested.is_some_and(|requested| requested <= threshold);
-        let worthwhile = is_requested || tombstone_gc || garbage >= config.min_garbage_bytes.max(1);
-        if !worthwhile || threshold <= core.state.thresholds.gc {
-            return;
-        }
-        // If the proposal is lost, the next run repeats it.
-        match core.group.propose(ctx, core.encode_command(&Command::Gc { threshold, garbage, tombstone_gc })) {
+        let scan = rules.justifies_scan(core.state.gc.estimate(), threshold, core.size.bytes());
+        match core.group.propose(ctx, core.encode_command(&Command::Gc { threshold, scan })) {
             Ok(_) => {
                 self.proposed = self.proposed.max(threshold);
                 effects.push(Effect::Count("flotilla_gc_thresholds_raised_total", 1));
             }
-            Err(error) => tracing::debug!(%range, %error, "could not propose a GC threshold"),
+            Err(error) => tracing::debug!(range = %core.range(), %error, "could not propose a GC threshold"),
         }
     }
-
-    /// Advances the scan for garbage from earlier terms: starts the next page, unless the read pool is still busy with
-    /// the previous one. Returns whether the scan is incomplete.
-    pub(super) fn scan_page(
-        &mut self,
-        core: &mut ReplicaCore,
-        ctx: &Ctx<'_>,
-        config: &GcConfig,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        self.finish_page(core, ctx, config);
-        let Some(scan) = &mut self.scan else { return false };
-        if scan.page.is_none() {
-            let (span, from) = (core.span().clone(), scan.position.clone());
-            let (task, page) = ReadTask::background(core.range(), move |snapshot| read_page(snapshot, &span, from));
-            scan.page = Some(page);
-            effects.push(Effect::Read(task));
-        }
-        true
-    }
-
-    /// Counts the garbage in the page that the read pool has scanned, if there is one.
-    fn finish_page(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, config: &GcConfig) {
-        let Some(scan) = &mut self.scan else { return };
-        let Some(Ok(scanned)) = ReadHandle::take_from(&mut scan.page) else { return };
-        let Page { garbage, next } = scanned.unwrap_or_else(|error| {
-            core.quarantine_unreadable(ctx, &error);
-            Page::default()
-        });
-        // Garbage of this term was counted when it was created.
-        for Overwrite { at, bytes, tombstones } in garbage.into_iter().filter(|old| old.at < core.state.lease.start) {
-            // Garbage below the threshold is already being dropped, but compactions do not drop tombstones.
-            if at > core.state.thresholds.gc {
-                self.bytes.add(config.ttl, at, bytes);
-            }
-            self.tombstones.add(config.ttl, at, tombstones);
-        }
-        match next {
-            Some(next) => scan.position = next,
-            None => self.scan = None,
-        }
-    }
-}
-
-/// A paged scan over all versions of a range.
-#[derive(Debug, Default)]
-struct GarbageScan {
-    position: ScanPosition,
-    /// The page that the read pool is scanning.
-    page: Option<ReadHandle<Result<Page, EngineError>>>,
-    /// The number of times that `run` has found more to scan.
-    pages: u32,
-}
-
-#[derive(Debug, Clone, Default)]
-struct ScanPosition {
-    /// The engine key at which the next page starts, or `None` for the start of the range.
-    resume_key: Option<Vec<u8>>,
-    /// The key prefix and timestamp of the last version seen. Versions of a key are ordered from newest to oldest.
-    previous: Option<(Vec<u8>, Timestamp)>,
-}
-
-/// The garbage versions in one page of the scan, and the position of the next page if there is one.
-#[derive(Default)]
-struct Page {
-    garbage: Vec<Overwrite>,
-    next: Option<ScanPosition>,
-}
-
-fn read_page(reader: &dyn Reader, span: &KeySpan, from: ScanPosition) -> Result<Page, EngineError> {
-    let ScanPosition { resume_key, mut previous } = from;
-    let (start, end) = keys::version_span(span);
-    let mut cursor = reader.cursor(&start, &end);
-    let mut valid = cursor.seek(&resume_key.unwrap_or(start))?;
-    let (mut garbage, mut versions, mut page_bytes) = (Vec::new(), 0, 0);
-    while valid && versions < PAGE_VERSIONS && page_bytes < mvcc::SCAN_BUDGET_BYTES as u64 {
-        let bytes = (cursor.key().len() + cursor.value().len()) as u64;
-        if let Some((prefix, at)) = keys::split_version(cursor.key()) {
-            // A tombstone is garbage from its own timestamp on; a value from the timestamp of the next newer version.
-            let is_tombstone = mvcc::is_deletion(cursor.value())?;
-            let newer = previous.as_ref().filter(|(key, _)| key == prefix).map(|(_, at)| *at);
-            if let Some(at) = if is_tombstone { Some(at) } else { newer } {
-                garbage.push(Overwrite { at, bytes, tombstones: u64::from(is_tombstone) });
-            }
-            previous = Some((prefix.to_vec(), at));
-        }
-        valid = cursor.next()?;
-        (versions, page_bytes) = (versions + 1, page_bytes + bytes);
-        if cursor.deleted_skipped() >= mvcc::SCAN_BUDGET_DELETED {
-            break;
-        }
-    }
-    Ok(Page { garbage, next: valid.then(|| ScanPosition { resume_key: Some(cursor.key().to_vec()), previous }) })
 }
 
 /// Returns the lowest timestamp at which a transaction with a replicated lock in `span` may read or commit. The GC
@@ -419,7 +319,7 @@ pub(super) fn check_request_age(state: &RangeState, id: RequestId) -> Result<(),
 mod tests {
     use flotilla_storage::engine::{Engine, WriteBatch};
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::{Isolation, Key, LockRecord, Priority, Seq, TxnId, TxnMeta};
+    use flotilla_types::{Isolation, LockRecord, Priority, Seq, TxnId, TxnMeta};
 
     use super::*;
 

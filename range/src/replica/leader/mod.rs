@@ -37,6 +37,7 @@ mod large_spans;
 mod lock_ops;
 mod lock_waits;
 mod lookups;
+mod merge;
 mod metered_reader;
 mod offline;
 mod one_phase;
@@ -58,8 +59,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
-    Admin, Command as RangeCommand, KeySpan, LogIndex, Origin, Protections, PushResult, RangeError, RangeId,
-    RangeReply, RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
+    Admin, Command as RangeCommand, KeySpan, LogIndex, Origin, PushResult, RangeError, RangeId, RangeReply,
+    RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -71,6 +72,7 @@ use self::evaluator::{Evaluator, LeaseCaches};
 use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
 use self::lookups::CachingReader;
+use self::merge::MergeCoordinator;
 use self::pool_tasks::{DetachedRequest, PoolResult};
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::{Batching, Requests, Sequencer};
@@ -85,7 +87,7 @@ use crate::concurrency::latches::{Access, LatchId};
 use crate::eval::txn::lock_view::UnreplicatedLocks;
 use crate::eval::{EvalError, Evaluated, RETRY_WINDOW};
 use crate::event::{CallerId, Effect, ReadClass, Readers, Waiter};
-use crate::gc::GcConfig;
+use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
 use crate::raft::{Ctx, ProposeError};
@@ -113,9 +115,11 @@ pub(super) struct Leader {
     /// Requests whose commands are in the log.
     proposals: Proposals,
     admin: RangeAdmin,
+    /// Present while this range tries to absorb its right neighbour.
+    merge: Option<Box<MergeCoordinator>>,
     caches: LeaseCaches,
     closed: ClosedTimestampState,
-    garbage: GarbageTracker,
+    pub(super) garbage: GarbageTracker,
     dedup: DedupGc,
     abandoned_locks: AbandonedLocks,
     sleep: SleepOffer,
@@ -136,6 +140,7 @@ impl Leader {
             sequencer: Sequencer::default(),
             proposals: Proposals::default(),
             admin: RangeAdmin::default(),
+            merge: None,
             caches,
             closed: ClosedTimestampState::new(mono),
             garbage: GarbageTracker::new(mono),
@@ -153,7 +158,8 @@ impl Leader {
     pub(super) fn step_down(mut self, core: &ReplicaCore, effects: &mut Vec<Effect>) {
         let reason = "leadership changed after the command was proposed".to_owned();
         let ambiguous = RangeError::Ambiguous { reason };
-        let proposed = self.proposals.into_callers().chain(self.admin.into_callers());
+        let merging = self.merge.and_then(|merge| merge.caller());
+        let proposed = self.proposals.into_callers().chain(self.admin.into_callers()).chain(merging);
         effects.extend(proposed.map(|caller| Effect::Reply { caller, result: Err(ambiguous.clone()) }));
         effects.extend(self.sequencer.take_all().into_iter().map(|pending| pending.reject(core.not_leaseholder())));
     }
@@ -182,7 +188,8 @@ impl Leader {
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.sequencer.next_wake().into_iter().chain(self.proposals.next_deadline()).min()
+        let merge = self.merge.as_ref().map(|merge| merge.next_wake());
+        self.sequencer.next_wake().into_iter().chain(self.proposals.next_deadline()).chain(merge).min()
     }
 
     // Admission.
@@ -347,6 +354,11 @@ impl Leader {
             changes.start_check(core.range(), &mut out.effects);
         }
         self.stats.record_proposed(entry.total_bytes() as u64);
+        if is_active(core)
+            && let Some(report) = self.garbage.take_report(core, gc)
+        {
+            entry.push_internal(report);
+        }
         let can_close = !core.sleep.is_asleep() && core.group.usable() && self.proposals.is_empty();
         if !entry.is_empty() || (can_close && self.closed.needs_own_entry(ctx.mono, core.group.heartbeat_interval())) {
             self.propose(core, ctx, &mut entry, &mut out.effects);
@@ -609,8 +621,8 @@ impl Leader {
             self.changes = None;
         }
         self.stats.on_written(applied.version_bytes, applied.locks, applied.txns.released.len() as u64);
-        if let Some(raised) = applied.gc {
-            self.garbage.on_threshold_applied(raised);
+        if applied.collected.is_some() {
+            self.garbage.on_threshold_applied(core.state.thresholds.gc);
             self.stats.on_collected();
         }
         self.dedup.on_txns_applied(&applied.txns);
@@ -620,8 +632,9 @@ impl Leader {
         }
         let unblocked = self.sequencer.lock_waits.on_locks_released(&applied.txns.released, self.caches.txns.aborted());
         self.end_lock_waits(core, ctx, unblocked, replies);
-        self.finish_proposals(core, ctx, pos, applied.accepted, replies);
+        self.finish_proposals(core, ctx, pos, applied.accepted && !applied.split_rejected, replies);
         self.admin.on_applied(core, ctx, pos, applied.accepted, replies);
+        self.merge_applied(core, ctx, pos.index, applied, replies);
         if applied.split.is_some() {
             self.stats = LeaderStats::new(ctx.mono);
             self.changes = None;
@@ -772,8 +785,13 @@ impl Leader {
         admin: &Admin,
         effects: &mut Vec<Effect>,
     ) {
-        let (sequencer, txns) = (&mut self.sequencer, &self.caches.txns);
-        if let Some(result) = self.admin.run(core, (sequencer, txns), ctx, caller, admin).transpose() {
+        let result = match admin {
+            Admin::Merge { generation, right } => {
+                self.start_merge(core, ctx, caller, *generation, right).map(|()| None)
+            }
+            _ => self.admin.run(core, (&mut self.sequencer, &self.caches.txns), ctx, caller, admin),
+        };
+        if let Some(result) = result.transpose() {
             effects.push(Effect::Reply { caller, result });
         }
     }
@@ -803,7 +821,7 @@ impl Leader {
 
     pub(super) fn next_maintenance(&self, core: &ReplicaCore) -> Option<Duration> {
         let locks = self.abandoned_locks.next_wake(core, &self.caches.txns);
-        let next = [self.dedup.next_wake(), self.garbage.next_wake(), locks].into_iter().flatten().min();
+        let next = [self.dedup.next_wake(), self.garbage.next_wake(core), locks].into_iter().flatten().min();
         next.filter(|_| is_active(core))
     }
 
@@ -811,37 +829,14 @@ impl Leader {
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
-        gc: &GcConfig,
-        protections: &Protections,
+        gc: &GcRules<'_>,
         effects: &mut Vec<Effect>,
     ) {
         if is_active(core) {
             self.dedup.run(core, ctx, effects);
             self.abandoned_locks.run(core, &self.caches.txns, ctx, effects);
-            self.garbage.run(core, ctx, gc, protections, effects);
+            self.garbage.run(core, ctx, gc, effects);
         }
-    }
-
-    pub(super) fn has_enough_garbage(&self, gc: &GcConfig) -> bool {
-        self.garbage.has_enough(gc)
-    }
-
-    pub(super) fn is_gc_due(&self, gc: &GcConfig, threshold: Timestamp) -> bool {
-        self.garbage.is_due(gc, threshold)
-    }
-
-    pub(super) const fn is_scanning_for_garbage(&self) -> bool {
-        self.garbage.is_scanning()
-    }
-
-    pub(super) fn scan_for_garbage(
-        &mut self,
-        core: &mut ReplicaCore,
-        ctx: &Ctx<'_>,
-        gc: &GcConfig,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        core.group.usable() && self.garbage.scan_page(core, ctx, gc, effects)
     }
 
     pub(super) fn lock_stats(&self, core: &ReplicaCore) -> LockStats {
@@ -874,7 +869,8 @@ impl Leader {
 
     fn is_idle_except_for_queued_requests(&self, core: &ReplicaCore) -> bool {
         let has_no_locks = core.has_no_replicated_locks() && self.caches.txns.unreplicated.is_empty();
-        self.proposals.is_empty() && self.admin.is_idle() && !core.has_commit_waits() && has_no_locks
+        let has_no_commands = self.proposals.is_empty() && self.admin.is_idle() && self.merge.is_none();
+        has_no_commands && !core.has_commit_waits() && has_no_locks
     }
 
     /// Offers sleep to the followers if the range has been idle for `idle_after`, and withdraws the offer otherwise.

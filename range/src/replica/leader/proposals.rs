@@ -57,6 +57,11 @@ impl EntryBuilder {
         self.proposals.push(proposal);
     }
 
+    /// Adds a small command that no caller waits for.
+    pub(super) fn push_internal(&mut self, command: EntryCommand) {
+        self.commands.push(command);
+    }
+
     /// Removes the contents of the current entry and starts the next one.
     pub(super) fn take(&mut self) -> (Vec<EntryCommand>, Vec<Proposal>) {
         self.entry_bytes = 0;

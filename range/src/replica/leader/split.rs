@@ -8,6 +8,7 @@ use flotilla_storage::log::LogPos;
 use flotilla_types::{Admin, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply, Reply, keys};
 
 use super::admin::{self, retry_later};
+use super::merge::MERGE_QUEUE;
 use super::txn_state::TxnState;
 use crate::codec::command::Command;
 use crate::raft::Ctx;
@@ -16,7 +17,7 @@ use crate::replica::core::ReplicaCore;
 /// Returns the descriptors of the left- and right-hand side that the split would create.
 pub(super) fn plan(core: &ReplicaCore, admin: &Admin) -> Result<(RangeDescriptor, RangeDescriptor), RangeError> {
     let invalid = |message: String| RangeError::Invalid { message };
-    let Admin::Split { generation, key, right } = admin else {
+    let Admin::Split { generation, key, right, expiry } = admin else {
         return Err(invalid("only a split takes latches, not other admin commands".to_owned()));
     };
     let current = &core.state.descriptor;
@@ -36,13 +37,17 @@ pub(super) fn plan(core: &ReplicaCore, admin: &Admin) -> Result<(RangeDescriptor
     if *right == current.range || *right == RangeId(0) {
         return Err(invalid(format!("{right} is not a new range id")));
     }
+    if core.state.merge.is_some() {
+        return Err(retry_later(MERGE_QUEUE));
+    }
     if current.is_joint() || core.group.has_pending_conf() {
         return Err(retry_later(admin::MEMBERSHIP_QUEUE));
     }
-    current.split(key, *right).ok_or_else(|| match current.span.contains(key) {
+    let (left, right) = current.split(key, *right).ok_or_else(|| match current.span.contains(key) {
         true => invalid(format!("{} already starts at the split key", current.range)),
         false => core.range_mismatch(KeySpan::point(key.clone())),
-    })
+    })?;
+    Ok((left, RangeDescriptor { split_expiry: *expiry, ..right }))
 }
 
 /// Proposes a split whose latches are held. Returns its log position and the reply to send once it is applied.
@@ -56,7 +61,7 @@ pub(super) fn propose(
     let reply = RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![left.clone(), right.clone()]) };
     let floor = core.max_served().max(core.state.lease.start);
     let (kept, moved) = (left.span.clone(), right.span.clone());
-    let data = admin::encode_with_locks(core, txns, &moved, &Command::Split { left, right, floor });
+    let data = admin::encode_with_locks(core, txns, &moved, &[&Command::Split { left, right, floor }]);
     let pos = admin::propose_entry(core, ctx, data)?;
     // A transfer may follow before the split is applied, and must hand over only the locks that are left.
     txns.unreplicated.retain_span(&kept);
