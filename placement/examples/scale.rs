@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use flotilla_placement::{Action, Command, CommandError, Config, Driver, Event, Member, Membership};
 use flotilla_types::{
     Generation, KeySpan, PeerStatus, RangeChanges, RangeDescriptor, RangeId, RangeLoad, RangeReport, ReplicaDescriptor,
-    ReplicaId, ReplicaKind, ReportCursor, StoreHealth, StoreId, StoreReport, Term, keys, stable_hash,
+    ReplicaId, ReplicaKind, ReportCursor, SplitExpiry, StoreHealth, StoreId, StoreReport, Term, keys, stable_hash,
 };
 
 const STORES: u64 = 1000;
@@ -34,6 +34,7 @@ fn range(leader: u64, index: u64) -> RangeReport {
         generation: Generation(1),
         replicas: [leader, follower(1), follower(2)].into_iter().zip(1..).map(replica).collect(),
         next_replica: ReplicaId(4),
+        split_expiry: SplitExpiry::NONE,
     };
     RangeReport {
         descriptor,
@@ -45,6 +46,7 @@ fn range(leader: u64, index: u64) -> RangeReport {
         lagging: Vec::new(),
         split: None,
         is_diverged: false,
+        is_offline: false,
     }
 }
 

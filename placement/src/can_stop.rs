@@ -146,7 +146,8 @@ fn surplus_learners(snapshot: &ClusterSnapshot, range: &RangeSnapshot) -> impl I
 mod tests {
     use flotilla_types::ReplicaKind::{Learner, Voter, VoterIncoming, VoterOutgoing};
     use flotilla_types::{
-        Generation, KeySpan, Locality, RangeDescriptor, RangeLoad, ReplicaDescriptor, ReplicaId, StoreHealth,
+        Generation, KeySpan, Locality, RangeDescriptor, RangeLoad, ReplicaDescriptor, ReplicaId, SplitExpiry,
+        StoreHealth,
     };
 
     use super::*;
@@ -172,6 +173,7 @@ mod tests {
             generation: Generation(1),
             replicas: kinds.iter().zip(1..).map(replica).collect(),
             next_replica: ReplicaId(9),
+            split_expiry: SplitExpiry::NONE,
         };
         let range = RangeSnapshot {
             descriptor,

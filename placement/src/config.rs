@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::PolicySet;
 
+/// The default of [`Settings::load_split_requests`].
+const LOAD_SPLIT_REQUESTS: u32 = 2500;
+/// A merged range has less than one part in this many of the size and of the load at which it would be split again.
+const MERGE_MARGIN: u32 = 4;
+
 /// The driver's configuration. It is stored in the cluster, and the driver receives it again whenever it changes.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Config {
@@ -76,6 +81,16 @@ pub struct Settings {
     pub operators_per_second: u32,
     /// How long a replica that was moved for balance stays on its new store, unless a repair needs to move it.
     pub move_cooldown: Duration,
+    /// Whether small, cold neighbours are merged.
+    pub merge_ranges: bool,
+    /// How long a range must have been neither split nor busy before it is merged.
+    pub merge_delay: Duration,
+    /// How long the boundary of a split by load is kept, even if the load ends.
+    pub load_split_expiry: Duration,
+    /// The size above which the stores advise a split, in bytes.
+    pub range_max_bytes: u64,
+    /// The requests per second above which the stores advise a split, or 0 if they never do.
+    pub load_split_requests: u32,
 }
 
 impl Default for Settings {
@@ -89,7 +104,33 @@ impl Default for Settings {
             snapshots_per_link_max: 16,
             operators_per_second: 100,
             move_cooldown: Duration::from_secs(600),
+            merge_ranges: true,
+            merge_delay: Duration::from_secs(300),
+            load_split_expiry: Duration::from_secs(3600),
+            range_max_bytes: 256 << 20,
+            load_split_requests: LOAD_SPLIT_REQUESTS,
         }
+    }
+}
+
+impl Settings {
+    /// Returns the size in bytes below which two ranges together must stay to be merged.
+    pub(crate) fn merge_bytes(&self) -> u64 {
+        self.range_max_bytes / u64::from(MERGE_MARGIN)
+    }
+
+    /// Returns the requests per second by which a store must exceed its share before leaders leave it. A low threshold
+    /// for splits by load indicates small nodes, whose halves of a split range would otherwise never move apart.
+    pub(crate) fn request_surplus_min(&self) -> f64 {
+        let limit = if self.load_split_requests == 0 { LOAD_SPLIT_REQUESTS } else { self.load_split_requests };
+        (f64::from(limit) * 0.08).clamp(20.0, 200.0)
+    }
+
+    /// Returns the requests per second from which one range is too busy to be merged. A merge interrupts its ranges, so
+    /// there is a limit even if splits by load are turned off.
+    pub(crate) fn busy_requests(&self) -> f32 {
+        let limit = if self.load_split_requests == 0 { LOAD_SPLIT_REQUESTS } else { self.load_split_requests };
+        limit as f32 / (2 * MERGE_MARGIN) as f32
     }
 }
 

@@ -13,6 +13,9 @@ const LEADER_COOLDOWN: Duration = Duration::from_secs(60);
 /// The pause after the first failed operator of a range. It doubles with each further failure.
 const BACKOFF_FIRST: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// The same for merges. They are never urgent, and a protected timestamp or a restore can prevent one for hours.
+const MERGE_BACKOFF_FIRST: Duration = Duration::from_secs(5);
+const MERGE_BACKOFF_MAX: Duration = Duration::from_secs(1800);
 /// For how long failures, leader transfers and notices about a range are remembered.
 const MEMORY: Duration = Duration::from_secs(3600);
 
@@ -23,15 +26,19 @@ pub(crate) enum Aspect {
     Replicas,
     Leader,
     Span,
+    Merge,
 }
 
 impl Aspect {
-    pub(crate) const ALL: [Self; 3] = [Self::Replicas, Self::Leader, Self::Span];
+    const ALL: [Self; 4] = [Self::Replicas, Self::Leader, Self::Span, Self::Merge];
+    /// The aspects whose failures suggest that something is wrong with the range. A merge also fails for good reasons.
+    pub(crate) const ESSENTIAL: [Self; 3] = [Self::Replicas, Self::Leader, Self::Span];
 
     pub(crate) const fn of(reason: Reason) -> Self {
         match reason {
             Reason::MisplacedLeader | Reason::FollowLoad | Reason::LeaderBalance | Reason::Succession => Self::Leader,
             Reason::SplitAtPolicy | Reason::SplitBySize | Reason::SplitByLoad => Self::Span,
+            Reason::Merge => Self::Merge,
             _ => Self::Replicas,
         }
     }
@@ -87,7 +94,12 @@ impl History {
     }
 
     pub(crate) fn is_backing_off(&self, slot: Slot, aspect: Aspect, now: Duration) -> bool {
-        let pause = |count: u32| BACKOFF_MAX.min(BACKOFF_FIRST * (1 << (count - 1).min(16)));
+        let (first, max) = if aspect == Aspect::Merge {
+            (MERGE_BACKOFF_FIRST, MERGE_BACKOFF_MAX)
+        } else {
+            (BACKOFF_FIRST, BACKOFF_MAX)
+        };
+        let pause = |count: u32| max.min(first * (1 << (count - 1).min(16)));
         self.failures.get(&(slot, aspect)).is_some_and(|(count, at)| now - *at < pause(*count))
     }
 
@@ -96,6 +108,17 @@ impl History {
         let is_due = !self.notices.contains_key(&slot);
         self.notices.entry(slot).or_insert(now);
         is_due
+    }
+
+    /// Forgets a range that was merged away, so that its slot can be used again.
+    pub(crate) fn forget(&mut self, slot: Slot) {
+        let cooldowns = (slot, StoreId(0))..=(slot, StoreId(u64::MAX));
+        while let Some((&key, _)) = self.replica_cooldowns.range(cooldowns.clone()).next() {
+            self.replica_cooldowns.remove(&key);
+        }
+        self.transfers.remove(&slot);
+        Aspect::ALL.into_iter().for_each(|aspect| _ = self.failures.remove(&(slot, aspect)));
+        self.notices.remove(&slot);
     }
 
     /// Forgets entries that no longer have an effect.

@@ -1,4 +1,4 @@
-//! The placement driver: decides where ranges split, and where their replicas and leaders belong.
+//! The placement driver: decides where ranges split and merge, and where their replicas and leaders belong.
 //!
 //! [`Driver`] is a state machine that takes [`Event`]s and returns [`Action`]s. It polls the stores for reports, keeps
 //! a view of the cluster, and corrects one range at a time with *operators*. Its ideas come from CockroachDB's
@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `driver` | the state machine: polling, store states, the decision round, running operators |
 //! | `view` | what the driver knows about stores and ranges |
-//! | `plan` | what a single range needs: repairs, conformance to its policy, splits |
+//! | `plan` | what a single range needs: repairs, conformance to its policy, splits and merges |
 //! | `balance` | what the stores need: even shares of leaders, load, successors and replicas |
 //! | `policy`, `layout`, `feasibility` | policies, how well a layout fits one, and whether any layout can |
 //! | `can_stop`, [`whatif`] | predictions from a [`ClusterSnapshot`] |
@@ -19,9 +19,10 @@
 //!
 //! - The crate performs no I/O and reads no clock. The same events and seed produce the same actions.
 //! - No operator lowers the fault tolerance of a range, unless its policy or a forced decommission demands it.
-//! - A range has at most one operator, and gets none while it has no quorum or its replicas have diverged. Splits and
-//!   replica changes name the descriptor generation on which they are based, so an outdated view or a deposed driver
-//!   cannot do harm.
+//! - A range has at most one operator, and gets none while it has no quorum or its replicas have diverged. Splits,
+//!   merges and replica changes name the descriptor generation on which they are based, so an outdated view or a
+//!   deposed driver cannot do harm.
+//! - No merge creates a range that the driver would split, unless its size or load then grows fourfold.
 //! - The snapshot budgets hold at all times. A new driver counts its predecessor's snapshots before it starts its own.
 //! - The number of voters stays odd, unless the policy asks for an even number or a replica must go without a
 //!   replacement.

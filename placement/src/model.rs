@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use flotilla_types::{
     ConfTarget, Generation, Key, KeySpan, Locality, PeerStatus, RangeChanges, RangeDescriptor, RangeId, RangeLoad,
-    RangeReport, ReplicaDescriptor, ReplicaId, ReplicaKind, ReportCursor, SplitAdvice, StoreHealth, StoreId,
-    StoreReport, Term, keys,
+    RangeReport, ReplicaDescriptor, ReplicaId, ReplicaKind, ReportCursor, SplitAdvice, SplitExpiry, StoreHealth,
+    StoreId, StoreReport, Term, Timestamp, keys,
 };
 
 use crate::{Action, ClusterSnapshot, Command, CommandError, Config, Driver, Event, Member, Membership, Policy};
@@ -75,6 +75,8 @@ pub struct Range {
     pub unhealthy: Vec<ReplicaId>,
     /// Whether the leader reports that the replicas have diverged.
     pub is_diverged: bool,
+    /// Whether the leader reports that the range is offline for a restore.
+    pub is_offline: bool,
     /// The learners that are receiving a snapshot, each with the time at which it will have caught up.
     pub snapshots: BTreeMap<StoreId, Duration>,
     term: Term,
@@ -106,6 +108,7 @@ pub struct Cluster {
     ranges: BTreeMap<RangeId, Range>,
     /// The ranges that have a snapshot in flight.
     catching_up: BTreeSet<RangeId>,
+    next_range: RangeId,
     inbox: VecDeque<Event>,
     now: Duration,
     seed: u64,
@@ -123,6 +126,7 @@ impl Cluster {
             stores: BTreeMap::new(),
             ranges: BTreeMap::new(),
             catching_up: BTreeSet::new(),
+            next_range: RangeId(FIRST_RANGE),
             inbox: VecDeque::new(),
             now: Duration::ZERO,
             seed,
@@ -186,18 +190,19 @@ impl Cluster {
         keys::user(&(index as u64).to_be_bytes())
     }
 
-    /// Creates `count` adjacent empty ranges in a cluster that has none. `voters` returns the stores of the range at a
-    /// position, the leader first.
+    /// Creates `count` adjacent empty ranges in a cluster that has none, as if by manual splits. `voters` returns the
+    /// stores of the range at a position, the leader first.
     pub fn create_ranges(&mut self, count: usize, voters: impl Fn(usize) -> Vec<StoreId>) {
         for index in 0..count {
             let voters = voters(index);
             let replica = |(store, id)| ReplicaDescriptor { replica: ReplicaId(id), store, kind: ReplicaKind::Voter };
             let descriptor = RangeDescriptor {
-                range: RangeId(FIRST_RANGE + index as u64),
+                range: self.allocate_id(),
                 span: KeySpan { start: Self::key(index), end: Self::key(index + 1) },
                 generation: Generation(1),
                 replicas: voters.iter().copied().zip(1..).map(replica).collect(),
                 next_replica: ReplicaId(voters.len() as u64 + 1),
+                split_expiry: SplitExpiry::NEVER,
             };
             self.insert(Range {
                 descriptor,
@@ -209,10 +214,16 @@ impl Cluster {
                 split: None,
                 unhealthy: Vec::new(),
                 is_diverged: false,
+                is_offline: false,
                 snapshots: BTreeMap::new(),
                 term: Term(1),
             });
         }
+    }
+
+    fn allocate_id(&mut self) -> RangeId {
+        let next = self.next_range.next();
+        std::mem::replace(&mut self.next_range, next)
     }
 
     /// Changes a range, if it exists. Its leader reports the change at the next poll.
@@ -253,6 +264,7 @@ impl Cluster {
         if self.inbox.is_empty() && self.now < self.driver.next_wake() {
             return Vec::new();
         }
+        self.inbox.push_front(Event::WallClock(Timestamp::ZERO.plus(self.now)));
         let actions = self.driver.step(self.inbox.drain(..).collect(), self.now);
         for action in &actions {
             let response = match action {
@@ -312,7 +324,7 @@ impl Cluster {
         if cursor == ReportCursor::default() {
             changed = self.ranges.keys().copied().collect();
         }
-        let led = changed.iter().map(|range| &self.ranges[range]).filter(|range| range.leader == id);
+        let led = changed.iter().filter_map(|range| self.ranges.get(range)).filter(|range| range.leader == id);
         let unhealthy = led.clone().flat_map(|range| range.unhealthy.iter().map(|id| (range.descriptor.range, *id)));
         let unhealthy: Vec<_> = unhealthy.collect();
         // The list of unhealthy replicas must be complete in every report.
@@ -326,10 +338,8 @@ impl Cluster {
     }
 
     fn execute(&mut self, id: RangeId, command: &Command) -> Result<Vec<RangeDescriptor>, CommandError> {
-        let mut range = self.ranges[&id].clone();
-        if !self.is_up(range.leader) || !self.has_quorum(&range) {
-            return Err(CommandError::Retry("the range is unavailable".to_owned()));
-        }
+        let available = self.ranges.get(&id).filter(|range| self.is_up(range.leader) && self.has_quorum(range));
+        let mut range = available.ok_or(CommandError::Retry("the range is unavailable".to_owned()))?.clone();
         let mut right = None;
         match command {
             Command::ChangeReplicas { generation, .. } | Command::Split { generation, .. }
@@ -338,10 +348,14 @@ impl Cluster {
                 return Err(CommandError::Stale(Box::new(range.descriptor)));
             }
             Command::ChangeReplicas { target, .. } => self.change_replicas(&mut range, target)?,
-            Command::Split { key, .. } => {
-                let id = RangeId(FIRST_RANGE + self.ranges.len() as u64);
-                right = Some(range.split_off(key, id).ok_or(CommandError::Rejected("not a split key".to_owned()))?);
+            Command::Split { key, expiry, .. } => {
+                let half = range.split_off(key, self.allocate_id(), *expiry);
+                right = Some(half.ok_or(CommandError::Rejected("not a split key".to_owned()))?);
             }
+            Command::Merge { left, .. } if **left != range.descriptor => {
+                return Err(CommandError::Stale(Box::new(range.descriptor)));
+            }
+            Command::Merge { right, .. } => self.merge(&mut range, right)?,
             Command::TransferLeader(to) if self.is_up(*to) && range.voters().any(|voter| voter == *to) => {
                 range.elect(*to)
             }
@@ -352,6 +366,26 @@ impl Cluster {
         let descriptors = ranges.clone().map(|range| range.descriptor).collect();
         ranges.for_each(|range| self.insert(range));
         Ok(descriptors)
+    }
+
+    /// Lets `range` absorb the range with the descriptor `right`. Like a real merge, it needs every replica.
+    fn merge(&mut self, range: &mut Range, right: &RangeDescriptor) -> Result<(), CommandError> {
+        let merged = range.descriptor.merge(right).filter(|merged| !merged.is_joint());
+        let merged = merged.ok_or(CommandError::Rejected("the ranges are not colocated neighbours".to_owned()))?;
+        let is_complete = |range: &Range| {
+            range.snapshots.is_empty() && range.descriptor.replicas.iter().all(|replica| self.is_up(replica.store))
+        };
+        let absorbed = self.ranges.get(&right.range).filter(|found| found.descriptor == *right);
+        let Some(absorbed) = absorbed.filter(|absorbed| is_complete(range) && is_complete(absorbed)) else {
+            return Err(CommandError::Retry("the merge was aborted".to_owned()));
+        };
+        range.descriptor = merged;
+        range.size_bytes += absorbed.size_bytes;
+        range.load.requests += absorbed.load.requests;
+        range.load.written_bytes += absorbed.load.written_bytes;
+        range.elect(range.leader);
+        self.ranges.remove(&right.range);
+        Ok(())
     }
 
     /// Takes the same steps towards `target` as a real range, one per command.
@@ -408,11 +442,11 @@ impl Range {
     }
 
     /// Splits the range, dividing its size and load equally, and returns the right half.
-    fn split_off(&mut self, key: &Key, id: RangeId) -> Option<Self> {
+    fn split_off(&mut self, key: &Key, id: RangeId, split_expiry: SplitExpiry) -> Option<Self> {
         let (left, right) = self.descriptor.split(key, id)?;
         (self.descriptor, self.split, self.size_bytes) = (left, None, self.size_bytes / 2);
         self.load = RangeLoad { requests: self.load.requests / 2.0, written_bytes: self.load.written_bytes / 2.0 };
-        Some(Self { descriptor: right, ..self.clone() })
+        Some(Self { descriptor: RangeDescriptor { split_expiry, ..right }, ..self.clone() })
     }
 
     fn report(&self) -> RangeReport {
@@ -425,6 +459,7 @@ impl Range {
             successors: self.successors.clone(),
             lagging: self.snapshots.keys().copied().collect(),
             is_diverged: self.is_diverged,
+            is_offline: self.is_offline,
             split: self.split.clone(),
         }
     }

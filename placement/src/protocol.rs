@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use flotilla_types::{ConfTarget, Generation, Key, RangeDescriptor, RangeId, ReportCursor, StoreId, StoreReport};
+use flotilla_types::{
+    ConfTarget, Generation, Key, RangeDescriptor, RangeId, ReportCursor, SplitExpiry, StoreId, StoreReport, Timestamp,
+};
 
 use crate::Config;
 
@@ -27,6 +29,8 @@ pub enum Event {
     /// An administrator asked to spread the replicas and leaders of these ranges over the cluster, usually before a
     /// bulk load. The driver need not know the ranges yet.
     Scatter(Vec<RangeDescriptor>),
+    /// The wall clock, to be sent every few seconds. The driver needs it only for split expiries.
+    WallClock(Timestamp),
 }
 
 /// An action that the I/O layer executes for the driver. Every request must get exactly one response, within a few
@@ -80,6 +84,16 @@ pub enum Command {
         generation: Generation,
         /// The start key of the right half.
         key: Key,
+        /// Until when the halves are not merged again.
+        expiry: SplitExpiry,
+    },
+    /// Merge the range with its right neighbour, which has replicas on the same stores. The ranges reject the command
+    /// if either has another descriptor.
+    Merge {
+        /// The descriptor of the range.
+        left: Box<RangeDescriptor>,
+        /// The descriptor of its neighbour.
+        right: Box<RangeDescriptor>,
     },
     /// Replace the range's successor list.
     SetSuccessors(Vec<StoreId>),
@@ -129,6 +143,8 @@ pub enum Reason {
     Diversity,
     /// An administrator asked to scatter the range.
     Scatter,
+    /// The range and a neighbour are small and cold. They move to the same stores, and are then merged.
+    Merge,
     /// Most of the range's requests come from closer to another voter.
     FollowLoad,
     /// The leader's datacenter or store has more than its share of leaders or of their load.
@@ -159,6 +175,7 @@ impl Reason {
             Self::SplitByLoad => "split-by-load",
             Self::Diversity => "diversity",
             Self::Scatter => "scatter",
+            Self::Merge => "merge",
             Self::FollowLoad => "follow-load",
             Self::LeaderBalance => "leader-balance",
             Self::Succession => "succession",
@@ -191,6 +208,8 @@ pub struct Notice {
 pub enum NoticeKind {
     /// An operator split a range.
     Split(Reason),
+    /// An operator merged a range with its right neighbour.
+    Merged,
     /// An operator changed the replicas of a range.
     ReplicasChanged(Reason),
     /// An operator transferred the leadership of a range.

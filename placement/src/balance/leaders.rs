@@ -54,7 +54,7 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     pub(super) fn new(cx: &'a Context<'a>, policy: Option<PolicyId>) -> Self {
-        let (shares, loads) = (leader_shares(cx.view, policy), Loads::new(cx.view));
+        let (shares, loads) = (leader_shares(cx.view, policy), Loads::new(cx));
         Self { cx, policy, shares, loads, policy_shares: BTreeMap::new() }
     }
 

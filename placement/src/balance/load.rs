@@ -10,8 +10,9 @@ use flotilla_types::StoreId;
 
 use super::level::{Band, Level};
 use super::shares::Shares;
+use crate::plan::Context;
 use crate::topology::Domain;
-use crate::view::{Range, View};
+use crate::view::Range;
 
 /// How long a store or a datacenter must be overloaded before leaders leave it.
 const SUSTAINED: Duration = Duration::from_secs(20);
@@ -30,19 +31,6 @@ pub(super) enum Metric {
 
 impl Metric {
     const ALL: [Self; 2] = [Self::Requests, Self::OutgoingBytes];
-
-    /// Returns the band above which a store or datacenter is overloaded. Differences below its minimum, in requests or
-    /// bytes per second, are not worth a transfer.
-    fn overload(self, scope: Scope) -> Band {
-        let fraction = if matches!(scope, Scope::Store(_)) { 0.2 } else { 0.1 };
-        Band { fraction, minimum: if self == Self::Requests { 200.0 } else { 1e6 } }
-    }
-
-    /// Returns the band within which load is acceptable. It is half as wide, so that noise does not cross both.
-    fn comfort(self, scope: Scope) -> Band {
-        let band = self.overload(scope);
-        Band { fraction: band.fraction / 2.0, minimum: band.minimum / 2.0 }
-    }
 }
 
 /// Something that can be overloaded.
@@ -59,13 +47,28 @@ pub(super) type Amounts = [f64; 2];
 pub(super) struct Loads {
     shares: [Shares; 2],
     ranges: f64,
+    /// The differences, in requests and bytes per second, below which a transfer is not worthwhile.
+    minimums: Amounts,
 }
 
 impl Loads {
-    pub(super) fn new(view: &View) -> Self {
+    pub(super) fn new(cx: &Context<'_>) -> Self {
+        let (view, minimums) = (cx.view, [cx.settings.request_surplus_min(), 1e6]);
         let requests = Shares::new(view, |store| Some(view.tallies.get(store.id).planned.requests()));
         let bytes = Shares::new(view, |store| Some(view.tallies.get(store.id).planned.outgoing_bytes()));
-        Self { shares: [requests, bytes], ranges: view.ranges().len().max(1) as f64 }
+        Self { shares: [requests, bytes], ranges: view.range_count().max(1) as f64, minimums }
+    }
+
+    /// Returns the band above which a store or datacenter is overloaded.
+    fn overload(&self, metric: Metric, scope: Scope) -> Band {
+        let fraction = if matches!(scope, Scope::Store(_)) { 0.2 } else { 0.1 };
+        Band { fraction, minimum: self.minimums[metric as usize] }
+    }
+
+    /// Returns the band within which load is acceptable. It is half as wide, so that noise does not cross both.
+    fn comfort(&self, metric: Metric, scope: Scope) -> Band {
+        let band = self.overload(metric, scope);
+        Band { fraction: band.fraction / 2.0, minimum: band.minimum / 2.0 }
     }
 
     pub(super) fn of(range: &Range) -> Amounts {
@@ -101,20 +104,26 @@ impl Loads {
     /// Returns whether load may move from one store to another: for every metric, the receiving store and datacenter
     /// stay comfortable, or at least end up well below the giving ones.
     pub(super) fn permit(&self, amounts: Amounts, from: StoreId, to: StoreId) -> bool {
-        self.permit_within(Metric::comfort, amounts, from, to)
+        self.permit_within(Self::comfort, amounts, from, to)
     }
 
     /// Like [`permit`](Self::permit), but for a move that relieves an overload. It only must not create another.
     pub(super) fn permit_relief(&self, amounts: Amounts, from: StoreId, to: StoreId) -> bool {
-        self.permit_within(Metric::overload, amounts, from, to)
+        self.permit_within(Self::overload, amounts, from, to)
     }
 
-    fn permit_within(&self, band: fn(Metric, Scope) -> Band, amounts: Amounts, from: StoreId, to: StoreId) -> bool {
+    fn permit_within(
+        &self,
+        band: fn(&Self, Metric, Scope) -> Band,
+        amounts: Amounts,
+        from: StoreId,
+        to: StoreId,
+    ) -> bool {
         Metric::ALL.into_iter().zip(amounts).all(|(metric, amount)| {
             let shares = self.shares(metric);
             let permits = |from: Scope, to: Scope| {
                 from == to
-                    || !band(metric, to).is_above(self.level(metric, to).plus(amount))
+                    || !band(self, metric, to).is_above(self.level(metric, to).plus(amount))
                     || self.relieves(metric, amount, from, to)
             };
             let datacenter = |store| Scope::Datacenter(shares.datacenter_of(store).unwrap_or_default());
@@ -124,7 +133,7 @@ impl Loads {
     }
 
     pub(super) fn is_comfortable(&self, metric: Metric, scope: Scope) -> bool {
-        !metric.comfort(scope).is_above(self.level(metric, scope))
+        !self.comfort(metric, scope).is_above(self.level(metric, scope))
     }
 }
 
@@ -139,7 +148,7 @@ impl Overloads {
         for metric in Metric::ALL {
             let shares = loads.shares(metric);
             for scope in shares.datacenters().map(Scope::Datacenter).chain(shares.stores().map(Scope::Store)) {
-                if metric.overload(scope).is_above(loads.level(metric, scope)) {
+                if loads.overload(metric, scope).is_above(loads.level(metric, scope)) {
                     self.0.entry((scope, metric)).or_insert(now);
                 }
             }

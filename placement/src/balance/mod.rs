@@ -64,7 +64,7 @@ impl Balancer {
         let spans = view.policies.iter().map(|(policy, _)| policy).filter(|policy| policy.belongs_to_span());
         // A policy with a single range has nothing to spread.
         let spans: Vec<_> = spans.filter(|policy| view.tallies.ranges.get(*policy) > 1).collect();
-        let overloads = self.overloads.update(&Loads::new(view), cx.now);
+        let overloads = self.overloads.update(&Loads::new(cx), cx.now);
         let mut goals = Vec::new();
         if cx.settings.balance_leaders {
             let groups = spans.iter().filter(|policy| is_balanced_separately(view, **policy));

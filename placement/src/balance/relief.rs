@@ -21,7 +21,7 @@ const RANGES_FOR_REPLICA_MOVES: usize = 4;
 
 /// Finds an operator that takes load off `scope`.
 pub(super) fn find(cx: &Context<'_>, scope: Scope, metric: Metric) -> Option<Plan> {
-    let loads = Loads::new(cx.view);
+    let loads = Loads::new(cx);
     if loads.is_comfortable(metric, scope) {
         return None;
     }

@@ -49,9 +49,9 @@ impl Backlog {
         }
     }
 
-    /// Returns the problems of all ranges in slot order. Ranges that have not been diagnosed yet have none.
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problems> {
-        self.problems.iter().copied().chain(std::iter::repeat(Problems::default()))
+    /// Returns the problems of a range. A range that has not been diagnosed yet has none.
+    pub(super) fn problems(&self, slot: Slot) -> Problems {
+        self.problems.get(slot.0 as usize).copied().unwrap_or_default()
     }
 
     /// Removes a range from all queues.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use flotilla_types::{SplitAdvice, StoreId};
 
-use crate::view::{Range, View};
+use crate::view::{Range, Slot, View};
 use crate::{
     ClusterSnapshot, DatacenterStatus, HotRange, ListedRange, Membership, Notice, NoticeKind, Problems, RangePage,
     RangeQuery, RangeSnapshot, StoreSnapshot, StoreStatus, Totals, UnsatisfiablePolicy, VoterProgress,
@@ -46,7 +46,7 @@ pub(super) fn datacenters(stores: &[StoreStatus]) -> Vec<DatacenterStatus> {
 
 pub(super) fn hot_ranges(view: &View, limit: usize) -> Vec<HotRange> {
     let is_hot = |range: &&Range| range.load.requests > 0.0 || range.details().split.is_some();
-    let mut ranges: Vec<_> = view.ranges().iter().filter(is_hot).collect();
+    let mut ranges: Vec<_> = view.ranges().map(|(_, range)| range).filter(is_hot).collect();
     ranges.sort_by(|a, b| b.load.requests.total_cmp(&a.load.requests));
     let describe = |range: &Range| HotRange {
         range: range.descriptor.range,
@@ -59,8 +59,8 @@ pub(super) fn hot_ranges(view: &View, limit: usize) -> Vec<HotRange> {
     ranges.into_iter().take(limit).map(describe).collect()
 }
 
-pub(super) fn list_ranges(view: &View, problems: impl Iterator<Item = Problems>, query: &RangeQuery) -> RangePage {
-    let ranges = view.ranges().iter().zip(problems).map(|(range, problems)| (&range.descriptor, problems, range));
+pub(super) fn list_ranges(view: &View, problems: impl Fn(Slot) -> Problems, query: &RangeQuery) -> RangePage {
+    let ranges = view.ranges().map(|(slot, range)| (&range.descriptor, problems(slot), range));
     query.select(ranges, |range, problems| ListedRange {
         descriptor: range.descriptor.clone(),
         leader: view.live_leader(range),
@@ -81,7 +81,7 @@ pub(super) fn snapshot(view: &View) -> ClusterSnapshot {
         load: range.load,
         gateways: range.details().gateways.clone(),
     };
-    let mut ranges: Vec<_> = view.ranges().iter().map(describe).collect();
+    let mut ranges: Vec<_> = view.ranges().map(|(_, range)| describe(range)).collect();
     ranges.sort_unstable_by(|a, b| a.descriptor.span.start.cmp(&b.descriptor.span.start));
     let stores = stores(view).into_iter().map(|StoreStatus { store, locality, membership, state, health, .. }| {
         StoreSnapshot { store, locality, membership, state, health }
@@ -100,7 +100,7 @@ pub(super) fn voter_progress(view: &View, store: StoreId) -> VoterProgress {
         replica.is_some_and(|replica| replica.kind.votes_incoming() || replica.kind.votes_outgoing())
     };
     let mut progress = VoterProgress::default();
-    for range in view.ranges().iter().filter(votes).filter(|range| view.has_quorum(range)) {
+    for range in view.ranges().map(|(_, range)| range).filter(votes).filter(|range| view.has_quorum(range)) {
         let is_caught_up = view.live_leader(range).is_some() && !range.is_behind_on(store);
         if is_caught_up { &mut progress.caught_up } else { &mut progress.behind }.push(range.descriptor.range);
     }

@@ -5,7 +5,8 @@
 //!      │                               ▼
 //!      └───────────────────────────► View ─► Scheduler ─► Operators ─► commands
 //!                                      ▲     diagnose,        │
-//!                                      │     plan, balance    │
+//!                                      │     plan, merge,     │
+//!                                      │     balance          │
 //!                                      └──── intents, responses
 //! ```
 
@@ -38,7 +39,7 @@ const ROUND_PAUSE_IDLE: Duration = Duration::from_secs(1);
 const DESCRIPTOR_INTERVAL: Duration = Duration::from_secs(3600);
 const DESCRIPTOR_DELAY: Duration = Duration::from_secs(5);
 
-/// Decides where ranges split, and where their replicas and leaders belong.
+/// Decides where ranges split and merge, and where their replicas and leaders belong.
 ///
 /// A driver lives for one term of leadership of the system range. It has no durable state: a new one rebuilds its view
 /// from the stores' reports. The I/O layer calls [`step`](Self::step) with all pending events, executes the returned
@@ -94,6 +95,7 @@ impl Driver {
         let mut actions = Vec::new();
         for event in events {
             self.handle(event, now, &mut actions);
+            self.scheduler.forget_merged(&mut self.view);
         }
         let Some(settings) = self.settings else {
             self.next_round = now + ROUND_PAUSE_IDLE;
@@ -128,7 +130,7 @@ impl Driver {
         Status {
             ready: self.is_ready(),
             settled: self.is_settled,
-            ranges: RangeCounts { total: self.view.ranges().len() as u64, ..self.scheduler.backlog.counts() },
+            ranges: RangeCounts { total: self.view.range_count() as u64, ..self.scheduler.backlog.counts() },
             datacenters: inspect::datacenters(&stores),
             stores,
             operators: self.scheduler.operators.statuses(&self.view, now),
@@ -146,7 +148,7 @@ impl Driver {
     /// Returns the page of ranges that `query` selects.
     #[must_use]
     pub fn list_ranges(&self, query: &RangeQuery) -> RangePage {
-        inspect::list_ranges(&self.view, self.scheduler.backlog.problems(), query)
+        inspect::list_ranges(&self.view, |slot| self.scheduler.backlog.problems(slot), query)
     }
 
     /// Returns the number of ranges in `span` that their latest scatter skipped, because they were unavailable or their
@@ -204,6 +206,7 @@ impl Driver {
                 self.scheduler.scatter(descriptors, &mut self.view, &self.settings.unwrap_or_default(), now);
                 (self.is_settled, self.next_round) = (false, now);
             }
+            Event::WallClock(wall) => self.view.wall = wall,
         }
     }
 
@@ -238,8 +241,9 @@ impl Driver {
             store.health = report.health;
         }
         self.view.stores.record_round_trips(report.store, &report.peers);
+        let busy_requests = self.settings.unwrap_or_default().busy_requests();
         for range in report.changes.ranges {
-            let slot = self.view.apply_report(report.store, range, now);
+            let Some(slot) = self.view.apply_report(report.store, range, busy_requests, now) else { continue };
             if let Some(notice) = inspect::unsplittable(self.view.range(slot))
                 && self.scheduler.history.take_notice(slot, now)
             {
@@ -285,6 +289,7 @@ impl Driver {
             self.scheduler.work_off_backlog(&mut self.view, settings, now);
         }
         if may_balance {
+            self.scheduler.merge(&mut self.view, settings, now);
             self.scheduler.balance(&mut self.view, settings, now);
         }
         self.advance_operators(settings, now, actions);

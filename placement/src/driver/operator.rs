@@ -7,11 +7,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotilla_types::{ConfTarget, Key, StoreId, Term};
+use flotilla_types::{ConfTarget, Key, SplitExpiry, StoreId, Term};
 
 use crate::plan::{Plan, Step};
 use crate::view::{Intent, Range, Slot, StoreList, View};
-use crate::{Command, NoticeKind, OperatorStatus, Reason};
+use crate::{Command, NoticeKind, OperatorStatus, Reason, Settings};
 
 /// The time allowed for a step that sends no snapshot.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -63,20 +63,22 @@ pub(super) struct Operator {
 impl Operator {
     /// Creates the operator for a plan. `failures` is the number of consecutive failed operators of the range. The
     /// timeout grows with it, so that a snapshot of any size is eventually given enough time.
-    pub(super) fn new(plan: Plan, range: &Range, failures: u32, now: Duration) -> (Self, Intent) {
+    pub(super) fn new(plan: Plan, view: &View, failures: u32, now: Duration) -> (Self, Intent) {
+        let range = view.range(plan.slot);
         let mut intent = Intent::default();
         for step in &plan.steps {
             match step {
                 Step::ChangeReplicas(target) => intent.replicas = Some(target.clone()),
                 Step::TransferLeader(store) => intent.leader = Some(*store),
                 Step::SetSuccessors(list) => intent.successors = Some(list.clone()),
-                Step::Split(_) => {}
+                Step::Split(_) | Step::Merge(_) => {}
             }
         }
         let notice = match plan.steps.first() {
             Some(Step::ChangeReplicas(_)) => NoticeKind::ReplicasChanged(plan.reason),
             Some(Step::TransferLeader(_)) => NoticeKind::LeaderTransferred(plan.reason),
             Some(Step::Split(_)) => NoticeKind::Split(plan.reason),
+            Some(Step::Merge(_)) => NoticeKind::Merged,
             Some(Step::SetSuccessors(_)) | None => NoticeKind::SuccessorsChanged,
         };
         let (added, removed) = intent.replicas.as_ref().map(|target| difference(range, target)).unwrap_or_default();
@@ -84,7 +86,7 @@ impl Operator {
         let mut operator = Self {
             slot: plan.slot,
             reason: plan.reason,
-            description: describe(range, &plan.steps),
+            description: describe(view, range, &plan.steps),
             notice,
             affected_stores: added.into_iter().chain(removed).collect(),
             transfers_from: intent.leader.and(range.leader),
@@ -132,7 +134,7 @@ impl Operator {
 
     /// Compares the operator with the view, and returns what it wants next. While a command is in flight it only waits,
     /// so that a range never has commands of two operators in flight.
-    pub(super) fn advance(&mut self, view: &View, now: Duration) -> Progress {
+    pub(super) fn advance(&mut self, view: &View, settings: &Settings, now: Duration) -> Progress {
         let Some(send_at) = self.send_at else { return Progress::Wait };
         let range = view.range(self.slot);
         while self.steps.front().is_some_and(|step| is_complete(step, range)) {
@@ -157,7 +159,14 @@ impl Operator {
         Progress::Send(match step.clone() {
             Step::ChangeReplicas(target) => Command::ChangeReplicas { generation, target },
             Step::TransferLeader(store) => Command::TransferLeader(store),
-            Step::Split(key) => Command::Split { generation, key },
+            Step::Split(key) if self.reason == Reason::SplitByLoad => {
+                Command::Split { generation, key, expiry: SplitExpiry::after(view.wall, settings.load_split_expiry) }
+            }
+            Step::Split(key) => Command::Split { generation, key, expiry: SplitExpiry::NONE },
+            Step::Merge(key) => {
+                let right = view.starting_at(&key).expect("the step is wanted only while the neighbour is known");
+                Command::Merge { left: Box::new(range.descriptor.clone()), right: Box::new(right.descriptor.clone()) }
+            }
             Step::SetSuccessors(list) => Command::SetSuccessors(list),
         })
     }
@@ -174,6 +183,17 @@ impl Operator {
         match step {
             Step::ChangeReplicas(target) => self.is_on_course(target, range) && self.is_still_safe(target, view, range),
             Step::TransferLeader(store) => view.is_live(*store) && range.voters().contains(store),
+            // An aborted attempt changes a generation, so the command is built from the current descriptors.
+            Step::Merge(key) => {
+                let may_go = |right: &Range| right.descriptor.split_expiry.has_passed(view.wall);
+                let right = view.starting_at(key).filter(|_| range.descriptor.span.end == *key);
+                let is_apart = |right: &Range| {
+                    view.policies.boundary_in(&range.descriptor.span.hull(&right.descriptor.span)).is_some()
+                };
+                right.is_some_and(|right| {
+                    may_go(right) && range.descriptor.is_colocated_with(&right.descriptor) && !is_apart(right)
+                })
+            }
             Step::Split(_) | Step::SetSuccessors(_) => true,
         }
     }
@@ -220,6 +240,7 @@ fn is_complete(step: &Step, range: &Range) -> bool {
         Step::ChangeReplicas(target) => range.has_replicas(target),
         Step::TransferLeader(store) => range.leader == Some(*store),
         Step::Split(key) => range.descriptor.span.end <= *key,
+        Step::Merge(key) => range.descriptor.span.end > *key,
         Step::SetSuccessors(list) => range.successors[..] == list[..],
     }
 }
@@ -231,7 +252,7 @@ fn difference(range: &Range, target: &ConfTarget) -> (StoreList, StoreList) {
     (added.collect(), range.stores().filter(|store| wanted().all(|other| other != *store)).collect())
 }
 
-fn describe(range: &Range, steps: &[Step]) -> String {
+fn describe(view: &View, range: &Range, steps: &[Step]) -> String {
     let list = |stores: &[StoreId]| stores.iter().map(StoreId::to_string).collect::<Vec<_>>().join(", ");
     let describe_step = |step: &Step| match step {
         Step::ChangeReplicas(target) => match difference(range, target) {
@@ -247,6 +268,10 @@ fn describe(range: &Range, steps: &[Step]) -> String {
             None => format!("transfer the leader to {to}"),
         },
         Step::Split(key) => format!("split at {key}"),
+        Step::Merge(key) => match view.starting_at(key) {
+            Some(right) => format!("merge with {} at {key}", right.descriptor.range),
+            None => format!("merge at {key}"),
+        },
         Step::SetSuccessors(stores) => format!("set the successors to {}", list(stores)),
     };
     match steps {

@@ -8,7 +8,7 @@ use flotilla_types::RangeDescriptor;
 use super::operator::{Operator, Progress};
 use crate::history::{Aspect, History};
 use crate::plan::{Plan, Step};
-use crate::view::{Range, View};
+use crate::view::{Range, Slot, View};
 use crate::{Action, CommandError, Notice, NoticeKind, OperatorId, OperatorStatus, Reason, Settings};
 
 /// The maximum number of running operators. Balancing stops at a quarter of it.
@@ -49,7 +49,7 @@ impl Operators {
         let (slot, range) = (plan.slot, view.range(plan.slot));
         assert!(!range.has_operator(), "{} has an operator already, and must not get {plan:?}", range.descriptor.range);
         let failures = history.failures(slot, Aspect::of(plan.reason));
-        let (operator, intent) = Operator::new(plan, range, failures, now);
+        let (operator, intent) = Operator::new(plan, view, failures, now);
         view.update(slot, |range| range.edit_details(|details| details.intent = Some(intent)));
         self.tokens -= 1.0;
         self.last_id += 1;
@@ -59,6 +59,11 @@ impl Operators {
     /// Ends the operators of the ranges for which `is_affected` is true, once they have no command in flight.
     pub(super) fn abandon(&mut self, mut is_affected: impl FnMut(&Operator) -> bool) {
         self.running.values_mut().filter(|operator| is_affected(operator)).for_each(Operator::abandon);
+    }
+
+    /// Drops the operator of a range that was merged away. The response to its last command is ignored.
+    pub(super) fn forget(&mut self, slot: Slot) {
+        self.running.retain(|_, operator| operator.slot != slot);
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Operator> {
@@ -113,7 +118,7 @@ impl Operators {
         let before = self.running.len();
         self.running.retain(|id, operator| {
             let (slot, range) = (operator.slot, view.range(operator.slot));
-            match operator.advance(view, now) {
+            match operator.advance(view, settings, now) {
                 Progress::Wait => return true,
                 Progress::Send(command) => {
                     let (range, start) = (range.descriptor.range, range.descriptor.span.start.clone());

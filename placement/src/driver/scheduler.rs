@@ -11,7 +11,7 @@ use super::backlog::Backlog;
 use super::operators::Operators;
 use crate::balance::{Balancer, Goal};
 use crate::history::History;
-use crate::plan::{Context, Plan, Scatter, diagnose, plan};
+use crate::plan::{Context, Merges, Plan, Problems, Scatter, Step, diagnose, plan, plan_merge};
 use crate::view::{Slot, View};
 use crate::{Reason, Settings};
 
@@ -31,6 +31,7 @@ pub(super) struct Scheduler {
     pub(super) history: History,
     balancer: Balancer,
     pub(super) scatter: Scatter,
+    merges: Merges,
     /// Changes with every decision, so that repeated searches draw different samples.
     seed: u64,
     /// The slots that remain to be diagnosed after a change to the stores or policies.
@@ -47,7 +48,7 @@ impl Scheduler {
 
     /// Schedules all ranges for diagnosis.
     pub(super) fn check_all(&mut self, view: &View) {
-        self.unchecked = 0..view.ranges().len() as u32;
+        self.unchecked = view.slot_numbers();
         self.balance_at = None;
     }
 
@@ -62,7 +63,20 @@ impl Scheduler {
 
     /// Returns whether nothing is running or waiting to run, and balancing found nothing to do.
     pub(super) fn is_settled(&self) -> bool {
-        self.operators.is_empty() && !self.backlog.has_pending_work() && self.balance_at.is_some()
+        let has_work = !self.operators.is_empty() || self.backlog.has_pending_work() || !self.merges.is_empty();
+        !has_work && self.balance_at.is_some()
+    }
+
+    /// Drops everything that refers to the ranges that the view has found to be merged away.
+    pub(super) fn forget_merged(&mut self, view: &mut View) {
+        while let Some(slot) = view.pop_gone() {
+            self.backlog.set(slot, Problems::default(), &[]);
+            self.operators.forget(slot);
+            self.history.forget(slot);
+            self.scatter.forget(slot);
+            self.merges.release(slot, view);
+            self.balance_at = None;
+        }
     }
 
     pub(super) fn scatter(
@@ -72,7 +86,9 @@ impl Scheduler {
         settings: &Settings,
         now: Duration,
     ) {
-        let slots: Vec<_> = descriptors.into_iter().map(|descriptor| view.learn(descriptor, now)).collect();
+        let slots: Vec<_> = descriptors.into_iter().filter_map(|descriptor| view.learn(descriptor, now)).collect();
+        // A merge would undo the scatter before the load that it prepares has begun.
+        slots.iter().for_each(|slot| view.update(*slot, |range| range.quiet_since = range.quiet_since.and(Some(now))));
         self.scatter.add(&Context { view, history: &self.history, settings, now, seed: self.seed }, &slots);
         slots.into_iter().for_each(|slot| self.diagnose(view, slot));
     }
@@ -86,6 +102,9 @@ impl Scheduler {
     }
 
     fn diagnose(&mut self, view: &mut View, slot: Slot) {
+        if !view.holds_range(slot) {
+            return;
+        }
         // A range without a quorum must not hold on to snapshot budget that the repairs of other ranges need.
         let details = view.range(slot).details();
         let is_paused = !details.initializing.is_empty() && !view.has_quorum(view.range(slot));
@@ -126,6 +145,31 @@ impl Scheduler {
                 }
                 Some(Err(obstacle)) => self.backlog.requeue(slot, queue, Some(obstacle)),
                 None => self.backlog.requeue(slot, queue, None),
+            }
+        }
+    }
+
+    /// Chooses neighbours to merge, and starts the next operator of each pair, as far as the limits allow.
+    pub(super) fn merge(&mut self, view: &mut View, settings: &Settings, now: Duration) {
+        let cx = Context { view, history: &self.history, settings, now, seed: self.seed };
+        for pair in self.merges.search(&cx, &self.scatter) {
+            self.merges.reserve(pair, view);
+        }
+        let may_send_snapshots = !self.backlog.repair_awaits_snapshots();
+        for pair in self.merges.pairs() {
+            if !self.operators.has_room(Reason::Merge, settings) {
+                break;
+            }
+            if pair.iter().any(|slot| view.range(*slot).has_operator()) {
+                continue;
+            }
+            let cx = Context { view, history: &self.history, settings, now, seed: self.seed };
+            match plan_merge(&cx, &self.scatter, pair) {
+                Some(Ok(plan)) if may_send_snapshots || matches!(plan.steps[..], [Step::Merge(_)]) => {
+                    self.start(plan, view, now);
+                }
+                Some(_) => {}
+                None => self.merges.release(pair[0], view),
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Sequences of events that once left the driver stuck, which the simulator found, and queries of the view.
 
 use flotilla_types::{
-    Generation, Key, RangeChanges, RangeDescriptor, RangeReport, ReplicaDescriptor, ReplicaKind, StoreHealth, Term,
-    keys,
+    Generation, Key, RangeChanges, RangeDescriptor, RangeReport, ReplicaDescriptor, ReplicaKind, SplitExpiry,
+    StoreHealth, Term, keys,
 };
 
 use super::*;
@@ -38,6 +38,7 @@ impl Harness {
             generation: Generation(1),
             replicas: (1..=3).map(voter).collect(),
             next_replica: ReplicaId(4),
+            split_expiry: SplitExpiry::NONE,
         };
         let mut harness = Self {
             driver: Driver::new(0, Duration::ZERO),
@@ -81,6 +82,7 @@ impl Harness {
             lagging: self.lagging.clone(),
             split: None,
             is_diverged: false,
+            is_offline: false,
         });
         let changes = RangeChanges { ranges: range.into_iter().collect(), ..RangeChanges::default() };
         StoreReport { store, health: StoreHealth::default(), peers: Vec::new(), changes }

@@ -5,6 +5,7 @@
 
 mod diagnose;
 mod leader;
+mod merge;
 mod replicas;
 mod scatter;
 mod snapshots;
@@ -17,6 +18,7 @@ use flotilla_types::{ConfTarget, Key, StoreId, stable_hash};
 pub use self::diagnose::Problems;
 pub(crate) use self::diagnose::diagnose;
 pub(crate) use self::leader::{may_move_leader, successors_with};
+pub(crate) use self::merge::{Merges, plan_merge};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
 pub(crate) use self::scatter::Scatter;
 pub(crate) use self::snapshots::{Budget, Priority};
@@ -43,6 +45,10 @@ impl Context<'_> {
 
     /// Returns whether the range is in such good order that it may be changed for the sake of balance.
     pub(crate) fn has_no_pending_change(&self, slot: Slot, range: &Range) -> bool {
+        !range.details().awaits_merge && self.is_in_good_order(slot, range)
+    }
+
+    fn is_in_good_order(&self, slot: Slot, range: &Range) -> bool {
         let details = range.details();
         details.intent.is_none()
             && details.initializing.is_empty()
@@ -50,7 +56,7 @@ impl Context<'_> {
             && !range.descriptor.is_joint()
             && self.view.live_leader(range).is_some()
             && self.view.is_available(range)
-            && Aspect::ALL.into_iter().all(|aspect| !self.history.is_backing_off(slot, aspect, self.now))
+            && Aspect::ESSENTIAL.into_iter().all(|aspect| !self.history.is_backing_off(slot, aspect, self.now))
     }
 }
 
@@ -70,6 +76,8 @@ pub(crate) enum Step {
     ChangeReplicas(ConfTarget),
     TransferLeader(StoreId),
     Split(Key),
+    /// Merge the range with the neighbour that starts at this key.
+    Merge(Key),
     SetSuccessors(Vec<StoreId>),
 }
 

@@ -77,11 +77,11 @@ pub(crate) fn fit_after_swap(view: &View, range: &Range, from: StoreId, to: Stor
     (rules.fit(&voters), rules.non_voter_fit(&voters, &view.locate(&learners)))
 }
 
-fn target(voters: StoreList, learners: StoreList) -> ConfTarget {
+pub(super) fn target(voters: StoreList, learners: StoreList) -> ConfTarget {
     ConfTarget { voters: voters.into_iter().collect(), learners: learners.into_iter().collect() }
 }
 
-fn replaced(stores: &[StoreId], from: StoreId, to: StoreId) -> StoreList {
+pub(super) fn replaced(stores: &[StoreId], from: StoreId, to: StoreId) -> StoreList {
     stores.iter().map(|store| if *store == from { to } else { *store }).collect()
 }
 

@@ -46,6 +46,12 @@ impl Scatter {
         self.skipped.iter().copied()
     }
 
+    /// Forgets a range that was merged away.
+    pub(crate) fn forget(&mut self, slot: Slot) {
+        self.destinations.remove(&slot);
+        self.skipped.remove(&slot);
+    }
+
     /// Assigns each range the stores that have received the fewest of these ranges so far, among those that fit its
     /// policy at least as well as its present ones.
     pub(crate) fn add(&mut self, cx: &Context<'_>, slots: &[Slot]) {

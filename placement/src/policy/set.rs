@@ -75,7 +75,7 @@ impl PolicySet {
     /// # Errors
     /// Fails if the span includes system keys, or overlaps another span without either containing the other.
     pub fn set(&mut self, span: KeySpan, policy: Policy) -> Result<(), PolicyError> {
-        if span.start < keys::SQL {
+        if span.start < keys::SQL_TABLES {
             return Err(PolicyError(format!(
                 "the span {span} includes system keys, whose placement is built in: choose a span of application keys"
             )));

@@ -3,16 +3,20 @@
 //! The view is built from reports and may be out of date. That is safe, because a range rejects a split or a replica
 //! change that is based on an old descriptor. Ranges change only through [`View::update`], which keeps the sums in step
 //! and remembers the range for the next round.
+//!
+//! Nobody reports that a range has been merged away. The view infers it: a range never changes its start key, and the
+//! generation of a key's owner only rises. A range is therefore gone once another one holds its start key at a higher
+//! generation. The same rule rejects a late report of it.
 
 mod policies;
 mod range;
 mod stores;
 mod tallies;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_types::{RangeDescriptor, RangeId, RangeLoad, RangeReport, StoreId};
+use flotilla_types::{Key, RangeDescriptor, RangeId, RangeLoad, RangeReport, StoreId, Timestamp};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -34,8 +38,14 @@ pub(crate) struct View {
     pub(crate) stores: Stores,
     pub(crate) policies: Policies,
     pub(crate) tallies: Tallies,
+    /// The last reading of the wall clock.
+    pub(crate) wall: Timestamp,
     ranges: Vec<Range>,
     slots: FxHashMap<RangeId, Slot>,
+    by_start: BTreeMap<Key, Slot>,
+    /// The slots of merged ranges to which others may still refer, and those that can be used again.
+    gone: Vec<Slot>,
+    free: Vec<Slot>,
     /// The ranges that changed since they were last examined.
     changed: BTreeSet<Slot>,
 }
@@ -46,8 +56,12 @@ impl Default for View {
             stores: Stores::default(),
             policies: Policies::new(PolicySet::default(), &[]),
             tallies: Tallies::default(),
+            wall: Timestamp::ZERO,
             ranges: Vec::new(),
             slots: FxHashMap::default(),
+            by_start: BTreeMap::new(),
+            gone: Vec::new(),
+            free: Vec::new(),
             changed: BTreeSet::new(),
         }
     }
@@ -58,8 +72,31 @@ impl View {
         &self.ranges[slot.0 as usize]
     }
 
-    pub(crate) fn ranges(&self) -> &[Range] {
-        &self.ranges
+    /// Iterates over all ranges in slot order.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (Slot, &Range)> {
+        self.ranges.iter().zip(0..).filter(|(range, _)| !range.is_gone).map(|(range, slot)| (Slot(slot), range))
+    }
+
+    pub(crate) fn range_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns the numbers of all slots, including those that hold no range.
+    pub(crate) fn slot_numbers(&self) -> std::ops::Range<u32> {
+        0..self.ranges.len() as u32
+    }
+
+    pub(crate) fn holds_range(&self, slot: Slot) -> bool {
+        !self.range(slot).is_gone
+    }
+
+    /// Iterates in key order over the ranges that start at or after `key`.
+    pub(crate) fn ranges_from(&self, key: &Key) -> impl Iterator<Item = Slot> {
+        self.by_start.range::<Key, _>(key..).map(|(_, slot)| *slot)
+    }
+
+    pub(crate) fn starting_at(&self, key: &Key) -> Option<&Range> {
+        self.by_start.get(key).map(|slot| self.range(*slot))
     }
 
     pub(crate) fn slot(&self, range: RangeId) -> Option<Slot> {
@@ -129,9 +166,18 @@ impl View {
         !self.changed.is_empty()
     }
 
-    /// Changes a range.
+    /// Returns the slot of a range that was merged away. The caller must drop all references to it before the view
+    /// learns another range, which may get the slot.
+    pub(crate) fn pop_gone(&mut self) -> Option<Slot> {
+        self.gone.pop().inspect(|slot| self.free.push(*slot))
+    }
+
+    /// Changes a range, unless it has been merged away.
     pub(crate) fn update(&mut self, slot: Slot, change: impl FnOnce(&mut Range)) {
         let range = &mut self.ranges[slot.0 as usize];
+        if range.is_gone {
+            return;
+        }
         let before = Listing::of(range);
         self.tallies.count(&self.stores, range, -1);
         change(range);
@@ -144,22 +190,52 @@ impl View {
         self.changed.insert(slot);
     }
 
-    /// Adds a range, or adopts its descriptor if it is newer than the known one.
-    pub(crate) fn learn(&mut self, descriptor: RangeDescriptor, now: Duration) -> Slot {
+    /// Adds a range, or adopts its descriptor if it is newer than the known one. Returns `None` if the range is known
+    /// to have been merged away.
+    pub(crate) fn learn(&mut self, descriptor: RangeDescriptor, now: Duration) -> Option<Slot> {
         if let Some(slot) = self.slot(descriptor.range) {
             if descriptor.generation > self.range(slot).descriptor.generation {
+                self.remove_absorbed(&descriptor);
                 self.update(slot, |range| range.learn(descriptor, now));
             }
-            return slot;
+            return Some(slot);
         }
-        let (slot, policy) = (Slot(self.ranges.len() as u32), self.policies.at(&descriptor.span.start));
-        self.slots.insert(descriptor.range, slot);
+        let start = &descriptor.span.start;
+        let before = self.by_start.range::<Key, _>(..=start).next_back().map(|(_, slot)| &self.range(*slot).descriptor);
+        if before.is_some_and(|other| other.span.contains(start) && other.generation >= descriptor.generation) {
+            return None;
+        }
+        self.remove_absorbed(&descriptor);
+        let policy = self.policies.at(start);
         let range = Range::new(descriptor, policy, now);
+        let slot = self.free.pop().unwrap_or(Slot(self.ranges.len() as u32));
+        self.slots.insert(range.descriptor.range, slot);
+        self.by_start.insert(range.descriptor.span.start.clone(), slot);
         self.tallies.count(&self.stores, &range, 1);
         self.tallies.list(slot, &Listing::of(&range));
-        self.ranges.push(range);
+        match self.ranges.get_mut(slot.0 as usize) {
+            Some(vacant) => *vacant = range,
+            None => self.ranges.push(range),
+        }
         self.changed.insert(slot);
-        slot
+        Some(slot)
+    }
+
+    /// Removes the other ranges whose start key `owner` holds at a higher generation.
+    fn remove_absorbed(&mut self, owner: &RangeDescriptor) {
+        let inside = self.by_start.range::<Key, _>(&owner.span.start..&owner.span.end).map(|(_, slot)| *slot);
+        let is_absorbed = |other: &RangeDescriptor| other.range != owner.range && other.generation < owner.generation;
+        let absorbed: Vec<_> = inside.filter(|slot| is_absorbed(&self.range(*slot).descriptor)).collect();
+        for slot in absorbed {
+            let range = &mut self.ranges[slot.0 as usize];
+            self.tallies.count(&self.stores, range, -1);
+            self.tallies.unlist(slot, &Listing::of(range));
+            self.slots.remove(&range.descriptor.range);
+            self.by_start.remove(&range.descriptor.span.start);
+            self.changed.remove(&slot);
+            self.gone.push(slot);
+            range.is_gone = true;
+        }
     }
 
     /// Records a split. Until the halves report, each is assumed to have the leader and half of the size and load.
@@ -173,7 +249,7 @@ impl View {
             range.load =
                 RangeLoad { requests: range.load.requests / 2.0, written_bytes: range.load.written_bytes / 2.0 };
         });
-        if is_new {
+        if let Some(child) = child.filter(|_| is_new) {
             let Range { leader, size_bytes, load, ref successors, .. } = *self.range(parent);
             // A replica that lags has not applied the split, so it lacks the right half as well.
             let (successors, lagging) = (successors.clone(), self.range(parent).details().lagging.clone());
@@ -185,10 +261,20 @@ impl View {
         }
     }
 
-    pub(crate) fn apply_report(&mut self, store: StoreId, report: RangeReport, now: Duration) -> Slot {
-        let slot = self.slot(report.descriptor.range).unwrap_or_else(|| self.learn(report.descriptor.clone(), now));
-        self.update(slot, |range| range.apply_report(store, report, now));
-        slot
+    /// Applies a report, in which a range is busy from `busy_requests` per second. Returns `None` if the range has been
+    /// merged away.
+    pub(crate) fn apply_report(
+        &mut self,
+        store: StoreId,
+        report: RangeReport,
+        busy_requests: f32,
+        now: Duration,
+    ) -> Option<Slot> {
+        let known = self.slot(report.descriptor.range);
+        let is_known = |slot: &Slot| self.range(*slot).descriptor.generation >= report.descriptor.generation;
+        let slot = known.filter(is_known).or_else(|| self.learn(report.descriptor.clone(), now))?;
+        self.update(slot, |range| range.apply_report(store, report, busy_requests, now));
+        Some(slot)
     }
 
     /// Applies new members and policies. Takes time in proportion to the number of ranges if the policies changed, or
@@ -211,7 +297,7 @@ impl View {
         }
         if recount {
             self.tallies = Tallies::default();
-            for (range, slot) in self.ranges.iter().zip(0..) {
+            for (range, slot) in self.ranges.iter().zip(0..).filter(|(range, _)| !range.is_gone) {
                 self.tallies.count(&self.stores, range, 1);
                 self.tallies.list(Slot(slot), &Listing::of(range));
             }

@@ -21,7 +21,7 @@ pub(crate) struct Policies {
 
 impl Policies {
     pub(super) fn new(set: PolicySet, stores: &[&Location]) -> Self {
-        let mut boundaries = vec![(Key::MIN, PolicyId::SYSTEM), (keys::SQL, PolicyId::DEFAULT)];
+        let mut boundaries = vec![(Key::MIN, PolicyId::SYSTEM), (keys::SQL_TABLES, PolicyId::DEFAULT)];
         let id = |position: usize| PolicyId(PolicyId::DEFAULT.0 + 1 + position as u32);
         boundaries.extend(set.boundaries().into_iter().map(|(key, at)| (key, at.map_or(PolicyId::DEFAULT, id))));
         let mut policies = Self { set, boundaries, rules: Vec::new(), unsatisfiable: Vec::new() };
@@ -101,6 +101,7 @@ mod tests {
                 prop_assert_eq!(policies.boundary_in(&around).is_some(), expected);
             }
             prop_assert_eq!(policies.at(&keys::META2), PolicyId::SYSTEM);
+            prop_assert_eq!(policies.at(&keys::SQL_CATALOG), PolicyId::SYSTEM);
         }
     }
 }

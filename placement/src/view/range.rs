@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 /// A short list of stores, such as the voters of a range.
 pub(crate) type StoreList = SmallVec<[StoreId; 5]>;
 
-/// The position of a range in the view. Ranges are never removed, so it does not change.
+/// The position of a range in the view. It never changes, but is given to another range after a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Slot(pub(crate) u32);
 
@@ -38,6 +38,10 @@ pub(crate) struct Range {
     pub(crate) size_bytes: u64,
     pub(crate) load: RangeLoad,
     pub(crate) successors: SmallVec<[StoreId; 2]>,
+    /// Since when the range has been neither split nor busy. `None` until its size is reported after a split.
+    pub(crate) quiet_since: Option<Duration>,
+    /// Whether the range has been merged into a neighbour, so that it only occupies its slot.
+    pub(super) is_gone: bool,
     /// Absent while it would be empty, which keeps a million idle ranges small.
     details: Option<Box<Details>>,
 }
@@ -60,9 +64,13 @@ pub(crate) struct Details {
     pub(crate) unhealthy: Vec<ReplicaId>,
     /// Whether the replicas differ, and no majority of them agrees.
     pub(crate) is_diverged: bool,
+    /// Whether the range is offline for a restore.
+    pub(crate) is_offline: bool,
     pub(crate) split: Option<SplitAdvice>,
-    /// Whether the range has split since its size was last reported.
+    /// Whether the range has split or merged since its size was last reported.
     pub(crate) is_unmeasured: bool,
+    /// Whether the range has been chosen for a merge. Balancing would take its replicas away from its neighbour's.
+    pub(crate) awaits_merge: bool,
     /// Set while an operator is running.
     pub(crate) intent: Option<Intent>,
 }
@@ -79,8 +87,10 @@ impl Details {
         learners_changed_at: None,
         unhealthy: Vec::new(),
         is_diverged: false,
+        is_offline: false,
         split: None,
         is_unmeasured: false,
+        awaits_merge: false,
         intent: None,
     };
 }
@@ -104,6 +114,8 @@ impl Range {
             size_bytes: 0,
             load: RangeLoad::default(),
             successors: SmallVec::new(),
+            quiet_since: None,
+            is_gone: false,
             details: None,
         };
         range.track_learners(&[], now);
@@ -198,6 +210,8 @@ impl Range {
         } else {
             detach_keys(&mut descriptor);
             self.edit_details(|details| (details.split, details.is_unmeasured) = (None, true));
+            // A merge does not restart the wait, so that a long run of empty ranges needs only one.
+            self.quiet_since = self.quiet_since.filter(|_| descriptor.span.end > self.descriptor.span.end);
         }
         let before: StoreList = self.stores().collect();
         self.leader = self.planned_leader().filter(|_| self.is_losing_leader(&descriptor)).or(self.leader);
@@ -223,10 +237,10 @@ impl Range {
         });
     }
 
-    /// Applies a report from `store`, unless it is older than what is known.
-    pub(super) fn apply_report(&mut self, store: StoreId, report: RangeReport, now: Duration) {
+    /// Applies a report from `store`, unless it is older than what is known. The range is busy from
+    /// `busy_requests` per second.
+    pub(super) fn apply_report(&mut self, store: StoreId, report: RangeReport, busy_requests: f32, now: Duration) {
         let generation = report.descriptor.generation;
-        self.learn(report.descriptor, now);
         let is_presumed = self.details().is_leader_presumed;
         let is_outdated = report.term < self.term || (is_presumed && report.term == self.term);
         if (is_outdated && self.leader != Some(store)) || !self.is_on(store) {
@@ -240,7 +254,12 @@ impl Range {
             return;
         }
         self.size_bytes = report.size_bytes.unwrap_or(self.size_bytes);
+        // A steady load is reported only when it starts and when it ends.
+        let was_busy = self.load.requests >= busy_requests;
         self.load = report.load.unwrap_or(self.load);
+        if self.quiet_since.map_or(report.size_bytes.is_some(), |_| was_busy || self.load.requests >= busy_requests) {
+            self.quiet_since = Some(now);
+        }
         self.successors = report.successors.into_iter().collect();
         self.edit_details(|details| {
             if report.load.is_some() {
@@ -251,7 +270,7 @@ impl Range {
                 details.learners_changed_at = Some(now);
             }
             details.lagging = report.lagging;
-            details.is_diverged = report.is_diverged;
+            (details.is_diverged, details.is_offline) = (report.is_diverged, report.is_offline);
             details.split = report.split;
             details.is_unmeasured &= report.size_bytes.is_none();
         });

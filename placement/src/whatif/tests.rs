@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Generation, KeySpan, Locality, RangeDescriptor, RangeId, RangeLoad, ReplicaDescriptor, ReplicaId, ReplicaKind,
-    StoreHealth, StoreId,
+    SplitExpiry, StoreHealth, StoreId,
 };
 
 use super::{Latency, Leaders, Linchpin, Loss, Outcome, Prediction, predict};
@@ -49,6 +49,7 @@ fn add<'a>(cluster: &'a mut ClusterSnapshot, voters: &[u64]) -> &'a mut RangeSna
             generation: Generation(1),
             replicas: voters.iter().map(voter).collect(),
             next_replica: ReplicaId(100),
+            split_expiry: SplitExpiry::NONE,
         },
         policy: 0,
         leader: Some(StoreId(voters[0])),

@@ -61,6 +61,10 @@ impl Figures {
         self.replica_moves + self.transfers
     }
 
+    pub(crate) fn count(&self, kind: NoticeKind) -> usize {
+        self.notices.iter().filter(|notice| notice.kind == kind).count()
+    }
+
     pub(crate) fn has_notice(&self, kind: NoticeKind, text: &str) -> bool {
         self.notices.iter().any(|notice| notice.kind == kind && notice.message.contains(text))
     }
@@ -262,7 +266,7 @@ impl Scenario {
     }
 
     fn tick(&mut self) {
-        if self.layouts.len() < self.cluster.ranges().len() {
+        if self.cluster.ranges().last_key_value().is_some_and(|(newest, _)| !self.layouts.contains_key(newest)) {
             self.ranges().cloned().collect::<Vec<_>>().iter().for_each(|range| self.on_layout(range));
         }
         let actions = self.cluster.tick();
@@ -289,7 +293,7 @@ impl Scenario {
     fn on_command(&mut self, operator: OperatorId, id: RangeId, command: &Command) {
         assert!(!self.superseded.contains(&operator), "{id} has two operators at once");
         self.superseded.extend(self.operators.insert(id, operator).filter(|previous| *previous != operator));
-        let range = self.cluster.ranges()[&id].clone();
+        let Some(range) = self.cluster.ranges().get(&id).cloned() else { return };
         assert!(range.descriptor.on_store(range.leader).is_some(), "the leader of {id} was removed");
         self.figures.convergence = self.cluster.now() - self.figures.started;
         match command {

@@ -47,6 +47,19 @@ fn busy_leaders_leave_an_overloaded_store() {
 }
 
 #[test]
+fn small_surplus_is_relieved_only_with_a_low_split_threshold() {
+    let mut scenario = Scenario::balanced(&three_datacenters(3), 120);
+    let hot: Vec<_> =
+        scenario.ranges().filter(|r| r.leader == StoreId(1)).map(|r| r.descriptor.range).take(4).collect();
+    scenario.set_load(0.0, |_, range| if hot.contains(&range.descriptor.range) { 40.0 } else { 0.0 });
+    scenario.run(minutes(5));
+    assert_eq!(scenario.reset().moves(), 0);
+    scenario.cluster.configure(|config| config.settings.load_split_requests = 100);
+    scenario.run(minutes(5));
+    assert!(scenario.requests_on(StoreId(1)) <= 40.0);
+}
+
+#[test]
 fn outgoing_bytes_are_balanced_even_if_requests_are_even() {
     let mut scenario = Scenario::balanced(&three_datacenters(3), 120);
     let writers = scenario.stores_in("dc=a");

@@ -11,6 +11,7 @@ mod failures;
 mod harness;
 mod lifecycle;
 mod load;
+mod merges;
 mod policies;
 mod random;
 mod splits;

@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use flotilla_placement::{Action, LeaderPolicy, Membership, Policy};
-use flotilla_types::{StoreId, stable_hash};
+use flotilla_types::{SplitExpiry, StoreId, stable_hash};
 
-use crate::harness::{HEALTH, Scenario, at, minutes, three_datacenters};
+use crate::harness::{HEALTH, MIB, Scenario, at, minutes, three_datacenters};
 
 /// Disturbs a cluster for half an hour, lets it recover, and returns all actions of its drivers.
 fn run(seed: u64) -> Vec<Action> {
     let mut scenario = Scenario::new(&three_datacenters(3), 40, seed);
+    // With odd seeds, the ranges are small enough to be merged in fours.
+    if seed % 2 == 1 {
+        scenario
+            .edit_ranges(|_, range| (range.size_bytes, range.descriptor.split_expiry) = (15 * MIB, SplitExpiry::NONE));
+    }
     scenario.trace = Some(Vec::new());
     scenario.cluster.configure(|config| config.settings.dead_after = Duration::from_secs(30));
     let mut draws = 0;

@@ -62,6 +62,7 @@ pub(crate) const KINDS: &[&str] = &[
     "policy.satisfiability_changed",
     "policy.set",
     "range.leader_transferred",
+    "range.merged",
     "range.operator_failed",
     "range.replicas_changed",
     "range.split",

@@ -99,7 +99,7 @@ pub fn some_ranges(count: u64, examples: &[RangeId]) -> String {
 #[cfg(test)]
 mod tests {
     use flotilla_placement::{Blocked, StoreState, StoreStatus, Totals};
-    use flotilla_types::{Generation, Locality, ReplicaId, StoreHealth, keys};
+    use flotilla_types::{Generation, Locality, ReplicaId, SplitExpiry, StoreHealth, keys};
 
     use super::*;
 
@@ -131,6 +131,7 @@ mod tests {
             generation: Generation(1),
             replicas: Default::default(),
             next_replica: ReplicaId(1),
+            split_expiry: SplitExpiry::NONE,
         };
         let all = [range(Key::MIN, keys::SYSTEM), range(keys::SYSTEM, keys::USER), range(keys::USER, Key::MAX)];
         assert_eq!(first_gap(&all), None);

@@ -15,6 +15,9 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for reading all addressing records.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
+/// For how long the marker of a merge is kept. It must outlast the delay of any write of an addressing record.
+pub(super) const MARKER_RETENTION: Duration = Duration::from_secs(600);
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What the driver's requests need. Cloning is cheap.
 #[derive(Clone)]
@@ -52,10 +55,7 @@ impl Executor {
 
     pub(super) async fn send(self, operator: OperatorId, range: RangeId, start: Key, command: Command) -> Event {
         let deadline = self.now() + COMMAND_TIMEOUT;
-        let result = match self.admin(command, deadline).await {
-            Ok(admin) => self.router.send_admin(range, &start, admin, deadline).await.map_err(command_error),
-            Err(error) => Err(CommandError::Retry(format!("cannot allocate a range id: {error}"))),
-        };
+        let result = self.run(range, &start, command, deadline).await;
         match &result {
             Ok(descriptors) => self.learn_root(descriptors),
             Err(CommandError::Stale(current)) => self.learn_root([&**current]),
@@ -64,18 +64,41 @@ impl Executor {
         Event::Response { operator, result }
     }
 
-    /// Converts a command. Every attempt of a split gets a new id, because an earlier attempt may have used its own.
-    async fn admin(&self, command: Command, deadline: Duration) -> Result<Admin, KvError> {
-        Ok(match command {
+    async fn run(
+        &self,
+        range: RangeId,
+        start: &Key,
+        command: Command,
+        deadline: Duration,
+    ) -> Result<Vec<RangeDescriptor>, CommandError> {
+        let admin = match command {
             Command::ChangeReplicas { generation, target } => Admin::ChangeReplicas { generation, target },
             Command::TransferLeader(to) => Admin::TransferLeader { to },
             Command::SetSuccessors(stores) => Admin::SetSuccessors { stores },
-            Command::Split { generation, key } => {
-                let next = until(&self.router, deadline, self.ids.next(&self.router, deadline)).await;
-                let timed_out = || KvError::DeadlineExceeded { message: "the system range is slow".to_owned() };
-                Admin::Split { generation, key, right: next.ok_or_else(timed_out)?? }
+            // Every attempt of a split gets a new id, because an earlier attempt may have used its own.
+            Command::Split { generation, key, expiry } => {
+                let right = self.next_id(deadline).await;
+                let right =
+                    right.map_err(|error| CommandError::Retry(format!("cannot allocate a range id: {error}")))?;
+                Admin::Split { generation, key, right, expiry }
             }
-        })
+            Command::Merge { left, right } => {
+                return self.router.send_merge(&left, &right, deadline).await.map_err(command_error);
+            }
+        };
+        self.router.send_admin(range, start, admin, deadline).await.map_err(command_error)
+    }
+
+    async fn next_id(&self, deadline: Duration) -> Result<RangeId, KvError> {
+        let next = until(&self.router, deadline, self.ids.next(&self.router, deadline)).await;
+        next.ok_or_else(|| KvError::DeadlineExceeded { message: "the system range is slow".to_owned() })?
+    }
+
+    /// Deletes the old markers that merges have left among the addressing records. Returns whether any may remain.
+    pub(super) async fn prune_markers(self) -> bool {
+        let Ok(now) = self.router.clock().now() else { return true };
+        let pruned = self.router.prune_meta_records(now.minus(MARKER_RETENTION), self.now() + PRUNE_TIMEOUT).await;
+        pruned.inspect_err(|error| tracing::info!(%error, "cannot prune the addressing records")).unwrap_or(true)
     }
 
     fn learn_root<'a>(&self, descriptors: impl IntoIterator<Item = &'a RangeDescriptor>) {

@@ -6,14 +6,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_placement::{Action, Config, Driver, Event};
+use flotilla_placement::{Action, Config, Driver, Event, NoticeKind};
 use flotilla_types::{KeySpan, Term};
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 
-use super::execute::Executor;
+use super::execute::{Executor, MARKER_RETENTION};
 use super::handle::{PlacementHandle, Query, Reloaded, Request};
 use super::telemetry::{self, Gauges};
 use super::{Host, config, until};
@@ -31,6 +31,9 @@ const TICK: Duration = Duration::from_secs(2);
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(5);
 /// A store that does not say within this time whether it leads has lost its liveness support, and so does not.
 const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the addressing records are pruned while no marker is known. Administrators merge ranges too, and a
+/// very late write can store a record that a newer one covers.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Minimum sleep between steps, so that a driver whose wake-up time is always due cannot occupy a core.
 const SLEEP_MIN: Duration = Duration::from_millis(5);
 
@@ -122,6 +125,8 @@ async fn leadership(executor: &Executor) -> Option<Term> {
 enum Completion {
     Event(Event),
     Config(Box<Result<Config, SystemError>>),
+    /// The addressing records were pruned. The value is whether markers remain.
+    Pruned(bool),
 }
 
 /// The state of the reads of the configuration. At most one is in flight, so they cannot overtake each other.
@@ -152,12 +157,15 @@ struct Session {
     queries: Vec<Query>,
     /// The span of the latest scatter.
     scattered: Option<KeySpan>,
+    /// When to prune the addressing records. An attempt times out long before the next one is due.
+    prune_at: Duration,
 }
 
 impl Session {
     fn new(executor: Executor, log: EventLog, seed: u64) -> Self {
         Self {
             driver: Driver::new(seed, executor.now()),
+            prune_at: executor.now() + MARKER_RETENTION,
             executor,
             log,
             gauges: Gauges::new(),
@@ -185,6 +193,9 @@ impl Session {
                 executor.send(operator, range, start, command).map(Completion::Event).boxed()
             }
             Action::Record(notice) => {
+                if notice.kind == NoticeKind::Merged {
+                    self.prune_soon();
+                }
                 telemetry::record(&notice, &self.log);
                 return executor.host.observe(&notice);
             }
@@ -200,6 +211,15 @@ impl Session {
     fn tick(&mut self) {
         self.gauges.update(&self.driver.status(self.executor.now()));
         self.config.wanted.get_or_insert_default();
+        self.events.extend(self.executor.router.clock().now().ok().map(Event::WallClock));
+        if self.executor.now() >= self.prune_at {
+            self.prune_at = self.executor.now() + PRUNE_INTERVAL;
+            self.in_flight.push(self.executor.clone().prune_markers().map(Completion::Pruned).boxed());
+        }
+    }
+
+    fn prune_soon(&mut self) {
+        self.prune_at = self.prune_at.min(self.executor.now() + MARKER_RETENTION);
     }
 
     fn read_config_if_wanted(&mut self) {
@@ -224,6 +244,8 @@ impl Session {
                 match completion {
                     Completion::Event(event) => self.events.push(event),
                     Completion::Config(result) => self.config_read(*result),
+                    Completion::Pruned(true) => self.prune_soon(),
+                    Completion::Pruned(false) => {}
                 }
             }
             // One request per step, so that a flood of requests cannot starve the driver.

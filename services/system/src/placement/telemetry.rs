@@ -11,6 +11,7 @@ use crate::events::{Event, EventLog};
 pub(super) fn record(notice: &Notice, log: &EventLog) {
     let (kind, operator) = match notice.kind {
         NoticeKind::Split(reason) => (Some("range.split"), Some((reason, "done"))),
+        NoticeKind::Merged => (Some("range.merged"), Some((Reason::Merge, "done"))),
         NoticeKind::ReplicasChanged(reason) => (Some("range.replicas_changed"), Some((reason, "done"))),
         NoticeKind::LeaderTransferred(reason) => (Some("range.leader_transferred"), Some((reason, "done"))),
         NoticeKind::SuccessorsChanged => (None, Some((Reason::Succession, "done"))),

@@ -1,5 +1,6 @@
 //! The table of all cluster settings. To add one, add an entry here and to docs/reference/settings.md.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -59,22 +60,34 @@ const fn days(count: u64) -> Duration {
     minutes(count * 24 * 60)
 }
 
+/// The bounds of the rates of a store's background work. Snapshot transfers would time out at a lower one.
+const STORE_RATES: RangeInclusive<ByteSize> = ByteSize::mib(1)..=ByteSize::gib(16);
+
 settings! {
-    /// The number of ranges that a backup reads, or a restore writes, at a time. A change applies to new jobs.
+    /// The number of ranges that each node reads for a backup, or writes for a restore, at a time. A change applies to
+    /// new jobs.
     "backup.concurrency" => backup_concurrency: u32 = 4, Some(1..=32);
     /// The percentage of its time that a backup spends reading each of those ranges. It pauses for the rest, so it
     /// slows down when the cluster is busy.
     "backup.duty_cycle" => backup_duty_cycle: u32 = 20, Some(1..=100);
-    /// The amount of data per second, before compression, that a backup reads or a restore writes at most.
+    /// The amount of data per second, before compression, that each node reads for backups and writes for restores at
+    /// most.
     "backup.max_rate" => backup_max_rate: ByteSize = ByteSize::mib(128), Some(ByteSize::kib(16)..=ByteSize::gib(16));
     /// How often the replicas of each range are compared by checksum. 0s disables the checks.
     "consistency_check.interval" => consistency_check_interval: Duration = days(1), Some(Duration::ZERO..=days(365));
+
+    /// The amount of data per second that each node reads at most for consistency checks. A busy node reads less.
+    "consistency_check.max_rate" => consistency_check_max_rate: ByteSize = ByteSize::mib(32), Some(STORE_RATES);
 
     /// The number of events above which the oldest ones of the most frequent kinds are deleted from the event log.
     "events.max_count" => events_max_count: u32 = 20_000, Some(100..=100_000);
 
     /// How long an event stays in the event log.
     "events.retention" => events_retention: Duration = days(30), Some(Duration::from_secs(1)..=days(3650));
+
+    /// The amount of data per second that each node scans, and compacts, at most to remove old versions. A busy node
+    /// does less.
+    "gc.max_rate" => gc_max_rate: ByteSize = ByteSize::mib(128), Some(STORE_RATES);
 
     /// How long a version stays readable after it is overwritten or deleted. Transactions may stay open for at most
     /// half of this time.
@@ -100,7 +113,7 @@ settings! {
     /// How long a range whose replica was moved for balance is exempt from further such moves.
     "placement.move_cooldown" => move_cooldown: Duration = minutes(10), Some(Duration::ZERO..=days(1));
 
-    /// The maximum number of splits, replica changes and leader transfers that are started per second.
+    /// The maximum number of splits, merges, replica changes and leader transfers that are started per second.
     "placement.operators_per_second" => operators_per_second: u32 = 100, Some(1..=10_000);
 
     /// Whether one replica satisfies the default policy until a second node joins the cluster. It has no effect after
@@ -116,11 +129,24 @@ settings! {
     /// The maximum number of snapshots that one node sends at a time.
     "placement.snapshots_sent_max" => snapshots_sent_max: u32 = 4, Some(1..=SNAPSHOTS_SENT_MAX);
 
+    /// How long the parts of a range that was split by load stay apart, even if the load ends.
+    "range.load_split_expiry" => load_split_expiry: Duration = minutes(60), Some(Duration::ZERO..=days(365));
+
     /// The number of requests per second above which a range is split to spread its load. 0 disables these splits.
     "range.load_split_threshold" => load_split_threshold: u32 = 2500, Some(0..=10_000_000);
 
     /// The size above which a range is split.
-    "range.max_size" => range_max_size: ByteSize = ByteSize::mib(256), Some(ByteSize::kib(64)..=ByteSize::gib(8));
+    "range.max_size" => range_max_size: ByteSize = ByteSize::mib(256), Some(ByteSize::kib(4)..=ByteSize::gib(8));
+
+    /// How long a range must have been neither split nor busy before it is merged.
+    "range.merge_delay" => merge_delay: Duration = minutes(5), Some(Duration::ZERO..=days(365));
+
+    /// Whether cold neighbouring ranges are merged if together they are smaller than a quarter of `range.max_size`.
+    "range.merge_enabled" => merge_enabled: bool = true, None;
+
+    /// The amount of snapshot data per second that each node sends, and receives, at most to move and repair replicas.
+    /// A busy node transfers less.
+    "snapshot.max_rate" => snapshot_max_rate: ByteSize = ByteSize::mib(128), Some(STORE_RATES);
 
     /// Whether SQL tables are analyzed in the background after loads, schema changes and large changes.
     "sql.auto_analyze" => auto_analyze: bool = true, None;
@@ -139,6 +165,11 @@ impl ClusterSettings {
             snapshots_per_link_max: self.snapshots_per_link_max,
             operators_per_second: self.operators_per_second,
             move_cooldown: self.move_cooldown,
+            merge_ranges: self.merge_enabled,
+            merge_delay: self.merge_delay,
+            load_split_expiry: self.load_split_expiry,
+            range_max_bytes: self.range_max_size.0,
+            load_split_requests: self.load_split_threshold,
         }
     }
 
@@ -149,6 +180,9 @@ impl ClusterSettings {
             range_max_bytes: self.range_max_size.0,
             load_split_requests: self.load_split_threshold,
             gc_ttl: self.gc_ttl,
+            gc_bytes_per_second: self.gc_max_rate.0,
+            snapshot_bytes_per_second: self.snapshot_max_rate.0,
+            check_bytes_per_second: self.consistency_check_max_rate.0,
         }
     }
 }
