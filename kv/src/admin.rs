@@ -1,17 +1,23 @@
-//! Admin commands: splits, leadership transfers, replica changes, successor lists and consistency checks.
+//! Admin commands: splits, merges, leadership transfers, replica changes, successor lists and consistency checks.
 //!
-//! Splits and replica changes name the descriptor generation that they are based on, and the range rejects them if it
-//! has changed. They are therefore safe to retry: after an ambiguous result, the current descriptor shows what
+//! Splits, merges and replica changes name the descriptor generation that they are based on, and the range rejects them
+//! if it has changed. They are therefore safe to retry: after an ambiguous result, the current descriptor shows what
 //! happened.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, RangeId, Reply, StoreId};
+use flotilla_types::{
+    Admin, CheckId, Command, ConfTarget, Key, KeySpan, RangeDescriptor, RangeId, Reply, SplitExpiry, StoreId, keys,
+};
 use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::router::send::{Action, OVERLOAD_RETRIES, Target};
 use crate::{KvError, Router};
+
+/// The number of ranges whose split expiry [`Router::unsplit`] clears at a time.
+const CONCURRENT_RANGES: usize = 64;
 
 /// The two ranges on either side of a split key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,9 +91,7 @@ impl Router {
         Ok((descriptors, used))
     }
 
-    /// Splits the range that contains `key` at that key. The right half gets the id `right`, which must be unused.
-    ///
-    /// If a range already starts at `key`, returns that range and its left neighbour, and `right` stays unused.
+    /// Splits like [`Self::split_until`], for good: the placement driver never merges the halves.
     ///
     /// # Errors
     /// See [`KvError`].
@@ -97,17 +101,40 @@ impl Router {
         right: RangeId,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Halves, KvError>> {
+        self.split_until(key, right, SplitExpiry::NEVER, deadline)
+    }
+
+    /// Splits the range that contains `key` at that key. The right half gets the id `right`, which must be unused. The
+    /// placement driver does not merge the halves before `expiry`.
+    ///
+    /// If a range already starts at `key`, extends its expiry if that is earlier, and returns the range and its left
+    /// neighbour. `right` then stays unused.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub fn split_until<'a>(
+        &'a self,
+        key: &'a Key,
+        right: RangeId,
+        expiry: SplitExpiry,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<Halves, KvError>> {
         Box::pin(async move {
             let mut backoff = self.backoff();
             loop {
-                let mut boundary = false;
+                let mut is_permanent = false;
                 let build = |owner: &RangeDescriptor| {
-                    boundary = owner.span.start == *key;
-                    let split = Admin::Split { generation: owner.generation, key: key.clone(), right };
-                    if boundary { Err(is_boundary(key)) } else { Ok(split) }
+                    let generation = owner.generation;
+                    if owner.span.start != *key {
+                        return Ok(Admin::Split { generation, key: key.clone(), right, expiry });
+                    }
+                    is_permanent = !keys::is_mergeable(key);
+                    // The command is sent even if it changes nothing, because the cached range may have been merged.
+                    let extend = Admin::SetSplitExpiry { generation, expiry: expiry.max(owner.split_expiry) };
+                    if is_permanent { Err(is_boundary(key)) } else { Ok(extend) }
                 };
                 let result = self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await;
-                if boundary {
+                if is_permanent {
                     return self.halves(key, deadline).await;
                 }
                 match result {
@@ -118,15 +145,122 @@ impl Router {
                             _ => self.halves(key, deadline).await,
                         };
                     }
-                    Err(KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. })
-                        if self.shared.clock.mono() < deadline =>
-                    {
+                    Err(error) if is_retryable(&error) && self.shared.clock.mono() < deadline => {
                         self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
                     }
                     Err(error) => return Err(error),
                 }
             }
         })
+    }
+
+    /// Clears the split expiry of every range that starts in `span`, so that the placement driver may merge it into its
+    /// left neighbour. Returns the number of ranges that had one.
+    ///
+    /// # Errors
+    /// See [`KvError`]. The call is safe to retry.
+    pub fn unsplit<'a>(&'a self, span: &'a KeySpan, deadline: Duration) -> BoxFuture<'a, Result<u64, KvError>> {
+        Box::pin(async move {
+            let parts = self.divide_by_range(span, deadline).await?;
+            let parts: Vec<_> = parts.into_iter().map(|part| self.unsplit_part(part, deadline)).collect();
+            let counts: Vec<u64> = stream::iter(parts).buffer_unordered(CONCURRENT_RANGES).try_collect().await?;
+            Ok(counts.into_iter().sum())
+        })
+    }
+
+    /// Clears the expiries in `span` one range after another. Every range is asked, even if there seems to be nothing
+    /// to clear, because the addressing records may lag behind a split.
+    async fn unsplit_part(&self, span: KeySpan, deadline: Duration) -> Result<u64, KvError> {
+        let (mut key, mut cleared, mut backoff) = (span.start.clone(), 0, self.backoff());
+        while key < span.end {
+            let clears = |owner: &RangeDescriptor| span.contains(&owner.span.start);
+            let build = |owner: &RangeDescriptor| {
+                let expiry = if clears(owner) { SplitExpiry::NONE } else { owner.split_expiry };
+                Ok(Admin::SetSplitExpiry { generation: owner.generation, expiry })
+            };
+            let result = self.run_admin(&key, deadline, OVERLOAD_RETRIES, build).await;
+            match result {
+                Ok((_, owner)) => {
+                    cleared += u64::from(clears(&owner) && owner.split_expiry != SplitExpiry::NONE);
+                    key = owner.span.end.clone();
+                }
+                Err(error) if is_retryable(&error) && self.shared.clock.mono() < deadline => {
+                    self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(cleared)
+    }
+
+    /// Makes one attempt to merge two neighbours whose replicas are on the same stores. Returns the merged
+    /// descriptor, in the form of [`Self::send_admin`].
+    ///
+    /// # Errors
+    /// See [`Self::send_admin`].
+    pub async fn send_merge(
+        &self,
+        left: &RangeDescriptor,
+        right: &RangeDescriptor,
+        deadline: Duration,
+    ) -> Result<Vec<RangeDescriptor>, KvError> {
+        // The merged range retires only the records that it finds. If that of `left` were still on its way from a
+        // recent split, it would stay in front of the new one.
+        self.update_meta_record(left.clone(), deadline).await?;
+        let merge = Admin::Merge { generation: left.generation, right: Box::new(right.clone()) };
+        self.send_admin(left.range, &left.span.start, merge, deadline).await
+    }
+
+    /// Merges the two ranges that meet at `boundary`, whatever their size, load and split expiry. First moves the
+    /// replicas of the right one to the stores of the left one. Returns the range that contains the keys on both sides,
+    /// at once if there already is one.
+    ///
+    /// # Errors
+    /// Returns `Invalid` for a boundary that no merge may remove, and `DeadlineExceeded` with the last obstacle if the
+    /// merge was not complete in time. The call is safe to retry.
+    pub fn merge<'a>(
+        &'a self,
+        boundary: &'a Key,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<RangeDescriptor, KvError>> {
+        Box::pin(async move {
+            if !keys::is_mergeable(boundary) {
+                let message = format!("the boundary at {boundary} is permanent: choose a range with another end key");
+                return Err(KvError::Invalid { message });
+            }
+            let mut backoff = self.backoff();
+            loop {
+                let obstacle = match self.try_to_merge(boundary, deadline).await {
+                    Ok(left) if left.span.contains(boundary) => return Ok(left),
+                    Ok(_) => "the ranges are still changing".to_owned(),
+                    Err(error @ (KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. })) => error.to_string(),
+                    Err(error) if is_retryable(&error) => error.to_string(),
+                    Err(error) => return Err(error),
+                };
+                self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
+                if self.shared.clock.mono() >= deadline {
+                    let message = format!(
+                        "the merge at {boundary} is incomplete ({obstacle}); if a range still starts there, repeat the \
+                         merge, which continues where it stopped"
+                    );
+                    return Err(KvError::DeadlineExceeded { message });
+                }
+            }
+        })
+    }
+
+    /// Takes the next step towards a merge at `boundary`, and returns the range below it.
+    async fn try_to_merge(&self, boundary: &Key, deadline: Duration) -> Result<RangeDescriptor, KvError> {
+        // The left range can correct its own cached descriptor, but not that of its neighbour.
+        self.shared.cache.insert(self.owner(boundary, deadline).await?);
+        let Halves { left, mut right } = self.halves(boundary, deadline).await?;
+        if left.span.contains(boundary) || left.is_joint() || right.span.start != *boundary {
+            return Ok(left);
+        }
+        if !right.is_colocated_with(&left) {
+            right = self.change_replicas(boundary, left.conf_target(), deadline).await?;
+        }
+        Ok(self.send_merge(&left, &right, deadline).await?.pop().unwrap_or(left))
     }
 
     /// Looks up the ranges on both sides of the range boundary `key`.
@@ -145,6 +279,11 @@ impl Router {
     /// Returns `Invalid` if the range has no replica on that store. See [`KvError`] for the rest.
     pub fn transfer<'a>(&'a self, key: &'a Key, to: StoreId, deadline: Duration) -> BoxFuture<'a, Result<(), KvError>> {
         Box::pin(async move {
+            // The command names no key, so a descriptor from before a split would transfer the left half. The cached
+            // one is still used if the meta ranges are unavailable.
+            if let Some(cached) = self.shared.cache.owner(key) {
+                self.find_again(&Target::Key(key.clone()), cached, deadline).await;
+            }
             let build = |owner: &RangeDescriptor| match owner.on_store(to) {
                 Some(_) => Ok(Admin::TransferLeader { to }),
                 None => Err(KvError::Invalid {
@@ -228,8 +367,17 @@ impl Router {
     /// # Errors
     /// See [`KvError`].
     pub async fn check(&self, key: &Key, check: CheckId, deadline: Duration) -> Result<RangeDescriptor, KvError> {
-        let (current, used) = self.run_admin(key, deadline, OVERLOAD_RETRIES, |_| Ok(Admin::Check { check })).await?;
-        Ok(current.into_iter().next().unwrap_or_else(|| (*used).clone()))
+        // The command names no key, so a descriptor from before a split sends it to the left half. That range's
+        // response corrects the cache.
+        for _ in 0..2 {
+            let build = |_: &RangeDescriptor| Ok(Admin::Check { check });
+            let (current, used) = self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await?;
+            let checked = current.into_iter().next().unwrap_or_else(|| (*used).clone());
+            if checked.span.contains(key) {
+                return Ok(checked);
+            }
+        }
+        Err(KvError::Unavailable { range: None, message: format!("the addressing record for key {key} is outdated") })
     }
 }
 
@@ -247,6 +395,11 @@ fn matches(descriptor: &RangeDescriptor, target: &ConfTarget) -> bool {
         wanted
     };
     !descriptor.is_joint() && stores(true) == sorted(&target.voters) && stores(false) == sorted(&target.learners)
+}
+
+/// Returns whether an admin command may succeed if it is built again from the current descriptor.
+const fn is_retryable(error: &KvError) -> bool {
+    matches!(error, KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. } | KvError::Overloaded { .. })
 }
 
 fn is_boundary(key: &Key) -> KvError {

@@ -127,19 +127,6 @@ impl Router {
             _ => Err(unexpected_reply()),
         }
     }
-
-    /// Writes a range's addressing record, unless a newer generation is already stored. Called when a range gets a new
-    /// descriptor or a new leader.
-    ///
-    /// # Errors
-    /// See [`KvError`]. The call is idempotent and can be retried.
-    pub async fn update_meta_record(&self, descriptor: RangeDescriptor, deadline: Duration) -> Result<(), KvError> {
-        let Some(key) = flotilla_types::keys::meta_record(&descriptor.span.start, &descriptor.span.end) else {
-            return Ok(());
-        };
-        let id = self.request_id()?;
-        self.write(id, Write::PutMeta { key, descriptor }, deadline).await.map(drop)
-    }
 }
 
 fn write_result(reply: Reply) -> Result<WriteResult, KvError> {

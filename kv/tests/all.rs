@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
+mod addressing;
 mod faults;
+mod lookups;
 mod protect;
 mod router;
 mod world;

@@ -457,6 +457,28 @@ fn send_admin_performs_one_step_and_leaves_retries_to_the_caller() {
 }
 
 #[test]
+fn check_reaches_a_range_that_was_split_off_from_the_cached_one() {
+    let world = World::new(31);
+    let (router, splitter) = (world.router(), world.router());
+    world.run(router.check(&key("k"), CheckId(1), world.deadline(10))).unwrap();
+    let right = world.run(splitter.split(&key("k"), RangeId(900), world.deadline(10))).unwrap().right;
+    assert_eq!(world.run(router.check(&key("k"), CheckId(2), world.deadline(10))).unwrap().range, right.range);
+}
+
+#[test]
+fn transfer_moves_a_range_that_was_split_off_from_the_cached_one() {
+    let world = World::new(31);
+    let (router, splitter) = (world.router(), world.router());
+    world.run(router.check(&key("k"), CheckId(1), world.deadline(10))).unwrap();
+    let right = world.run(splitter.split(&key("k"), RangeId(900), world.deadline(10))).unwrap().right;
+    world.run(router.transfer(&key("k"), STORES[1], world.deadline(10))).unwrap();
+    assert_eq!(
+        router.cached_leader(&key("k")).map(|(range, store)| (range.range, store)),
+        Some((right.range, STORES[1]))
+    );
+}
+
+#[test]
 fn router_follows_a_range_that_left_all_cached_stores() {
     let world = World::new(31);
     let (router, mover) = (world.router(), world.router());

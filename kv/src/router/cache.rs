@@ -6,20 +6,38 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use flotilla_types::{Generation, Key, RangeDescriptor, RangeId};
 use parking_lot::RwLock;
 
-/// Maximum number of cached descriptors, about 300 bytes each. A full cache is cleared. That causes a burst of lookups
-/// but is still correct; clusters with more ranges will need a real eviction policy.
+/// Maximum number of cached descriptors, about 300 bytes each.
 const RANGES_MAX: usize = 200_000;
+
+#[derive(Debug)]
+struct Entry {
+    descriptor: Arc<RangeDescriptor>,
+    /// Whether the entry was used since [`Ranges::hand`] last passed it.
+    is_used: AtomicBool,
+}
+
+impl Entry {
+    fn use_descriptor(&self) -> Arc<RangeDescriptor> {
+        // Many threads use one entry, and an unconditional write would make them contend for its cache line.
+        if !self.is_used.load(Ordering::Relaxed) {
+            self.is_used.store(true, Ordering::Relaxed);
+        }
+        Arc::clone(&self.descriptor)
+    }
+}
 
 /// Non-overlapping descriptors, indexed by end key and by range id.
 #[derive(Debug, Default)]
 struct Ranges {
-    by_end: BTreeMap<Key, Arc<RangeDescriptor>>,
+    by_end: BTreeMap<Key, Entry>,
     by_id: HashMap<RangeId, Arc<RangeDescriptor>>,
+    /// The end key of the entry that was last evicted for lack of space.
+    hand: Option<Key>,
 }
 
 impl Ranges {
@@ -28,12 +46,24 @@ impl Ranges {
         if let Some(before) = self.by_id.insert(descriptor.range, Arc::clone(&descriptor)) {
             self.by_end.remove(&before.span.end);
         }
-        self.by_end.insert(descriptor.span.end.clone(), descriptor);
+        self.by_end.insert(descriptor.span.end.clone(), Entry { descriptor, is_used: AtomicBool::new(false) });
     }
 
     fn remove(&mut self, end: &Key) {
         if let Some(removed) = self.by_end.remove(end) {
-            self.by_id.remove(&removed.range);
+            self.by_id.remove(&removed.descriptor.range);
+        }
+    }
+
+    /// Removes the next entry that was not used recently, by the CLOCK algorithm (Corbató, 1968). Unlike an LRU list,
+    /// it needs no exclusive lock for a hit.
+    fn evict_unused(&mut self) {
+        let from = self.hand.take().unwrap_or(Key::MIN);
+        let mut entries = self.by_end.range(from..).chain(&self.by_end).chain(&self.by_end);
+        let unused = entries.find(|(_, entry)| !entry.is_used.swap(false, Ordering::Relaxed));
+        if let Some(end) = unused.map(|(end, _)| end.clone()) {
+            self.remove(&end);
+            self.hand = Some(end);
         }
     }
 }
@@ -51,14 +81,19 @@ impl RangeCache {
     pub(crate) fn owner(&self, key: &Key) -> Option<Arc<RangeDescriptor>> {
         let ranges = self.ranges.read();
         let (_, found) = ranges.by_end.range((Bound::Excluded(key), Bound::Unbounded)).next()?;
-        found.span.contains(key).then(|| Arc::clone(found))
+        found.descriptor.span.contains(key).then(|| found.use_descriptor())
     }
 
     /// Returns the cached descriptor that contains the keys just below `end`.
     pub(crate) fn owner_below(&self, end: &Key) -> Option<Arc<RangeDescriptor>> {
         let ranges = self.ranges.read();
         let (_, found) = ranges.by_end.range((Bound::Included(end), Bound::Unbounded)).next()?;
-        (found.span.start < *end).then(|| Arc::clone(found))
+        (found.descriptor.span.start < *end).then(|| found.use_descriptor())
+    }
+
+    /// Returns the highest end key of a cached descriptor that is at most `key`, or else `Key::MIN`.
+    pub(crate) fn end_at_or_below(&self, key: &Key) -> Key {
+        self.ranges.read().by_end.range(..=key).next_back().map_or(Key::MIN, |(end, _)| end.clone())
     }
 
     /// Returns the cached descriptor of `range`.
@@ -76,7 +111,8 @@ impl RangeCache {
         let descriptor = Arc::new(descriptor);
         let mut ranges = self.ranges.write();
         let from = (Bound::Excluded(&descriptor.span.start), Bound::Unbounded);
-        let overlapping = ranges.by_end.range(from).take_while(|(_, other)| other.span.start < descriptor.span.end);
+        let following = ranges.by_end.range(from).map(|(end, entry)| (end, &entry.descriptor));
+        let overlapping = following.take_while(|(_, other)| other.span.start < descriptor.span.end);
         let overlapping: Vec<_> = overlapping.map(|(end, other)| (end.clone(), other.generation)).collect();
         let same_id = ranges.by_id.get(&descriptor.range);
         let known =
@@ -88,7 +124,7 @@ impl RangeCache {
             ranges.remove(&end);
         }
         if ranges.by_end.len() >= RANGES_MAX {
-            *ranges = Ranges::default();
+            ranges.evict_unused();
         }
         ranges.insert(Arc::clone(&descriptor));
         descriptor
@@ -98,7 +134,7 @@ impl RangeCache {
     pub(crate) fn evict(&self, stale: &RangeDescriptor) {
         let mut ranges = self.ranges.write();
         let same = |found: &Arc<RangeDescriptor>| (found.range, found.generation) == (stale.range, stale.generation);
-        if ranges.by_end.get(&stale.span.end).is_some_and(same) {
+        if ranges.by_end.get(&stale.span.end).is_some_and(|entry| same(&entry.descriptor)) {
             ranges.remove(&stale.span.end);
         }
         self.mark_suspect(stale);
@@ -125,7 +161,7 @@ impl RangeCache {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{KeySpan, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId, keys};
+    use flotilla_types::{KeySpan, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry, StoreId, keys};
     use proptest::prelude::*;
 
     use super::*;
@@ -138,6 +174,7 @@ mod tests {
             generation: Generation(generation),
             replicas: [replica].into_iter().collect(),
             next_replica: ReplicaId(2),
+            split_expiry: SplitExpiry::NONE,
         }
     }
 
@@ -164,6 +201,20 @@ mod tests {
         assert!(cache.owner(&keys::user(b"b")).is_some());
     }
 
+    #[test]
+    fn a_full_cache_evicts_single_entries_that_were_not_used() {
+        let cache = RangeCache::default();
+        (0..4_u8).for_each(|at| drop(cache.insert(range(u64::from(at) + 1, &[at], &[at + 1], 1))));
+        let evict_after_using = |used: &[u8]| {
+            used.iter().for_each(|at| assert!(cache.owner(&keys::user(&[*at])).is_some()));
+            cache.ranges.write().evict_unused();
+            (0..4).filter(|at| cache.by_id(RangeId(at + 1)).is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!(evict_after_using(&[0, 2]), [0, 2, 3]);
+        assert_eq!(evict_after_using(&[0]), [0, 2]);
+        assert_eq!(evict_after_using(&[0, 2]), [2]);
+    }
+
     proptest! {
         #[test]
         fn descriptors_never_overlap_and_both_indexes_agree(
@@ -174,7 +225,7 @@ mod tests {
             for (id, (start, length, generation)) in (1..10).cycle().zip(inserts) {
                 cache.insert(range(id, &[start], &[start + length], generation));
                 let ranges = cache.ranges.read();
-                let all: Vec<_> = ranges.by_end.values().collect();
+                let all: Vec<_> = ranges.by_end.values().map(|entry| &entry.descriptor).collect();
                 prop_assert!(all.windows(2).all(|pair| pair[0].span.end <= pair[1].span.start));
                 prop_assert_eq!(ranges.by_id.len(), all.len());
                 prop_assert!(all.iter().all(|found| ranges.by_id.get(&found.range) == Some(*found)));

@@ -1,7 +1,8 @@
 //! Range lookup: finds the descriptor of the range that contains a key.
 //!
-//! A cache miss reads the range's addressing record in meta2. That read is routed the same way, through meta1 and the
-//! first range's descriptor. Addressing records can lag behind splits but are never ahead of them.
+//! A cache miss reads the range's addressing record in meta2, and the next few. That read is routed the same way,
+//! through meta1 and the first range's descriptor. Addressing records can lag behind splits, but are never ahead of
+//! them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +11,16 @@ use flotilla_types::{Command, Generation, Key, KeySpan, RangeDescriptor, RangeId
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 
+use super::misses::Gap;
 use super::send::{Action, Target, scanned};
 use crate::{KvError, Router};
 
-/// Number of addressing records read per request when listing ranges.
-const PAGE_RECORDS: u64 = 512;
+/// Maximum number of addressing records read per request when listing ranges.
+pub(super) const PAGE_RECORDS: u64 = 512;
+/// Number of addressing records that a cache miss reads, because a scan needs the following ones next.
+const READ_AHEAD_RECORDS: u64 = 8;
+/// How long a cache miss waits for the lookups of others before it starts its own.
+const SHARED_LOOKUP_WAIT: Duration = Duration::from_millis(500);
 /// How long a listing waits for a gap in the addressing records to close. A healthy leader writes its record sooner.
 const GAP_TIMEOUT: Duration = Duration::from_secs(2);
 const GAP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -42,17 +48,35 @@ impl Router {
         suspect: Option<&Arc<RangeDescriptor>>,
         deadline: Duration,
     ) -> Result<Arc<RangeDescriptor>, KvError> {
-        let cached = match target {
-            Target::Key(key) => self.shared.cache.owner(key),
-            Target::Before(end) => self.shared.cache.owner_below(end),
+        let (cache, mut wait_until) = (&self.shared.cache, None);
+        let _lookup = loop {
+            let (cached, key) = match target {
+                Target::Key(key) => (cache.owner(key), key),
+                Target::Before(end) => (cache.owner_below(end), end),
+            };
+            if let Some(found) = cached.filter(|found| !suspect.is_some_and(|suspect| Arc::ptr_eq(suspect, found))) {
+                return Ok(found);
+            }
+            if records_of(target).is_none() {
+                break None;
+            }
+            let end = match self.shared.misses.begin(Gap::new(key, cache.end_at_or_below(key))) {
+                Ok(lookup) => break Some(lookup),
+                Err(end) => end,
+            };
+            // The other lookup may be stuck in another range of meta2, or its caller may have stopped polling it.
+            let until = *wait_until.get_or_insert_with(|| deadline.min(self.shared.clock.mono() + SHARED_LOOKUP_WAIT));
+            if self.shared.clock.mono() >= until {
+                break None;
+            }
+            Box::pin(self.before(until, end)).await;
         };
-        if let Some(found) = cached.filter(|found| !suspect.is_some_and(|suspect| Arc::ptr_eq(suspect, found))) {
-            return Ok(found);
-        }
         if let Some(suspect) = suspect {
-            self.shared.cache.mark_suspect(suspect);
+            cache.mark_suspect(suspect);
         }
-        Ok(self.shared.cache.insert(self.read_record(target.clone(), deadline).await?))
+        let (found, others) = self.read_records(target.clone(), READ_AHEAD_RECORDS, deadline).await?;
+        others.into_iter().for_each(|other| drop(cache.insert(other)));
+        Ok(cache.insert(found))
     }
 
     /// Looks up `target` again, because no replica in `suspect` could serve it. Returns `suspect` if the lookup fails
@@ -74,7 +98,7 @@ impl Router {
     /// # Errors
     /// Fails if the record is missing or cannot be read.
     pub async fn owner(&self, key: &Key, deadline: Duration) -> Result<RangeDescriptor, KvError> {
-        self.read_record(Target::Key(key.clone()), deadline).await
+        Ok(self.read_records(Target::Key(key.clone()), 1, deadline).await?.0)
     }
 
     /// Lists the ranges that overlap `span`, in key order, from the addressing records.
@@ -119,24 +143,26 @@ impl Router {
     ) -> BoxFuture<'a, Result<Vec<RangeDescriptor>, KvError>> {
         Box::pin(async move {
             let mut found: Vec<RangeDescriptor> = Vec::new();
-            let mut at = span.start.clone();
+            // Most spans have few ranges, so the pages start small.
+            let (mut at, mut max) = (span.start.clone(), READ_AHEAD_RECORDS);
             while at < span.end {
                 let page = match keys::meta_lookup(&at) {
                     None => vec![self.root(None, deadline).await?],
-                    Some(records) => self.page(&records, PAGE_RECORDS, deadline).await?,
+                    Some(records) => self.page(&records, max, deadline).await?,
                 };
+                max = PAGE_RECORDS.min(max * 8);
                 let before = at.clone();
                 for descriptor in page {
                     at = at.max(descriptor.span.end.clone());
                     if descriptor.span.start >= span.end {
                         continue;
                     }
-                    match found.last_mut() {
-                        // Skip the stale record of a split parent, which sorts after the records of its parts.
-                        Some(last)
-                            if last.span.overlaps(&descriptor.span) && last.generation > descriptor.generation => {}
-                        Some(last) if last.span.overlaps(&descriptor.span) => *last = descriptor,
-                        _ => found.push(descriptor),
+                    // The stale records of merged ranges sort before the record that replaces them, and that of a split
+                    // parent sorts after the records of its parts.
+                    let overlaps = |other: &RangeDescriptor| other.span.overlaps(&descriptor.span);
+                    while found.pop_if(|last| overlaps(last) && last.generation <= descriptor.generation).is_some() {}
+                    if !found.last().is_some_and(overlaps) {
+                        found.push(descriptor);
                     }
                 }
                 if at == before {
@@ -152,13 +178,18 @@ impl Router {
     /// later lookup of its start key finds this range instead of the parent it was split from.
     ///
     /// # Errors
-    /// Fails if the range does not exist or the records cannot be read.
+    /// Fails if the range does not exist, has been merged into its neighbour, or the records cannot be read.
     pub async fn range(&self, range: RangeId, deadline: Duration) -> Result<RangeDescriptor, KvError> {
         if let Some(known) = self.shared.cache.by_id(range) {
             loop {
                 let recorded = self.owner(&known.span.start, deadline).await?;
                 if recorded.range == range {
                     return Ok(recorded);
+                }
+                // The record of a parent that lags behind the split is older. A newer one means a merge.
+                if recorded.generation > known.generation {
+                    self.shared.cache.insert(recorded);
+                    return Err(KvError::NoSuchRange { range });
                 }
                 self.pause(GAP_RETRY_INTERVAL, deadline).await;
             }
@@ -169,48 +200,68 @@ impl Router {
         all.into_iter().find(|found| found.range == range).ok_or(KvError::NoSuchRange { range })
     }
 
-    /// Reads the addressing record for `target`. The future is boxed because lookups and `send` are mutually recursive.
-    fn read_record(&self, target: Target, deadline: Duration) -> BoxFuture<'_, Result<RangeDescriptor, KvError>> {
+    /// Reads up to `max` addressing records, from that for `target` on. Returns the descriptor for `target`, and the
+    /// others. The future is boxed because lookups and `send` are mutually recursive.
+    fn read_records(
+        &self,
+        target: Target,
+        max: u64,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<(RangeDescriptor, Vec<RangeDescriptor>), KvError>> {
         async move {
-            let records = match &target {
-                Target::Key(key) => keys::meta_lookup(key),
-                Target::Before(end) => lookup_below(end),
+            let Some(records) = records_of(&target) else {
+                return Ok((self.root(self.shared.cache.stale_root(), deadline).await?, Vec::new()));
             };
-            let Some(records) = records else { return self.root(self.shared.cache.stale_root(), deadline).await };
-            let found = self.page(&records, 1, deadline).await?.into_iter().next();
+            ::metrics::counter!("flotilla_router_lookups_total").increment(1);
             let holds = |found: &RangeDescriptor| match &target {
                 Target::Key(key) => found.span.contains(key),
                 Target::Before(end) => found.span.start < *end && *end <= found.span.end,
             };
-            found.filter(holds).ok_or_else(|| KvError::Unavailable {
+            let (found, others): (Vec<_>, _) = self.page(&records, max, deadline).await?.into_iter().partition(holds);
+            // Around a split or a merge, the records of several generations contain the key.
+            let found = found.into_iter().max_by_key(|found| found.generation).ok_or_else(|| KvError::Unavailable {
                 range: None,
                 message: format!("no addressing record found for {target:?}"),
-            })
+            })?;
+            Ok((found, others))
         }
         .boxed()
     }
 
-    /// Reads up to `max` addressing records from the start of `records`. The result is empty only if the span has none.
-    async fn page(&self, records: &KeySpan, max: u64, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
-        // A lookup may be for a write, or for the release of a lock, even if this handle scans in the background.
-        let (router, mut start) = (self.in_class(WorkClass::Foreground), records.start.clone());
-        loop {
-            let target = Target::Key(start.clone());
-            let read = |owner: &RangeDescriptor| {
-                let span = KeySpan { start: start.clone(), end: records.end.clone().min(owner.span.end.clone()) };
-                let read = Read::Scan { span, reverse: false, rows_max: max, bytes_max: 1 << 20 };
-                Action::Send(Command::Read { at: ReadAt::Leaseholder, read })
-            };
-            let (reply, owner) = router.send(&target, deadline, read).await?;
-            let result = scanned(reply.reply)?;
-            if !result.rows.is_empty() {
-                return result.rows.iter().map(decode).collect();
-            }
-            start = result.resume.unwrap_or_else(|| owner.span.end.clone());
-            if start >= records.end {
-                return Ok(Vec::new());
+    /// Reads about `max` addressing records from the start of `records`, without markers. The result is empty only if
+    /// the span has none.
+    async fn page(&self, records: &KeySpan, mut max: u64, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
+        let mut rest = records.clone();
+        while rest.start < rest.end {
+            let mut found = self.next_records(&mut rest, max, deadline).await?;
+            // A range that has absorbed many others has as many markers in front of its record.
+            max = if found.is_empty() { max } else { PAGE_RECORDS };
+            found.retain(|(row, descriptor)| !is_marker(row, descriptor));
+            if !found.is_empty() {
+                return Ok(found.into_iter().map(|(_, descriptor)| descriptor).collect());
             }
         }
+        Ok(Vec::new())
+    }
+
+    /// Reads up to `max` records and markers from the first range of `rest`, and removes that part from `rest`.
+    pub(super) async fn next_records(
+        &self,
+        rest: &mut KeySpan,
+        max: u64,
+        deadline: Duration,
+    ) -> Result<Vec<(Row, RangeDescriptor)>, KvError> {
+        let read = |owner: &RangeDescriptor| {
+            let span = KeySpan { start: rest.start.clone(), end: rest.end.clone().min(owner.span.end.clone()) };
+            let read = Read::Scan { span, reverse: false, rows_max: max, bytes_max: 1 << 20 };
+            Action::Send(Command::Read { at: ReadAt::Leaseholder, read })
+        };
+        // A lookup may be for a write, or for the release of a lock, even if this handle scans in the background.
+        let (router, target) = (self.in_class(WorkClass::Foreground), Target::Key(rest.start.clone()));
+        let (reply, owner) = router.send(&target, deadline, read).await?;
+        let result = scanned(reply.reply)?;
+        rest.start = result.resume.unwrap_or_else(|| owner.span.end.clone());
+        result.rows.into_iter().map(|row| decode(&row).map(|descriptor| (row, descriptor))).collect()
     }
 
     async fn root(&self, stale: Option<Generation>, deadline: Duration) -> Result<RangeDescriptor, KvError> {
@@ -226,6 +277,14 @@ impl Router {
     }
 }
 
+/// Returns the span whose first addressing record is that for `target`, or `None` if that lies in the first range.
+fn records_of(target: &Target) -> Option<KeySpan> {
+    match target {
+        Target::Key(key) => keys::meta_lookup(key),
+        Target::Before(end) => lookup_below(end),
+    }
+}
+
 /// Returns the span to scan for the addressing record of the range that contains the keys just below `end`. Returns
 /// `None` for the first range, which has no record.
 fn lookup_below(end: &Key) -> Option<KeySpan> {
@@ -236,6 +295,11 @@ fn lookup_below(end: &Key) -> Option<KeySpan> {
     };
     let start = Key::new([&[level], end.as_bytes()].concat());
     Some(KeySpan { start, end: Key::new(vec![level + 1]) })
+}
+
+/// Returns whether an addressing record is the marker of a merge, which describes no range that ends at its key.
+pub(super) fn is_marker(row: &Row, descriptor: &RangeDescriptor) -> bool {
+    row.key.as_bytes().get(1..) != Some(descriptor.span.end.as_bytes())
 }
 
 fn decode(row: &Row) -> Result<RangeDescriptor, KvError> {

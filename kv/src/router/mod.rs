@@ -1,8 +1,10 @@
 //! The [`Router`] type, and how it delivers one request to one range.
 
+mod addressing;
 mod cache;
 mod clock_poll;
 mod lookup;
+mod misses;
 pub(crate) mod relay;
 mod replicas;
 pub(crate) mod send;
@@ -22,6 +24,7 @@ use futures::future::{Either, select};
 use parking_lot::Mutex;
 
 use self::cache::RangeCache;
+use self::misses::Misses;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
@@ -55,6 +58,7 @@ pub(crate) struct Shared {
     pub(crate) tasks: Arc<dyn Tasks>,
     pub(crate) config: RouterConfig,
     pub(crate) cache: RangeCache,
+    misses: Misses,
     pub(crate) replicas: Replicas,
     pub(crate) routes: Routes,
     pub(crate) rng: JitterRng,
@@ -106,6 +110,7 @@ impl Router {
             tasks,
             config,
             cache,
+            misses: Misses::default(),
             replicas,
             routes: Routes::default(),
             rng,

@@ -220,7 +220,7 @@ impl Replicas {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, KeySpan, ReplicaDescriptor, ReplicaId, ReplicaKind};
+    use flotilla_types::{Generation, KeySpan, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry};
 
     use super::*;
 
@@ -235,6 +235,7 @@ mod tests {
             generation: Generation(1),
             replicas: (1..=3).map(replica).collect(),
             next_replica: ReplicaId(4),
+            split_expiry: SplitExpiry::NONE,
         }
     }
 

@@ -175,7 +175,9 @@ impl Router {
         self.await_commit(at, deadline).await.map(|()| Some((at, succeeded.unwrap_or(true))))
     }
 
-    /// Returns whether `span` lies in one range according to the cache. A `false` is final, because ranges never merge.
+    /// Returns whether `span` lies in one range according to the cache. After a merge, a `false` may be out of date,
+    /// and the attempts of one request may take both paths in either order. Both find the other's commit by the request
+    /// id.
     pub(crate) async fn is_one_range(&self, span: &KeySpan, deadline: Duration) -> Result<bool, KvError> {
         Ok(self.find(&Target::Key(span.start.clone()), deadline).await?.span.covers(span))
     }

@@ -1,19 +1,20 @@
 //! Reads changes from storage, for a watcher whose cursor is older than its subscription's buffer.
 //!
-//! Versions are stored in key order, but must be returned in timestamp order. One *pass* over the span therefore keeps
-//! only the oldest changes that fit into its memory. A large backlog takes several passes.
+//! Versions are stored in key order, but must be returned in timestamp order. The span is scanned once. If its changes
+//! exceed the watcher's memory, they and the rest of the scan go to the [`ChangeSorter`], which sorts them on disk.
+//!
+//! If that fails, the watcher makes *passes*: scans that keep only the oldest changes that fit into memory. Each visits
+//! all keys, so their total work is quadratic.
 //!
 //! The changes of one timestamp are already in the right order. A pass that continues a timestamp therefore starts at
 //! the cursor's key and stops when its memory is full, so that a transaction of any size is read about once.
-//!
-//! Other passes visit all keys, so their total work would be quadratic. After a few of them, the rest of the backlog is
-//! therefore read once and sorted on disk by the [`ChangeSorter`]. The passes continue only if that fails.
 
 use std::sync::Arc;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, Timestamp, WorkClass,
+    Change, ChangesRequest, Command, FeedReply, FeedRequest, Key, KeySpan, RangeDescriptor, Reply, StoreId, Timestamp,
+    WorkClass,
 };
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _};
@@ -26,8 +27,8 @@ use crate::{ChangeSorter, FallibleStream, KvError, Router, WatchCursor};
 
 /// The size of one range's response, in bytes.
 const PAGE_BYTES: usize = 256 << 10;
-/// The number of passes before a backlog is sorted. Two are needed to reach a large transaction behind small ones.
-const PASSES_BEFORE_SORT: u32 = 2;
+/// The number of passes before a sort that has failed is first repeated.
+const PASSES_BEFORE_RETRY: u32 = 4;
 
 /// Changes, and the range from which they were read.
 type Page = (Vec<Change>, Arc<RangeDescriptor>);
@@ -105,6 +106,19 @@ impl Router {
         self.shared.change_sorter.get_or_init(|| sorter);
     }
 
+    /// Finds the store that holds the lease of the range that contains `key`. Does not wake the range, and also works
+    /// while it is offline.
+    ///
+    /// # Errors
+    /// Fails if no leaseholder responds within ten seconds.
+    pub async fn leaseholder(&self, key: &Key) -> Result<StoreId, KvError> {
+        // Only the leaseholder serves this empty read, and the router remembers which replica did.
+        let mut scan = ChangeScan::new(KeySpan::point(key.clone()));
+        let range = scan.next_page(self, Timestamp::MAX, Timestamp::MAX).await?.1.range;
+        let moved = || KvError::Unavailable { range: Some(range), message: "its lease is moving".to_owned() };
+        self.shared.replicas.leader(range).ok_or_else(moved)
+    }
+
     /// Returns the oldest changes of `span` between `after` and the resolved timestamp `up_to`, as many as fit into
     /// memory. `remainder` comes from the backlog that ended at `after`, if there was one.
     pub(super) fn read_backlog<'a>(
@@ -119,9 +133,24 @@ impl Router {
             let memory = self.with_watches(|registry| registry.reserve_backlog(consumer))?;
             let Remainder { passes, mut sorted } = remainder;
             // A sort that has failed is repeated at growing intervals, so that the attempts add little to the passes.
-            let is_due = passes >= PASSES_BEFORE_SORT && passes.is_power_of_two() && !after.is_partial();
-            if let Some(sorter) = self.shared.change_sorter.get().filter(|_| is_due) {
-                match sorter.sort(self.all_pages(span, after.timestamp, up_to), consumer, memory.amount()).await {
+            let is_due = passes == 0 || (passes >= PASSES_BEFORE_RETRY && passes.is_power_of_two());
+            if let Some(sorter) = self.shared.change_sorter.get()
+                && is_due
+                && sorted.is_none()
+                && !after.is_partial()
+            {
+                count_scan();
+                let (mut changes, mut scan) = (ChangeBuffer::default(), ChangeScan::new(span.clone()));
+                while !scan.is_finished() && changes.bytes() <= memory.amount() {
+                    let (page, _) = scan.next_page(self, after.timestamp, up_to).await?;
+                    page.iter().for_each(|change| changes.insert(change));
+                }
+                if changes.bytes() <= memory.amount() {
+                    return Ok(Backlog::new(changes, WatchCursor::after(up_to), Remainder::default(), memory));
+                }
+                let rest = self.remaining_pages(scan, after.timestamp, up_to);
+                let pages = stream::iter([Ok(changes.into_changes())]).chain(rest).boxed();
+                match sorter.sort(pages, consumer, memory.amount()).await {
                     Ok(rest) => {
                         let (next, rest_after) = (ChangeBuffer::default(), after.clone());
                         sorted = Some(SortedChanges { next, rest, rest_after, up_to });
@@ -174,10 +203,9 @@ impl Router {
         Ok((changes, end))
     }
 
-    /// Returns all changes of `span` in (`after`, `up_to`], in key order.
-    fn all_pages(&self, span: &KeySpan, after: Timestamp, up_to: Timestamp) -> FallibleStream<'_, Vec<Change>> {
-        count_scan();
-        let scan = ChangeScan { class: WorkClass::Background, ..ChangeScan::new(span.clone()) };
+    /// Returns the changes in (`after`, `up_to`] that `scan` has yet to read, in key order.
+    fn remaining_pages(&self, scan: ChangeScan, after: Timestamp, up_to: Timestamp) -> FallibleStream<'_, Vec<Change>> {
+        let scan = ChangeScan { class: WorkClass::Background, ..scan };
         Box::pin(stream::unfold(scan, move |mut scan| async move {
             if scan.is_finished() {
                 return None;

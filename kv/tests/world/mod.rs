@@ -17,7 +17,7 @@ use flotilla_kv::{AttemptProgress, Clock, Router, RouterConfig, SendError, Tasks
 use flotilla_types::{
     Admin, BatchOp, ClockError, Command, Generation, Key, KeySpan, PeerStatus, RangeDescriptor, RangeError, RangeId,
     RangeReply, RangeRequest, Read, ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row,
-    ScanResult, StoreId, Term, Timestamp, Write, WriteResult, keys,
+    ScanResult, SplitExpiry, StoreId, Term, Timestamp, Write, WriteResult, keys,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -108,6 +108,7 @@ impl World {
                 generation: Generation(1),
                 replicas: STORES.into_iter().map(replica).collect(),
                 next_replica: ReplicaId(4),
+                split_expiry: SplitExpiry::NONE,
             };
             state.record(&descriptor);
             state.ranges.push(FakeRange { descriptor, leader: Some(STORES[0]), term: Term(6) });
@@ -331,7 +332,8 @@ impl State {
         Timestamp { wall, logical: self.logical }
     }
 
-    fn record(&mut self, descriptor: &RangeDescriptor) {
+    /// Writes an addressing record, whatever its generation.
+    pub fn record(&mut self, descriptor: &RangeDescriptor) {
         let Some(key) = keys::meta_record(&descriptor.span.start, &descriptor.span.end) else { return };
         let timestamp = self.hlc();
         let version = Version { timestamp, value: Some(descriptor.encode()), id: None };
@@ -356,9 +358,14 @@ impl State {
     }
 
     pub fn split(&mut self, key: &Key) {
+        self.split_until(key, SplitExpiry::NONE);
+    }
+
+    fn split_until(&mut self, key: &Key, split_expiry: SplitExpiry) {
         let right = RangeId(self.ranges.iter().map(|range| range.descriptor.range.0).max().unwrap() + 1);
         let parent = self.range_of(key);
         let Some((left, child)) = parent.descriptor.split(key, right) else { return };
+        let child = RangeDescriptor { split_expiry, ..child };
         parent.descriptor = left.clone();
         let right_half = FakeRange { descriptor: child.clone(), leader: parent.leader, term: parent.term };
         self.ranges.push(right_half);
@@ -366,6 +373,15 @@ impl State {
             Some(lagging) => lagging.extend([left, child]),
             None => [left, child].iter().for_each(|descriptor| self.record(descriptor)),
         }
+    }
+
+    /// Merges the ranges that meet at `boundary`, and leaves the addressing records as they are.
+    pub fn merge(&mut self, boundary: &Key) -> RangeDescriptor {
+        let at = self.ranges.iter().position(|range| range.descriptor.span.start == *boundary).unwrap();
+        let right = self.ranges.remove(at).descriptor;
+        let left = self.ranges.iter_mut().find(|range| range.descriptor.span.end == *boundary).unwrap();
+        left.descriptor = left.descriptor.merge(&right).unwrap();
+        left.descriptor.clone()
     }
 
     /// Changes the leader of the range that contains `key`. `None` leaves the range without a leader.
@@ -554,13 +570,22 @@ impl State {
         let stale = || RangeError::GenerationMismatch { current: Box::new(now.clone()) };
         let result = |descriptors| Ok(RangeReply { timestamp: at, reply: Reply::Admin(descriptors) });
         match admin {
-            Admin::Split { generation, .. } | Admin::ChangeReplicas { generation, .. }
+            Admin::Split { generation, .. }
+            | Admin::ChangeReplicas { generation, .. }
+            | Admin::SetSplitExpiry { generation, .. }
                 if *generation != now.generation =>
             {
                 Err(stale())
             }
-            Admin::Split { key, .. } => {
-                self.split(key);
+            Admin::SetSplitExpiry { expiry, .. } if *expiry == now.split_expiry => result(vec![now.clone()]),
+            Admin::SetSplitExpiry { expiry, .. } => {
+                let next = RangeDescriptor { generation: now.generation.next(), split_expiry: *expiry, ..now.clone() };
+                self.range_of(&now.span.start).descriptor = next.clone();
+                self.record(&next);
+                result(vec![next])
+            }
+            Admin::Split { key, expiry, .. } => {
+                self.split_until(key, *expiry);
                 let (left, right) =
                     (self.range_of(&now.span.start).descriptor.clone(), self.range_of(key).descriptor.clone());
                 result(vec![left, right])
@@ -583,6 +608,7 @@ impl State {
                 self.record(&next);
                 result(vec![next])
             }
+            Admin::Merge { .. } => result(vec![self.merge(&now.span.end)]),
             Admin::Check { .. } | Admin::SetSuccessors { .. } => result(vec![now.clone()]),
         }
     }

@@ -28,6 +28,10 @@ impl ChangeBuffer {
         });
     }
 
+    pub(crate) fn into_changes(self) -> Vec<Change> {
+        self.changes.into_values().collect()
+    }
+
     pub(crate) fn oldest(&self) -> Option<Timestamp> {
         self.changes.first_key_value().map(|(position, _)| position.timestamp)
     }
