@@ -8,18 +8,20 @@
 //! |---|---|
 //! | `service` | [`Backups`], the entry point |
 //! | `create`, `restore`, `verify` | the three kinds of job; `payload` has their arguments |
+//! | `tasks` | the parts of a backup or a restore that any node runs, and their distribution over the nodes |
 //! | `repair` | the job that repairs coordination state and interrupted restores after a recovery from a lost quorum |
 //! | `schedule` | periodic backups and their retention |
 //! | `collection` | the files at one URL, and the merging of a chain into rows |
 //! | `access` | the checks that a collection belongs to this cluster, and that all nodes see it |
 //! | `encryption` | the key of a collection, and the encryption of one file |
 //! | `loading` | the spans that a restore is writing, which a backup of that time holds only in part |
-//! | `workers` | the limit on the memory of all jobs of a node |
-//! | `protection`, `throttle` | what a backup keeps from garbage collection, and how fast it runs |
+//! | `environment` | a node's services, and its limits on the memory and the rate of all jobs |
+//! | `protection` | what a backup keeps from garbage collection |
 //!
 //! The crate does no I/O of its own and depends on no async runtime. It reaches the cluster through a
-//! [`Router`](flotilla_kv::Router), files through a [`Storage`], and SQL through a [`SqlCatalog`], so the simulator
-//! runs the same code. Every `deadline` is an instant on [`Clock::mono`](flotilla_kv::Clock::mono).
+//! [`Router`](flotilla_kv::Router), files through a [`Storage`], other nodes through [`BackupPeers`], and SQL through
+//! a [`SqlCatalog`], so the simulator runs the same code. Every `deadline` is an instant on
+//! [`Clock::mono`](flotilla_kv::Clock::mono).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -31,6 +33,7 @@ mod encryption;
 mod environment;
 mod loading;
 mod payload;
+mod peers;
 mod protection;
 mod repair;
 mod restore;
@@ -38,15 +41,15 @@ mod schedule;
 mod service;
 mod sql;
 mod storage;
-mod throttle;
+mod tasks;
 mod verify;
-mod workers;
 
 pub use collection::{BackupId, Manifest, is_collection_path, observe};
 pub use encryption::{BackupKey, KeyId};
-pub use environment::BackupConfig;
+pub use environment::{BackupConfig, BackupServices};
 pub use flotilla_types::BackupLocation;
 pub use payload::RestoreTarget;
+pub use peers::BackupPeers;
 pub use schedule::{Schedule, ScheduleOptions, Schedules};
 pub use service::Backups;
 pub use sql::{PrefixRewrite, SqlCatalog, SqlPlan, SqlSource, TableName};

@@ -61,6 +61,13 @@ pub enum RestoreTarget {
     RenamedPrefix(PrefixRewrite),
 }
 
+impl RestoreTarget {
+    /// Returns whether the target can have keys that belong to coordination sessions.
+    pub(crate) const fn has_session_keys(&self) -> bool {
+        !matches!(self, Self::Table(_))
+    }
+}
+
 impl fmt::Display for RestoreTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -5,12 +5,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::{KvError, Router};
+use bytes::Bytes;
+use flotilla_kv::{FallibleStream, KvError, Router};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{Job, JobId, JobRunner, Jobs, NewJob};
 use flotilla_system::repair::REPAIR_SERVICES;
-use flotilla_system::{RangeIds, SystemError, records};
-use flotilla_types::budget::Budget;
+use flotilla_system::{SystemError, records};
 use flotilla_types::{ClusterId, ClusterVersion, KeySpan, Limits, RequestId, Timestamp, keys};
 
 use crate::collection::{Collection, format_time};
@@ -20,10 +20,9 @@ use crate::payload::{BACKUP, BackupMode, RESTORE, RestoreWork, VERIFY, VerifySco
 use crate::repair::RepairJob;
 use crate::restore::RestoreJob;
 use crate::verify::VerifyJob;
-use crate::workers::WorkerPool;
 use crate::{
-    BackupConfig, BackupId, BackupLocation, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions, Schedules,
-    SqlCatalog, StorageProvider, access, schedule,
+    BackupConfig, BackupId, BackupLocation, BackupServices, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions,
+    Schedules, access, schedule, tasks,
 };
 
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(2);
@@ -52,13 +51,10 @@ impl Backups {
         jobs: Jobs,
         events: EventLog,
         cluster: ClusterId,
-        storage: Arc<dyn StorageProvider>,
-        sql: Arc<dyn SqlCatalog>,
+        services: BackupServices,
         config: BackupConfig,
     ) -> Self {
-        let (cluster, node, range_ids) = (cluster.to_string(), events.node(), RangeIds::default());
-        let (workers, metadata) = (WorkerPool::new(config.workers), Budget::new(config.metadata_bytes));
-        let env = Environment { router, cluster, node, storage, sql, range_ids, config, workers, metadata };
+        let env = Environment::new(router, cluster, events.node(), services, config);
         Self { env: Arc::new(env), jobs, events }
     }
 
@@ -74,6 +70,13 @@ impl Backups {
         runner.register(RESTORE, RestoreJob(Arc::clone(&self.env)));
         runner.register(VERIFY, VerifyJob(Arc::clone(&self.env)));
         runner.register(REPAIR_SERVICES, RepairJob(Arc::clone(&self.env)));
+    }
+
+    /// Runs a request that the owner of a job has passed to [`BackupPeers::call`](crate::BackupPeers::call), for as
+    /// long as the caller polls the responses.
+    #[must_use]
+    pub fn serve(&self, request: Bytes) -> FallibleStream<'_, Bytes> {
+        tasks::serve(&self.env, request)
     }
 
     /// Starts a backup of the cluster. It includes all writes that were acknowledged before this call.

@@ -70,7 +70,7 @@ pub struct Manifest {
     pub versions: u64,
     /// The size of the data files after compression, in bytes.
     pub bytes: u64,
-    /// The last index file. `None` until the job's first checkpoint with data.
+    /// The last index file. `None` until the job has begun to export.
     pub(crate) index: Option<FileRef>,
 }
 

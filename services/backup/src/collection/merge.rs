@@ -36,7 +36,7 @@ pub(crate) struct BackupView {
     pub(crate) files: Vec<DataFile>,
     /// The number of backups in the chain.
     pub(crate) backups: usize,
-    /// The id of the cluster that was backed up.
+    /// The id of the cluster that was backed up. Empty in the view of a task.
     pub(crate) cluster: String,
     /// The time as of which the view shows the rows.
     pub(crate) at: Timestamp,
@@ -65,6 +65,18 @@ impl BackupView {
         }
         view.files.sort_by(|a, b| a.keys.cmp(&b.keys));
         Ok(view)
+    }
+
+    /// Returns the part of another node's view that a task needs. The caller accounts for the memory of `files`.
+    pub(crate) fn of_task(
+        collection: Collection,
+        files: Vec<DataFile>,
+        backups: usize,
+        at: Timestamp,
+        budget: &Budget,
+    ) -> Self {
+        let memory = budget.share(&Consumer::Node).reservation();
+        Self { collection, files, backups, cluster: String::new(), at, memory }
     }
 
     /// Reserves `bytes` more for as long as the view exists. Fails if the node's restores have too little memory.

@@ -284,6 +284,11 @@ impl Collection {
         self.decode_json(&file.path, &self.read_checked(file).await?)
     }
 
+    /// Fails unless this node finds the index file `file`, and can decrypt it.
+    pub(crate) async fn check_index_file(&self, file: &FileRef) -> Result<()> {
+        self.index_file(file).await.map(drop)
+    }
+
     pub(crate) async fn index(&self, manifest: &Manifest) -> Result<Index> {
         let (mut index, mut next) = (Index::default(), manifest.index.clone());
         while let Some(file) = next {
@@ -357,22 +362,23 @@ impl Collection {
         Ok(Some(DataFile { file, keys, versions: versions.len() as u64 }))
     }
 
-    /// Writes an index file of `entries`, and adds it to the manifest of an unfinished backup.
+    /// Writes an index file of `entries`, adds it to the manifest of an unfinished backup, and returns it.
     pub(crate) async fn append_index(
         &self,
         manifest: &mut Manifest,
         name: RequestId,
         entries: Vec<IndexEntry>,
-    ) -> Result<()> {
+    ) -> Result<FileRef> {
         let index = IndexFile { previous: manifest.index.clone(), entries };
         let path = format!("{}/{name}.index", data_directory(manifest.id));
-        manifest.index = Some(self.write(path, to_json(&index)).await?);
+        let file = self.write(path, to_json(&index)).await?;
+        manifest.index = Some(file.clone());
         for data in index.entries.iter().filter_map(|entry| entry.data.as_ref()) {
             manifest.files += 1;
             manifest.versions += data.versions;
             manifest.bytes += data.file.bytes;
         }
-        Ok(())
+        Ok(file)
     }
 
     /// Deletes the files that interrupted attempts left behind, checks that all others exist, and writes the manifest.

@@ -1,13 +1,14 @@
 //! The job that takes a backup.
 //!
 //! 1. It checks the collection, chooses the backup's start and end, and sets a protected timestamp at the start.
-//! 2. It exports several ranges at a time. Its checkpoint is the manifest so far.
+//! 2. Each node exports the ranges that it leads, and the job indexes the files. Its checkpoint is the manifest so
+//!    far.
 //! 3. It writes the manifest. From just before this step, the job cannot be cancelled.
 //! 4. For a schedule, it protects the start of the next backup, and deletes expired ones.
 //!
 //! All ranges are read at the same timestamps, so a backup holds each transaction completely or not at all.
 
-mod export;
+mod spans;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +19,15 @@ use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate, counted};
 use flotilla_system::repair::{REPAIR_SERVICES, REPAIR_SQL};
 use flotilla_system::{SystemError, nodes};
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryFutureExt};
+use futures::{StreamExt, TryFutureExt, stream};
 use serde::{Deserialize, Serialize};
 
-use self::export::Exporter;
 use crate::abandoned::release_abandoned_ranges;
 use crate::collection::{Collection, format_time};
 use crate::environment::Environment;
 use crate::payload::{BackupMode, Payload};
 use crate::protection::{self, Owner};
-use crate::throttle::Throttle;
+use crate::tasks::{Dispatcher, Export, Work};
 use crate::{BackupId, Manifest, Result, access, loading, schedule};
 
 /// Limits how long a paused job can block MVCC garbage collection. The job fails if it is resumed too late.
@@ -39,8 +39,8 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     manifest: Manifest,
-    /// The number of finished export tasks, for the progress report.
-    tasks_done: usize,
+    /// The number of exported spans, for the progress report.
+    spans_done: usize,
     is_exported: bool,
 }
 
@@ -91,7 +91,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
             let (collection, unchecked) = access::open_for_writing(env, &location, is_incremental).await?;
             loading::remove_abandoned(env, context).await?;
             let manifest = plan(env, job, &collection, &mode).await?;
-            let checkpoint = Checkpoint { manifest, tasks_done: 0, is_exported: false };
+            let checkpoint = Checkpoint { manifest, spans_done: 0, is_exported: false };
             context.update(JobUpdate::default().checkpoint(&checkpoint)?.progress(0.0, "exporting")).await?;
             (collection, unchecked, checkpoint)
         }
@@ -229,20 +229,26 @@ async fn export(
     checkpoint: &mut Checkpoint,
 ) -> Result<()> {
     let Manifest { id: end, start, .. } = checkpoint.manifest;
-    let throttle = &Throttle::new(env).await?;
-    let exporter = Exporter { env, collection, throttle, start, end };
     env.router.wait_for(end.timestamp(), env.deadline()).await?;
-    let tasks = exporter.remaining_tasks(&checkpoint.manifest).await?;
-    let workers = env.workers.take(context, throttle.settings().backup_concurrency as usize).await?;
-    let total = checkpoint.tasks_done + tasks.len();
-    let (mut results, mut is_checkpoint_due) = (exporter.run(tasks, workers.count()), env.checkpoint_timer());
+    let (layers, spans): (Vec<_>, Vec<_>) =
+        spans::remaining(env, collection, &checkpoint.manifest).await?.into_iter().unzip();
+    let total = checkpoint.spans_done + spans.iter().map(Vec::len).sum::<usize>();
+    // A new index file serves as the probe. Unlike a file in `probes`, it is encrypted and needs no clean-up.
+    let probe = collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, Vec::new()).await?;
+    let work = |layer| Work::Export(Export { layer, start, end, probe: probe.clone() });
+    let (job, works) = (context.job().id, layers.into_iter().map(work).collect::<Vec<_>>());
+    let mut streams = Vec::new();
+    for (work, spans) in works.iter().zip(spans) {
+        streams.push(Dispatcher { env, job, collection, work, files: &[] }.run(spans));
+    }
+    let (mut results, mut is_checkpoint_due) = (stream::iter(streams).flatten().boxed(), env.checkpoint_timer());
     while !checkpoint.is_exported {
         let (mut entries, mut outcome) = (Vec::new(), Ok(()));
         while outcome.is_ok() && !checkpoint.is_exported && (entries.is_empty() || !is_checkpoint_due()) {
             match results.next().await {
-                Some(Ok((entry, ends_task))) => {
-                    entries.push(entry);
-                    checkpoint.tasks_done += usize::from(ends_task);
+                Some(Ok(progress)) => {
+                    checkpoint.spans_done += usize::from(progress.is_last());
+                    entries.extend(progress.entry);
                 }
                 Some(Err(error)) if entries.is_empty() => return Err(error),
                 // Store the finished files first, so that the job advances even if errors are frequent.
@@ -256,7 +262,7 @@ async fn export(
         collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, entries).await?;
         let status = format!("exporting: {} written", ByteSize(checkpoint.manifest.bytes));
         let update = JobUpdate::default().checkpoint(checkpoint)?;
-        let update = update.progress(checkpoint.tasks_done as f64 / total as f64, status);
+        let update = update.progress(checkpoint.spans_done as f64 / total as f64, status);
         if checkpoint.is_exported {
             let (manifest, update) = (&checkpoint.manifest, &update.forbid_cancel());
             let record = |txn| async move { access::record_backup(&txn, manifest).await.map(|()| update.clone()) };
@@ -265,7 +271,6 @@ async fn export(
             context.update(update).await?;
         }
         outcome?;
-        throttle.reload_settings().await?;
     }
     Ok(())
 }

@@ -6,8 +6,8 @@ use flotilla_system::jobs::JobId;
 use flotilla_types::{Key, KeySpan, RestorePhase, RestoreState, Row};
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::Result;
 use crate::environment::Environment;
+use crate::{Result, tasks};
 
 /// The number of ranges that are changed or searched at a time.
 const CONCURRENT_RANGES: usize = 16;
@@ -17,12 +17,6 @@ pub(super) struct Destination<'a> {
     pub(super) env: &'a Environment,
     pub(super) job: JobId,
     pub(super) spans: Vec<KeySpan>,
-}
-
-/// Makes a range start at `key`.
-pub(super) async fn split(env: &Environment, key: &Key) -> Result<()> {
-    let right = env.range_ids.next(&env.router, env.deadline()).await?;
-    Ok(env.router.split(&key.detached(), right, env.deadline()).await.map(drop)?)
 }
 
 fn require_empty(rows: &[Row]) -> Result<()> {
@@ -74,8 +68,8 @@ impl Destination<'_> {
     /// Splits at both ends of each span, because only whole ranges can be offline.
     pub(super) async fn split_off(&self) -> Result<()> {
         for span in &self.spans {
-            split(self.env, &span.start).await?;
-            split(self.env, &span.end).await?;
+            self.env.split(&span.start).await?;
+            self.env.split(&span.end).await?;
         }
         Ok(())
     }
@@ -88,6 +82,22 @@ impl Destination<'_> {
             require_empty(&page.rows).map(|()| page.resume)
         })
         .await
+    }
+
+    /// Starts a range at each of the ascending `keys`, and spreads the ranges over the cluster while they are empty.
+    pub(super) async fn split_and_scatter(&self, keys: &[Key]) -> Result<()> {
+        // From right to left, each split is one of the same range, which has a leader already.
+        for key in keys.iter().rev() {
+            self.env.split(key).await?;
+        }
+        for span in &self.spans {
+            if keys.iter().any(|key| span.contains(key))
+                && let Err(error) = tasks::scatter(self.env, span.clone()).await
+            {
+                tracing::warn!(%span, %error, "cannot scatter the ranges of a restore, which may therefore be slower");
+            }
+        }
+        Ok(())
     }
 
     /// Stops all further loading, also by a former owner of the job, and deletes all keys.

@@ -10,13 +10,14 @@
 //! earlier stage, so a former owner of the job can do no harm.
 
 mod destination;
-mod load;
+mod partitions;
 mod plan;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_kv::KvError;
 use flotilla_placement::PolicySet;
 use flotilla_system::events::Event;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate, counted};
@@ -24,19 +25,17 @@ use flotilla_system::repair::{Finding, Step};
 use flotilla_system::{SystemError, auth, policies, records};
 use flotilla_types::{KeySpan, Timestamp, rounded};
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use futures::{TryFutureExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::destination::Destination;
-use self::load::{EphemeralVersions, Loader};
 use self::plan::Plan;
 use crate::abandoned::release_abandoned_ranges;
 use crate::collection::{BackupView, format_time};
 use crate::environment::Environment;
 use crate::payload::{Payload, RestoreWork};
-use crate::throttle::Throttle;
-use crate::workers::Workers;
+use crate::tasks::{Dispatcher, Load, Work};
 use crate::{RestoreTarget, Result, SqlPlan, SqlSource, access, loading};
 
 /// The share of the reported progress that the verification takes.
@@ -48,9 +47,9 @@ const CLOCK_WAIT_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Stage {
-    /// Checks the files, so that damage is found before anything is written.
-    Verifying { files_done: usize },
-    /// Takes the destination offline. Until that has succeeded, any keys there belong to clients.
+    /// Checks the files, so that damage is found before anything is written. `remaining` is as in `Loading`.
+    Verifying { remaining: Vec<KeySpan> },
+    /// Takes the destination offline, and scatters it. Until it is offline, any keys there belong to clients.
     TakingOffline,
     /// Writes the rows. `remaining` holds the keys of the backup that each partition has yet to load.
     Loading { remaining: Vec<KeySpan> },
@@ -192,8 +191,6 @@ struct Metadata {
     sql: Option<SqlSource>,
     users: Option<Bytes>,
     policies: Option<PolicySet>,
-    /// The versions that coordination sessions owned. The restore skips them.
-    ephemeral_versions: EphemeralVersions,
     /// The spans that another restore was loading.
     incomplete_spans: Vec<KeySpan>,
 }
@@ -208,7 +205,6 @@ impl Metadata {
         }
         if table.is_none() {
             metadata.incomplete_spans = loading::incomplete_spans(view).await?;
-            metadata.ephemeral_versions = EphemeralVersions::read(view).await?;
         }
         if is_cluster || table.is_some() {
             let own_as_of = (table.is_some() && view.cluster == env.cluster).then_some(view.at);
@@ -219,17 +215,21 @@ impl Metadata {
     }
 }
 
+fn partitions_of(env: &Environment, view: &BackupView, concurrency: usize) -> Vec<KeySpan> {
+    partitions::divide(&view.files, env.peers.reachable().len() + 1, concurrency)
+}
+
 /// One owner's attempt to run the stages before [`Stage::BringingOnline`].
 struct Restore<'a> {
     env: &'a Environment,
     context: &'a JobContext,
     target: &'a RestoreTarget,
-    /// Lists only the files that `plan` reads.
+    /// Lists only the files that `plan` reads, and those that list the keys of sessions.
     view: BackupView,
     metadata: Metadata,
     plan: Plan,
-    throttle: Throttle<'a>,
-    workers: Workers,
+    /// The value of `backup.concurrency`.
+    concurrency: usize,
     checkpoint: Checkpoint,
 }
 
@@ -241,8 +241,8 @@ impl<'a> Restore<'a> {
         target: &'a RestoreTarget,
         stored: Option<Checkpoint>,
     ) -> Result<Self> {
-        let throttle = Throttle::new(env).await?;
-        let workers = env.workers.take(context, throttle.settings().backup_concurrency as usize).await?;
+        let concurrency = env.reload_settings().await?.backup_concurrency as usize;
+        let _worker = env.workers.take(context, 1).await?;
         let metadata = Metadata::read(env, &mut view, target).await?;
         let first_sql_id = match (&stored, &metadata.sql) {
             (Some(stored), _) => stored.first_sql_id,
@@ -252,9 +252,10 @@ impl<'a> Restore<'a> {
         let sql = metadata.sql.as_ref().zip(first_sql_id);
         let mut plan = Plan::new(target, sql.map_or(Ok(SqlPlan::default()), |(source, id)| env.sql.plan(source, id))?);
         let notes = plan.exclude_incomplete(&metadata.incomplete_spans);
-        view.files.retain(|file| plan.reads(&file.keys));
+        let sessions = target.has_session_keys().then(flotilla_coordination::ownership_span);
+        view.files.retain(|file| plan.keys.reads(&file.keys) || sessions.iter().any(|span| span.overlaps(&file.keys)));
         let checkpoint = stored.unwrap_or_else(|| Checkpoint {
-            stage: Stage::Verifying { files_done: 0 },
+            stage: Stage::Verifying { remaining: partitions_of(env, &view, concurrency) },
             destinations: plan.destinations.clone(),
             first_sql_id,
             began: records::now(&env.router),
@@ -262,14 +263,14 @@ impl<'a> Restore<'a> {
             sequences: None,
             notes,
         });
-        Ok(Self { env, context, target, view, metadata, plan, throttle, workers, checkpoint })
+        Ok(Self { env, context, target, view, metadata, plan, concurrency, checkpoint })
     }
 
     /// Runs the remaining stages, each of which ends by storing the next. Returns the last checkpoint.
     async fn run(mut self) -> Result<Checkpoint> {
         loop {
             match self.checkpoint.stage.clone() {
-                Stage::Verifying { files_done } => self.verify(files_done).await?,
+                Stage::Verifying { remaining } => self.verify(remaining).await?,
                 Stage::TakingOffline => self.take_offline().await?,
                 Stage::Loading { remaining } => {
                     self.load(remaining).await?;
@@ -287,51 +288,68 @@ impl<'a> Restore<'a> {
         self.context.update(self.checkpoint.advanced(stage, Vec::new())?.progress(fraction, status)).await
     }
 
-    async fn verify(&self, mut files_done: usize) -> Result<()> {
-        let destination = self.checkpoint.destination(self.env, self.context);
-        destination.check_empty().await?;
-        let BackupView { collection, files, .. } = &self.view;
-        // A checksum alone would not reveal tampering.
-        let reads = stream::iter(files_done..files.len()).map(|index| collection.versions(&files[index]).map_ok(drop));
-        let (mut reads, mut is_checkpoint_due) = (reads.buffered(self.workers.count()), self.env.checkpoint_timer());
-        while reads.try_next().await?.is_some() {
-            files_done += 1;
-            if is_checkpoint_due() {
-                let fraction = VERIFY_FRACTION * files_done as f64 / files.len() as f64;
-                self.store(Stage::Verifying { files_done }, fraction, "verifying the backup").await?;
+    /// Lets the nodes do `work` on the `remaining` partitions, and stores the progress from time to time.
+    async fn dispatch(&mut self, work: &Work, mut remaining: Vec<KeySpan>) -> Result<()> {
+        let (env, job, BackupView { collection, files, .. }) = (self.env, self.context.job().id, &self.view);
+        let mut reports = Dispatcher { env, job, collection, work, files }.run(remaining.clone());
+        let mut is_checkpoint_due = env.checkpoint_timer();
+        while let Some(progress) = reports.try_next().await? {
+            remaining[progress.number] = progress.rest;
+            self.checkpoint.rows += progress.rows;
+            if !is_checkpoint_due() {
+                continue;
+            }
+            let remaining: Vec<_> = remaining.iter().filter(|span| span.start < span.end).cloned().collect();
+            let done = partitions::fraction_done(files, &remaining);
+            if matches!(work, Work::Verify) {
+                self.store(Stage::Verifying { remaining }, VERIFY_FRACTION * done, "verifying the backup").await?;
+            } else {
+                let status = format!("loading: {} keys written", self.checkpoint.rows);
+                let fraction = VERIFY_FRACTION + (1.0 - VERIFY_FRACTION) * done;
+                self.store(Stage::Loading { remaining }, fraction, status).await?;
             }
         }
+        Ok(())
+    }
+
+    async fn verify(&mut self, remaining: Vec<KeySpan>) -> Result<()> {
+        let destination = self.checkpoint.destination(self.env, self.context);
+        destination.check_empty().await?;
+        self.dispatch(&Work::Verify, remaining).await?;
         // Split before storing `TakingOffline`: a rollback fences only ranges that lie entirely inside the destination.
         destination.split_off().await?;
         self.store(Stage::TakingOffline, VERIFY_FRACTION, "taking the destination offline").await
     }
 
     async fn take_offline(&self) -> Result<()> {
-        self.checkpoint.destination(self.env, self.context).take_offline().await?;
+        let destination = self.checkpoint.destination(self.env, self.context);
+        match destination.take_offline().await {
+            // The splits at the ends of the destination expire, so a long pause can have let its ranges merge with
+            // their neighbours. A former owner must not split again, because the rollback has not fenced those ranges.
+            Err(SystemError::Kv(KvError::Invalid { .. })) => {
+                self.context.stored_checkpoint::<Checkpoint>().await?;
+                destination.split_off().await?;
+                destination.take_offline().await?;
+            }
+            result => result?,
+        }
         loading::begin(self.context, &self.checkpoint.destinations).await?;
-        let remaining = load::partitions(&self.view, self.workers.count());
+        let remaining = partitions_of(self.env, &self.view, self.concurrency);
+        let starts: Vec<_> = remaining.iter().filter_map(|span| self.plan.keys.first_destination(span)).collect();
+        // The first partition has the range with which the destination starts.
+        destination.split_and_scatter(starts.get(1..).unwrap_or_default()).await?;
         self.store(Stage::Loading { remaining }, VERIFY_FRACTION, "loading").await
     }
 
-    async fn load(&mut self, mut remaining: Vec<KeySpan>) -> Result<()> {
-        let (env, view, plan, throttle) = (self.env, &self.view, &self.plan, &self.throttle);
-        let (job, ephemeral_versions) = (self.context.job().id, &self.metadata.ephemeral_versions);
-        let began = Timestamp::from_wall(self.checkpoint.began);
-        let loader = Loader { env, job, began, view, plan, throttle, ephemeral_versions };
-        let mut reports = loader.run(&remaining, self.workers.count());
-        let mut is_checkpoint_due = env.checkpoint_timer();
-        while let Some(loaded) = reports.try_next().await? {
-            remaining[loaded.partition].start = loaded.up_to;
-            self.checkpoint.rows += loaded.rows;
-            if is_checkpoint_due() {
-                let left = view.files.iter().filter(|file| remaining.iter().any(|span| span.overlaps(&file.keys)));
-                let fraction = 1.0 - (1.0 - VERIFY_FRACTION) * left.count() as f64 / view.files.len() as f64;
-                let status = format!("loading: {} keys written", self.checkpoint.rows);
-                self.store(Stage::Loading { remaining: remaining.clone() }, fraction, status).await?;
-                throttle.reload_settings().await?;
-            }
-        }
-        Ok(())
+    async fn load(&mut self, remaining: Vec<KeySpan>) -> Result<()> {
+        let load = Load {
+            keys: self.plan.keys.clone(),
+            at: self.view.at,
+            began: Timestamp::from_wall(self.checkpoint.began),
+            backups: self.view.backups,
+            has_session_keys: self.target.has_session_keys(),
+        };
+        self.dispatch(&Work::Load(load), remaining).await
     }
 
     /// Fails if the restore of a span has loaded no key. Its prefix or time is probably mistyped, and success would

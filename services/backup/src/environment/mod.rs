@@ -1,20 +1,28 @@
 //! The services and limits that all jobs of this crate use.
 
+mod throttle;
+mod workers;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_system::RangeIds;
-use flotilla_types::NodeId;
+use flotilla_system::placement::PlacementHandle;
+use flotilla_system::settings::{self, ClusterSettings};
+use flotilla_system::{RangeIds, records};
 use flotilla_types::budget::Budget;
+use flotilla_types::{ClusterId, Key, NodeId, SplitExpiry, Timestamp};
 
-use crate::workers::WorkerPool;
-use crate::{SqlCatalog, StorageProvider};
+use self::throttle::Throttle;
+pub(crate) use self::workers::WorkerPool;
+use crate::{BackupPeers, Result, SqlCatalog, StorageProvider};
 
 /// Time limit for one step of a job. The job runner repeats a job from its checkpoint after a timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// An estimate of a worker's memory: a file in its several encodings, or the files and rows that a restore merges.
 const WORKER_BYTES: usize = 32 << 20;
+/// How long a restore's splits are kept from merges. It need only last until the ranges are offline, which also does.
+const SPLIT_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The sizes and intervals of jobs. Operators use the cluster settings `backup.*` instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,21 +50,68 @@ impl BackupConfig {
     }
 }
 
+/// What a node provides to its backups and restores.
+pub struct BackupServices {
+    /// Opens the directories and buckets that hold backups.
+    pub storage: Arc<dyn StorageProvider>,
+    /// Reaches the other nodes.
+    pub peers: Arc<dyn BackupPeers>,
+    /// Creates the SQL objects of a restore.
+    pub sql: Arc<dyn SqlCatalog>,
+    /// Scatters ranges while this node runs the placement driver. `None` in a simulated cluster that has no driver.
+    pub placement: Option<PlacementHandle>,
+}
+
 /// One node's access to the cluster and to the storage of backups.
 pub(crate) struct Environment {
     pub(crate) router: Router,
     pub(crate) cluster: String,
     pub(crate) node: NodeId,
     pub(crate) storage: Arc<dyn StorageProvider>,
+    pub(crate) peers: Arc<dyn BackupPeers>,
     pub(crate) sql: Arc<dyn SqlCatalog>,
-    pub(crate) range_ids: RangeIds,
+    pub(crate) placement: Option<PlacementHandle>,
+    range_ids: RangeIds,
     pub(crate) config: BackupConfig,
     pub(crate) workers: WorkerPool,
+    throttle: Throttle,
     /// Has the limit [`BackupConfig::metadata_bytes`].
     pub(crate) metadata: Budget,
 }
 
 impl Environment {
+    pub(crate) fn new(
+        router: Router,
+        cluster: ClusterId,
+        node: NodeId,
+        services: BackupServices,
+        config: BackupConfig,
+    ) -> Self {
+        let BackupServices { storage, peers, sql, placement } = services;
+        let (cluster, range_ids, throttle) = (cluster.to_string(), RangeIds::default(), Throttle::default());
+        let (workers, metadata) = (WorkerPool::new(config.workers), Budget::new(config.metadata_bytes));
+        Self { router, cluster, node, storage, peers, sql, placement, range_ids, config, workers, throttle, metadata }
+    }
+
+    /// Reads the cluster settings, and applies them to [`Self::pause`].
+    pub(crate) async fn reload_settings(&self) -> Result<ClusterSettings> {
+        let settings = settings::read(&self.router, self.deadline()).await?;
+        self.throttle.configure(settings);
+        Ok(settings)
+    }
+
+    /// Pauses a worker for `bytes` of data, which took `read_time` to read from the cluster.
+    pub(crate) async fn pause(&self, bytes: usize, read_time: Duration) {
+        self.router.clock().sleep(self.throttle.pause(bytes, read_time, self.mono())).await;
+    }
+
+    /// Makes a range start at `key`, for a restore.
+    pub(crate) async fn split(&self, key: &Key) -> Result<()> {
+        let right = self.range_ids.next(&self.router, self.deadline()).await?;
+        let expiry = SplitExpiry::after(Timestamp::from_wall(records::now(&self.router)), SPLIT_LIFETIME);
+        Ok(self.router.split_until(&key.detached(), right, expiry, self.deadline()).await.map(drop)?)
+    }
+
     pub(crate) fn mono(&self) -> Duration {
         self.router.clock().mono()
     }

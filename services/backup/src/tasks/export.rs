@@ -1,0 +1,110 @@
+//! Reads versions from the ranges, and writes them to data files.
+
+use flotilla_kv::{ChangeScan, ScanRequest};
+use flotilla_system::auth;
+use flotilla_types::{Change, Key, KeySpan, Row, WorkClass};
+
+use super::message::{Export, Progress, Reporter, Spans};
+use crate::Result;
+use crate::collection::{Collection, IndexEntry, Layer, Version};
+use crate::environment::Environment;
+
+/// The position within a span.
+enum Cursor {
+    /// The remaining keys.
+    Snapshot(KeySpan),
+    Changes(ChangeScan),
+}
+
+impl Cursor {
+    /// Returns the first key that has not been read completely. It may lie beyond the span.
+    const fn position(&self) -> &Key {
+        match self {
+            Self::Snapshot(rest) => &rest.start,
+            Self::Changes(scan) => scan.position(),
+        }
+    }
+}
+
+/// Exports `spans`, and reports each file once it is durable.
+pub(super) async fn run(
+    env: &Environment,
+    collection: &Collection,
+    work: &Export,
+    spans: Spans,
+    mut reporter: Reporter,
+) -> Result<()> {
+    env.reload_settings().await?;
+    let (exporter, mut is_reload_due) = (Exporter { env, collection, work }, env.checkpoint_timer());
+    for (number, span) in spans {
+        let mut cursor = match work.layer {
+            Layer::Snapshot => Cursor::Snapshot(span.clone()),
+            Layer::Changes => Cursor::Changes(ChangeScan::new(span.clone())),
+        };
+        while *cursor.position() < span.end {
+            let entry = Some(exporter.export_file(&span, &mut cursor).await?);
+            reporter.progress(Progress { entry, ..Progress::new(number, &span, cursor.position()) }).await?;
+            if is_reload_due() {
+                env.reload_settings().await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+struct Exporter<'a> {
+    env: &'a Environment,
+    collection: &'a Collection,
+    work: &'a Export,
+}
+
+impl Exporter<'_> {
+    /// Reads until the span ends, a file is full or a checkpoint is due, and writes the file.
+    async fn export_file(&self, span: &KeySpan, cursor: &mut Cursor) -> Result<IndexEntry> {
+        let (env, first_key) = (self.env, cursor.position().detached());
+        let (mut versions, mut bytes, mut is_checkpoint_due) = (Vec::new(), 0, env.checkpoint_timer());
+        loop {
+            let began = env.mono();
+            let page = self.read_page(cursor).await?;
+            let page_bytes = page.iter().map(Version::encoded_bytes).sum();
+            env.pause(page_bytes, env.mono() - began).await;
+            bytes += page_bytes;
+            versions.extend(page);
+            if *cursor.position() >= span.end || bytes >= env.config.file_bytes || is_checkpoint_due() {
+                break;
+            }
+        }
+        remove_token_key(&mut versions)?;
+        let data = self.collection.write_data(self.work.end, env.router.request_id()?, &versions).await?;
+        let completed = KeySpan::new(first_key, cursor.position().min(&span.end).detached()).ok();
+        Ok(IndexEntry { layer: self.work.layer, completed, data })
+    }
+
+    async fn read_page(&self, cursor: &mut Cursor) -> Result<Vec<Version>> {
+        let (router, start) = (&self.env.router.in_class(WorkClass::Background), self.work.start.timestamp());
+        match cursor {
+            Cursor::Snapshot(rest) => {
+                let (span, bytes_max) = (rest.clone(), self.env.config.batch_bytes as u64);
+                let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max, at: Some(start) };
+                let chunk = router.scan(request, self.env.deadline()).await?;
+                rest.start = chunk.resume.unwrap_or_else(|| rest.end.clone());
+                let version = |Row { key, value, timestamp }| Version { key, timestamp, value: Some(value) };
+                Ok(chunk.rows.into_iter().map(version).collect())
+            }
+            Cursor::Changes(scan) => {
+                let (changes, _) = scan.next_page(router, start, self.work.end.timestamp()).await?;
+                let version = |Change { key, value, timestamp, .. }| Version { key, timestamp, value };
+                Ok(changes.into_iter().map(version).collect())
+            }
+        }
+    }
+}
+
+/// Removes the key that signs tokens. Otherwise, read access to a backup would be enough to forge a login.
+fn remove_token_key(versions: &mut [Version]) -> Result<()> {
+    let users = auth::catalog_key();
+    for version in versions.iter_mut().filter(|version| version.key == users) {
+        version.value = version.value.as_deref().map(auth::export).transpose()?;
+    }
+    Ok(())
+}
