@@ -48,7 +48,7 @@ mod spill;
 mod value;
 mod watch;
 
-pub use catalog::role_dependents;
+pub use catalog::{CatalogTotals, role_dependents};
 pub use codec::data_span;
 pub use context::{Login, ReleaseThread, SpillDisk};
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};

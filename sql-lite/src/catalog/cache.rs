@@ -2,17 +2,18 @@
 //!
 //! The cache is read again only while statements use it, so an idle node sends nothing. Shortly before it expires, a
 //! background task renews it, so a busy node's statements do not wait. Each commit lists the descriptors that it has
-//! changed, so a node that is only a few versions behind reads only those.
+//! changed, so a node reads only those, unless it is so far behind that a scan is cheaper. Even then it decodes only
+//! those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::{IdAllocator, nodes};
-use flotilla_types::{Key, Purpose, Timestamp};
+use flotilla_types::{Key, Purpose, Row, Timestamp};
 use futures::future::{join, try_join_all};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
@@ -31,10 +32,26 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of object ids and of row ids that a node reserves at a time.
 const ID_BLOCK: u64 = 64;
 const ROW_ID_BLOCK: u64 = 1 << 16;
-/// Maximum number of descriptors that a node reads one by one. After larger changes, it scans all of them.
+/// Maximum number of ids in the list of one version. After a larger change, nodes scan all descriptors.
 pub(super) const CHANGED_IDS_MAX: usize = 64;
 /// Maximum number of versions whose changes a node looks up. It must be below the 256 that are stored.
-const VERSIONS_BEHIND_MAX: u64 = 32;
+const VERSIONS_BEHIND_MAX: u64 = 255;
+/// The number of descriptors whose scan costs about as much as the read of a single one.
+const SCANNED_PER_READ: usize = 8;
+const CONCURRENT_READS: usize = 64;
+/// Time for which a read of the past tries to find the changes since then. A follower may be unable to list them.
+const LATER_CHANGES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The work that a node has done on the catalog since it started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CatalogTotals {
+    /// The number of stored descriptors that were read.
+    pub descriptors_read: u64,
+    /// The number of those that the node did not have yet, and decoded.
+    pub descriptors_decoded: u64,
+    /// The number of rows about relations that were built for `pg_catalog` and `information_schema`.
+    pub rows_built: u64,
+}
 
 /// A node's access to the stored descriptors. Cloning is cheap.
 #[derive(Clone)]
@@ -60,6 +77,9 @@ struct Shared {
     applied_plan: OnceLock<String>,
     /// The result of [`nodes::tables_repaired_at`], once there is one. It too changes only with a restart.
     repaired_at: OnceLock<Timestamp>,
+    descriptors_read: AtomicU64,
+    descriptors_decoded: AtomicU64,
+    rows_built: AtomicU64,
 }
 
 /// One version of the catalog, and the timestamps at which it is known to be the current one.
@@ -90,6 +110,9 @@ impl Catalog {
             has_checked_counters: AtomicBool::new(false),
             applied_plan: OnceLock::new(),
             repaired_at: OnceLock::new(),
+            descriptors_read: AtomicU64::new(0),
+            descriptors_decoded: AtomicU64::new(0),
+            rows_built: AtomicU64::new(0),
             ids: IdAllocator::new(keys::id_counter(), 0, ID_BLOCK),
             row_ids: IdAllocator::new(keys::row_id_counter(), 0, ROW_ID_BLOCK),
         }))
@@ -105,6 +128,19 @@ impl Catalog {
 
     pub(crate) fn statistics(&self) -> &NodeStatistics {
         &self.0.statistics
+    }
+
+    pub(crate) fn totals(&self) -> CatalogTotals {
+        let Shared { descriptors_read, descriptors_decoded, rows_built, .. } = &*self.0;
+        let [descriptors_read, descriptors_decoded, rows_built] =
+            [descriptors_read, descriptors_decoded, rows_built].map(|count| count.load(Ordering::Relaxed));
+        CatalogTotals { descriptors_read, descriptors_decoded, rows_built }
+    }
+
+    /// Adds to [`CatalogTotals::rows_built`].
+    pub(crate) fn count_built_rows(&self, rows: usize) {
+        self.0.rows_built.fetch_add(rows as u64, Ordering::Relaxed);
+        ::metrics::counter!("flotilla_sql_catalog_rows_total").increment(rows as u64);
     }
 
     pub(super) fn locks(&self) -> &NodeLocks {
@@ -222,14 +258,14 @@ impl Catalog {
     /// Returns the descriptors of version `number`, which is the current one at timestamp `at`. They share the memory
     /// of those that the cached version has too.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        let cached = self.0.cached.lock().as_ref().map(|cached| (cached.number, cached.snapshot.clone()));
-        let (cached_number, mut snapshot) = match cached {
-            Some((cached, snapshot)) if cached == number => return Ok(snapshot),
+        let cached = self.0.cached.lock().clone();
+        let mut snapshot = match &cached {
+            Some(cached) if cached.number == number => return Ok(cached.snapshot.clone()),
             _ if number == 0 => return Ok(Snapshot::initial()),
-            Some((cached, snapshot)) => (Some(cached), snapshot),
-            None => (None, Snapshot::default()),
+            Some(cached) => cached.snapshot.clone(),
+            None => Snapshot::default(),
         };
-        let is_old = cached_number.is_some_and(|cached| number < cached);
+        let is_old = cached.as_ref().is_some_and(|cached| number < cached.number);
         let reserve = |descriptor: &Descriptor| {
             let (memory, bytes) = (&self.0.memory, descriptor.size_bytes());
             if is_old {
@@ -237,8 +273,22 @@ impl Catalog {
             }
             Ok(memory.charge_current_descriptor(&descriptor.header().owner, bytes))
         };
-        let update = |snapshot: &mut Snapshot, value: &[u8]| -> Result<Oid> {
-            let descriptor: Descriptor = keys::decode(value)?;
+        // The cached version is the current one at `valid_from`. It has a row if that was written by then, and if no
+        // version after `number` has replaced it.
+        let is_cached = |row: &Row, id: &Oid| {
+            cached.as_ref().is_some_and(|cached| {
+                row.timestamp <= cached.valid_from
+                    && cached.snapshot.get(*id).is_some_and(|known| known.header().version <= number)
+            })
+        };
+        let update = |snapshot: &mut Snapshot, row: &Row| -> Result<Oid> {
+            self.0.descriptors_read.fetch_add(1, Ordering::Relaxed);
+            if let Some(id) = keys::id_of(&row.key).filter(|id| is_cached(row, id)) {
+                return Ok(id);
+            }
+            self.0.descriptors_decoded.fetch_add(1, Ordering::Relaxed);
+            ::metrics::counter!("flotilla_sql_descriptors_decoded_total").increment(1);
+            let descriptor: Descriptor = keys::decode(&row.value)?;
             let id = descriptor.header().id;
             if snapshot.get(id) != Some(&descriptor) {
                 snapshot.insert(descriptor);
@@ -246,11 +296,11 @@ impl Catalog {
             }
             Ok(id)
         };
-        if let Some(ids) = self.changed_ids(cached_number, number, at, deadline).await? {
+        if let Some(ids) = self.changed_ids(cached.as_ref(), number, at, deadline).await? {
             let found = self.get_all_at(ids.iter().copied().map(keys::descriptor).collect(), at, deadline).await?;
             for (id, read) in ids.into_iter().zip(found) {
                 if let Some(row) = read.row {
-                    update(&mut snapshot, &row.value)?;
+                    update(&mut snapshot, &row)?;
                 } else {
                     snapshot.remove(id);
                 }
@@ -264,7 +314,7 @@ impl Catalog {
                 ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at: Some(at) };
             let chunk = self.router().scan(request, deadline).await?;
             for row in &chunk.rows {
-                absent.remove(&update(&mut snapshot, &row.value)?);
+                absent.remove(&update(&mut snapshot, row)?);
             }
             span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
         }
@@ -272,28 +322,43 @@ impl Catalog {
         Ok(snapshot)
     }
 
-    /// Returns the ids of the descriptors that have changed between the versions `old` and `new`, if they are few.
-    /// `new` is the current version at timestamp `at`.
+    /// Returns the ids of the descriptors in which `cached` and version `number` differ, unless a scan of all is
+    /// cheaper than reading those. `number` is the current version at timestamp `at`.
     async fn changed_ids(
         &self,
-        old: Option<u64>,
-        new: u64,
+        cached: Option<&Version>,
+        number: u64,
         at: Timestamp,
         deadline: Duration,
     ) -> Result<Option<BTreeSet<Oid>>> {
-        let Some(old) = old.filter(|old| *old < new && new - *old <= VERSIONS_BEHIND_MAX) else { return Ok(None) };
-        let lists: Vec<Key> = (old + 1..=new).map(keys::changed_ids).collect();
+        let Some(cached) = cached else { return Ok(None) };
+        let reads_max = CHANGED_IDS_MAX.max(cached.snapshot.count() / SCANNED_PER_READ);
+        if number.abs_diff(cached.number) > VERSIONS_BEHIND_MAX.min(reads_max as u64 / 2) {
+            return Ok(None);
+        }
+        let lists = if cached.number < number {
+            self.get_all_at((cached.number + 1..=number).map(keys::changed_ids).collect(), at, deadline).await?
+        } else {
+            let lists = (number + 1..=cached.number).map(keys::changed_ids).collect();
+            let deadline = deadline.min(self.router().clock().mono() + LATER_CHANGES_TIMEOUT);
+            let Ok(lists) = self.get_all_at(lists, cached.valid_from, deadline).await else { return Ok(None) };
+            lists
+        };
         let mut ids = BTreeSet::new();
-        for read in self.get_all_at(lists, at, deadline).await? {
+        for read in lists {
             let Some(row) = read.row else { return Ok(None) };
             ids.extend(keys::decode::<Vec<Oid>>(&row.value)?);
         }
-        Ok((ids.len() <= CHANGED_IDS_MAX).then_some(ids))
+        Ok((ids.len() <= reads_max).then_some(ids))
     }
 
     async fn get_all_at(&self, keys: Vec<Key>, at: Timestamp, deadline: Duration) -> Result<Vec<GetResult>> {
-        let reads: Vec<_> = keys.into_iter().map(|key| self.router().get_at(key, at, deadline)).collect();
-        Ok(try_join_all(reads).await?)
+        let mut found = Vec::new();
+        for keys in keys.chunks(CONCURRENT_READS) {
+            let reads: Vec<_> = keys.iter().map(|key| self.router().get_at(key.clone(), at, deadline)).collect();
+            found.extend(try_join_all(reads).await?);
+        }
+        Ok(found)
     }
 
     pub(crate) fn set_applied_plan(&self, plan: String) {

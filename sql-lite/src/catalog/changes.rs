@@ -154,8 +154,7 @@ impl Changes {
         let base = &self.base.snapshot;
         // Either side may have dropped or changed a relation on which the other side has added a dependency.
         dependencies::check(self.ids.iter().filter_map(|id| self.snapshot.get(*id)), base, &latest.snapshot)?;
-        let is_newer = |it: &&Descriptor| base.get(it.header().id).map(version_of) != Some(version_of(it));
-        dependencies::check(latest.snapshot.descriptors().filter(is_newer), base, &self.snapshot)?;
+        dependencies::check(latest.snapshot.changed_after(self.base.number), base, &self.snapshot)?;
         let mut snapshot = latest.snapshot.clone();
         // Remove all old versions first, so that one changed object can take the former name of another.
         self.ids.iter().for_each(|id| snapshot.remove(*id));

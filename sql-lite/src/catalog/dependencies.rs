@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use crate::error::Result;
-use crate::schema::{ColumnDefault, ColumnId, Descriptor, Index, Oid, Snapshot, StoredExpr, Table};
+use crate::schema::{ColumnId, Descriptor, Oid, Snapshot, StoredExpr, Table};
 
 /// Fails with a serialization failure if one of `dependents` has gained a reference to a relation or column that was
 /// dropped or changed incompatibly. `base` is the catalog before both schema changes, and `changed` is the catalog
@@ -42,13 +42,7 @@ fn dependencies(descriptor: &Descriptor) -> BTreeSet<(Oid, Option<ColumnId>)> {
     let mut found = BTreeSet::new();
     match descriptor {
         Descriptor::Table(table) => {
-            let defaults = table.columns.iter().filter_map(|column| match &column.default {
-                Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) => Some(expr),
-                _ => None,
-            });
-            let checks = table.checks.iter().map(|check| &check.expr);
-            let expressions = defaults.chain(checks).chain(table.indexes.iter().flat_map(Index::expressions));
-            found.extend(expressions.flat_map(StoredExpr::relations).map(|relation| (relation, None)));
+            found.extend(table.expressions().flat_map(StoredExpr::relations).map(|relation| (relation, None)));
         }
         Descriptor::View(view) => {
             for source in &view.sources {

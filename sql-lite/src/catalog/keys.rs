@@ -25,6 +25,11 @@ pub(super) fn descriptor(id: Oid) -> Key {
     key(b'd', &id.0.to_be_bytes())
 }
 
+/// Returns the id for which [`descriptor`] or [`statistics`] has returned `key`.
+pub(super) fn id_of(key: &Key) -> Option<Oid> {
+    key.as_bytes().last_chunk().map(|id| Oid(u32::from_be_bytes(*id)))
+}
+
 pub(crate) fn descriptors() -> KeySpan {
     let start = key(b'd', &[]);
     KeySpan { end: start.prefix_end(), start }

@@ -42,6 +42,7 @@ mod window;
 
 pub(crate) use self::advisory::{AdvisoryKey, AdvisoryLocks, AdvisorySavepoint};
 pub(crate) use self::cache::Catalog;
+pub use self::cache::CatalogTotals;
 pub use self::dependents::role_dependents;
 pub(crate) use self::history::DescriptorHistory;
 pub(crate) use self::locks::LockMode;

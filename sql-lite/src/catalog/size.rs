@@ -37,7 +37,7 @@ pub(super) fn check_growth(
     let budget = Budget::new(bytes_max);
     let reservation = |owner: &str| budget.share(&owner_consumer(owner)).reservation();
     let mut held = Vec::new();
-    for (owner, bytes) in bytes_by_owner(latest.descriptors()) {
+    for (owner, bytes) in latest.bytes_by_owner() {
         let mut memory = reservation(owner);
         memory.resize(bytes);
         held.push(memory);
@@ -73,7 +73,7 @@ mod tests {
     /// Creates schemas for `owner` until that is refused, and returns their number.
     fn fill(catalog: &mut Snapshot, owner: &str, is_privileged: bool) -> usize {
         let create = |_: &usize| {
-            let (id, mut changed) = (Oid(catalog.descriptors().count() as u32 + 1), catalog.clone());
+            let (id, mut changed) = (Oid(catalog.count() as u32 + 1), catalog.clone());
             let header =
                 Header { comment: Some("x".repeat(10_000)), ..Header::new(id, Oid::NONE, id.to_string(), owner) };
             changed.insert(Descriptor::Schema(Arc::new(Schema { header })));

@@ -251,7 +251,11 @@ impl Dependents {
         self.automatic.extend(sequence::owned_by(snapshot, id, None).into_iter().map(Object::Descriptor));
         self.normal.extend(snapshot.foreign_keys_to(id).map(|(child, key)| Object::part_of(child, key.id)));
         let mentions = |expr: &StoredExpr| expr.relations().any(|relation| relation == id);
-        for descriptor in snapshot.descriptors() {
+        // An index is a child of its schema, but has no descriptor.
+        let mut candidates: Vec<_> = snapshot.children(id).filter_map(|child| snapshot.get(child)).collect();
+        candidates.extend(snapshot.dependents(id));
+        candidates.sort_by_key(|descriptor| descriptor.header().id);
+        for descriptor in candidates {
             match descriptor {
                 _ if descriptor.header().parent == id => self.normal.push(Object::Descriptor(descriptor.header().id)),
                 Descriptor::View(view) if view.sources.iter().any(|source| source.relation == id) => {
@@ -277,7 +281,7 @@ impl Dependents {
         self.add_computed_columns(table, mentions);
         let reads =
             |view: &View| view.sources.iter().any(|source| source.relation == id && source.used.contains(&column));
-        for descriptor in snapshot.descriptors() {
+        for descriptor in snapshot.dependents(id) {
             if matches!(descriptor, Descriptor::View(view) if reads(view)) {
                 self.normal.push(Object::Descriptor(descriptor.header().id));
             }

@@ -112,6 +112,11 @@ impl<'a> Editor<'a> {
         Ok(storage)
     }
 
+    /// Returns whether the transaction has allocated `storage`, which therefore does not outlive a rollback.
+    pub(super) fn has_allocated(&self, relation: Oid, storage: StorageId) -> bool {
+        self.allocations.contains(&(relation, storage))
+    }
+
     /// Returns the header of a new object that the user owns.
     pub(super) async fn new_header(&self, parent: Oid, name: &str) -> Result<Header> {
         Ok(Header::new(self.allocate_oid().await?, parent, name, &*self.env().user))

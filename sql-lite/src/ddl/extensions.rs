@@ -4,18 +4,19 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::Router;
+use flotilla_kv::{KvError, Router};
 use flotilla_placement::{Member, Policy};
 use flotilla_system::auth::{ADMIN, MONITOR};
 use flotilla_system::nodes::Memberships;
 use flotilla_system::policies::{self, SetError};
-use flotilla_types::{Key, RangeDescriptor, StoreId};
+use flotilla_types::{Key, KeySpan, RangeDescriptor, SplitExpiry, StoreId};
 use futures::{StreamExt, stream};
 use pg_query::NodeEnum;
 use pg_query::protobuf::RangeVar;
 use serde_json::{Map, Value};
 
 use super::editor::Editor;
+use super::jobs::garbage;
 use super::{analyze, scan, table};
 use crate::bind::bind_table;
 use crate::codec::{IndexCodec, display_key, relation_span, storage_span};
@@ -23,7 +24,7 @@ use crate::error::{Notice, Result, Severity, SqlError, error};
 use crate::exec::Execution;
 use crate::parse::{Ast, Extension};
 use crate::schema::{IndexState, Privilege, Relation, Table};
-use crate::value::{Datum, Type, cast};
+use crate::value::{Datum, Type, cast, from_text};
 
 /// Maximum number of ranges whose leaseholders `SHOW RANGES` looks up at a time, and the time limit for each.
 const LOOKUPS_MAX: usize = 64;
@@ -40,6 +41,7 @@ pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
             ("end_key", Type::TEXT),
             ("replicas", Type::INT8.array()),
             ("leaseholder", Type::INT8),
+            ("split_enforced_until", Type::TIMESTAMPTZ),
         ]),
         Ast::Extension(Extension::CheckTable(_)) => Some(vec![
             ("index_name", Type::TEXT),
@@ -70,7 +72,10 @@ pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
 pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> Result<&'static str> {
     match statement {
         Extension::ShowRanges(name) => show_ranges(editor, name).await.map(|()| "SHOW"),
-        Extension::Split { relation, rows } => split(editor, relation, rows).await.map(|()| "ALTER TABLE"),
+        Extension::Split { relation, rows, expiration } => {
+            split(editor, relation, rows, expiration.as_deref()).await.map(|()| "ALTER TABLE")
+        }
+        Extension::Unsplit { relation, rows } => unsplit(editor, relation, rows.as_ref()).await.map(|()| "ALTER TABLE"),
         Extension::SetPolicy { table, policy } => {
             if let Err(error) = set_policy(editor, table, policy.as_deref()).await {
                 return Err(editor.txn().convert(error).await);
@@ -117,6 +122,12 @@ async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
             bound(&range.span.end),
             Datum::array(stores.into_iter().map(Datum::from).collect()),
             leaseholder.map(|store| store.0 as i64).into(),
+            match range.split_expiry {
+                _ if range.span.start < span.start => Datum::Null,
+                SplitExpiry::NONE => Datum::Null,
+                SplitExpiry::NEVER => Datum::Timestamp(i64::MAX),
+                SplitExpiry(nanos) => Datum::Timestamp((nanos / 1000) as i64),
+            },
         ]);
     }
     Ok(())
@@ -130,29 +141,85 @@ async fn leaseholder(router: &Router, range: &RangeDescriptor) -> Option<StoreId
     router.cached_leader(&key).filter(|(cached, _)| cached.range == range.range).map(|(_, store)| store)
 }
 
-/// Starts a range at each row of `query`, whose values are a prefix of the index key. A rollback does not undo this.
-async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum) -> Result<()> {
+/// Starts a range at each row of `query`, which is not merged away before `expiration`. A rollback does not undo this.
+async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum, expiration: Option<&str>) -> Result<()> {
     let (table, position) = table_and_index(editor, name)?;
-    // Ranges are never merged, so their cost to the cluster is permanent.
+    // Every range has a cost for the whole cluster.
     editor.check_admin("split a range")?;
-    let (index, router) = (&table.indexes[position], editor.txn().router());
-    let keys = bind_table(&table, editor.env())?.indexes.swap_remove(position).keys;
-    let (query, columns) = table::bind_query(editor, query)?;
-    if columns.len() > keys.len() {
-        return Err(error!(SYNTAX_ERROR, "SPLIT AT has more values than the index has key columns"));
+    let expiry = expiration.map_or(Ok(SplitExpiry::NEVER), |text| parse_expiry(editor, text))?;
+    let (router, storage) = (editor.txn().router(), table.indexes[position].storage);
+    if editor.has_allocated(table.header.id, storage) {
+        garbage::unsplit_on_rollback(editor.services, &editor.context, &table, storage).await?;
     }
-    let mut execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;
-    while let Some(rows) = execution.next_batch(1).await? {
-        let mut prefix = Vec::new();
-        for ((value, column), key) in rows.into_iter().flatten().zip(&columns).zip(&keys) {
-            prefix.push(cast(value, column.ty, key.ty, true, editor.env())?);
-        }
-        let span = IndexCodec::new(&table, index).span(&prefix, Bound::Unbounded, Bound::Unbounded)?;
-        let span = span.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))?;
+    let mut points = SplitPoints::start(editor, &table, position, query).await?;
+    while let Some(key) = points.next(editor).await? {
         let right = editor.services.range_ids.next(router, editor.txn().deadline()).await?;
-        router.split(&span.start, right, editor.txn().deadline()).await?;
+        router.split_until(&key, right, expiry, editor.txn().deadline()).await?;
     }
     Ok(())
+}
+
+/// Lets the placement driver merge away the splits at the rows of `query`, or all splits of the index.
+async fn unsplit(editor: &Editor<'_>, name: &RangeVar, query: Option<&NodeEnum>) -> Result<()> {
+    let (table, position) = table_and_index(editor, name)?;
+    editor.check_admin("unsplit a range")?;
+    let router = editor.txn().router();
+    let Some(query) = query else {
+        let span = storage_span(table.header.id, table.indexes[position].storage);
+        return Ok(router.unsplit(&span, editor.txn().deadline()).await.map(drop)?);
+    };
+    let mut points = SplitPoints::start(editor, &table, position, query).await?;
+    while let Some(key) = points.next(editor).await? {
+        router.unsplit(&KeySpan::point(key), editor.txn().deadline()).await?;
+    }
+    Ok(())
+}
+
+/// Parses the argument of `WITH EXPIRATION`, which is a timestamp or an interval from now.
+fn parse_expiry(editor: &Editor<'_>, text: &str) -> Result<SplitExpiry> {
+    let now = i128::from(editor.txn().router().clock().now().map_err(KvError::from)?.wall / 1000);
+    let micros = match from_text(text, Type::TIMESTAMPTZ, editor.env()) {
+        Ok(timestamp) => i128::from(timestamp.as_timestamp()?),
+        Err(error) => now + from_text(text, Type::INTERVAL, editor.env()).or(Err(error))?.as_interval()?.total_micros(),
+    };
+    if micros <= now {
+        return Err(error!(INVALID_PARAMETER_VALUE, "WITH EXPIRATION '{text}' is not in the future"));
+    }
+    Ok(u64::try_from(micros * 1000).map_or(SplitExpiry::NEVER, SplitExpiry))
+}
+
+/// The keys that the rows of a query name. The values of each row are a prefix of an index key.
+struct SplitPoints<'a> {
+    table: &'a Table,
+    position: usize,
+    /// The type of each column of the query, and that of the key column to which it is cast.
+    types: Vec<(Type, Type)>,
+    execution: Execution,
+}
+
+impl<'a> SplitPoints<'a> {
+    async fn start(editor: &Editor<'_>, table: &'a Arc<Table>, position: usize, query: &NodeEnum) -> Result<Self> {
+        let keys = bind_table(table, editor.env())?.indexes.swap_remove(position).keys;
+        let (query, columns) = table::bind_query(editor, query)?;
+        if columns.len() > keys.len() {
+            return Err(error!(SYNTAX_ERROR, "SPLIT AT has more values than the index has key columns"));
+        }
+        let types = columns.iter().zip(&keys).map(|(column, key)| (column.ty, key.ty)).collect();
+        let execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;
+        Ok(Self { table, position, types, execution })
+    }
+
+    async fn next(&mut self, editor: &Editor<'_>) -> Result<Option<Key>> {
+        let Some(rows) = self.execution.next_batch(1).await? else { return Ok(None) };
+        let mut prefix = Vec::new();
+        for (value, (from, to)) in rows.into_iter().flatten().zip(&self.types) {
+            prefix.push(cast(value, *from, *to, true, editor.env())?);
+        }
+        let codec = IndexCodec::new(self.table, &self.table.indexes[self.position]);
+        let span = codec.span(&prefix, Bound::Unbounded, Bound::Unbounded)?;
+        let span = span.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))?;
+        Ok(Some(span.start))
+    }
 }
 
 /// Sets the fields of the table's policy that the JSON object `text` has, or removes the policy.

@@ -124,6 +124,7 @@ fn nontransactional_action(ast: &Ast) -> Option<&'static str> {
         Ast::Postgres(NodeEnum::GrantRoleStmt(grant)) if grant.is_grant => "GRANT ROLE",
         Ast::Postgres(NodeEnum::GrantRoleStmt(_)) => "REVOKE ROLE",
         Ast::Extension(Extension::Split { .. }) => "SPLIT",
+        Ast::Extension(Extension::Unsplit { .. }) => "UNSPLIT",
         Ast::Extension(Extension::SetPolicy { .. }) => "SET POLICY",
         _ => return None,
     })

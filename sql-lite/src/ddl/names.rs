@@ -1,7 +1,5 @@
 //! The names that PostgreSQL generates for indexes, constraints and sequences. Migration tools rely on them.
 
-use std::collections::BTreeSet;
-
 use crate::error::{Result, error};
 use crate::schema::{Oid, Snapshot, Table};
 use crate::value::{NAME_BYTES_MAX, truncate};
@@ -16,9 +14,7 @@ pub(super) fn for_relation(snapshot: &Snapshot, table: &Table, columns: &[&str],
 
 /// Returns a name for a check or a foreign key of `table` that no constraint in its schema has.
 pub(super) fn for_constraint(snapshot: &Snapshot, table: &Table, columns: &[&str], label: &str) -> String {
-    let tables = snapshot.children(table.header.parent).filter_map(|id| snapshot.table(id));
-    let taken: BTreeSet<&str> = tables.flat_map(|table| constraints(table)).map(|(_, name)| name).collect();
-    first_unused(table, columns, label, |name| taken.contains(name))
+    first_unused(table, columns, label, |name| !snapshot.tables_with_constraint(table.header.parent, name).is_empty())
 }
 
 /// Returns the id and name of every constraint of `table`. A constraint that has an index is listed under its id.

@@ -138,7 +138,7 @@ pub(super) async fn restart(editor: &mut Editor<'_>, id: Oid) -> Result<()> {
 /// Returns the sequences that belong to a table, or to one of its columns.
 pub(super) fn owned_by(snapshot: &Snapshot, table: Oid, column: Option<ColumnId>) -> Vec<Oid> {
     let is_owner = |owner: SequenceOwner| owner.table == table && column.is_none_or(|column| column == owner.column);
-    let owned = snapshot.descriptors().filter_map(|descriptor| match descriptor {
+    let owned = snapshot.dependents(table).filter_map(|descriptor| match descriptor {
         Descriptor::Sequence(sequence) if sequence.owned_by.is_some_and(is_owner) => Some(sequence.header.id),
         _ => None,
     });

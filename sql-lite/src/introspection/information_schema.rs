@@ -2,7 +2,7 @@
 
 use super::Row;
 use super::built_in::type_name;
-use super::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, classes, user_tables};
+use super::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, user_tables};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions::{self, Constraint};
@@ -17,16 +17,16 @@ fn is_accessible(object: &Header, env: &Environment) -> bool {
     env.is_member(&env.user, &object.owner) || object.grants.keys().any(|role| env.is_member(&env.user, role))
 }
 
-fn tables_and_views(env: &Environment) -> impl Iterator<Item = Class<'_>> {
-    classes(env).filter(|class| match class {
+fn tables_and_views<'a>(classes: &[Class<'a>], env: &Environment) -> impl Iterator<Item = Class<'a>> {
+    classes.iter().copied().filter(|class| match class {
         Class::Virtual(_) => true,
         Class::Stored(Relation::Index(..) | Relation::Sequence(_)) => false,
         Class::Stored(relation) => is_accessible(relation.header(), env),
     })
 }
 
-fn constraints(env: &Environment) -> impl Iterator<Item = (&Table, Constraint<'_>)> {
-    let tables = user_tables(env).filter(|table| is_accessible(&table.header, env));
+fn constraints<'a>(classes: &[Class<'a>], env: &Environment) -> impl Iterator<Item = (&'a Table, Constraint<'a>)> {
+    let tables = user_tables(classes).filter(|table| is_accessible(&table.header, env));
     tables.flat_map(|table| Constraint::all(table).map(move |constraint| (table, constraint)))
 }
 
@@ -53,8 +53,8 @@ pub(super) fn schemata(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn tables(env: &Environment) -> Result<Vec<Row>> {
-    let rows = tables_and_views(env).map(|class| {
+pub(super) fn tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = tables_and_views(classes, env).map(|class| {
         let properties = row! {
             table_type: if class.kind() == "v" { "VIEW" } else { "BASE TABLE" },
             is_insertable_into: yes_or_no(class.table().is_some()), is_typed: "NO",
@@ -64,9 +64,9 @@ pub(super) fn tables(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn columns(env: &Environment) -> Result<Vec<Row>> {
-    let (mut rows, mut memory) = (Vec::new(), env.statement_memory.reserve());
-    for class in tables_and_views(env) {
+pub(super) fn columns(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for class in tables_and_views(classes, env) {
         for attribute in class.attributes(env)? {
             let mut row = table_name(class.schema(), class.name(), env);
             row.extend(row! {
@@ -77,7 +77,7 @@ pub(super) fn columns(env: &Environment) -> Result<Vec<Row>> {
             });
             row.extend(type_properties(attribute.ty, env));
             row.extend(default_properties(&attribute, env)?);
-            super::push_charged(&mut rows, row, &mut memory, env)?;
+            rows.push(row);
         }
     }
     Ok(rows)
@@ -134,8 +134,8 @@ fn identity_properties(sequence: &Sequence, always: bool) -> Row {
     }
 }
 
-pub(super) fn views(env: &Environment) -> Result<Vec<Row>> {
-    let rows = objects::views(env).filter(|view| is_accessible(&view.header, env)).map(|view| {
+pub(super) fn views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = objects::views(classes).filter(|view| is_accessible(&view.header, env)).map(|view| {
         let properties = row! {
             view_definition: env.is_member(&env.user, &view.header.owner).then(|| definitions::view(view)),
             check_option: "NONE", is_updatable: "NO", is_insertable_into: "NO", is_trigger_updatable: "NO",
@@ -146,9 +146,9 @@ pub(super) fn views(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn sequences(env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn sequences(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let is_listed = |sequence: &&Sequence| is_accessible(&sequence.header, env) && !env.snapshot.is_identity(sequence);
-    let rows = objects::sequences(env).filter(is_listed).map(|sequence| {
+    let rows = objects::sequences(classes).filter(is_listed).map(|sequence| {
         let properties = row! {
             sequence_catalog: env.database_name(), sequence_schema: env.schema_name(sequence.header.parent),
             sequence_name: sequence.header.name.as_str(), data_type: sequence.ty.to_string(),
@@ -161,7 +161,12 @@ pub(super) fn sequences(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn table_constraints(env: &Environment) -> Result<Vec<Row>> {
+/// Returns the table for which [`table_constraints`] would call a `NOT NULL` constraint `name`.
+pub(super) fn table_of_not_null(name: &str) -> Option<Oid> {
+    name.strip_suffix("_not_null")?.split('_').nth(1)?.parse().ok().map(Oid)
+}
+
+pub(super) fn table_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let row = |table: &Table, name: &str, kind: &str, deferral, nulls_distinct: Option<bool>| {
         let properties = row! {
             constraint_type: kind, is_deferrable: yes_or_no(deferral != Deferral::NotDeferrable), enforced: "YES",
@@ -171,13 +176,13 @@ pub(super) fn table_constraints(env: &Environment) -> Result<Vec<Row>> {
         [constraint_and_table(table, name, table, env), properties].concat()
     };
     let mut rows = Vec::new();
-    for (table, constraint) in constraints(env) {
+    for (table, constraint) in constraints(classes, env) {
         let nulls_distinct =
             if let Constraint::Unique(index) = constraint { Some(!index.nulls_not_distinct) } else { None };
         rows.push(row(table, constraint.name(), constraint.keyword(), constraint.deferral(), nulls_distinct));
     }
     // The standard counts NOT NULL as a check constraint.
-    for table in tables_and_views(env).filter_map(Class::table) {
+    for table in tables_and_views(classes, env).filter_map(Class::table) {
         for (_, column) in table.visible_columns().filter(|(_, column)| column.not_null) {
             let name = format!("{}_{}_{}_not_null", table.header.parent, table.header.id, column.id.0);
             rows.push(row(table, &name, "CHECK", Deferral::NotDeferrable, None));
@@ -186,9 +191,11 @@ pub(super) fn table_constraints(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-pub(super) fn key_column_usage(env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn key_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for (table, constraint) in constraints(env).filter(|(_, constraint)| !matches!(constraint, Constraint::Check(_))) {
+    for (table, constraint) in
+        constraints(classes, env).filter(|(_, constraint)| !matches!(constraint, Constraint::Check(_)))
+    {
         for (position, id) in constraint.columns().into_iter().enumerate() {
             let properties = row! {
                 column_name: table.column(id)?.name.as_str(), ordinal_position: position as i64 + 1,
@@ -208,8 +215,8 @@ fn referenced_position(constraint: Constraint<'_>, position: usize, env: &Enviro
     (1..).zip(index.key_columns()).find(|(_, column)| column == referenced).map(|(number, _)| number)
 }
 
-pub(super) fn referential_constraints(env: &Environment) -> Result<Vec<Row>> {
-    let rows = constraints(env).filter_map(|(table, constraint)| {
+pub(super) fn referential_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = constraints(classes, env).filter_map(|(table, constraint)| {
         let Constraint::ForeignKey(key) = constraint else { return None };
         let parent = env.snapshot.table(key.referenced_table)?;
         let unique = parent.index(key.referenced_index).filter(|index| index.constraint.is_some());
@@ -226,9 +233,9 @@ pub(super) fn referential_constraints(env: &Environment) -> Result<Vec<Row>> {
 }
 
 /// For a foreign key, this lists the referenced columns.
-pub(super) fn constraint_column_usage(env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn constraint_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for (table, constraint) in constraints(env) {
+    for (table, constraint) in constraints(classes, env) {
         let (subject, columns) = match constraint {
             Constraint::ForeignKey(key) => (definitions::referenced_table(key, env)?, key.referenced_columns.clone()),
             _ => (table, constraint.columns()),

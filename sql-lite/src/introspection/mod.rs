@@ -3,6 +3,9 @@
 //! A virtual table stores nothing. Each scan computes its rows from the statement's snapshot of the descriptors, so it
 //! shows the schema changes of its own transaction, and only `pg_sequences` costs round trips. `tables` declares the
 //! columns, and the other modules have one function for each table, which builds rows by column name.
+//!
+//! The tables that describe relations are computed for one relation at a time, so a scan of them needs little memory.
+//! They also have `keys`, which act as their indexes.
 
 /// Builds a [`Row`] from `column: value` pairs.
 macro_rules! row {
@@ -14,6 +17,7 @@ macro_rules! row {
 mod built_in;
 mod cluster;
 mod information_schema;
+mod keys;
 mod names;
 mod objects;
 mod oid_aliases;
@@ -24,10 +28,12 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::keys::{Key, all_relations, matched_name};
 pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type};
+use self::objects::Class;
 pub(crate) use self::oid_aliases::{object_name, object_oid};
 pub(crate) use self::sizes::{database_size, relation_size};
-use crate::context::{Environment, Reservation, Transaction};
+use crate::context::{Environment, Transaction};
 use crate::error::{Result, SqlError};
 use crate::schema::Oid;
 use crate::value::{Datum, Type};
@@ -35,12 +41,12 @@ use crate::value::{Datum, Type};
 /// The values of some columns, by name. The others get [`VirtualTable::default_value`].
 type Row = Vec<(&'static str, Datum)>;
 
-/// Adds a row of a table that has one for each column of each relation, and is thus many times larger than the catalog.
-fn push_charged(rows: &mut Vec<Row>, row: Row, memory: &mut Reservation, env: &Environment) -> Result<()> {
-    let bytes = row.iter().map(|(_, value)| size_of::<&str>() + value.size_bytes()).sum();
-    memory.grow(bytes)?;
-    rows.push(row);
-    env.add_work(bytes)
+/// How the rows of a virtual table are computed.
+enum Source {
+    /// All at once. Their number does not depend on that of the relations.
+    Whole(fn(&Environment) -> Result<Vec<Row>>),
+    /// For a few relations at a time, which the keys can find.
+    ByRelation(fn(&[Class<'_>], &Environment) -> Result<Vec<Row>>, &'static [Key]),
 }
 
 /// A table of `pg_catalog` or `information_schema`.
@@ -49,7 +55,7 @@ pub(crate) struct VirtualTable {
     pub(crate) schema: Oid,
     pub(crate) name: &'static str,
     pub(crate) columns: &'static [(&'static str, Type)],
-    source: fn(&Environment) -> Result<Vec<Row>>,
+    source: Source,
 }
 
 impl VirtualTable {
@@ -61,23 +67,47 @@ impl VirtualTable {
         tables::all().find(|table| table.schema == schema && table.name == name)
     }
 
-    /// Returns all rows, with one value for each column.
-    pub(crate) async fn read(&self, env: &Environment, txn: &Transaction) -> Result<Vec<Vec<Datum>>> {
+    /// Returns the keys, best first. Exactly the tables whose rows are about relations have some.
+    pub(crate) const fn keys(&self) -> &'static [Key] {
+        match self.source {
+            Source::Whole(_) => &[],
+            Source::ByRelation(_, keys) => keys,
+        }
+    }
+
+    /// Returns the number of relations to pass to [`Self::read`] at a time. One can have thousands of rows, but the
+    /// reads of sequences should share their round trips.
+    pub(crate) fn batch_size(&self) -> usize {
+        if self.name == "pg_sequences" { 256 } else { 1 }
+    }
+
+    /// Returns the rows about `relations`, or all rows if the table has no keys. Each has one value for each column.
+    pub(crate) async fn read(
+        &self,
+        relations: &[Oid],
+        env: &Environment,
+        txn: &Transaction,
+    ) -> Result<Vec<Vec<Datum>>> {
         if self.name.starts_with("pg_stat_progress_") {
             env.session.fetch_progress().await;
         }
-        let mut rows = self.rows(env)?;
+        let classes: Vec<_> = relations.iter().filter_map(|id| Class::by_id(*id, env)).collect();
+        let mut rows = self.rows(&classes, env)?;
         if self.name == "pg_sequences" {
             let position = self.position("last_value")?;
-            for (row, value) in rows.iter_mut().zip(relations::last_values(env, txn).await?) {
+            for (row, value) in rows.iter_mut().zip(relations::last_values(&classes, env, txn).await?) {
                 row[position] = value;
             }
         }
         Ok(rows)
     }
 
-    /// Computes all rows from the descriptors and the session.
-    fn rows(&self, env: &Environment) -> Result<Vec<Vec<Datum>>> {
+    /// Computes the rows from the descriptors and the session.
+    fn rows(&self, classes: &[Class<'_>], env: &Environment) -> Result<Vec<Vec<Datum>>> {
+        let rows = match self.source {
+            Source::Whole(rows) => rows(env)?,
+            Source::ByRelation(rows, _) => rows(classes, env)?,
+        };
         let defaults: Vec<_> = self.columns.iter().map(|(_, ty)| self.default_value(*ty)).collect();
         let complete = |row: Row| {
             let mut values = defaults.clone();
@@ -86,7 +116,7 @@ impl VirtualTable {
             }
             Ok(values)
         };
-        (self.source)(env)?.into_iter().map(complete).collect()
+        rows.into_iter().map(complete).collect()
     }
 
     fn position(&self, name: &str) -> Result<usize> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flotilla_system::auth::ADMIN;
 
-use super::{VirtualTable, tables};
+use super::VirtualTable;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions;
@@ -34,6 +34,15 @@ pub(super) struct Attribute<'a> {
 }
 
 impl<'a> Class<'a> {
+    /// Returns the virtual table or the relation of the current database that has the OID `id`.
+    pub(super) fn by_id(id: Oid, env: &'a Environment) -> Option<Self> {
+        if id < Oid::FIRST_USER {
+            VirtualTable::by_id(id).map(Self::Virtual)
+        } else {
+            env.relation(id).map(Self::Stored)
+        }
+    }
+
     pub(super) fn id(self) -> Oid {
         match self {
             Self::Virtual(table) => table.id,
@@ -131,29 +140,24 @@ pub(super) fn children(parent: Oid, env: &Environment) -> impl Iterator<Item = &
     env.snapshot.children(parent).filter_map(|id| env.snapshot.get(id))
 }
 
-pub(super) fn relations(env: &Environment) -> impl Iterator<Item = Relation<'_>> {
-    let ids = env.snapshot.children(env.database).flat_map(|schema| env.snapshot.children(schema));
-    ids.filter_map(|id| env.snapshot.relation(id))
+pub(super) fn relations<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = Relation<'a>> {
+    classes.iter().filter_map(|class| if let Class::Stored(relation) = class { Some(*relation) } else { None })
 }
 
-pub(super) fn classes(env: &Environment) -> impl Iterator<Item = Class<'_>> {
-    relations(env).map(Class::Stored).chain(tables::all().map(Class::Virtual))
+pub(super) fn user_tables<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = &'a Table> {
+    classes.iter().filter_map(|class| class.table())
 }
 
-pub(super) fn user_tables(env: &Environment) -> impl Iterator<Item = &Table> {
-    relations(env).filter_map(|relation| Class::Stored(relation).table())
+pub(super) fn indexes<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = (&'a Table, &'a Index)> {
+    user_tables(classes).flat_map(|table| table.visible_indexes().map(move |index| (table, index)))
 }
 
-pub(super) fn indexes(env: &Environment) -> impl Iterator<Item = (&Table, &Index)> {
-    user_tables(env).flat_map(|table| table.visible_indexes().map(move |index| (table, index)))
+pub(super) fn views<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = &'a View> {
+    relations(classes).filter_map(|relation| if let Relation::View(view) = relation { Some(&**view) } else { None })
 }
 
-pub(super) fn views(env: &Environment) -> impl Iterator<Item = &View> {
-    relations(env).filter_map(|relation| if let Relation::View(view) = relation { Some(&**view) } else { None })
-}
-
-pub(super) fn sequences(env: &Environment) -> impl Iterator<Item = &Sequence> {
-    relations(env).filter_map(|relation| if let Relation::Sequence(found) = relation { Some(&**found) } else { None })
+pub(super) fn sequences<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = &'a Sequence> {
+    relations(classes).filter_map(|relation| if let Relation::Sequence(it) = relation { Some(&**it) } else { None })
 }
 
 /// Returns an `int2vector` or an `oidvector`.

@@ -4,9 +4,7 @@ use futures::future::try_join_all;
 
 use super::Row;
 use super::built_in::{BTREE, HEAP, alignment, collation, is_by_value, operator_class, storage};
-use super::objects::{
-    Attribute, Class, access_list, classes, indexes, relations, sequences, user_tables, vector, views,
-};
+use super::objects::{Attribute, Class, access_list, indexes, relations, sequences, user_tables, vector, views};
 use crate::catalog::sequence_state;
 use crate::context::{Environment, Transaction};
 use crate::error::Result;
@@ -17,8 +15,8 @@ use crate::schema::{
 };
 use crate::value::Datum;
 
-pub(super) fn pg_class(env: &Environment) -> Result<Vec<Row>> {
-    classes(env).map(|class| class_row(class, env)).collect()
+pub(super) fn pg_class(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    classes.iter().map(|class| class_row(*class, env)).collect()
 }
 
 /// Returns `pg_class.reloptions`, which is NULL if no option is set.
@@ -59,11 +57,11 @@ fn has_triggers(table: &Table, env: &Environment) -> bool {
     !table.foreign_keys.is_empty() || env.snapshot.foreign_keys_to(table.header.id).next().is_some()
 }
 
-pub(super) fn pg_attribute(env: &Environment) -> Result<Vec<Row>> {
-    let (mut rows, mut memory) = (Vec::new(), env.statement_memory.reserve());
-    for class in classes(env) {
+pub(super) fn pg_attribute(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for class in classes.iter().copied() {
         for attribute in class.attributes(env)? {
-            super::push_charged(&mut rows, attribute_row(class, &attribute), &mut memory, env)?;
+            rows.push(attribute_row(class, &attribute));
         }
     }
     Ok(rows)
@@ -87,9 +85,9 @@ fn attribute_row(class: Class<'_>, attribute: &Attribute<'_>) -> Row {
     row
 }
 
-pub(super) fn pg_attrdef(env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn pg_attrdef(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for table in user_tables(env) {
+    for table in user_tables(classes) {
         for (_, column) in table.visible_columns() {
             if let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = &column.default {
                 let sql = definitions::expression(expr, table, env)?;
@@ -108,8 +106,8 @@ fn numbers(columns: &[ColumnId]) -> Datum {
     if columns.is_empty() { Datum::Null } else { Datum::array(columns.iter().map(|id| number(*id).into()).collect()) }
 }
 
-pub(super) fn pg_index(env: &Environment) -> Result<Vec<Row>> {
-    indexes(env).map(|(table, index)| index_row(table, index, env)).collect()
+pub(super) fn pg_index(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    indexes(classes).map(|(table, index)| index_row(table, index, env)).collect()
 }
 
 fn index_row(table: &Table, index: &Index, env: &Environment) -> Result<Row> {
@@ -141,9 +139,9 @@ fn index_row(table: &Table, index: &Index, env: &Environment) -> Result<Row> {
     })
 }
 
-pub(super) fn pg_constraint(env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn pg_constraint(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let rows_of = |table| Constraint::all(table).map(move |constraint| constraint_row(table, constraint, env));
-    user_tables(env).flat_map(rows_of).collect()
+    user_tables(classes).flat_map(rows_of).collect()
 }
 
 fn constraint_row(table: &Table, constraint: Constraint<'_>, env: &Environment) -> Result<Row> {
@@ -178,8 +176,8 @@ const fn action_code(action: ReferentialAction) -> &'static str {
     }
 }
 
-pub(super) fn pg_sequence(env: &Environment) -> Result<Vec<Row>> {
-    let rows = sequences(env).map(|sequence| {
+pub(super) fn pg_sequence(classes: &[Class<'_>], _: &Environment) -> Result<Vec<Row>> {
+    let rows = sequences(classes).map(|sequence| {
         row! {
             seqrelid: sequence.header.id, seqtypid: sequence.ty.oid(), seqstart: sequence.start,
             seqincrement: sequence.increment, seqmax: sequence.max, seqmin: sequence.min, seqcache: sequence.cache,
@@ -190,8 +188,8 @@ pub(super) fn pg_sequence(env: &Environment) -> Result<Vec<Row>> {
 }
 
 /// Lists only the dependencies of sequences on the columns that own them.
-pub(super) fn pg_depend(env: &Environment) -> Result<Vec<Row>> {
-    let rows = sequences(env).filter_map(|sequence| {
+pub(super) fn pg_depend(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = sequences(classes).filter_map(|sequence| {
         let owner = sequence.owned_by?;
         Some(row! {
             classid: PG_CLASS, objid: sequence.header.id, refclassid: PG_CLASS, refobjid: owner.table,
@@ -201,13 +199,15 @@ pub(super) fn pg_depend(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn pg_description(env: &Environment) -> Result<Vec<Row>> {
-    let schemas = env.snapshot.children(env.database).map(|id| (PG_NAMESPACE, id));
-    let objects = schemas.chain(relations(env).map(|relation| (PG_CLASS, relation.id())));
+/// The comments on schemas count as rows about `pg_namespace`.
+pub(super) fn pg_description(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let namespace = classes.iter().filter(|class| class.id() == PG_NAMESPACE);
+    let schemas = namespace.flat_map(|_| env.snapshot.children(env.database)).map(|id| (PG_NAMESPACE, id));
+    let objects = schemas.chain(relations(classes).map(|relation| (PG_CLASS, relation.id())));
     let of_objects = objects.filter_map(|(catalog, id)| {
         Some(row! { objoid: id, classoid: catalog, description: definitions::comment(id, env)?.1 })
     });
-    let of_columns = user_tables(env).flat_map(|table| {
+    let of_columns = user_tables(classes).flat_map(|table| {
         table.visible_columns().filter_map(|(_, column)| {
             let comment = column.comment.as_deref()?;
             Some(
@@ -218,8 +218,8 @@ pub(super) fn pg_description(env: &Environment) -> Result<Vec<Row>> {
     Ok(of_objects.chain(of_columns).collect())
 }
 
-pub(super) fn pg_tables(env: &Environment) -> Result<Vec<Row>> {
-    let rows = classes(env).filter(|class| class.kind() == "r").map(|class| {
+pub(super) fn pg_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = classes.iter().copied().filter(|class| class.kind() == "r").map(|class| {
         row! {
             schemaname: env.schema_name(class.schema()), tablename: class.name(), tableowner: class.owner(),
             hasindexes: class.table().is_some_and(|table| table.visible_indexes().next().is_some()),
@@ -230,15 +230,15 @@ pub(super) fn pg_tables(env: &Environment) -> Result<Vec<Row>> {
 }
 
 /// The counters are NULL. ORMs use this view only to find a table's OID.
-pub(super) fn pg_statio_all_tables(env: &Environment) -> Result<Vec<Row>> {
-    let rows = classes(env).filter(|class| class.kind() == "r").map(|class| {
+pub(super) fn pg_statio_all_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = classes.iter().copied().filter(|class| class.kind() == "r").map(|class| {
         row! { relid: class.id(), schemaname: env.schema_name(class.schema()), relname: class.name(), }
     });
     Ok(rows.collect())
 }
 
-pub(super) fn pg_views(env: &Environment) -> Result<Vec<Row>> {
-    let rows = views(env).map(|view| {
+pub(super) fn pg_views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = views(classes).map(|view| {
         row! {
             schemaname: env.schema_name(view.header.parent), viewname: view.header.name.as_str(),
             viewowner: view.header.owner.as_str(), definition: definitions::view(view),
@@ -247,8 +247,8 @@ pub(super) fn pg_views(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn pg_indexes(env: &Environment) -> Result<Vec<Row>> {
-    let rows = indexes(env).map(|(table, index)| {
+pub(super) fn pg_indexes(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = indexes(classes).map(|(table, index)| {
         Ok(row! {
             schemaname: env.schema_name(table.header.parent), tablename: table.header.name.as_str(),
             indexname: index.name.as_str(), indexdef: definitions::index(table, index, false, env)?,
@@ -258,8 +258,8 @@ pub(super) fn pg_indexes(env: &Environment) -> Result<Vec<Row>> {
 }
 
 /// `last_value` is NULL, because the counter is not part of the descriptor.
-pub(super) fn pg_sequences(env: &Environment) -> Result<Vec<Row>> {
-    let rows = sequences(env).map(|sequence| {
+pub(super) fn pg_sequences(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = sequences(classes).map(|sequence| {
         row! {
             schemaname: env.schema_name(sequence.header.parent), sequencename: sequence.header.name.as_str(),
             sequenceowner: sequence.header.owner.as_str(), data_type: sequence.ty.oid(), start_value: sequence.start,
@@ -271,9 +271,9 @@ pub(super) fn pg_sequences(env: &Environment) -> Result<Vec<Row>> {
 }
 
 /// Returns `last_value` for each row of [`pg_sequences`].
-pub(super) async fn last_values(env: &Environment, txn: &Transaction) -> Result<Vec<Datum>> {
+pub(super) async fn last_values(classes: &[Class<'_>], env: &Environment, txn: &Transaction) -> Result<Vec<Datum>> {
     const CONCURRENT_READS: usize = 32;
-    let (all, mut values): (Vec<_>, _) = (sequences(env).collect(), Vec::new());
+    let (all, mut values): (Vec<_>, _) = (sequences(classes).collect(), Vec::new());
     for chunk in all.chunks(CONCURRENT_READS) {
         let reads: Vec<_> = chunk.iter().map(|sequence| last_value(sequence, env, txn)).collect();
         values.extend(try_join_all(reads).await?);

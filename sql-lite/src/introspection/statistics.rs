@@ -1,7 +1,7 @@
 //! The views of `pg_catalog` that show the statistics of tables, as far as this node has them.
 
 use super::Row;
-use super::objects::user_tables;
+use super::objects::{Class, user_tables};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::schema::{ColumnStatistics, Privilege, Relation, Runs};
@@ -31,9 +31,9 @@ pub(super) fn class_size(relation: Relation<'_>, env: &Environment) -> Option<Ro
 }
 
 /// Lists only the tables that the user may read, because the statistics contain their values.
-pub(super) fn pg_stats(env: &Environment) -> Result<Vec<Row>> {
-    let (mut rows, mut memory) = (Vec::new(), env.statement_memory.reserve());
-    for table in user_tables(env).filter(|table| env.has_privilege(&env.user, &table.header, Privilege::Select)) {
+pub(super) fn pg_stats(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for table in user_tables(classes).filter(|table| env.has_privilege(&env.user, &table.header, Privilege::Select)) {
         let Some(statistics) = env.statistics.of(table).filter(|statistics| statistics.rows > 0.0) else { continue };
         for (_, column) in table.visible_columns() {
             let Some(known) = statistics.column(column) else { continue };
@@ -42,7 +42,7 @@ pub(super) fn pg_stats(env: &Environment) -> Result<Vec<Row>> {
                 attname: column.name.as_str(),
             };
             row.extend(distribution(known, statistics.rows, env)?);
-            super::push_charged(&mut rows, row, &mut memory, env)?;
+            rows.push(row);
         }
     }
     Ok(rows)
@@ -64,9 +64,9 @@ fn distribution(column: &ColumnStatistics, rows: f64, env: &Environment) -> Resu
 }
 
 /// The counters of scans, of each kind of change and of vacuums are NULL.
-pub(super) fn pg_stat_user_tables(env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn pg_stat_user_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let time = |runs: Runs| runs.last.map(|at| Datum::Timestamp((at.wall / 1000).cast_signed()));
-    let rows = user_tables(env).map(|table| {
+    let rows = user_tables(classes).map(|table| {
         let last = env.statistics.get(table.header.id);
         let (manual, automatic) = last.map(|last| (last.manual_runs, last.automatic_runs)).unwrap_or_default();
         row! {

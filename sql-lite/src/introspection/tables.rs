@@ -2,8 +2,12 @@
 //!
 //! They are those of PostgreSQL 15, except for the types that Flotilla lacks: `pg_node_tree`, `aclitem`, `inet` and
 //! `anyarray` are `text`, `xid` is `oid`, and the domains of `information_schema` are their base types.
+//!
+//! A table whose rows are about relations lists its keys in brackets, best first, as `column: Lookup`. A name is
+//! followed by the columns that have its schema.
 
-use super::{Row, VirtualTable, built_in, cluster, information_schema, relations, statistics};
+use super::keys::{Key, Lookup};
+use super::{Row, Source, VirtualTable, built_in, cluster, information_schema, relations, statistics};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::schema::Oid;
@@ -12,13 +16,21 @@ use crate::value::Type;
 macro_rules! tables {
     (@type [$element:ident]) => { Type::$element.array() };
     (@type $base:ident) => { Type::$base };
-    ($schema:ident: $($id:literal $name:ident = $source:path { $($column:ident: $ty:tt,)* })*) => {
+    (@source $rows:expr) => { Source::Whole($rows) };
+    (@source $rows:expr, [$($column:ident: $lookup:ident $(in $($schema:ident)|+)?),+ $(,)?]) => {
+        Source::ByRelation($rows, &[$(Key {
+            column: stringify!($column),
+            lookup: Lookup::$lookup,
+            schema_columns: &[$($(stringify!($schema)),+)?],
+        }),+])
+    };
+    ($schema:ident: $($id:literal $name:ident = $source:path $([$($keys:tt)+])? { $($column:ident: $ty:tt,)* })*) => {
         &[$(VirtualTable {
             id: Oid($id),
             schema: Oid::$schema,
             name: stringify!($name),
             columns: &[$((stringify!($column), tables!(@type $ty)),)*],
-            source: $source,
+            source: tables!(@source $source $(, [$($keys)+])?),
         },)*]
     };
 }
@@ -33,7 +45,7 @@ fn no_rows(_: &Environment) -> Result<Vec<Row>> {
 
 const POPULATED: &[VirtualTable] = tables! {
     PG_CATALOG:
-    1259 pg_class = relations::pg_class {
+    1259 pg_class = relations::pg_class [oid: Id, relname: Name in relnamespace] {
         oid: OID, relname: NAME, relnamespace: OID, reltype: OID, reloftype: OID, relowner: OID, relam: OID,
         relfilenode: OID, reltablespace: OID, relpages: INT4, reltuples: FLOAT4, relallvisible: INT4,
         reltoastrelid: OID, relhasindex: BOOL, relisshared: BOOL, relpersistence: CHAR, relkind: CHAR, relnatts: INT2,
@@ -41,60 +53,66 @@ const POPULATED: &[VirtualTable] = tables! {
         relforcerowsecurity: BOOL, relispopulated: BOOL, relreplident: CHAR, relispartition: BOOL, relrewrite: OID,
         relfrozenxid: OID, relminmxid: OID, relacl: [TEXT], reloptions: [TEXT], relpartbound: TEXT,
     }
-    1249 pg_attribute = relations::pg_attribute {
+    1249 pg_attribute = relations::pg_attribute [attrelid: Id] {
         attrelid: OID, attname: NAME, atttypid: OID, attstattarget: INT4, attlen: INT2, attnum: INT2, attndims: INT4,
         attcacheoff: INT4, atttypmod: INT4, attbyval: BOOL, attalign: CHAR, attstorage: CHAR, attcompression: CHAR,
         attnotnull: BOOL, atthasdef: BOOL, atthasmissing: BOOL, attidentity: CHAR, attgenerated: CHAR,
         attisdropped: BOOL, attislocal: BOOL, attinhcount: INT4, attcollation: OID, attacl: [TEXT], attoptions: [TEXT],
         attfdwoptions: [TEXT], attmissingval: TEXT,
     }
-    2604 pg_attrdef = relations::pg_attrdef {
+    2604 pg_attrdef = relations::pg_attrdef [adrelid: Id] {
         oid: OID, adrelid: OID, adnum: INT2, adbin: TEXT,
     }
-    2610 pg_index = relations::pg_index {
+    2610 pg_index = relations::pg_index [indrelid: Id, indexrelid: Part] {
         indexrelid: OID, indrelid: OID, indnatts: INT2, indnkeyatts: INT2, indisunique: BOOL, indnullsnotdistinct: BOOL,
         indisprimary: BOOL, indisexclusion: BOOL, indimmediate: BOOL, indisclustered: BOOL, indisvalid: BOOL,
         indcheckxmin: BOOL, indisready: BOOL, indislive: BOOL, indisreplident: BOOL, indkey: INT2VECTOR,
         indcollation: OIDVECTOR, indclass: OIDVECTOR, indoption: INT2VECTOR, indexprs: TEXT, indpred: TEXT,
     }
-    2606 pg_constraint = relations::pg_constraint {
+    2606 pg_constraint = relations::pg_constraint [
+        conrelid: Id,
+        oid: Part,
+        confrelid: Referenced,
+        conindid: UsedIndex,
+        conname: ConstraintName in connamespace,
+    ] {
         oid: OID, conname: NAME, connamespace: OID, contype: CHAR, condeferrable: BOOL, condeferred: BOOL,
         convalidated: BOOL, conrelid: OID, contypid: OID, conindid: OID, conparentid: OID, confrelid: OID,
         confupdtype: CHAR, confdeltype: CHAR, confmatchtype: CHAR, conislocal: BOOL, coninhcount: INT4,
         connoinherit: BOOL, conkey: [INT2], confkey: [INT2], conpfeqop: [OID], conppeqop: [OID], conffeqop: [OID],
         confdelsetcols: [INT2], conexclop: [OID], conbin: TEXT,
     }
-    2224 pg_sequence = relations::pg_sequence {
+    2224 pg_sequence = relations::pg_sequence [seqrelid: Id] {
         seqrelid: OID, seqtypid: OID, seqstart: INT8, seqincrement: INT8, seqmax: INT8, seqmin: INT8, seqcache: INT8,
         seqcycle: BOOL,
     }
-    2608 pg_depend = relations::pg_depend {
+    2608 pg_depend = relations::pg_depend [objid: Id, refobjid: SequenceOwner] {
         classid: OID, objid: OID, objsubid: INT4, refclassid: OID, refobjid: OID, refobjsubid: INT4, deptype: CHAR,
     }
-    2609 pg_description = relations::pg_description {
+    2609 pg_description = relations::pg_description [objoid: Commented] {
         objoid: OID, classoid: OID, objsubid: INT4, description: TEXT,
     }
-    12033 pg_tables = relations::pg_tables {
+    12033 pg_tables = relations::pg_tables [tablename: Name in schemaname] {
         schemaname: NAME, tablename: NAME, tableowner: NAME, tablespace: NAME, hasindexes: BOOL, hasrules: BOOL,
         hastriggers: BOOL, rowsecurity: BOOL,
     }
-    12164 pg_statio_all_tables = relations::pg_statio_all_tables {
+    12164 pg_statio_all_tables = relations::pg_statio_all_tables [relid: Id, relname: Name in schemaname] {
         relid: OID, schemaname: NAME, relname: NAME, heap_blks_read: INT8, heap_blks_hit: INT8, idx_blks_read: INT8,
         idx_blks_hit: INT8, toast_blks_read: INT8, toast_blks_hit: INT8, tidx_blks_read: INT8, tidx_blks_hit: INT8,
     }
-    12053 pg_stats = statistics::pg_stats {
+    12053 pg_stats = statistics::pg_stats [tablename: Name in schemaname] {
         schemaname: NAME, tablename: NAME, attname: NAME, inherited: BOOL, null_frac: FLOAT4, avg_width: INT4,
         n_distinct: FLOAT4, most_common_vals: TEXT, most_common_freqs: [FLOAT4], histogram_bounds: TEXT,
         correlation: FLOAT4, most_common_elems: TEXT, most_common_elem_freqs: [FLOAT4], elem_count_histogram: [FLOAT4],
     }
-    12142 pg_stat_all_tables = statistics::pg_stat_user_tables {
+    12142 pg_stat_all_tables = statistics::pg_stat_user_tables [relid: Id, relname: Name in schemaname] {
         relid: OID, schemaname: NAME, relname: NAME, seq_scan: INT8, seq_tup_read: INT8, idx_scan: INT8,
         idx_tup_fetch: INT8, n_tup_ins: INT8, n_tup_upd: INT8, n_tup_del: INT8, n_tup_hot_upd: INT8, n_live_tup: INT8,
         n_dead_tup: INT8, n_mod_since_analyze: INT8, n_ins_since_vacuum: INT8, last_vacuum: TIMESTAMPTZ,
         last_autovacuum: TIMESTAMPTZ, last_analyze: TIMESTAMPTZ, last_autoanalyze: TIMESTAMPTZ, vacuum_count: INT8,
         autovacuum_count: INT8, analyze_count: INT8, autoanalyze_count: INT8,
     }
-    12161 pg_stat_user_tables = statistics::pg_stat_user_tables {
+    12161 pg_stat_user_tables = statistics::pg_stat_user_tables [relid: Id, relname: Name in schemaname] {
         relid: OID, schemaname: NAME, relname: NAME, seq_scan: INT8, seq_tup_read: INT8, idx_scan: INT8,
         idx_tup_fetch: INT8, n_tup_ins: INT8, n_tup_upd: INT8, n_tup_del: INT8, n_tup_hot_upd: INT8, n_live_tup: INT8,
         n_dead_tup: INT8, n_mod_since_analyze: INT8, n_ins_since_vacuum: INT8, last_vacuum: TIMESTAMPTZ,
@@ -104,13 +122,13 @@ const POPULATED: &[VirtualTable] = tables! {
     2605 pg_cast = built_in::pg_cast {
         oid: OID, castsource: OID, casttarget: OID, castfunc: OID, castcontext: CHAR, castmethod: CHAR,
     }
-    12028 pg_views = relations::pg_views {
+    12028 pg_views = relations::pg_views [viewname: Name in schemaname] {
         schemaname: NAME, viewname: NAME, viewowner: NAME, definition: TEXT,
     }
-    12043 pg_indexes = relations::pg_indexes {
+    12043 pg_indexes = relations::pg_indexes [tablename: Name in schemaname, indexname: IndexName in schemaname] {
         schemaname: NAME, tablename: NAME, indexname: NAME, tablespace: NAME, indexdef: TEXT,
     }
-    12048 pg_sequences = relations::pg_sequences {
+    12048 pg_sequences = relations::pg_sequences [sequencename: Name in schemaname] {
         schemaname: NAME, sequencename: NAME, sequenceowner: NAME, data_type: REGTYPE, start_value: INT8,
         min_value: INT8, max_value: INT8, increment_by: INT8, cycle: BOOL, cache_size: INT8, last_value: INT8,
     }
@@ -279,13 +297,13 @@ const INFORMATION_SCHEMA: &[VirtualTable] = tables! {
         catalog_name: NAME, schema_name: NAME, schema_owner: NAME, default_character_set_catalog: NAME,
         default_character_set_schema: NAME, default_character_set_name: NAME, sql_path: VARCHAR,
     }
-    13425 tables = information_schema::tables {
+    13425 tables = information_schema::tables [table_name: Name in table_schema] {
         table_catalog: NAME, table_schema: NAME, table_name: NAME, table_type: VARCHAR,
         self_referencing_column_name: NAME, reference_generation: VARCHAR, user_defined_type_catalog: NAME,
         user_defined_type_schema: NAME, user_defined_type_name: NAME, is_insertable_into: VARCHAR, is_typed: VARCHAR,
         commit_action: VARCHAR,
     }
-    13295 columns = information_schema::columns {
+    13295 columns = information_schema::columns [table_name: Name in table_schema] {
         table_catalog: NAME, table_schema: NAME, table_name: NAME, column_name: NAME, ordinal_position: INT4,
         column_default: VARCHAR, is_nullable: VARCHAR, data_type: VARCHAR, character_maximum_length: INT4,
         character_octet_length: INT4, numeric_precision: INT4, numeric_precision_radix: INT4, numeric_scale: INT4,
@@ -298,32 +316,43 @@ const INFORMATION_SCHEMA: &[VirtualTable] = tables! {
         identity_minimum: VARCHAR, identity_cycle: VARCHAR, is_generated: VARCHAR, generation_expression: VARCHAR,
         is_updatable: VARCHAR,
     }
-    13483 views = information_schema::views {
+    13483 views = information_schema::views [table_name: Name in table_schema] {
         table_catalog: NAME, table_schema: NAME, table_name: NAME, view_definition: VARCHAR, check_option: VARCHAR,
         is_updatable: VARCHAR, is_insertable_into: VARCHAR, is_trigger_updatable: VARCHAR,
         is_trigger_deletable: VARCHAR, is_trigger_insertable_into: VARCHAR,
     }
-    13386 sequences = information_schema::sequences {
+    13386 sequences = information_schema::sequences [sequence_name: Name in sequence_schema] {
         sequence_catalog: NAME, sequence_schema: NAME, sequence_name: NAME, data_type: VARCHAR, numeric_precision: INT4,
         numeric_precision_radix: INT4, numeric_scale: INT4, start_value: VARCHAR, minimum_value: VARCHAR,
         maximum_value: VARCHAR, increment: VARCHAR, cycle_option: VARCHAR,
     }
-    13411 table_constraints = information_schema::table_constraints {
+    13411 table_constraints = information_schema::table_constraints [
+        table_name: Name in table_schema | constraint_schema,
+        constraint_name: ConstraintName in table_schema | constraint_schema,
+    ] {
         constraint_catalog: NAME, constraint_schema: NAME, constraint_name: NAME, table_catalog: NAME,
         table_schema: NAME, table_name: NAME, constraint_type: VARCHAR, is_deferrable: VARCHAR,
         initially_deferred: VARCHAR, enforced: VARCHAR, nulls_distinct: VARCHAR,
     }
-    13329 key_column_usage = information_schema::key_column_usage {
+    13329 key_column_usage = information_schema::key_column_usage [
+        table_name: Name in table_schema | constraint_schema,
+        constraint_name: ConstraintName in table_schema | constraint_schema,
+    ] {
         constraint_catalog: NAME, constraint_schema: NAME, constraint_name: NAME, table_catalog: NAME,
         table_schema: NAME, table_name: NAME, column_name: NAME, ordinal_position: INT4,
         position_in_unique_constraint: INT4,
     }
-    13339 referential_constraints = information_schema::referential_constraints {
+    13339 referential_constraints = information_schema::referential_constraints [
+        constraint_name: ConstraintName in constraint_schema,
+    ] {
         constraint_catalog: NAME, constraint_schema: NAME, constraint_name: NAME, unique_constraint_catalog: NAME,
         unique_constraint_schema: NAME, unique_constraint_name: NAME, match_option: VARCHAR, update_rule: VARCHAR,
         delete_rule: VARCHAR,
     }
-    13300 constraint_column_usage = information_schema::constraint_column_usage {
+    13300 constraint_column_usage = information_schema::constraint_column_usage [
+        constraint_name: ConstraintName in constraint_schema,
+        table_name: ReferencedName in table_schema,
+    ] {
         table_catalog: NAME, table_schema: NAME, table_name: NAME, column_name: NAME, constraint_catalog: NAME,
         constraint_schema: NAME, constraint_name: NAME,
     }

@@ -15,12 +15,22 @@ fn oids_are_unique_and_built_in() {
 #[test]
 fn values_have_the_types_of_their_columns() {
     let env = Environment::for_test();
+    let classes: Vec<_> = tables::all().map(Class::Virtual).collect();
     for table in tables::all() {
-        for row in table.rows(&env).unwrap() {
+        for row in table.rows(&classes, &env).unwrap() {
             for (value, (column, ty)) in row.iter().zip(table.columns).filter(|(value, _)| !value.is_null()) {
                 let text = to_text(value, *ty, &env).unwrap();
                 assert_eq!(&from_text(&text, *ty, &env).unwrap(), value, "{}.{column}", table.name);
             }
+        }
+    }
+}
+
+#[test]
+fn keys_name_columns_of_their_tables() {
+    for table in tables::all() {
+        for column in table.keys().iter().flat_map(|key| key.schema_columns.iter().chain([&key.column])) {
+            table.position(column).unwrap();
         }
     }
 }

@@ -4,9 +4,9 @@
 //!
 //! 1. `rewrite` makes the changes that need no estimates. It inlines CTEs, moves each condition as far down as it can
 //!    go, turns `EXISTS` and `IN` into joins, and removes the columns that nothing uses.
-//! 2. `physical` makes the choices that depend on costs: the index of each scan (`access`), the order and the methods
-//!    of joins (`joins`), and whether a correlated subquery becomes a join (`decorrelate`). All numbers come from
-//!    `estimate`.
+//! 2. `physical` makes the choices that depend on costs: the index of each scan (`access`, `virtual_keys`), the order
+//!    and the methods of joins (`joins`), and whether a correlated subquery becomes a join (`decorrelate`). All numbers
+//!    come from `estimate`.
 //! 3. `rewrite::fold_constants` marks the expressions that need to be computed only once.
 //! 4. `gather` moves work to the leaseholders.
 //!
@@ -25,6 +25,7 @@ mod min_max;
 mod physical;
 mod rewrite;
 mod top_n;
+mod virtual_keys;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -8,6 +8,7 @@ use super::access::{AccessPath, Order, is_point};
 use super::estimate::Estimator;
 use super::joins::{cross_join, is_join_group};
 use super::rewrite::Rewriter;
+use super::virtual_keys::KeyedTable;
 use super::{apply_conditions, for_each_subquery, has_subquery, has_subquery_on, is_volatile, outputs, take, uses_any};
 use crate::context::Environment;
 use crate::error::Result;
@@ -118,6 +119,9 @@ impl<'a> Planner<'a> {
             let is_ordered = path.is_ordered();
             let plan = self.filtered_scan(scan, path, conditions, Needs::new(order, is_ordered))?;
             return Ok(Planned { plan, is_ordered });
+        }
+        if let Some(table) = KeyedTable::of(&plan) {
+            return Ok(Planned { plan: self.plan_keyed_table(table, Needs::new(order, false))?, is_ordered: false });
         }
         if let Some(plan) = self.plan_first_groups(&plan, order)? {
             return Ok(Planned { plan, is_ordered: true });
@@ -245,10 +249,14 @@ impl<'a> Planner<'a> {
         &self,
         scan: &Scan,
         path: AccessPath,
-        mut conditions: Vec<Expr>,
+        conditions: Vec<Expr>,
         needs: Needs,
     ) -> Result<Plan> {
-        let mut read = self.read_by(scan, path)?;
+        self.filtered_read(self.read_by(scan, path)?, conditions, needs)
+    }
+
+    /// Finishes `read`, a plan whose scans have keys that were derived from `conditions`.
+    pub(super) fn filtered_read(&self, mut read: Plan, mut conditions: Vec<Expr>, needs: Needs) -> Result<Plan> {
         if !Node::Plan(&read).has_subquery() {
             return self.filtered(read, conditions, needs);
         }
@@ -271,7 +279,7 @@ impl<'a> Planner<'a> {
         needs: Needs,
     ) -> Result<Plan> {
         fn key_values(plan: &mut Plan) -> Vec<&mut Expr> {
-            if matches!(plan, Plan::Scan(_)) {
+            if matches!(plan, Plan::Scan(_) | Plan::VirtualScan { .. }) {
                 return plan.exprs_mut();
             }
             plan.inputs_mut().into_iter().flat_map(key_values).collect()

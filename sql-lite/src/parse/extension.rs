@@ -24,7 +24,9 @@ pub(super) fn parse(sql: &str, original: &str) -> Result<Option<Vec<Parsed>>> {
         if let Some(extension) = parser.statement()? {
             let text = sql[start..end].to_owned();
             extensions.push((end, Parsed { text, offset: start, ast: Ast::Extension(extension), as_of: None }));
-            overwrite(&mut rest, start, parser.tokens.first().map_or(end, |query| query.start), "");
+            let (query_start, query_end) = extent(parser.tokens).unwrap_or((end, end));
+            overwrite(&mut rest, start, query_start, "");
+            overwrite(&mut rest, query_end, end, "");
         } else if let Some(time) = cut_as_of(sql, tokens, &mut rest)? {
             times.push((start, time));
         }
@@ -43,7 +45,9 @@ pub(super) fn parse(sql: &str, original: &str) -> Result<Option<Vec<Parsed>>> {
         statement.ok_or_else(misplaced_as_of)?.1.as_of = Some(time);
     }
     for (end, extension) in &mut extensions {
-        if let Ast::Extension(Extension::Split { rows, .. }) = &mut extension.ast {
+        if let Ast::Extension(Extension::Split { rows, .. } | Extension::Unsplit { rows: Some(rows), .. }) =
+            &mut extension.ast
+        {
             *rows = take_query(&mut statements, *end)?;
         }
     }
@@ -58,7 +62,7 @@ fn take_query(statements: &mut Vec<(usize, Parsed)>, end: usize) -> Result<NodeE
     let position = statements.partition_point(|(other, _)| *other < end);
     match (position < statements.len()).then(|| statements.remove(position).1.ast) {
         Some(Ast::Postgres(query @ NodeEnum::SelectStmt(_))) => Ok(query),
-        _ => Err(error!(SYNTAX_ERROR, "SPLIT AT must be followed by VALUES or SELECT")),
+        _ => Err(error!(SYNTAX_ERROR, "SPLIT AT and UNSPLIT AT must be followed by VALUES or SELECT")),
     }
 }
 
@@ -133,7 +137,7 @@ impl<'a> Parser<'a> {
             let Some(extension) = self.alter()? else { return Ok(None) };
             extension
         };
-        let has_query = matches!(extension, Extension::Split { .. });
+        let has_query = matches!(extension, Extension::Split { .. } | Extension::Unsplit { rows: Some(_), .. });
         if self.tokens.is_empty() != has_query { Ok(Some(extension)) } else { Err(self.syntax_error()) }
     }
 
@@ -143,8 +147,13 @@ impl<'a> Parser<'a> {
             return Ok(None);
         }
         let name = self.name();
+        let rows = || NodeEnum::SelectStmt(Box::default());
         Ok(Some(if self.accept(&["split", "at"]) {
-            Extension::Split { relation: self.relation(name)?, rows: NodeEnum::SelectStmt(Box::default()) }
+            Extension::Split { relation: self.relation(name)?, rows: rows(), expiration: self.expiration()? }
+        } else if self.accept(&["unsplit", "at"]) {
+            Extension::Unsplit { relation: self.relation(name)?, rows: Some(rows()) }
+        } else if self.accept(&["unsplit", "all"]) {
+            Extension::Unsplit { relation: self.relation(name)?, rows: None }
         } else if is_table && self.accept(&["set", "placement", "policy"]) {
             Extension::SetPolicy { table: self.relation(name)?, policy: Some(self.string()?) }
         } else if is_table && self.accept(&["reset", "placement", "policy"]) {
@@ -154,6 +163,17 @@ impl<'a> Parser<'a> {
         } else {
             return Ok(None);
         }))
+    }
+
+    /// Consumes `WITH EXPIRATION 'time'` if the statement ends with it, and returns the time.
+    fn expiration(&mut self) -> Result<Option<String>> {
+        let (query, clause) = self.tokens.split_at(self.tokens.len().saturating_sub(3));
+        let mut clause = Parser { sql: self.sql, tokens: clause };
+        if !clause.accept(&["with", "expiration"]) {
+            return Ok(None);
+        }
+        self.tokens = query;
+        clause.string().map(Some).map_err(|error| error.with_hint("WITH EXPIRATION takes a string constant."))
     }
 
     /// Consumes `words` if they come next.

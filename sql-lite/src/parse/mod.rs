@@ -54,12 +54,14 @@ pub(crate) enum Ast {
 
 /// A statement that PostgreSQL does not have.
 #[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "it is stored in an `Ast`, which is as large as a `NodeEnum` anyway")]
 pub(crate) enum Extension {
     /// `SHOW RANGES FROM TABLE t` or `SHOW RANGES FROM INDEX i`.
     ShowRanges(RangeVar),
-    /// `ALTER TABLE t SPLIT AT VALUES (1), (2)` or the same for an index. `rows` is a `SelectStmt`.
-    Split { relation: RangeVar, rows: NodeEnum },
+    /// `ALTER TABLE t SPLIT AT VALUES (1), (2) [WITH EXPIRATION 'time']` or the same for an index. `rows` is a
+    /// `SelectStmt`.
+    Split { relation: RangeVar, rows: NodeEnum, expiration: Option<String> },
+    /// `ALTER TABLE t UNSPLIT AT VALUES (1), (2)`, or `ALTER TABLE t UNSPLIT ALL` for `None`, or the same for an index.
+    Unsplit { relation: RangeVar, rows: Option<NodeEnum> },
     /// `ALTER TABLE t SET PLACEMENT POLICY 'text'`, or `ALTER TABLE t RESET PLACEMENT POLICY` for `None`.
     SetPolicy { table: RangeVar, policy: Option<String> },
     /// `ALTER TABLE t INJECT STATISTICS 'json'`.

@@ -53,6 +53,25 @@ fn extensions_keep_their_order_and_texts() {
 }
 
 #[test]
+fn expiration_follows_the_query_of_a_split() {
+    let sql = "ALTER TABLE t SPLIT AT SELECT 1 WITH EXPIRATION '1 day'; ALTER INDEX i UNSPLIT AT VALUES (1); \
+               ALTER TABLE t UNSPLIT ALL; SELECT 2";
+    let statements: Vec<_> = parse(sql).unwrap().into_iter().map(|statement| statement.ast).collect();
+    assert!(matches!(
+        &statements[..],
+        [
+            Ast::Extension(Extension::Split { expiration: Some(time), .. }),
+            Ast::Extension(Extension::Unsplit { rows: Some(_), .. }),
+            Ast::Extension(Extension::Unsplit { rows: None, .. }),
+            Ast::Postgres(_),
+        ] if time == "1 day"
+    ));
+    assert_eq!(failure("ALTER TABLE t SPLIT AT WITH EXPIRATION '1 day'").0, "42601");
+    assert_eq!(failure("ALTER TABLE t SPLIT AT VALUES (1) WITH EXPIRATION 1").0, "42601");
+    assert_eq!(failure("ALTER TABLE t UNSPLIT ALL VALUES (1)").0, "42601");
+}
+
+#[test]
 fn the_work_of_parsing_extensions_is_linear() {
     let sql = " ".repeat(100_000) + &"ALTER TABLE t SPLIT AT VALUES (1); SELECT 2;".repeat(100);
     let before = PARSED_BYTES.get();

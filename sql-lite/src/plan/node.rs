@@ -22,6 +22,7 @@ pub(crate) enum Plan {
         table: Oid,
         alias: String,
         columns: Vec<(usize, Var)>,
+        key: Option<Box<VirtualKey>>,
     },
     Filter {
         input: Box<Plan>,
@@ -139,6 +140,29 @@ impl Plan {
             None => self,
         }
     }
+}
+
+/// Restricts a `VirtualScan` to the rows about some relations. Like a [`KeyRange`], it is evaluated when the scan
+/// starts, and the conditions from which it was derived remain in a filter.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct VirtualKey {
+    /// The position in `VirtualTable::keys`.
+    pub(crate) position: usize,
+    pub(crate) test: KeyTest,
+    pub(crate) value: Expr,
+    /// The name or the OID of the schema, if the key is a name and a condition gives it.
+    pub(crate) schema: Option<Expr>,
+}
+
+/// How a column is compared with [`VirtualKey::value`], from the most to the least selective.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyTest {
+    /// `column = value`.
+    Equal,
+    /// `column = ANY (value)`.
+    AnyOf,
+    /// `column ~ value`, which helps only if the pattern spells out a whole name.
+    Matches,
 }
 
 /// Reads a table through one of its indexes, in the order of that index. If the index does not cover `columns`, the

@@ -143,7 +143,11 @@ macro_rules! children {
                     Self::Lock { targets, .. } => {
                         exprs.extend(targets.$iter().flat_map(|target| &$($mut)? target.changes_key));
                     }
-                    Self::VirtualScan { .. }
+                    Self::VirtualScan { key: Some(key), .. } => {
+                        exprs.push(&$($mut)? key.value);
+                        exprs.extend(&$($mut)? key.schema);
+                    }
+                    Self::VirtualScan { key: None, .. }
                     | Self::Distinct { .. }
                     | Self::Sort { .. }
                     | Self::SetOperation { .. }

@@ -6,6 +6,7 @@
 mod expression;
 mod names;
 mod objects;
+mod reads;
 mod size;
 mod snapshot;
 mod statistics;
@@ -17,6 +18,7 @@ pub(crate) use self::objects::{
     Database, Descriptor, Epochs, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId,
     View, ViewColumn, ViewLiterals, ViewOptions, ViewSource,
 };
+pub(crate) use self::reads::Reads;
 pub(crate) use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity};
 pub(crate) use self::statistics::{
     ColumnStatistics, IndexStatistics, Origin, Runs, Statistics, StatisticsVersion, TableStatistics,

@@ -1,4 +1,5 @@
-//! All descriptors of the cluster at one point in time, indexed by id and by name.
+//! All descriptors of the cluster at one point in time, with the indexes that spare DDL and catalog queries a pass
+//! over all of them.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -6,9 +7,10 @@ use std::sync::Arc;
 use flotilla_system::auth::ADMIN;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
+use super::reads::{Read, ReadLog};
 use super::{
     ColumnDefault, Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence,
-    Table, View, quote_identifier,
+    StoredExpr, Table, View, quote_identifier,
 };
 
 /// The database that a new cluster has.
@@ -16,7 +18,7 @@ pub(crate) const DEFAULT_DATABASE: &str = "flotilla";
 
 /// The descriptors of all databases. A clone copies only a pointer, because every statement makes several.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Snapshot(Arc<Contents>);
+pub(crate) struct Snapshot(Arc<Contents>, Option<ReadLog>);
 
 /// The maps are persistent, so a snapshot that is changed still shares the rest with its clones.
 #[derive(Debug, Clone, Default)]
@@ -24,14 +26,23 @@ struct Contents {
     descriptors: RedBlackTreeMapSync<Oid, Descriptor>,
     /// The id for each parent and name. Indexes share the namespace of their table's schema.
     names: RedBlackTreeMapSync<(Oid, String), Oid>,
-    /// The table of each index.
-    index_tables: RedBlackTreeMapSync<Oid, Oid>,
+    /// The table of each visible index and of each constraint.
+    part_tables: RedBlackTreeMapSync<Oid, Oid>,
+    /// The schema, the name and the table of each constraint.
+    constraint_names: RedBlackTreeSetSync<(Oid, String, Oid)>,
     /// Pairs of a table and a table that has a foreign key to it.
     references: RedBlackTreeSetSync<(Oid, Oid)>,
+    /// Pairs of a relation and a descriptor that names it in another way. See [`Snapshot::dependents`].
+    dependents: RedBlackTreeSetSync<(Oid, Oid)>,
+    /// The version and the id of each descriptor.
+    versions: RedBlackTreeSetSync<(u64, Oid)>,
     /// The reservations for the descriptors. Each is released with the last snapshot that has that version of its
     /// descriptor, so the old versions that transactions and cursors keep stay charged.
     memory: RedBlackTreeMapSync<Oid, DescriptorCharge>,
     bytes: usize,
+    bytes_by_owner: RedBlackTreeMapSync<String, usize>,
+    /// See [`Snapshot::replaced_bytes`].
+    replaced_bytes: usize,
     identity: SnapshotIdentity,
 }
 
@@ -43,6 +54,34 @@ impl Contents {
         if self.names.get(&key) == Some(&id) {
             self.names.remove_mut(&key);
         }
+    }
+
+    /// Replaces the size of the descriptors of `owner` by the result of `change`.
+    fn resize(&mut self, owner: &str, change: impl Fn(usize) -> usize) {
+        self.bytes = change(self.bytes);
+        let bytes = change(self.bytes_by_owner.get(owner).copied().unwrap_or(0));
+        if bytes == 0 {
+            self.bytes_by_owner.remove_mut(owner);
+        } else {
+            self.bytes_by_owner.insert_mut(owner.to_owned(), bytes);
+        }
+    }
+}
+
+/// Returns the id and the name of each constraint of `table`.
+fn constraints(table: &Table) -> impl Iterator<Item = (Oid, &str)> {
+    let indexes = table.indexes.iter().filter_map(|index| Some((index.constraint?, &*index.name)));
+    let checks = table.checks.iter().map(|check| (check.id, &*check.name));
+    indexes.chain(checks).chain(table.foreign_keys.iter().map(|key| (key.id, &*key.name)))
+}
+
+/// Returns the relations of which `descriptor` is one of the [`Snapshot::dependents`].
+fn named_relations(descriptor: &Descriptor) -> Vec<Oid> {
+    match descriptor {
+        Descriptor::Table(table) => table.expressions().flat_map(StoredExpr::relations).collect(),
+        Descriptor::View(view) => view.sources.iter().map(|source| source.relation).collect(),
+        Descriptor::Sequence(sequence) => sequence.owned_by.iter().map(|owner| owner.table).collect(),
+        Descriptor::Database(_) | Descriptor::Schema(_) => Vec::new(),
     }
 }
 
@@ -105,20 +144,29 @@ impl Snapshot {
 
     /// Adds a descriptor, or replaces the one with its id. The caller makes sure that its names are unused.
     pub(crate) fn insert(&mut self, descriptor: Descriptor) {
-        let Header { id, parent, ref name, .. } = *descriptor.header();
+        let Header { id, version, parent, ref name, ref owner, .. } = *descriptor.header();
         self.remove(id);
         let contents = Arc::make_mut(&mut self.0);
         contents.names.insert_mut((parent, name.clone()), id);
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
                 contents.names.insert_mut((parent, index.name.clone()), index.id);
-                contents.index_tables.insert_mut(index.id, id);
+                contents.part_tables.insert_mut(index.id, id);
+            }
+            for (constraint, name) in constraints(table) {
+                contents.part_tables.insert_mut(constraint, id);
+                contents.constraint_names.insert_mut((parent, name.to_owned(), id));
             }
             for key in &table.foreign_keys {
                 contents.references.insert_mut((key.referenced_table, id));
             }
         }
-        contents.bytes += descriptor.size_bytes();
+        for relation in named_relations(&descriptor) {
+            contents.dependents.insert_mut((relation, id));
+        }
+        contents.versions.insert_mut((version, id));
+        let size = descriptor.size_bytes();
+        contents.resize(owner, |bytes| bytes + size);
         contents.identity = SnapshotIdentity::default();
         contents.descriptors.insert_mut(id, descriptor);
     }
@@ -153,20 +201,46 @@ impl Snapshot {
         self.0.bytes
     }
 
+    /// Returns each owner's part of [`Self::size_bytes`].
+    pub(crate) fn bytes_by_owner(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.0.bytes_by_owner.iter().map(|(owner, bytes)| (owner.as_str(), *bytes))
+    }
+
+    /// Returns the total size of the descriptors that were replaced or removed in this snapshot and in those that it
+    /// was derived from, in bytes.
+    pub(crate) fn replaced_bytes(&self) -> usize {
+        self.0.replaced_bytes
+    }
+
+    /// Returns the number of descriptors.
+    pub(crate) fn count(&self) -> usize {
+        self.0.descriptors.size()
+    }
+
     /// Removes a descriptor, if it exists.
     pub(crate) fn remove(&mut self, id: Oid) {
         let Some(descriptor) = self.0.descriptors.get(&id).cloned() else { return };
-        let Header { parent, ref name, .. } = *descriptor.header();
+        let Header { version, parent, ref name, ref owner, .. } = *descriptor.header();
         let contents = Arc::make_mut(&mut self.0);
         contents.descriptors.remove_mut(&id);
         contents.memory.remove_mut(&id);
-        contents.bytes -= descriptor.size_bytes();
+        for relation in named_relations(&descriptor) {
+            contents.dependents.remove_mut(&(relation, id));
+        }
+        contents.versions.remove_mut(&(version, id));
+        let size = descriptor.size_bytes();
+        contents.resize(owner, |bytes| bytes - size);
+        contents.replaced_bytes += size;
         contents.identity = SnapshotIdentity::default();
         contents.remove_name(parent, name, id);
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
                 contents.remove_name(parent, &index.name, index.id);
-                contents.index_tables.remove_mut(&index.id);
+                contents.part_tables.remove_mut(&index.id);
+            }
+            for (constraint, name) in constraints(table) {
+                contents.part_tables.remove_mut(&constraint);
+                contents.constraint_names.remove_mut(&(parent, name.to_owned(), id));
             }
             for key in &table.foreign_keys {
                 contents.references.remove_mut(&(key.referenced_table, id));
@@ -178,22 +252,71 @@ impl Snapshot {
         &self.0.identity
     }
 
+    /// Returns a clone that records the lookups in it.
+    pub(crate) fn recording(&self) -> (Self, ReadLog) {
+        let log = ReadLog::default();
+        (Self(Arc::clone(&self.0), Some(log.clone())), log)
+    }
+
+    /// Every method that reads the contents must call this, or a cached plan could outlive what it was made from.
+    fn record(&self, read: impl FnOnce() -> Read) {
+        if let Some(log) = &self.1 {
+            log.add(read());
+        }
+    }
+
     pub(crate) fn get(&self, id: Oid) -> Option<&Descriptor> {
-        self.0.descriptors.get(&id)
+        let found = self.0.descriptors.get(&id);
+        self.record(|| Read::Descriptor(id, found.map(|descriptor| descriptor.header().version)));
+        found
     }
 
     /// Returns all descriptors, in the order of their ids.
     pub(crate) fn descriptors(&self) -> impl Iterator<Item = &Descriptor> {
+        self.record(|| Read::Listing);
         self.0.descriptors.values()
+    }
+
+    /// Returns the descriptors that were last changed by a later catalog version than `version`.
+    pub(crate) fn changed_after(&self, version: u64) -> impl Iterator<Item = &Descriptor> {
+        self.record(|| Read::Listing);
+        self.0.versions.range((version + 1, Oid::NONE)..).filter_map(|(_, id)| self.get(*id))
+    }
+
+    /// Returns the views that read `relation`, the sequences that it owns, and the tables whose expressions name it, in
+    /// the order of their ids.
+    pub(crate) fn dependents(&self, relation: Oid) -> impl Iterator<Item = &Descriptor> {
+        self.record(|| Read::Listing);
+        let pairs = self.0.dependents.range((relation, Oid::NONE)..=(relation, Oid(u32::MAX)));
+        pairs.filter_map(|(_, id)| self.get(*id))
+    }
+
+    /// Returns the tables in `schema` that have a constraint called `name`.
+    pub(crate) fn tables_with_constraint(&self, schema: Oid, name: &str) -> Vec<&Arc<Table>> {
+        self.record(|| Read::Listing);
+        let with_table = |table| (schema, name.to_owned(), table);
+        let entries = self.0.constraint_names.range(with_table(Oid::NONE)..=with_table(Oid(u32::MAX)));
+        entries.filter_map(|(_, _, table)| self.table(*table)).collect()
+    }
+
+    /// Returns the table that has the index or the constraint `id`.
+    pub(crate) fn table_of_part(&self, id: Oid) -> Option<&Arc<Table>> {
+        let table = self.0.part_tables.get(&id).copied();
+        self.record(|| Read::Part(id, table));
+        self.table(table?)
     }
 
     /// Returns the id of the database, schema or relation called `name` in `parent`.
     pub(crate) fn lookup(&self, parent: Oid, name: &str) -> Option<Oid> {
-        self.0.names.get(&(parent, name.to_owned())).copied()
+        let key = (parent, name.to_owned());
+        let id = self.0.names.get(&key).copied();
+        self.record(|| Read::Name(parent, key.1, id));
+        id
     }
 
     /// Returns the ids of the databases, schemas or relations in `parent`, in the order of their names.
     pub(crate) fn children(&self, parent: Oid) -> impl Iterator<Item = Oid> {
+        self.record(|| Read::Listing);
         let from = self.0.names.range((parent, String::new())..);
         from.take_while(move |((other, _), _)| *other == parent).map(|(_, id)| *id)
     }
@@ -217,7 +340,7 @@ impl Snapshot {
             Some(Descriptor::Sequence(sequence)) => Some(Relation::Sequence(sequence)),
             Some(Descriptor::Database(_) | Descriptor::Schema(_)) => None,
             None => {
-                let table = self.table(*self.0.index_tables.get(&id)?)?;
+                let table = self.table_of_part(id)?;
                 Some(Relation::Index(table, table.index(id)?))
             }
         }
@@ -232,6 +355,7 @@ impl Snapshot {
 
     /// Returns the foreign keys that refer to `table`, each with the table that has it.
     pub(crate) fn foreign_keys_to(&self, table: Oid) -> impl Iterator<Item = (&Arc<Table>, &ForeignKey)> {
+        self.record(|| Read::Listing);
         let pairs = self.0.references.range((table, Oid::NONE)..=(table, Oid(u32::MAX)));
         pairs.filter_map(|(_, child)| self.table(*child)).flat_map(move |child| {
             child.foreign_keys.iter().filter(move |key| key.referenced_table == table).map(move |key| (child, key))

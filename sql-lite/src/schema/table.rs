@@ -205,6 +205,16 @@ impl Table {
         self.indexes.iter().skip(usize::from(!self.has_primary_key()))
     }
 
+    /// Returns the expressions of all defaults, generated columns, checks and indexes.
+    pub(crate) fn expressions(&self) -> impl Iterator<Item = &StoredExpr> {
+        let defaults = self.columns.iter().filter_map(|column| match &column.default {
+            Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) => Some(expr),
+            _ => None,
+        });
+        let checks = self.checks.iter().map(|check| &check.expr);
+        defaults.chain(checks).chain(self.indexes.iter().flat_map(Index::expressions))
+    }
+
     /// Returns the position of the visible column called `name`.
     pub(crate) fn position_by_name(&self, name: &str) -> Option<usize> {
         self.visible_columns().find(|(_, column)| column.name == name).map(|(position, _)| position)

@@ -235,6 +235,12 @@ impl Engine {
         self.0.plans.totals()
     }
 
+    /// Returns how much the node has read from the catalog, and how many rows it has built for catalog queries.
+    #[must_use]
+    pub fn catalog_totals(&self) -> crate::catalog::CatalogTotals {
+        self.0.catalog.totals()
+    }
+
     /// Returns all sessions, and then the running schema jobs, with their memory. This may be called on any thread.
     #[must_use]
     pub fn memory_consumers(&self) -> Vec<SqlConsumer> {

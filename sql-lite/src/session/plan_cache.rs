@@ -6,7 +6,10 @@
 //! ```
 //!
 //! Users share nothing. When the cache is full, the user with the most bytes loses their least recently used shapes.
-//! The cache has plans of only the latest catalog version, so it keeps no older descriptors in memory.
+//!
+//! A plan records the names and descriptors that planning has read, and stays valid in each catalog version in which
+//! those are the same. An outdated plan keeps old descriptors in memory. Finding all such plans takes a pass over the
+//! cache, which is therefore made only when the descriptors that were replaced since the last one are large enough.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,13 +22,15 @@ use crate::context::{Environment, LaterCatalog, MemoryBudget, Pushdown, Reservat
 use crate::optimize::{Arguments, Assumptions};
 use crate::parse::{Ast, Shape};
 use crate::plan::{LiteralUses, Statement};
-use crate::schema::{DescriptorCharge, Oid, SnapshotIdentity, StatisticsVersion};
+use crate::schema::{DescriptorCharge, Oid, Reads, SnapshotIdentity, StatisticsVersion};
 use crate::value::{Datum, Type};
 
 /// The node's SQL memory divided by this is the size of the cache.
 const CACHE_DIVISOR: usize = 16;
 /// The size of the cache divided by this is the maximum size of a variant.
 const VARIANT_DIVISOR: usize = 16;
+/// The bytes in the cache divided by this is the size of the old descriptors that outdated plans may keep.
+const REPLACED_DIVISOR: usize = 16;
 /// Maximum number of variants of a shape. A lookup tries all of them.
 const VARIANTS_MAX: usize = 128;
 /// The memory of a variant apart from its texts and its plan, in bytes.
@@ -57,7 +62,10 @@ pub(super) struct CachedPlan {
     declared: Option<Vec<Type>>,
     database: Oid,
     snapshot: SnapshotIdentity,
-    version: Option<u64>,
+    reads: Reads,
+    /// The latest catalog version in which `reads` are known to hold. `None` if planning saw uncommitted changes.
+    version: Option<AtomicU64>,
+    /// See [`later_changes`].
     later: Option<(SnapshotIdentity, bool)>,
     awaits_repair: bool,
     /// The memory of the descriptors that the plan refers to, which may have been replaced since.
@@ -75,6 +83,7 @@ pub(super) struct CachedPlan {
 impl CachedPlan {
     pub(super) fn new(
         (statement, assumptions): (Statement, Assumptions),
+        reads: Reads,
         has_literals: bool,
         types: Option<&[Type]>,
         scope: &Scope,
@@ -91,8 +100,9 @@ impl CachedPlan {
             declared: types.map(<[Type]>::to_vec),
             database: env.database,
             snapshot: env.snapshot.identity().clone(),
-            version: scope.version,
-            later: env.later.as_ref().map(LaterCatalog::identity),
+            version: scope.version.map(AtomicU64::new),
+            later: later_changes(&reads, env),
+            reads,
             awaits_repair: env.awaits_repair,
             roles_version: env.roles.version(),
             search_path: Arc::clone(&env.settings.search_path),
@@ -108,8 +118,8 @@ impl CachedPlan {
         let (env, settings) = (&scope.env, &scope.env.settings);
         self.database == env.database
             && (self.declared.as_deref() == types || types.unwrap_or_default() == self.statement.parameters.as_slice())
-            && (self.snapshot == *env.snapshot.identity() || self.version.is_some_and(|v| scope.version == Some(v)))
-            && self.later == env.later.as_ref().map(LaterCatalog::identity)
+            && (self.snapshot == *env.snapshot.identity() || self.holds_in(scope))
+            && self.later == later_changes(&self.reads, env)
             && self.awaits_repair == env.awaits_repair
             && self.statistics.iter().all(|(id, version)| env.statistics.version(*id) == *version)
             && self.roles_version == env.roles.version()
@@ -119,6 +129,19 @@ impl CachedPlan {
             && self.enable_optimizer == settings.enable_optimizer
             && self.pushdown == settings.pushdown
             && (scope.may_share || !self.has_literals)
+    }
+
+    /// Returns whether the catalog of `scope` is a committed one that has what planning has read.
+    fn holds_in(&self, scope: &Scope) -> bool {
+        let (Some(checked), Some(version)) = (&self.version, scope.version) else { return false };
+        if checked.load(Ordering::Relaxed) == version {
+            return true;
+        }
+        let holds = self.reads.hold_in(&scope.env.snapshot);
+        if holds {
+            checked.fetch_max(version, Ordering::Relaxed);
+        }
+        holds
     }
 
     /// Returns whether the plan has to be checked with [`Self::suits`].
@@ -138,6 +161,12 @@ impl CachedPlan {
         self.statistics != newer.statistics
             && self.statistics.iter().map(|(id, _)| id).eq(newer.statistics.iter().map(|(id, _)| id))
     }
+}
+
+/// Identifies the current catalog of a statement that works on an earlier one, if an object in `reads` has changed
+/// since. Planning then depends on both.
+fn later_changes(reads: &Reads, env: &Environment) -> Option<(SnapshotIdentity, bool)> {
+    env.later.as_ref().filter(|later| !reads.hold_in(&later.snapshot)).map(LaterCatalog::identity)
 }
 
 /// A statement to look up or to insert.
@@ -185,7 +214,8 @@ impl Variant {
         let texts = self.fixed.iter().map(|(_, value)| value).chain(&self.syntax.as_of).chain(path);
         let text_bytes: usize = texts.map(|text| size_of::<(usize, String)>() + text.len()).sum();
         let syntax_bytes = self.syntax.tree_bytes + self.syntax.normalized.len();
-        VARIANT_BYTES + key.shape.text.len() + text_bytes + syntax_bytes + self.uses.size_bytes()
+        let read_bytes = self.plan.as_ref().map_or(0, |plan| plan.reads.size_bytes());
+        VARIANT_BYTES + key.shape.text.len() + text_bytes + syntax_bytes + read_bytes + self.uses.size_bytes()
     }
 }
 
@@ -211,8 +241,10 @@ pub(super) struct PlanCache {
 #[derive(Default)]
 struct Entries {
     users: BTreeMap<Arc<str>, UserEntries>,
-    /// The catalog version of all plans.
+    /// The latest catalog version for which a plan was inserted.
     version: u64,
+    /// `Snapshot::replaced_bytes` at the last removal of all outdated plans.
+    replaced_bytes: usize,
     /// Counts the uses of entries, to order them.
     clock: u64,
 }
@@ -236,6 +268,12 @@ struct Stored {
     /// The size of the variant with its plan, which has its own reservations.
     bytes: usize,
     _memory: Reservation,
+}
+
+impl Stored {
+    fn is_outdated_in(&self, scope: &Scope) -> bool {
+        self.variant.plan.as_ref().is_some_and(|plan| !plan.holds_in(scope))
+    }
 }
 
 impl PlanCache {
@@ -263,7 +301,7 @@ impl PlanCache {
 
     /// Adds a statement without a plan, if there is memory for it. All of its literals are fixed.
     pub(super) fn insert_utility(&self, key: &CacheKey<'_>, syntax: Syntax) {
-        self.insert(key, Variant::new(key, syntax, LiteralUses::default()), self.memory_of(key.user));
+        self.insert(key, Variant::new(key, syntax, LiteralUses::default()), self.memory_of(key.user), None);
     }
 
     /// Adds `plan` and moves its memory from the session to the cache, unless it is too large or out of date.
@@ -273,8 +311,9 @@ impl PlanCache {
         syntax: Syntax,
         uses: LiteralUses,
         mut plan: CachedPlan,
+        scope: &Scope,
     ) -> Arc<CachedPlan> {
-        if uses.has_current_time || !plan.version.is_some_and(|version| self.advance_to(version)) {
+        if uses.has_current_time || !self.advance_to(scope) {
             return Arc::new(plan);
         }
         let memory = self.memory_of(key.user);
@@ -285,18 +324,20 @@ impl PlanCache {
         }
         plan.shared_bytes = bytes;
         let plan = Arc::new(plan);
-        self.insert(key, Variant { plan: Some(Arc::clone(&plan)), ..Variant::new(key, syntax, uses) }, memory);
+        let variant = Variant { plan: Some(Arc::clone(&plan)), ..Variant::new(key, syntax, uses) };
+        self.insert(key, variant, memory, Some(scope));
         plan
     }
 
-    /// Empties the cache if `version` is later than that of its plans. Returns whether it is the latest.
-    fn advance_to(&self, version: u64) -> bool {
+    /// Notes the catalog version of `scope`, and returns whether it is a committed one and the latest.
+    fn advance_to(&self, scope: &Scope) -> bool {
+        let Some(version) = scope.version else { return false };
         let mut entries = self.entries.lock();
         if version <= entries.version {
             return version == entries.version;
         }
         entries.version = version;
-        let outdated = std::mem::take(&mut entries.users);
+        let outdated = entries.take_outdated(scope);
         // Freeing many plans should not hold up the lookups.
         drop(entries);
         drop(outdated);
@@ -309,12 +350,13 @@ impl PlanCache {
         known.unwrap_or_else(|| MemoryBudget::new(&self.budget.share(&Consumer::user(user, false))))
     }
 
-    fn insert(&self, key: &CacheKey<'_>, variant: Variant, memory: MemoryBudget) {
+    /// `scope` is the one in which the variant was planned, if it has a plan.
+    fn insert(&self, key: &CacheKey<'_>, variant: Variant, memory: MemoryBudget, scope: Option<&Scope>) {
         let own_bytes = variant.size_bytes(key);
         let bytes = own_bytes + variant.plan.as_ref().map_or(0, |plan| plan.shared_bytes);
         let Ok(_memory) = memory.reserve_bytes(own_bytes) else { return };
         let entries = &mut *self.entries.lock();
-        let is_outdated = variant.plan.as_ref().is_some_and(|plan| plan.version != Some(entries.version));
+        let is_outdated = scope.is_some_and(|scope| scope.version != Some(entries.version));
         if is_outdated || bytes > self.bytes_max / VARIANT_DIVISOR {
             return;
         }
@@ -323,10 +365,11 @@ impl PlanCache {
         let entry = user.shapes.entry(key.shape.text.clone()).or_default();
         entries.clock += 1;
         entry.used_at = entries.clock;
-        // A lookup tries all variants, so those with old statistics would make it slower with each `ANALYZE`.
+        // A lookup tries all variants, so outdated ones would make it slower with each `ANALYZE` and each `ALTER`.
         entry.variants.retain(|old| {
             let plans = old.variant.plan.as_ref().zip(variant.plan.as_ref());
-            let is_replaced = plans.is_some_and(|(old, new)| old.is_replaced_by(new));
+            let is_replaced = plans.is_some_and(|(old, new)| old.is_replaced_by(new))
+                || scope.is_some_and(|scope| old.is_outdated_in(scope));
             user.bytes -= if is_replaced { old.bytes } else { 0 };
             !is_replaced
         });
@@ -365,6 +408,31 @@ impl PlanCache {
 impl Entries {
     fn bytes(&self) -> usize {
         self.users.values().map(|user| user.bytes).sum()
+    }
+
+    /// Removes and returns the plans that are outdated in `scope`, if they may keep too many old descriptors.
+    fn take_outdated(&mut self, scope: &Scope) -> Vec<Stored> {
+        let replaced = scope.env.snapshot.replaced_bytes();
+        if replaced.abs_diff(self.replaced_bytes) <= self.bytes() / REPLACED_DIVISOR {
+            return Vec::new();
+        }
+        self.replaced_bytes = replaced;
+        let mut outdated = Vec::new();
+        for user in self.users.values_mut() {
+            user.shapes.retain(|_, entry| {
+                for stored in std::mem::take(&mut entry.variants) {
+                    if stored.is_outdated_in(scope) {
+                        user.bytes -= stored.bytes;
+                        outdated.push(stored);
+                    } else {
+                        entry.variants.push_back(stored);
+                    }
+                }
+                !entry.variants.is_empty()
+            });
+        }
+        self.users.retain(|_, user| !user.shapes.is_empty());
+        outdated
     }
 
     /// Removes the least recently used eighth of the shapes of the user with the most bytes, and at least one.
@@ -422,7 +490,7 @@ mod tests {
         assert!(has(&cache, "ann", "SHOW a") && !has(&cache, "bob", "SHOW a") && !has(&cache, "bob", "SHOW x0"));
         assert!(has(&cache, "bob", "SET x = 1999") && !has(&cache, "bob", "SET x = 0"));
         assert!(cache.reserved_bytes() >= cache.totals().bytes && budget.used() == cache.reserved_bytes());
-        assert!(cache.advance_to(1) && !cache.advance_to(0));
+        drop(cache);
         assert_eq!(budget.used(), 0);
     }
 }

@@ -279,17 +279,20 @@ impl Query {
         parameters: Parameters<'_>,
         scope: &Scope,
     ) -> Result<KeptPlan> {
-        let (text, types, env) = (self.parsed.text.as_str(), parameters.types, &scope.env);
+        let (text, types, (snapshot, reads)) =
+            (self.parsed.text.as_str(), parameters.types, scope.env.snapshot.recording());
+        let env = &Environment { snapshot, ..scope.env.clone() };
         scope.cache.count_plan();
         let Some((shape, offset)) = shape else {
             let planned = plan_for(node, lists, None, parameters, env)?;
-            return self.keep(Arc::new(CachedPlan::new(planned, false, types, scope)), Vec::new(), env);
+            return self.keep(Arc::new(CachedPlan::new(planned, reads.finish(), false, types, scope)), Vec::new(), env);
         };
         let literals = Literals { text, offset, tokens: &shape.literals, log: Arc::default() };
         let planned = plan_for(node, lists, Some(&literals), parameters, env)?;
         let (uses, values) = literals.log.finish();
-        let (key, new) = (CacheKey { user: &env.user, text, shape }, CachedPlan::new(planned, true, types, scope));
-        self.keep(scope.cache.insert_plan(&key, self.syntax(), uses, new), values, env)
+        let key = CacheKey { user: &env.user, text, shape };
+        let new = CachedPlan::new(planned, reads.finish(), true, types, scope);
+        self.keep(scope.cache.insert_plan(&key, self.syntax(), uses, new, scope), values, env)
     }
 
     fn keep(&self, plan: Arc<CachedPlan>, literals: Vec<Datum>, env: &Environment) -> Result<KeptPlan> {

@@ -125,7 +125,7 @@ fn constraints_named(name: &RangeVar, env: &Environment) -> Result<Vec<(Oid, boo
             env.check_privilege(&env.user, descriptor, Privilege::Usage)?;
         }
         let mut found = Vec::new();
-        for table in env.snapshot.children(schema).filter_map(|id| env.snapshot.table(id)) {
+        for table in env.snapshot.tables_with_constraint(schema, relname) {
             let keys = table.foreign_keys.iter().filter(|key| key.name == *relname);
             found.extend(keys.map(|key| (key.id, key.deferral != Deferral::NotDeferrable)));
             let checks = table.checks.iter().filter(|check| check.name == *relname).map(|check| check.id);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{Router, ScanRequest};
-use flotilla_system::records;
+use flotilla_types::Timestamp;
 use flotilla_types::budget::Budget;
 use futures::channel::oneshot;
 use futures::future::try_join_all;
@@ -48,8 +48,8 @@ struct Shared {
     /// Divides the space among the owners of tables. Statistics that do not fit lose their lists of values.
     space: Budget,
     cached: Mutex<Statistics>,
-    /// The version of the [`Head`] that `cached` has reached. It is locked during a load.
-    version: AsyncMutex<u64>,
+    /// The version of the [`Head`] that `cached` has reached, and when that was written. It is locked during a load.
+    version: AsyncMutex<(u64, Timestamp)>,
     /// When the next check may start, on the monotonic clock. It is `Duration::MAX` during a check.
     next_check: Mutex<Duration>,
     changed_rows: ChangedRows,
@@ -63,7 +63,7 @@ impl NodeStatistics {
             space: Budget::new(memory.budget.limit() / MEMORY_DIVISOR),
             memory,
             cached: Mutex::default(),
-            version: AsyncMutex::new(0),
+            version: AsyncMutex::default(),
             next_check: Mutex::default(),
         }))
     }
@@ -109,8 +109,9 @@ impl NodeStatistics {
     /// Reads the statistics that have been written since the last call.
     pub(crate) async fn load(&self, deadline: Duration) -> Result<()> {
         let (router, mut version) = (&self.0.router, self.0.version.lock().await);
-        let head: Head = records::get(router, &keys::statistics_head(), deadline).await?.unwrap_or_default();
-        match head.changed_since(*version) {
+        let stored = router.get(keys::statistics_head(), deadline).await?.row;
+        let head: Head = stored.as_ref().map(|row| keys::decode(&row.value)).transpose()?.unwrap_or_default();
+        match head.changed_since(version.0) {
             Some(tables) => {
                 for tables in tables.chunks(CONCURRENT_READS) {
                     let reads: Vec<_> = tables.iter().map(|id| router.get(keys::statistics(*id), deadline)).collect();
@@ -121,20 +122,24 @@ impl NodeStatistics {
                     }
                 }
             }
-            None => self.load_all(deadline).await?,
+            None => self.load_all(version.1, deadline).await?,
         }
-        *version = head.version;
+        *version = (head.version, stored.map(|row| row.timestamp).unwrap_or_default());
         Ok(())
     }
 
-    async fn load_all(&self, deadline: Duration) -> Result<()> {
+    /// Reads all records, and decodes those that were written after `known_until` or are not cached.
+    async fn load_all(&self, known_until: Timestamp, deadline: Duration) -> Result<()> {
         let mut absent: BTreeSet<Oid> = self.current().tables().into_iter().collect();
         let (mut span, mut at) = (keys::all_statistics(), None);
         while span.start < span.end {
             let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at };
             let chunk = self.0.router.scan(request, deadline).await?;
-            for table in chunk.rows.iter().filter_map(|row| self.install(&row.value)) {
-                absent.remove(&table);
+            for row in &chunk.rows {
+                let known = keys::id_of(&row.key).filter(|id| row.timestamp <= known_until && absent.contains(id));
+                if let Some(table) = known.or_else(|| self.install(&row.value)) {
+                    absent.remove(&table);
+                }
             }
             (span.start, at) = (chunk.resume.unwrap_or_else(|| span.end.clone()), Some(chunk.timestamp));
         }

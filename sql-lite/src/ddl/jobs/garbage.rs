@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Allocations, Payload, begin, clear, create, deadline, is_used, unavailable};
 use crate::catalog::Catalog;
 use crate::codec::storage_span;
-use crate::ddl::{DdlServices, split_and_scatter};
+use crate::ddl::DdlServices;
+use crate::ddl::scatter::split_until_and_scatter;
 use crate::error::Result;
 use crate::exec::ExecContext;
 use crate::schema::{Descriptor, Oid, StorageId, Table};
@@ -67,6 +68,18 @@ pub(in crate::ddl) async fn delete_on_commit(
     create(services, context, KIND, description, work).await.map(drop)
 }
 
+/// Arranges that the splits in `storage`, which the transaction has allocated, are ended if it does not commit.
+pub(in crate::ddl) async fn unsplit_on_rollback(
+    services: &DdlServices,
+    context: &ExecContext,
+    table: &Table,
+    storage: StorageId,
+) -> Result<()> {
+    let description = format!("end the splits of table {} if its transaction is rolled back", table.header.name);
+    let work = Work { storage: vec![(table.header.id, storage)], tables: Vec::new(), small_keys: None };
+    create(services, context, LOAD_KIND, description, work).await.map(drop)
+}
+
 /// Implements `Effects::reserve_storage`.
 pub(crate) async fn reserve_storage(
     services: &DdlServices,
@@ -79,22 +92,24 @@ pub(crate) async fn reserve_storage(
     let storage = positions.iter().map(|position| (id, table.indexes[*position].storage)).collect();
     let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
     create(services, context, LOAD_KIND, description, Work { storage, tables: Vec::new(), small_keys: None }).await?;
-    // Ranges are never merged, so only an administrator may split them.
+    // The copy of a manual split may stay for ever, so only an administrator may create one.
     let Some(earlier) = split_like.filter(|_| context.env.roles.is_admin(&context.env.user)) else { return Ok(()) };
     for position in positions {
         let (old, new) = (earlier.indexes[*position].storage, table.indexes[*position].storage);
         let (old, new) = (storage_span(id, old), storage_span(id, new));
-        let mut keys = Vec::new();
-        for part in txn.router().divide_by_range(&old, txn.deadline()).await?.into_iter().skip(1) {
-            let columns = &part.start.as_bytes()[old.start.as_bytes().len()..];
-            keys.push(Key::new([new.start.as_bytes(), columns].concat()));
+        let mut splits = Vec::new();
+        for range in txn.router().ranges(&old, txn.deadline()).await? {
+            let columns = range.span.start.as_bytes().strip_prefix(old.start.as_bytes());
+            if let Some(columns) = columns.filter(|columns| !columns.is_empty()) {
+                splits.push((Key::new([new.start.as_bytes(), columns].concat()), range.split_expiry));
+            }
         }
-        split_and_scatter(services, txn.router(), &keys).await;
+        split_until_and_scatter(services, txn.router(), &splits).await;
     }
     Ok(())
 }
 
-/// Deletes or discards `storage`, unless it is in use. See [`Work::small_keys`].
+/// Releases the splits of `storage` and deletes or discards it, unless it is in use. See [`Work::small_keys`].
 pub(super) async fn dispose(
     catalog: &Catalog,
     context: &JobContext,
@@ -105,8 +120,10 @@ pub(super) async fn dispose(
     if is_used(catalog, storage).await? {
         return Ok(());
     }
-    let Some(keys_max) = small_keys else { return clear::discard(catalog, context, storage).await };
     let (router, span) = (context.router(), storage_span(storage.0, storage.1));
+    // The placement driver merges the ranges once they are empty, unless their splits forbid it.
+    router.unsplit(&span, deadline(router)).await?;
+    let Some(keys_max) = small_keys else { return clear::discard(catalog, context, storage).await };
     let request =
         ScanRequest { span: span.clone(), reverse: false, rows_max: keys_max + 1, bytes_max: SMALL_BYTES, at: None };
     let chunk = router.scan(request, deadline(router)).await?;

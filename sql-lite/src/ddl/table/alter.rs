@@ -335,7 +335,7 @@ fn check_type_is_free(editor: &Editor<'_>, table: &Table, column: &Column) -> Re
     if column::generated_inputs(table).any(|(_, input)| input == column.id) {
         return Err(error!(FEATURE_NOT_SUPPORTED, "cannot alter type of a column used by a generated column"));
     }
-    for descriptor in editor.snapshot().descriptors() {
+    for descriptor in editor.snapshot().dependents(table.header.id) {
         if let Descriptor::View(view) = descriptor
             && view.sources.iter().any(|source| source.relation == table.header.id && source.used.contains(&column.id))
         {

@@ -142,9 +142,11 @@ impl<'a> Describer<'a> {
                 let spans = statistics.and_then(|statistics| statistics.spans.clone());
                 self.scan(scan).with("Spans", spans).with_requests(measured)
             }
-            Plan::VirtualScan { table, alias, .. } => {
-                let name = VirtualTable::by_id(*table).map_or(alias.as_str(), |table| table.name);
-                Item::new("Virtual Scan").on(name, alias)
+            Plan::VirtualScan { table, alias, key, .. } => {
+                let table = VirtualTable::by_id(*table);
+                let column = table.zip(key.as_ref()).map(|(table, key)| table.keys()[key.position].column.to_owned());
+                let name = table.map_or(alias.as_str(), |table| table.name);
+                Item::new("Virtual Scan").on(name, alias).with("Key", column)
             }
             Plan::ProjectSet { calls, .. } => {
                 Item::new("ProjectSet").with("Functions", list(calls, |(_, call)| self.call(call, false)))

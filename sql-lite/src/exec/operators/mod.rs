@@ -29,6 +29,7 @@ mod simple;
 mod sort;
 mod spans;
 mod subquery;
+mod virtual_scan;
 mod window;
 
 use futures::future::BoxFuture;
@@ -143,7 +144,9 @@ impl<'p> Node<'p> {
         let operator: BoxedOperator<'p> = match plan {
             Plan::Values { vars, rows } => Box::new(simple::Values::new(vars, rows, runtime)),
             Plan::Scan(scan) => Box::new(scan::IndexScan::new(plan, scan, runtime)?),
-            Plan::VirtualScan { table, columns, .. } => Box::new(scan::VirtualScan::new(*table, columns)),
+            Plan::VirtualScan { table, columns, key, .. } => {
+                virtual_scan::build(*table, columns, key.as_deref(), runtime)
+            }
             Plan::Filter { input, predicate } => {
                 let is_implied = matches!(&**input, Plan::Scan(scan) if scan.implies(predicate));
                 Box::new(simple::Filter::new(node(input)?, (!is_implied).then_some(predicate)))

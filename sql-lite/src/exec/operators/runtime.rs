@@ -39,7 +39,7 @@ pub(in crate::exec) struct Runtime<'p> {
     liveness: Liveness<'p>,
     pub(super) subqueries: Subqueries<'p>,
     pub(super) ctes: Ctes<'p>,
-    /// The virtual tables that have been computed.
+    /// The virtual tables without keys that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
     writes: Option<StatementWrites>,
     /// The number of rows for which a `Lock` node has found a version that is newer than the one that was read.

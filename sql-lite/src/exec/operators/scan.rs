@@ -1,4 +1,4 @@
-//! Reads tables: stored ones through an index, and virtual ones from the catalog.
+//! Reads a stored table through an index.
 //!
 //! A scan has up to three stages, each of which keeps a bounded batch:
 //!
@@ -15,15 +15,11 @@ use flotilla_types::{Key, KeySpan, PackedRows, Row, ScanOutput, Wait};
 
 use super::reader::{Entry, Found, Source, SpanReader, batch_bytes};
 use super::spans::{describe_spans, evaluate_spans, span_bytes};
-use super::{BATCH_ROWS, Demand, Operator, Rows, Runtime};
-use crate::catalog::sequence_state;
+use super::{BATCH_ROWS, Demand, Operator, Runtime};
 use crate::codec::{IndexCodec, RowDecoder, existence};
 use crate::context::{KeyLock, Reservation, Transaction};
-use crate::error::{Result, SqlError, error};
-use crate::introspection::VirtualTable;
-use crate::plan::{Plan, Scan, Var};
-use crate::schema::{Descriptor, Oid};
-use crate::value::Datum;
+use crate::error::{Result, error};
+use crate::plan::{Plan, Scan};
 
 /// Maximum number of keys whose rows are fetched together.
 const FETCH_KEYS_MAX: usize = 16 << 10;
@@ -415,53 +411,5 @@ impl<'p> Operator<'p> for IndexScan<'p> {
         }
         self.yielded += 1;
         Ok(Some(true))
-    }
-}
-
-/// Reads a virtual table, or the state of a sequence. The rows are computed once for each statement.
-pub(super) struct VirtualScan<'p> {
-    table: Oid,
-    columns: &'p [(usize, Var)],
-    position: usize,
-}
-
-impl<'p> VirtualScan<'p> {
-    pub(super) const fn new(table: Oid, columns: &'p [(usize, Var)]) -> Self {
-        Self { table, columns, position: 0 }
-    }
-
-    async fn compute(&mut self, runtime: &mut Runtime<'p>) -> Result<Rows> {
-        let (env, txn) = (runtime.env(), runtime.context.txn());
-        let computed = if let Some(Descriptor::Sequence(sequence)) = env.snapshot.get(self.table) {
-            let (last_value, is_called) = sequence_state(txn.router(), sequence, txn.deadline()).await?;
-            vec![vec![last_value.into(), Datum::Int(0), is_called.into()]]
-        } else {
-            let unknown = || SqlError::internal(format!("there is no virtual table {}", self.table));
-            VirtualTable::by_id(self.table).ok_or_else(unknown)?.read(env, txn).await?
-        };
-        let mut rows = Rows::new(computed.first().map_or(0, Vec::len), runtime.memory());
-        computed.into_iter().try_for_each(|row| rows.push(row))?;
-        Ok(rows)
-    }
-}
-
-impl<'p> Operator<'p> for VirtualScan<'p> {
-    fn open(&mut self, _: &mut Runtime<'p>, _: Demand) {
-        self.position = 0;
-    }
-
-    async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        if !runtime.virtual_tables.contains_key(&self.table) {
-            let rows = Box::pin(self.compute(runtime)).await?;
-            runtime.virtual_tables.insert(self.table, rows);
-        }
-        if self.position >= runtime.virtual_tables[&self.table].len() {
-            return Ok(false);
-        }
-        for (column, var) in self.columns {
-            runtime.set(*var, runtime.virtual_tables[&self.table].get(self.position)[*column].clone());
-        }
-        self.position += 1;
-        Ok(true)
     }
 }

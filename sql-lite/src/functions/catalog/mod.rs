@@ -154,11 +154,8 @@ fn index_definition(args: Args<'_>) -> Result<Datum> {
 
 fn constraint_definition(args: Args<'_>) -> Result<Datum> {
     let id = oid(&args[0])?;
-    let found = args.env.snapshot.descriptors().find_map(|descriptor| {
-        let Descriptor::Table(table) = descriptor else { return None };
-        Some((table, Constraint::all(table).find(|constraint| constraint.id() == id)?))
-    });
-    let found = found.filter(|(table, _)| args.env.relation(table.header.id).is_some());
+    let table = args.env.snapshot.table_of_part(id).filter(|table| args.env.relation(table.header.id).is_some());
+    let found = table.and_then(|table| Some((table, Constraint::all(table).find(|it| it.id() == id)?)));
     Ok(found.map(|(table, constraint)| constraint.definition(table, is_pretty(args), args.env)).transpose()?.into())
 }
 
@@ -206,7 +203,7 @@ fn serial_sequence(args: Args<'_>) -> Result<Datum> {
         return Err(error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{}\" does not exist", table.header.name));
     };
     let owner = SequenceOwner { table: table.header.id, column: table.columns[position].id };
-    let sequence = env.snapshot.descriptors().find_map(|descriptor| match descriptor {
+    let sequence = env.snapshot.dependents(owner.table).find_map(|descriptor| match descriptor {
         Descriptor::Sequence(sequence) if sequence.owned_by == Some(owner) => Some(&sequence.header),
         _ => None,
     });

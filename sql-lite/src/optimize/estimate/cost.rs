@@ -31,6 +31,12 @@ const RESTART: f64 = 5.0;
 /// The number of further runs that are counted for a scan without a key range that runs for each row. If there are
 /// more rows than estimated, its time grows with the square of the sizes.
 pub(super) const REPEAT_CAUTION: f64 = 3.0;
+/// Building the rows of a virtual table about one relation, and about all. The second assumes a large catalog: a plan
+/// must not depend on the number of relations, and one that uses keys is never much slower.
+const RELATION_ROWS: f64 = 20.0;
+const ALL_RELATIONS_ROWS: f64 = 1e6;
+/// The penalty for reading the rows about the same relations again for each row of a join.
+pub(super) const REPEATED_RELATIONS: f64 = 1e4;
 /// The rows that a `LIMIT` needs are assumed to be this many times as hard to find as the average row.
 const LIMIT_CAUTION: f64 = 2.0;
 /// These keep the products of many estimates finite.
@@ -93,6 +99,11 @@ impl Estimate {
     /// Returns the estimate for rows that are in memory.
     pub(crate) fn of_rows(rows: f64) -> Self {
         Self::new(rows, 0.0, rows * ROW)
+    }
+
+    /// Returns the estimate for a scan of a virtual table whose rows are about relations.
+    pub(crate) fn of_relations(rows: f64, has_key: bool) -> Self {
+        Self::new(rows, 0.0, if has_key { RELATION_ROWS } else { ALL_RELATIONS_ROWS })
     }
 
     pub(crate) fn running(self) -> f64 {

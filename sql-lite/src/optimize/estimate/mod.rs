@@ -15,13 +15,14 @@ use std::ops::Bound;
 
 pub(crate) use self::assumptions::Assumptions;
 pub(crate) use self::cost::Estimate;
-use self::cost::REPEAT_CAUTION;
+use self::cost::{REPEAT_CAUTION, REPEATED_RELATIONS};
 pub(super) use self::cost::{Read, clamp_rows, share_of};
 pub(super) use self::distribution::Source;
 use self::distribution::{Limit, as_number};
 use self::selectivity::{Column, Columns, Selectivity, correlated};
 use super::access::is_point;
 use super::rewrite::fixed_vars;
+use super::virtual_keys::has_keys;
 use super::{VarSet, as_var, equated, has_subquery, is_invariant, outputs, parts, plans_in, without_noop_casts};
 use crate::context::Environment;
 use crate::error::Result;
@@ -230,7 +231,11 @@ impl<'a> Estimator<'a> {
             Plan::Scan(scan) => Some(self.read_of(scan)),
             _ => None,
         });
-        reads.filter(|read| read.is_full).map(|read| REPEAT_CAUTION * read.work()).sum()
+        // The estimate of a virtual table ignores how many relations a list or a pattern selects.
+        let is_unrelated =
+            |plan: &&Plan| matches!(plan, Plan::VirtualScan { key: Some(key), .. } if is_invariant(&key.value));
+        let virtual_risk = plans_in(plan).filter(is_unrelated).count() as f64 * REPEATED_RELATIONS;
+        reads.filter(|read| read.is_full).map(|read| REPEAT_CAUTION * read.work()).sum::<f64>() + virtual_risk
     }
 
     fn record(&self, plan: &Plan, estimate: Estimate) {
@@ -250,6 +255,7 @@ impl<'a> Estimator<'a> {
         let estimate = match plan {
             Plan::Scan(scan) => return self.read_of(scan).estimate(),
             Plan::Values { rows, .. } => Estimate::of_rows(rows.len() as f64),
+            Plan::VirtualScan { key, .. } if has_keys(plan) => Estimate::of_relations(UNKNOWN_ROWS, key.is_some()),
             Plan::VirtualScan { .. } => Estimate::of_rows(UNKNOWN_ROWS),
             Plan::CteScan { cte, vars } => {
                 let (rows, columns) = self.ctes.borrow().get(cte).cloned().unwrap_or((UNKNOWN_ROWS, Vec::new()));

@@ -1,6 +1,6 @@
 //! Makes the plan for a tree of joins.
 
-use super::graph::{Graph, Set};
+use super::graph::{Graph, Set, can_repeat};
 use super::search::{Method, Shape, Tree};
 use crate::error::{Result, SqlError};
 use crate::optimize::access::Order;
@@ -151,6 +151,18 @@ impl Builder<'_> {
         on: &[usize],
         needs: Needs,
     ) -> Result<Join> {
+        if let Some(mut keyed) = self.graph.only(table).and_then(|(_, input)| input.keyed.clone()) {
+            // A virtual table needs no round trips, so the lookups are not batched.
+            keyed.add_conditions(self.exprs(on).into_iter().filter(can_repeat));
+            let (right, condition) = (self.planner.plan_keyed_table(keyed, Needs::default())?, self.exprs(on));
+            return Ok(Join {
+                kind,
+                left: outer,
+                right,
+                condition: Expr::and(condition),
+                method: JoinMethod::NestedLoop,
+            });
+        }
         let missing = || SqlError::internal("a lookup join has no index");
         let (scan, own) = self.graph.only(table).and_then(|(_, input)| input.table.as_ref()).ok_or_else(missing)?;
         let mut conditions = [&self.exprs(on)[..], own].concat();

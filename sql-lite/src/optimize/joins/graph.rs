@@ -8,6 +8,7 @@ use crate::optimize::access::Order;
 use crate::optimize::estimate::Estimate;
 use crate::optimize::physical::{Planned, Planner, as_scan};
 use crate::optimize::rewrite::{fixed_vars, restriction};
+use crate::optimize::virtual_keys::{KeyedTable, has_keys};
 use crate::optimize::{
     VarSet, as_var, equated, has_effects, has_subquery, has_subquery_on, is_single_row, is_volatile, outputs, plans_in,
     take, uses_any,
@@ -36,6 +37,8 @@ pub(super) struct Input {
     pub(super) plan: Plan,
     /// The scan and the conditions of a table, which can also be read by lookups.
     pub(super) table: Option<(Scan, Vec<Expr>)>,
+    /// The same for a virtual table that has keys.
+    pub(super) keyed: Option<KeyedTable>,
     pub(super) outputs: VarSet,
     pub(super) kind: Option<JoinKind>,
     /// The inputs that must be joined before this one.
@@ -84,6 +87,11 @@ impl Condition {
         let orders = [is_within(first, second), is_within(second, first)];
         equated(&self.expr).zip(orders).find_map(|(operands, fits)| fits.then_some(operands))
     }
+}
+
+/// Returns whether the right side of a join may test `condition` in addition to the join itself.
+pub(super) fn can_repeat(condition: &Expr) -> bool {
+    !has_subquery(condition) && !is_volatile(condition)
 }
 
 /// Returns the positions in `set`, in ascending order.
@@ -228,7 +236,9 @@ impl Graph {
         let lateral = producers.set_of(Node::Plan(&member.plan));
         let on = self.conditions.iter().filter(|condition| condition.owner == Some(position));
         let needs = on.fold(lateral, |needs, condition| needs | condition.set) & !own;
-        let repeated = if lateral == 0 { self.repeated(planner, &member, position, producers)? } else { None };
+        let keyed = KeyedTable::of(&member.plan).filter(|_| !member.is_finished && planner.spend_on_copy(&member.plan));
+        let may_repeat = lateral == 0 && keyed.is_none();
+        let repeated = if may_repeat { self.repeated(planner, &member, position, producers)? } else { None };
         if member.kind.is_none() {
             self.fixed.extend(fixed_vars(&member.plan));
         }
@@ -262,6 +272,7 @@ impl Graph {
         self.inputs.push(Input {
             plan,
             table,
+            keyed,
             outputs,
             kind,
             needs,
@@ -289,8 +300,7 @@ impl Graph {
             condition.owner == member.kind.map(|_| position)
                 && condition.set & own != 0
                 && !condition.is_derived
-                && !has_subquery(&condition.expr)
-                && !is_volatile(&condition.expr)
+                && can_repeat(&condition.expr)
         };
         let conditions: Vec<&Condition> = self.conditions.iter().filter(links).collect();
         let needs = conditions.iter().fold(0, |needs, condition| needs | condition.set) & !own;
@@ -300,7 +310,7 @@ impl Graph {
             && member.kind != Some(JoinKind::Full)
             && needs != 0
             && (has_or || as_scan(&member.plan).is_none())
-            && plans_in(&member.plan).any(|plan| matches!(plan, Plan::Scan(_)))
+            && plans_in(&member.plan).any(|plan| matches!(plan, Plan::Scan(_)) || has_keys(plan))
             && !has_effects(&member.plan);
         if !is_useful || !planner.spend_on_copy(&member.plan) {
             return Ok(None);

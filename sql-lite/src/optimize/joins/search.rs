@@ -10,13 +10,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::graph::{Graph, Set, positions};
+use super::graph::{Graph, Set, can_repeat, positions};
 use crate::error::{Result, SqlError};
 use crate::optimize::access::Order;
 use crate::optimize::estimate::{Estimate, Read, clamp_rows, join_rows, lateral_cost, share_of};
 use crate::optimize::is_volatile;
 use crate::optimize::physical::Planner;
-use crate::plan::{Expr, JoinKind};
+use crate::plan::{Expr, JoinKind, KeyTest};
 
 /// The work for `n` inputs grows as 3 to the power of `n`.
 const EXHAUSTIVE_INPUTS_MAX: usize = 10;
@@ -228,8 +228,8 @@ impl<'a> Search<'a> {
             }
         }
         if let Some((position, input)) = only.filter(|_| kind != JoinKind::Full) {
-            if let Some(read) = self.lookup(position, left.set, &on)? {
-                methods.push((Method::Lookup, a.lookup_join(&read, rows)));
+            if let Some(estimate) = self.lookup_join(a, left.set, position, &on, rows)? {
+                methods.push((Method::Lookup, estimate));
             }
             if let Some(repeated) = input.repeated.as_ref().filter(|repeated| repeated.needs & !left.set == 0) {
                 let runs = a.for_each_in_batch(lateral_cost(kind, repeated.estimate), repeated.saving, rows);
@@ -238,10 +238,10 @@ impl<'a> Search<'a> {
             }
             if let Some((table, _)) = graph.only(left.set).filter(|_| kind == JoinKind::Semi && !goal.is_streaming)
                 && let Some(keys) = graph.semi_join_keys(position)
-                && let Some(read) = self.lookup(table, right.set, &on)?
+                && let distinct = b.deduplicated(self.planner.estimator.groups(&keys, b.rows))
+                && let Some(estimate) = self.lookup_join(distinct, right.set, table, &on, rows)?
             {
-                let distinct = b.deduplicated(self.planner.estimator.groups(&keys, b.rows));
-                methods.push((Method::Reversed, distinct.lookup_join(&read, rows)));
+                methods.push((Method::Reversed, estimate));
             }
         }
         let cost = |(_, estimate): &(Method, Estimate)| estimate.cost_of_share(goal.share);
@@ -273,6 +273,24 @@ impl<'a> Search<'a> {
         let rows = clamp_rows(rows * estimator.selectivity(&self.exprs(after), fixed));
         self.rows.insert(left.set | right.set, rows);
         rows
+    }
+
+    /// Estimates a join that yields `rows` by a lookup in the input at `position` for each row of the inputs `left`,
+    /// whose estimate is `outer`. Returns `None` if the conditions `on` give no key for that.
+    fn lookup_join(
+        &mut self,
+        outer: Estimate,
+        left: Set,
+        position: usize,
+        on: &[usize],
+        rows: f64,
+    ) -> Result<Option<Estimate>> {
+        let Some(table) = &self.graph.inputs[position].keyed else {
+            return Ok(self.lookup(position, left, on)?.map(|read| outer.lookup_join(&read, rows)));
+        };
+        let key = table.key(self.exprs(on).into_iter().filter(|condition| can_repeat(condition)));
+        let key = key.filter(|key| key.test != KeyTest::Matches);
+        Ok(key.map(|_| outer.for_each_row(Estimate::of_relations(1.0, true).total, rows)))
     }
 
     /// Returns what one lookup in the input at `position` reads for a row of `left`, if it is a table with an index.

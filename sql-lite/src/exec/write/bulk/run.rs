@@ -45,7 +45,7 @@ pub(crate) struct Rejected {
     pub(crate) reason: Option<SkipReason>,
 }
 
-/// Returns the `split_bytes` for [`Run::new`]. Ranges are never merged, so only an administrator may lower it.
+/// Returns the `split_bytes` for [`Run::new`]. Every range has a cost, so only an administrator may lower it.
 pub(crate) fn split_bytes(env: &Environment) -> u64 {
     let scaled = SPLIT_BYTES_PER_BATCH_ROW * env.settings.bulk_batch_rows as u64;
     if env.roles.is_admin(&env.user) { scaled } else { SPLIT_BYTES }

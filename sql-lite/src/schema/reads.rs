@@ -1,0 +1,58 @@
+//! What a computation has read from a snapshot. A plan stays valid in each catalog version that gives the same results.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::{Oid, Snapshot};
+
+/// One lookup in a snapshot, with its result.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Read {
+    /// The version of a descriptor.
+    Descriptor(Oid, Option<u64>),
+    /// The object that has a name in a parent.
+    Name(Oid, String, Option<Oid>),
+    /// The table of an index or a constraint.
+    Part(Oid, Option<Oid>),
+    /// A list of objects. Binding needs none, so the result is not recorded, and no other version counts as the same.
+    Listing,
+}
+
+/// Collects the lookups in the result of [`Snapshot::recording`] and in its clones.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReadLog(Arc<Mutex<BTreeSet<Read>>>);
+
+impl ReadLog {
+    pub(super) fn add(&self, read: Read) {
+        self.0.lock().insert(read);
+    }
+
+    pub(crate) fn finish(self) -> Reads {
+        Reads(std::mem::take(&mut *self.0.lock()).into_iter().collect())
+    }
+}
+
+/// The lookups of a finished computation.
+#[derive(Debug)]
+pub(crate) struct Reads(Vec<Read>);
+
+impl Reads {
+    /// Returns whether each lookup has the same result in `snapshot`. Descriptors are compared by their versions, which
+    /// uncommitted changes do not advance.
+    pub(crate) fn hold_in(&self, snapshot: &Snapshot) -> bool {
+        self.0.iter().all(|read| match read {
+            Read::Descriptor(id, version) => snapshot.get(*id).map(|it| it.header().version) == *version,
+            Read::Name(parent, name, id) => snapshot.lookup(*parent, name) == *id,
+            Read::Part(id, table) => snapshot.table_of_part(*id).map(|it| it.header.id) == *table,
+            Read::Listing => false,
+        })
+    }
+
+    /// Estimates the memory, in bytes.
+    pub(crate) fn size_bytes(&self) -> usize {
+        let name_bytes = |read: &Read| if let Read::Name(_, name, _) = read { name.len() } else { 0 };
+        size_of_val(&self.0[..]) + self.0.iter().map(name_bytes).sum::<usize>()
+    }
+}
