@@ -95,6 +95,8 @@ async fn cluster_and_range_commands_work() {
     assert_eq!(second, ["2", "/user/m", "Max", "1", "1,2,3", "1", "12", "4096"]);
     let halves = flotilla(&cluster, &["range", "split", "t", "--json"]).await;
     assert!(done(&halves).lines().nth(1).unwrap().contains("\"start\":\"/user/t\""));
+    assert_eq!(done(&flotilla(&cluster, &["range", "unsplit", "t"]).await).trim(), "ended 1 split");
+    assert!(done(&flotilla(&cluster, &["range", "merge", "2", "--json"]).await).contains("\"range\":2"));
     done(&flotilla(&cluster, &["range", "transfer", "2", "--to", "3"]).await);
     done(&flotilla(&cluster, &["range", "replicas", "2", "--voters", "1,2,3"]).await);
 }

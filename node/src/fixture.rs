@@ -4,7 +4,7 @@ use std::io::{Read as _, Seek as _};
 use std::sync::Arc;
 
 use flotilla_types::{
-    Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
+    Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry, StoreId,
 };
 
 use crate::listener::{ConnectionLimits, FileBudget, Listener, Port, Sockets};
@@ -24,6 +24,7 @@ pub(crate) fn range_on(stores: u64) -> RangeDescriptor {
         generation: Generation(1),
         replicas: (1..=stores).map(replica).collect(),
         next_replica: ReplicaId(stores + 1),
+        split_expiry: SplitExpiry::NONE,
     }
 }
 

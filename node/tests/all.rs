@@ -21,6 +21,7 @@ mod lifecycle;
 mod listener;
 mod orchestration;
 mod placement;
+mod raftstore_threads;
 mod recovery;
 mod rejections;
 mod shares;

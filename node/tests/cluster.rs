@@ -47,7 +47,7 @@ async fn fully_replicated(all: &Client) -> Option<Vec<RangeDescriptor>> {
     let descriptors: Vec<_> = ranges.into_iter().filter_map(|range| range.descriptor).collect();
     let votes = |replica: &ReplicaDescriptor| replica.kind() == ReplicaKind::Voter;
     let full = |range: &RangeDescriptor| range.replicas.len() == 3 && range.replicas.iter().all(votes);
-    (descriptors.len() == 5 && descriptors.iter().all(full)).then_some(descriptors)
+    (descriptors.len() == 6 && descriptors.iter().all(full)).then_some(descriptors)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -359,7 +359,7 @@ async fn diverged_ranges_are_rechecked_after_a_restart() {
     first.stop().await.unwrap();
     let engine = RocksEngine::open(&dir.path().join("kv"), RocksOptions::with_cache(8 << 20)).unwrap();
     let (mut batch, verdict) = (WriteBatch::default(), Verdict { inconsistency: None, diverged: true });
-    (1..=5).for_each(|range| batch.put(flotilla_storage::keys::verdict(RangeId(range)), verdict.encode()));
+    (1..=6).for_each(|range| batch.put(flotilla_storage::keys::verdict(RangeId(range)), verdict.encode()));
     engine.write(&batch).unwrap();
     engine.flush().unwrap();
     drop(engine);

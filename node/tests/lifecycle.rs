@@ -213,7 +213,7 @@ async fn drained_node_can_be_restarted_but_no_second_one() {
     // The driver has had no time to notice.
     assert!(!client.can_stop(&[2]).await.unwrap().safe);
     let (code, text) = flotilla(host, "node can-stop 2").await;
-    assert!(code == 1 && text.contains("5 ranges would have no quorum") && text.contains("node 3 is down"), "{text}");
+    assert!(code == 1 && text.contains("6 ranges would have no quorum") && text.contains("node 3 is down"), "{text}");
 
     cluster.restart(3).await;
     assert_eq!(flotilla(host, "node can-stop 2 --wait").await.0, 0);

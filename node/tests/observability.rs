@@ -272,7 +272,7 @@ async fn traffic_between_datacenters_is_measured() {
         let value = find_sample(&metrics.render(), replicas)?;
         if value == expected { Ok(()) } else { Err(format!("it is {value}")) }
     };
-    eventually(replicas, || reaches(10.0)).await;
+    eventually(replicas, || reaches(12.0)).await;
     cluster.shut_down().await;
     eventually(replicas, || reaches(0.0)).await;
     assert!(

@@ -27,7 +27,7 @@ async fn one_of_three_nodes_recovers_and_rejects_the_others() {
     tokio::try_join!(second.stop(), third.stop()).unwrap();
 
     let plan = eventually("a plan", async || client.plan_recovery(&[2, 3]).await.ok()).await;
-    assert_eq!(plan.ranges.len(), 5);
+    assert_eq!(plan.ranges.len(), 6);
     let mut edited = Plan::decode(&plan.encoded).unwrap();
     edited.ranges.pop();
     assert_refused(client.apply_recovery(edited.encode()).await, Reason::WrongState, "does not match");
@@ -47,13 +47,13 @@ async fn one_of_three_nodes_recovers_and_rejects_the_others() {
     let client = certs.client(&survivor, "root").await.with_timeout(TIMEOUT);
     let repaired = async || client.verify_recovery().await.ok().filter(|state| state.problem.is_none());
     let state = eventually("the repairs", repaired).await;
-    assert_eq!((state.ranges, state.repairs_needed.len()), (5, 2), "{state:?}");
+    assert_eq!((state.ranges, state.repairs_needed.len()), (6, 2), "{state:?}");
     let mut watch = client.watch(Span::all(), WatchOptions::after(written)).await.unwrap();
     let reason = eventually("the watch to fail", async || watch.next().await.err()?.reason()).await;
     assert_eq!(reason, Reason::HistoryReset);
     client.apply_recovery(applied).await.expect("repeating a plan is harmless");
     assert!(client.get("key").await.unwrap().is_some());
-    assert!(client.split(&keys::user(b"m")).await.unwrap().right.unwrap().range_id > plan.ranges[4].range_id);
+    assert!(client.split(&keys::user(b"m")).await.unwrap().right.unwrap().range_id > plan.ranges[5].range_id);
     let memberships = client.all_nodes().await.unwrap().into_iter().map(|node| node.membership());
     assert!(memberships.eq([Membership::Active, Membership::Removed, Membership::Removed]));
     assert_refused(client.plan_recovery(&[]).await, Reason::WrongState, "still has a quorum");

@@ -41,6 +41,7 @@ fn handshake(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire:
     };
     wire::Handshake {
         gateway: false,
+        bulk: false,
         cluster_id: cluster.clone(),
         store_uuid: uuid.to_vec().into(),
         store_id,

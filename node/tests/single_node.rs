@@ -42,7 +42,7 @@ async fn assert_fully_replicated(node: &Process) {
     let status = eventually("the driver to settle", settled).await;
     let ranges = status.ranges.unwrap();
     assert_eq!(ranges, v1::RangeCounts { total: ranges.total, ..Default::default() });
-    assert!(ranges.total >= 5 && status.blocked.is_empty() && status.unsatisfiable.is_empty(), "{status:?}");
+    assert!(ranges.total >= 6 && status.blocked.is_empty() && status.unsatisfiable.is_empty(), "{status:?}");
 }
 
 #[tokio::test]
@@ -123,7 +123,7 @@ async fn added_nodes_replicate_every_range() {
     let first = Process::node(dirs[0].path()).start().await;
     first.wait_for_message("replicas have caught up").await;
     let second = Process::node(dirs[1].path()).option("join", first.peer_address()).start().await;
-    first.wait_for_metric("flotilla_ranges_under_replicated", |count| count >= 5).await;
+    first.wait_for_metric("flotilla_ranges_under_replicated", |count| count >= 6).await;
     let _third = Process::node(dirs[2].path()).option("join", first.peer_address()).start().await;
     let client = connect(&first).await;
     let has_three = |range: &v1::Range| {

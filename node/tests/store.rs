@@ -39,7 +39,7 @@ async fn acknowledged_writes_survive_restarts() {
         }
         world::write(&handle, put(&format!("k{round}"), &format!("v{round}"))).await;
         assert_eq!(world::get(&handle, &format!("k{round}")).await, Some(format!("v{round}")));
-        assert_eq!(handle.inspect().await.len(), 5);
+        assert_eq!(handle.inspect().await.len(), 6);
         assert!(handle.inspect_range(world::USER).await.unwrap().leads);
         world::close(store).await;
         let after = handle.request(world::get_request("k1")).await;

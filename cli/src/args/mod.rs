@@ -312,7 +312,8 @@ pub enum RangeCommand {
     },
     /// Split a range at a key, or with --count divide a span into ranges, usually before a bulk load.
     ///
-    /// Ranges also split by themselves when they grow large or busy. They are never merged.
+    /// Ranges also split by themselves when they grow large or busy, and merge when they are small and cold. The
+    /// ranges of a manual split stay apart until `flotilla range unsplit`, or for the time given with --for.
     Split {
         /// The split key, which becomes the start key of the right-hand range.
         #[arg(required_unless_present = "count", conflicts_with_all = ["count", "from", "to", "prefix", "alphabet"])]
@@ -328,6 +329,27 @@ pub enum RangeCommand {
         /// Then spread the new ranges over the cluster, and wait until that is done.
         #[arg(long)]
         scatter: bool,
+        /// Time after which the ranges may be merged again (for example 1h, 7days). Default: never.
+        #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
+        lifetime: Option<Duration>,
+    },
+    /// End the manual split at a key, or all in a span, so that the ranges are merged once they are small and cold.
+    ///
+    /// The splits at both ends of a span are included, as `flotilla range split --count` creates them.
+    Unsplit {
+        /// The key of one split.
+        #[arg(conflicts_with_all = ["from", "to", "prefix"])]
+        key: Option<String>,
+        #[command(flatten)]
+        span: SpanArgs,
+    },
+    /// Merge a range with its right neighbour now, whatever their size, and wait until that is done.
+    ///
+    /// The neighbour's replicas first move to the stores of the range. The placement driver splits the result again if
+    /// it is too large or too busy. The default of --timeout is 10 minutes.
+    Merge {
+        /// The id of the left range, which the merged range keeps.
+        range: u64,
     },
     /// Spread the replicas and leaders of a span's ranges over the cluster, and wait until that is done.
     Scatter {

@@ -59,9 +59,9 @@ pub(crate) async fn range(
             list_span(client, &span, limit, output).await?;
         }
         RangeCommand::Hot { limit } => ranges::hot(client, limit, output).await?,
-        RangeCommand::Split { key: Some(key), scatter, .. } => {
+        RangeCommand::Split { key: Some(key), scatter, lifetime, .. } => {
             let key = keys::user(&encoding.argument("<KEY>", &key)?);
-            let result = client.split(&key).await?;
+            let result = client.split_for(&key, lifetime).await?;
             if scatter {
                 let right = KeySpan::point(key);
                 let skipped = client.scatter(&right).await?.skipped;
@@ -71,13 +71,25 @@ pub(crate) async fn range(
             let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(json::descriptor).collect();
             list_ranges(&halves, output)?;
         }
-        RangeCommand::Split { key: None, span, count, alphabet, scatter } => {
+        RangeCommand::Split { key: None, span, count, alphabet, scatter, lifetime } => {
             let logical = encoding.required_span(&span)?;
             let count = count.ok_or_else(|| Failure::Usage("give a split key or --count".to_owned()))?;
-            ranges::split_span(client, &encoding.span(&span)?, count, alphabet, output.json).await?;
+            ranges::split_span(client, &encoding.span(&span)?, count, alphabet, lifetime, output.json).await?;
             let skipped = if scatter { client.scatter(&logical).await?.skipped } else { 0 };
             list_span(client, &logical, 0, output).await?;
             return Ok(ranges::report_skipped(skipped));
+        }
+        RangeCommand::Unsplit { key, span } => {
+            let span = match key {
+                Some(key) => KeySpan::point(keys::user(&encoding.argument("<KEY>", &key)?)),
+                None => encoding.required_span(&span).map(|span| KeySpan { end: span.end.next(), ..span })?,
+            };
+            let splits = client.unsplit(&span).await?;
+            output.result(&json!({ "splits": splits }), || format!("ended {}", counted(splits, "split")))?;
+        }
+        RangeCommand::Merge { range } => {
+            let merged: Vec<Value> = client.merge(range).await?.descriptor.iter().map(json::descriptor).collect();
+            list_ranges(&merged, output)?;
         }
         RangeCommand::Scatter { span } => {
             return ranges::scatter(client, &encoding.required_span(&span)?, output).await;

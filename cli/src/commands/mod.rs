@@ -25,7 +25,7 @@ use flotilla_client::{Client, Discovery, Options};
 
 use crate::args::{
     Cert, Command, DebugCommand, Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, Queue, QueueCommand,
-    User, UserCommand,
+    Range, RangeCommand, User, UserCommand,
 };
 use crate::failure::{self, Failure, Outcome};
 use crate::output::{Output, print_stderr};
@@ -37,6 +37,8 @@ pub use placement::whatif::Planner;
 /// How long a command retries while all addresses refuse its connections. It is short so that a wrong address is
 /// reported quickly.
 const REFUSED_WAIT: Duration = Duration::from_secs(5);
+/// The default timeout of `range merge`, which may have to copy every replica of a range first.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs a command, prints its result or error, and returns the exit status. `planner` serves `placement plan`.
 ///
@@ -123,7 +125,9 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Ready(_) => Options::new(common.security.security()?),
         _ => common.security.options()?,
     };
-    (options.timeout, options.hard_timeout) = (common.timeout(), common.timeout.is_some());
+    let is_merge = matches!(command, Command::Range(Range { command: RangeCommand::Merge { .. }, .. }));
+    let timeout = if is_merge { common.timeout.unwrap_or(MERGE_TIMEOUT) } else { common.timeout() };
+    (options.timeout, options.hard_timeout) = (timeout, common.timeout.is_some());
     (options.discovery, options.refused_wait) = (discovery, Some(REFUSED_WAIT));
     let connect = || Client::connect(&common.host, options.clone());
     let mut output = Output { to, json: common.json };

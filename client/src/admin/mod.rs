@@ -109,13 +109,44 @@ impl Client {
         }
     }
 
-    /// Splits the range that contains the logical key `key`, which becomes the start key of the right-hand range.
+    /// Splits the range that contains the logical key `key`, which becomes the start key of the right-hand range. The
+    /// cluster does not merge the two again until [`Client::unsplit`] is called.
     ///
     /// # Errors
     /// See [`Error`]. After [`Error::Ambiguous`], check the result with [`Client::ranges`].
     pub async fn split(&self, key: &Key) -> Result<v1::SplitResponse, Error> {
-        let request = v1::SplitRequest { key: key.clone().into_bytes() };
+        self.split_for(key, None).await
+    }
+
+    /// Splits like [`Client::split`], but lets the cluster merge the two ranges again once `lifetime` has passed.
+    ///
+    /// # Errors
+    /// See [`Client::split`].
+    pub async fn split_for(&self, key: &Key, lifetime: Option<Duration>) -> Result<v1::SplitResponse, Error> {
+        let lifetime_ms = lifetime.map(flotilla_types::milliseconds);
+        let request = v1::SplitRequest { key: key.clone().into_bytes(), lifetime_ms };
         self.admin(RetrySafety::Unsafe, request, |mut admin, r| async move { admin.split(r).await }).await
+    }
+
+    /// Ends the splits at the logical keys in `span`, and returns their number. The cluster then merges the ranges once
+    /// they are small and cold.
+    ///
+    /// # Errors
+    /// See [`Error`]. The call is safe to repeat.
+    pub async fn unsplit(&self, span: &KeySpan) -> Result<u64, Error> {
+        let request = v1::UnsplitRequest { span: Some(span.clone().into()) };
+        let response = self.admin(RetrySafety::Unsafe, request, |mut admin, r| async move { admin.unsplit(r).await });
+        Ok(response.await?.splits)
+    }
+
+    /// Merges a range with its right neighbour now, whatever their size, and waits until that is complete.
+    ///
+    /// # Errors
+    /// `INVALID` if the range ends where a policy changes, or at a boundary of the system ranges. After
+    /// [`Error::Ambiguous`], check the result with [`Client::ranges`]: a repetition would merge the next neighbour.
+    pub async fn merge(&self, range_id: u64) -> Result<v1::MergeResponse, Error> {
+        let request = v1::MergeRequest { range_id };
+        self.admin(RetrySafety::Unsafe, request, |mut admin, r| async move { admin.merge(r).await }).await
     }
 
     /// Transfers a range's Raft leadership, and with it the lease, to the replica on `to_store`.

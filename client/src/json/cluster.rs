@@ -1,7 +1,7 @@
 //! Nodes, range descriptors, settings, jobs and events as JSON.
 
 use flotilla_proto::v1;
-use flotilla_types::Key;
+use flotilla_types::{Key, SplitExpiry};
 use serde_json::{Value, json};
 
 use super::field::{job_percent, job_state, membership, time};
@@ -31,6 +31,11 @@ pub fn descriptor(descriptor: &v1::RangeDescriptor) -> Value {
         "end": format!("{:#}", Key::new(descriptor.end.clone())),
         "generation": descriptor.generation,
         "replicas": replicas,
+        "split_expires": match SplitExpiry(descriptor.split_expiry_ns) {
+            SplitExpiry::NONE => None,
+            SplitExpiry::NEVER => Some("never".to_owned()),
+            SplitExpiry(nanoseconds) => Some(time(nanoseconds)),
+        },
     })
 }
 

@@ -13,7 +13,7 @@ fn descriptor(range_id: u64, start: &'static [u8], end: &'static [u8]) -> v1::Ra
         .map(|n| v1::ReplicaDescriptor { replica_id: n, store_id: n, kind: v1::ReplicaKind::Voter.into() })
         .collect();
     let (start, end) = (Bytes::from_static(start), Bytes::from_static(end));
-    v1::RangeDescriptor { range_id, start, end, generation: 1, replicas, next_replica_id: 4 }
+    v1::RangeDescriptor { range_id, start, end, generation: 1, replicas, next_replica_id: 4, split_expiry_ns: 0 }
 }
 
 fn later(now: v1::Timestamp, by_ms: u64) -> v1::Timestamp {
@@ -74,6 +74,15 @@ impl Admin for Node {
             v1::SplitResponse { left: Some(left), right: Some(right) }
         })
         .await
+    }
+
+    async fn unsplit(&self, _: Request<v1::UnsplitRequest>) -> Result<Response<v1::UnsplitResponse>, Status> {
+        self.serve("unsplit", None, |_| v1::UnsplitResponse { splits: 1 }).await
+    }
+
+    async fn merge(&self, request: Request<v1::MergeRequest>) -> Result<Response<v1::MergeResponse>, Status> {
+        let merged = descriptor(request.into_inner().range_id, b"", b"\xff");
+        self.serve("merge", None, |_| v1::MergeResponse { descriptor: Some(merged) }).await
     }
 
     async fn transfer_leader(

@@ -132,6 +132,8 @@ rules! {
     // It writes to the Raft log of each range, and reads all data.
     "/flotilla.v1.Admin/Checksum" => Admin,
     "/flotilla.v1.Admin/Split" => Admin,
+    "/flotilla.v1.Admin/Unsplit" => Admin,
+    "/flotilla.v1.Admin/Merge" => Admin,
     "/flotilla.v1.Admin/TransferLeader" => Admin,
     "/flotilla.v1.Admin/ChangeReplicas" => Admin,
     "/flotilla.v1.Admin/Protect" => Admin,

@@ -19,10 +19,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use flotilla_backup::{
-    BackupConfig, BackupKey, BackupLocation, Backups, Observation, Storage, StorageError, StorageFuture,
-    StorageProvider,
+    BackupConfig, BackupKey, BackupLocation, BackupServices, Backups, Observation, Storage, StorageError,
+    StorageFuture, StorageProvider,
 };
 use flotilla_sql_lite::Engine;
+use flotilla_system::placement::PlacementHandle;
 use flotilla_types::{ClusterId, NodeId};
 use futures::future::BoxFuture;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -36,7 +37,7 @@ use self::bucket::Bucket;
 use self::directory::Directory;
 pub(crate) use self::location::Location;
 pub(crate) use self::peer_service::peer_service;
-use self::remote::RemoteDirectory;
+use self::remote::{RemoteDirectory, TaskClient};
 use crate::peer::Peers;
 use crate::system::System;
 
@@ -66,6 +67,7 @@ impl NodeBackups {
     pub(crate) fn new(
         cluster: ClusterId,
         system: &System,
+        placement: &PlacementHandle,
         sql: &Engine,
         peers: &Arc<Peers>,
         memory_total: usize,
@@ -74,9 +76,16 @@ impl NodeBackups {
         let System { router, jobs, events, .. } = system.clone();
         let disk_threads = Arc::new(Semaphore::new(DISK_THREADS_MAX));
         let (node, peers) = (events.node(), Arc::clone(peers));
+        let task_client = Arc::new(TaskClient { node, peers: Arc::clone(&peers) });
         let provider = Arc::new(Provider { node, peers, disk_threads, had_credentials: AtomicBool::new(false) });
-        let (catalog, config) = (sql.restore_catalog(), BackupConfig::within_memory(memory_total / MEMORY_DIVISOR));
-        let service = Backups::new(router, jobs, events, cluster, Arc::clone(&provider) as _, catalog, config);
+        let services = BackupServices {
+            storage: Arc::clone(&provider) as _,
+            peers: task_client,
+            sql: sql.restore_catalog(),
+            placement: Some(placement.clone()),
+        };
+        let config = BackupConfig::within_memory(memory_total / MEMORY_DIVISOR);
+        let service = Backups::new(router, jobs, events, cluster, services, config);
         Self { service, provider, job_runtime }
     }
 

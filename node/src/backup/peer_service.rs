@@ -6,6 +6,9 @@ use std::sync::Arc;
 use flotilla_backup::{BackupLocation, Storage, StorageError, StorageProvider, is_collection_path, observe};
 use flotilla_proto::internal as wire;
 use flotilla_proto::internal::backup_storage_server::{BackupStorage, BackupStorageServer};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::{Location, MESSAGE_BYTES_MAX, NodeBackups};
@@ -36,6 +39,10 @@ impl PeerService {
         if !is_collection_path(&file.path) {
             return Err(Status::failed_precondition("the path is not that of a backup file"));
         }
+        self.backups()
+    }
+
+    fn backups(&self) -> Result<NodeBackups, Status> {
         (self.backups)().ok_or_else(|| Status::unavailable("node is starting"))
     }
 
@@ -51,6 +58,28 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl BackupStorage for PeerService {
+    type RunTaskStream = BoxStream<'static, Result<wire::BackupTaskMessage, Status>>;
+
+    async fn run_task(&self, request: Request<wire::BackupTaskMessage>) -> RpcResult<Self::RunTaskStream> {
+        let (NodeBackups { service, job_runtime, .. }, request) = (self.backups()?, request.into_inner().json);
+        let (sender, receiver) = mpsc::channel(1);
+        // The task compresses and encrypts files, so it runs on the thread of the jobs.
+        let task = AbortOnDropHandle::new(job_runtime.spawn(async move {
+            let mut reports = service.serve(request);
+            while let Some(report) = reports.next().await {
+                let report = report.map(|json| wire::BackupTaskMessage { json }).map_err(Status::aborted);
+                if sender.send(report).await.is_err() {
+                    return;
+                }
+            }
+        }));
+        // The stream owns the task, which therefore ends when the caller cancels it or disconnects.
+        let reports = stream::unfold((receiver, task), |(mut receiver, task)| async move {
+            receiver.recv().await.map(|report| (report, (receiver, task)))
+        });
+        Ok(Response::new(reports.boxed()))
+    }
+
     async fn observe(&self, request: Request<wire::ObserveBackupsRequest>) -> RpcResult<wire::BackupObservation> {
         let wire::ObserveBackupsRequest { file, key_file } = request.into_inner();
         let file = file.unwrap_or_default();

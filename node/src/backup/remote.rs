@@ -1,12 +1,17 @@
-//! The client of the service `BackupStorage`: what other nodes see at a URL, and the files of a `nodelocal://` URL.
+//! The client of the service `BackupStorage`: what other nodes see at a URL, the tasks of a job, and the files of a
+//! `nodelocal://` URL.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_backup::{BackupLocation, FileSizes, KeyId, Observation, Storage, StorageError, StorageFuture};
+use flotilla_backup::{
+    BackupLocation, BackupPeers, FileSizes, KeyId, Observation, Storage, StorageError, StorageFuture,
+};
+use flotilla_kv::FallibleStream;
 use flotilla_proto::internal::{self as wire, backup_storage_client::BackupStorageClient};
 use flotilla_types::NodeId;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -50,6 +55,29 @@ pub(super) async fn observe_on_peers(
     let mut nodes: Vec<NodeId> = peers.directory.members().into_iter().map(|member| member.store.into()).collect();
     nodes.retain(|node| *node != own);
     stream::iter(nodes).map(observe).buffered(OBSERVE_CONCURRENCY).collect().await
+}
+
+/// Sends the tasks of this node's jobs to the other members.
+pub(super) struct TaskClient {
+    pub(super) node: NodeId,
+    pub(super) peers: Arc<Peers>,
+}
+
+impl BackupPeers for TaskClient {
+    fn reachable(&self) -> Vec<NodeId> {
+        let stores = self.peers.directory.members().into_iter().map(|member| member.store);
+        stores.filter(|store| self.peers.is_up(*store)).map(NodeId::from).filter(|node| *node != self.node).collect()
+    }
+
+    fn call(&self, node: NodeId, request: Bytes) -> FallibleStream<'_, Bytes> {
+        let responses = async move {
+            // The task of a large restore lists many files.
+            let mut client = BackupStorageClient::new(self.peers.bulk_channel(node.into()).await?);
+            client.run_task(wire::BackupTaskMessage { json: request }).await.map(Response::into_inner)
+        };
+        let responses = responses.try_flatten_stream().map_ok(|response| response.json);
+        responses.map_err(|status| status.message().to_owned()).boxed()
+    }
 }
 
 /// A directory of another node.

@@ -1,44 +1,45 @@
 //! The consistency checker: periodically has all replicas of each range hash their data, compares the hashes, and
-//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Consistency checks"). The schedule
-//! runs only on the node that leads the system range.
+//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Consistency checks").
 //!
-//! Ranges are checked one at a time, so the load does not depend on their number. A range is due:
+//! Each node checks the ranges that it leads, one at a time, so the capacity for checks grows with the cluster. It
+//! learns of them from the reports that its store keeps for the placement driver, which cost nothing for idle ranges. A
+//! range is due:
 //!
 //! - immediately, if it was split off a range whose replicas differ;
-//! - within `PRIORITY_DELAY`, if it was never checked, its descriptor has changed, or one of its stores has restarted;
+//! - within `PRIORITY_DELAY`, if this node has not checked it yet, its descriptor has changed, or one of its stores has
+//!   restarted;
 //! - otherwise once per `consistency_check.interval`.
 //!
 //! In addition, every node rechecks the ranges that its own store knows to have diverged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
 use flotilla_range::check::{CheckOutcome, ChunkedHash, compare, first_difference};
 use flotilla_storage::keys;
-use flotilla_types::{CheckId, Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaHash, ReplicaId, StoreId};
-use futures::StreamExt as _;
+use flotilla_types::{CheckId, Key, KeySpan, RangeDescriptor, RangeId, ReplicaHash, ReplicaId, ReportCursor, StoreId};
 use futures::future::join_all;
-use futures::stream::FuturesUnordered;
 
 use super::Cluster;
 use crate::store::StoreHandle;
 
-/// Timeout of one range's check. Stores can hash a few hundred MiB in this time.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
-/// Interval at which the list of ranges is refreshed.
-const LIST_INTERVAL: Duration = Duration::from_secs(900);
-const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for putting a check into the Raft log.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A replica must have begun its hash this long after that. One that skips the check's log entry by applying a snapshot
+/// never does.
+const START_TIMEOUT: Duration = Duration::from_secs(3);
+/// The checker waits for a replica as long as that is working on its hash, up to this time. It suffices for the largest
+/// range at the lowest rate.
+const HASH_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// Maximum delay before a new or changed range is due, and before a failed check is retried.
 const PRIORITY_DELAY: Duration = Duration::from_secs(600);
-/// Interval at which a node that does not lead the system range checks whether it has become the leader.
-const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum pause between two checks, which bounds the load regardless of the number of ranges.
+/// Longest time between two polls for the ranges that the store leads.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum pause between two checks, which bounds the cost of many small ranges. Each check wakes its range.
 const CHECK_GAP_MIN: Duration = Duration::from_secs(2);
-/// Minimum time to wait for the remaining replicas after one has returned its hash.
-const STRAGGLER_WAIT_MIN: Duration = Duration::from_secs(3);
-/// Delay before rechecking a range that has no majority, and before retrying a failed listing.
+/// Delay before rechecking a range that has no majority.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// A follower rechecks a diverged range only once in this many rounds. It needs a check of its own only if it has
 /// missed the result of the leader's.
@@ -54,74 +55,112 @@ pub(super) struct ConsistencyChecker {
     pub(super) interval: Duration,
 }
 
-/// The check history of one range, and when its next check is due.
-struct RangeSchedule {
+/// A range whose replicas differed in a check, and were not all equal in a later one.
+struct Mismatch {
+    /// The span at the time of that check.
     span: KeySpan,
-    generation: Generation,
-    /// Sum of the boot counters of the range's stores. A change means that a store has restarted, and may have
-    /// missed the result of a check.
-    boots: u64,
-    /// A check found a mismatch, and no later check found all replicas equal.
-    differs: bool,
-    /// A check found no majority, and no later check found all replicas equal.
+    /// Whether a check found no majority.
     diverged: bool,
-    /// Monotonic time at which the next check is due.
-    due: Duration,
 }
 
-impl RangeSchedule {
-    /// Records the result of a check (`None` if it failed) and returns the delay until the next one.
-    fn record(&mut self, outcome: Option<&CheckOutcome>, interval: Duration) -> Duration {
+/// The check schedule of the ranges that this store leads, or has led. It is not persisted. Times are monotonic.
+#[derive(Default)]
+struct Schedule {
+    /// The latest reported descriptor of each range, and when its next check is due.
+    ranges: BTreeMap<RangeId, (RangeDescriptor, Duration)>,
+    by_due: BTreeSet<(Duration, RangeId)>,
+    mismatches: BTreeMap<RangeId, Mismatch>,
+    /// The boot counters of the stores of those ranges. A store that restarts may miss the result of a check.
+    boots: BTreeMap<StoreId, u32>,
+    cursor: ReportCursor,
+    /// When the cursor is next reset. That restores a range that was removed only because the store did not respond.
+    reset_at: Duration,
+}
+
+impl Schedule {
+    fn insert(&mut self, descriptor: RangeDescriptor, due: Duration) {
+        let range = descriptor.range;
+        if let Some((_, before)) = self.ranges.insert(range, (descriptor, due)) {
+            self.by_due.remove(&(before, range));
+        }
+        self.by_due.insert((due, range));
+    }
+
+    /// Forgets a range that this store no longer leads.
+    fn remove(&mut self, range: RangeId) {
+        if let Some((_, due)) = self.ranges.remove(&range) {
+            self.by_due.remove(&(due, range));
+        }
+        self.mismatches.remove(&range);
+    }
+
+    /// Makes the ranges that `is_affected` selects due at `latest` or earlier.
+    fn bring_forward(&mut self, latest: Duration, is_affected: impl Fn(&RangeDescriptor) -> bool) {
+        for (range, (descriptor, due)) in &mut self.ranges {
+            if *due > latest && is_affected(descriptor) {
+                self.by_due.remove(&(std::mem::replace(due, latest), *range));
+                self.by_due.insert((latest, *range));
+            }
+        }
+    }
+
+    /// Adds or updates a range that this store leads. A new or changed one becomes due at `soon`. `boot` returns the
+    /// boot counter of a store.
+    fn update_range(&mut self, descriptor: RangeDescriptor, soon: Duration, boot: impl Fn(StoreId) -> u32) {
+        for replica in descriptor.replicas.iter() {
+            self.boots.entry(replica.store).or_insert_with(|| boot(replica.store));
+        }
+        let due = match self.ranges.get(&descriptor.range) {
+            Some((known, _)) if known.generation == descriptor.generation => return,
+            Some((_, due)) => soon.min(*due),
+            None => match self.mismatches.values().find(|parent| parent.span.contains(&descriptor.span.start)) {
+                // If the split happened during the parent's check, no store has been told about this range's mismatch.
+                Some(parent) => {
+                    let inherited = Mismatch { span: descriptor.span.clone(), diverged: parent.diverged };
+                    self.mismatches.insert(descriptor.range, inherited);
+                    Duration::ZERO
+                }
+                None => soon,
+            },
+        };
+        self.insert(descriptor, due);
+    }
+
+    /// Makes the ranges of the stores that have restarted due at `soon`.
+    fn update_boots(&mut self, soon: Duration, boot: impl Fn(StoreId) -> u32) {
+        let mut restarted = BTreeSet::new();
+        for (store, known) in &mut self.boots {
+            if std::mem::replace(known, boot(*store)) != *known {
+                restarted.insert(*store);
+            }
+        }
+        if !restarted.is_empty() {
+            self.bring_forward(soon, |range| range.replicas.iter().any(|replica| restarted.contains(&replica.store)));
+        }
+    }
+
+    /// Records the result of a check (`None` if it failed) that ended at `mono`, and schedules the next one.
+    fn record(&mut self, range: RangeId, outcome: Option<&CheckOutcome>, interval: Duration, mono: Duration) {
+        let Some((descriptor, _)) = self.ranges.get(&range).cloned() else { return };
         match outcome {
-            Some(CheckOutcome::Consistent) => (self.differs, self.diverged) = (false, false),
-            Some(CheckOutcome::Inconsistent(_)) => self.differs = true,
-            Some(CheckOutcome::NoMajority) => (self.differs, self.diverged) = (true, true),
+            Some(CheckOutcome::Consistent) => drop(self.mismatches.remove(&range)),
+            Some(found @ (CheckOutcome::Inconsistent(_) | CheckOutcome::NoMajority)) => {
+                let diverged = *found == CheckOutcome::NoMajority || self.has_diverged(range);
+                self.mismatches.insert(range, Mismatch { span: descriptor.span.clone(), diverged });
+            }
             Some(CheckOutcome::Inconclusive | CheckOutcome::Incomplete) | None => {}
         }
         let pause = match outcome {
             // The stores that have received this verdict recheck the range sooner.
-            _ if self.diverged => PRIORITY_DELAY,
+            _ if self.has_diverged(range) => PRIORITY_DELAY,
             Some(CheckOutcome::Inconclusive) | None => PRIORITY_DELAY,
             Some(_) => interval,
         };
-        pause.min(interval)
-    }
-}
-
-/// The check schedule. It is not persisted: a new leader of the system range starts with an empty one.
-#[derive(Default)]
-struct Schedule {
-    ranges: BTreeMap<RangeId, RangeSchedule>,
-    /// Monotonic time at which the ranges are listed next.
-    list_at: Duration,
-}
-
-impl Schedule {
-    /// Makes the listing and every check due at the monotonic time `latest` or earlier.
-    fn bring_forward(&mut self, latest: Duration) {
-        self.list_at = self.list_at.min(latest);
-        self.ranges.values_mut().for_each(|known| known.due = known.due.min(latest));
+        self.insert(descriptor, mono + pause.min(interval));
     }
 
-    /// Replaces the set of ranges with a new listing. New and changed ranges become due at `soon`. `boot` returns the
-    /// boot counter of a store.
-    fn update_ranges(&mut self, ranges: Vec<RangeDescriptor>, soon: Duration, boot: impl Fn(StoreId) -> u32) {
-        let mut known = std::mem::take(&mut self.ranges);
-        let mismatched = known.values().filter(|known| known.differs);
-        let mismatched: Vec<_> = mismatched.map(|known| (known.span.clone(), known.diverged)).collect();
-        for RangeDescriptor { range, span, generation, replicas, .. } in ranges {
-            let boots: u64 = replicas.iter().map(|replica| u64::from(boot(replica.store))).sum();
-            let mut current = RangeSchedule { span, generation, boots, differs: false, diverged: false, due: soon };
-            if let Some(before) = known.remove(&range) {
-                let same = (before.generation, before.boots) == (generation, boots);
-                current.due = if same { before.due } else { before.due.min(soon) };
-                (current.differs, current.diverged) = (before.differs, before.diverged);
-            } else if let Some((_, diverged)) = mismatched.iter().find(|(span, _)| span.contains(&current.span.start)) {
-                // If the split happened during the parent's check, no store has been told about this range's mismatch.
-                (current.differs, current.diverged, current.due) = (true, *diverged, Duration::ZERO);
-            }
-            self.ranges.insert(range, current);
-        }
+    fn has_diverged(&self, range: RangeId) -> bool {
+        self.mismatches.get(&range).is_some_and(|mismatch| mismatch.diverged)
     }
 }
 
@@ -140,7 +179,7 @@ impl ConsistencyChecker {
             };
             self.interval = settings.consistency_check_interval;
             if !self.interval.is_zero() {
-                schedule.bring_forward(self.store.clock().mono() + self.interval);
+                schedule.bring_forward(self.store.clock().mono() + self.interval, |_| true);
             }
         }
     }
@@ -168,63 +207,65 @@ impl ConsistencyChecker {
     /// Runs checks at the current interval. Never returns.
     async fn run_checks(&self, schedule: &mut Schedule) {
         // Scale the pauses down for the short intervals that tests configure.
-        let (gap, list_interval) = (CHECK_GAP_MIN.min(self.interval / 4), LIST_INTERVAL.min(self.interval));
+        let (gap, poll_interval) = (CHECK_GAP_MIN.min(self.interval / 4), POLL_INTERVAL.min(self.interval));
         let mut pause = gap;
         loop {
             tokio::time::sleep(pause).await;
-            pause = gap;
-            if !self.store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads) {
-                *schedule = Schedule::default();
-                pause = STANDBY_INTERVAL.min(self.interval);
-                continue;
-            }
-            let mono = self.store.clock().mono();
-            if schedule.list_at <= mono {
-                let listed = self.list(schedule).await;
-                schedule.list_at = mono + if listed.is_ok() { list_interval } else { RETRY_DELAY.min(list_interval) };
-                if let Err(error) = listed {
-                    // Keep checking the known ranges: an unreadable addressing record must not stop all checks.
-                    tracing::debug!(%error, "cannot list ranges for consistency checks");
+            self.update(schedule).await;
+            if let Some((range, start)) = self.next_due(schedule).await {
+                tracing::debug!(%range, "starting consistency check");
+                let outcome = self.check(&start).await;
+                if let Err(error) = &outcome {
+                    tracing::debug!(%range, %error, "consistency check failed to run");
                 }
+                schedule.record(range, outcome.as_ref().ok(), self.interval, self.store.clock().mono());
             }
-            let next = schedule.ranges.iter().min_by_key(|(_, known)| known.due);
-            let Some((range, known)) = next.filter(|(_, known)| known.due <= mono) else {
-                let due = next.map_or(schedule.list_at, |(_, known)| known.due.min(schedule.list_at));
-                pause = due.saturating_sub(mono).clamp(gap, list_interval);
-                continue;
-            };
-            let (range, start) = (*range, known.span.start.clone());
-            tracing::debug!(%range, "starting consistency check");
-            let outcome = self.check(&start).await;
-            if let Err(error) = &outcome {
-                tracing::debug!(%range, %error, "consistency check failed to run");
-            }
-            if let Some(known) = schedule.ranges.get_mut(&range) {
-                let differed = known.differs;
-                known.due = self.store.clock().mono() + known.record(outcome.as_ref().ok(), self.interval);
-                if known.differs && !differed {
-                    // List the ranges again, to find any that were split off during the check.
-                    schedule.list_at = Duration::ZERO;
-                }
-            }
+            let wait = schedule.by_due.first().map(|(due, _)| due.saturating_sub(self.store.clock().mono()));
+            // A range that was split off during a failed check is due as soon as it is known.
+            pause = if schedule.mismatches.is_empty() { wait.unwrap_or(poll_interval) } else { gap };
+            pause = pause.clamp(gap, poll_interval);
         }
     }
 
-    async fn list(&self, schedule: &mut Schedule) -> Result<(), KvError> {
+    /// Adds the changes since the last call to the schedule.
+    async fn update(&self, schedule: &mut Schedule) {
         let mono = self.store.clock().mono();
-        let ranges = self.router.ranges(&KeySpan::ALL, mono + LIST_TIMEOUT).await?;
+        if schedule.reset_at <= mono {
+            (schedule.cursor, schedule.reset_at) = (ReportCursor::default(), mono + self.interval);
+        }
         let soon = mono + PRIORITY_DELAY.min(self.interval / 10);
-        schedule.update_ranges(ranges, soon, |store| self.cluster.peers.directory.boot(store));
-        Ok(())
+        let boot = |store| self.cluster.peers.directory.boot(store);
+        while let Some(changes) = self.store.range_changes(schedule.cursor).await {
+            schedule.cursor = changes.cursor;
+            changes.ranges.into_iter().for_each(|report| schedule.update_range(report.descriptor, soon, boot));
+            if !changes.more {
+                break;
+            }
+        }
+        schedule.update_boots(soon, boot);
+    }
+
+    /// Returns the id and the start key of the range that has been due for longest, among those that this store leads.
+    async fn next_due(&self, schedule: &mut Schedule) -> Option<(RangeId, Key)> {
+        while let Some((_, range)) =
+            schedule.by_due.first().copied().filter(|(due, _)| *due <= self.store.clock().mono())
+        {
+            match self.store.inspect_range(range).await {
+                Some(status) if status.leads => return Some((range, status.descriptor.span.start)),
+                // The store reports the range again if it leads it in a later term.
+                _ => schedule.remove(range),
+            }
+        }
+        None
     }
 
     /// Checks the range that contains `start`: proposes the check, compares the hashes, and acts on the result.
     async fn check(&self, start: &Key) -> Result<CheckOutcome, KvError> {
         let check = CheckId(rand::random());
-        let deadline = self.store.clock().mono() + CHECK_TIMEOUT;
+        let deadline = self.store.clock().mono() + PROPOSE_TIMEOUT;
         let range = self.router.check(start, check, deadline).await?;
         tracing::debug!(range = %range.range, %start, "consistency check is in the Raft log");
-        let chunked_hashes = self.collect_hashes(&range, check, deadline).await;
+        let chunked_hashes = self.collect_hashes(&range, check).await;
         let hashes: Vec<ReplicaHash> = chunked_hashes.iter().map(|chunked| chunked.hash).collect();
         let outcome = compare(&range, &hashes);
         metrics::counter!("flotilla_range_checks_total", "result" => label(&outcome)).increment(1);
@@ -247,30 +288,20 @@ impl ConsistencyChecker {
         Ok(outcome)
     }
 
-    /// Collects the replicas' hashes. After each hash arrives, waits for the rest only as long as the check has taken
-    /// so far, and at least `STRAGGLER_WAIT_MIN`. A replica that skipped the check's log entry by applying a snapshot
-    /// never responds.
-    async fn collect_hashes(&self, range: &RangeDescriptor, check: CheckId, deadline: Duration) -> Vec<ChunkedHash> {
+    /// Collects the hashes of the replicas that compute one. Their stores may be busy with the checks of other leaders,
+    /// or slowed down by their load, so the time that one replica takes says nothing about the others.
+    async fn collect_hashes(&self, range: &RangeDescriptor, check: CheckId) -> Vec<ChunkedHash> {
+        let mono = self.store.clock().mono();
+        let (start_deadline, deadline) = (mono + START_TIMEOUT, mono + HASH_TIMEOUT);
         let requests = range.replicas.iter().map(|replica| async move {
-            let chunked = self.cluster.replica_hash(replica.store, range.range, check, deadline).await;
+            let chunked = self.cluster.replica_hash(replica.store, range.range, check, start_deadline, deadline).await;
             let chunked = chunked
                 .inspect_err(|reason| tracing::debug!(store = %replica.store, reason, "cannot fetch replica hash"))
                 .ok();
             // Another node may have taken over a lost node's address. Its replica must not be counted twice.
             chunked.filter(|chunked| chunked.hash.replica == replica.replica)
         });
-        let mut requests: FuturesUnordered<_> = requests.collect();
-        let mut chunked_hashes = Vec::new();
-        let started = Instant::now();
-        let mut until = started + CHECK_TIMEOUT;
-        while let Ok(Some(chunked)) = tokio::time::timeout_at(until.into(), requests.next()).await {
-            if let Some(chunked) = chunked {
-                chunked_hashes.push(chunked);
-                let now = Instant::now();
-                until = now + (now - started).max(STRAGGLER_WAIT_MIN);
-            }
-        }
-        chunked_hashes
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Quarantines the replicas that disagree with the majority. The placement driver then replaces them.
@@ -339,37 +370,44 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    /// Returns a range on three stores, and the schedule after a listing in which every store is in its first boot.
-    fn listed() -> (RangeDescriptor, Schedule) {
+    const RANGE: RangeId = RangeId(7);
+
+    /// Returns a range on three stores, and a schedule that has learned of it while every store is in its first boot.
+    fn reported() -> (RangeDescriptor, Schedule) {
         let (range, mut schedule) = (range_on(3), Schedule::default());
-        schedule.update_ranges(vec![range.clone()], PRIORITY_DELAY, |_| 1);
+        schedule.update_range(range.clone(), PRIORITY_DELAY, |_| 1);
         (range, schedule)
+    }
+
+    fn due(schedule: &Schedule, range: RangeId) -> Duration {
+        let due = schedule.ranges[&range].1;
+        assert!(schedule.by_due.contains(&(due, range)) && schedule.by_due.len() == schedule.ranges.len());
+        due
+    }
+
+    /// Records a check that ends at time zero, and returns when the next one is due.
+    fn checked(schedule: &mut Schedule, range: RangeId, outcome: Option<&CheckOutcome>) -> Duration {
+        schedule.record(range, outcome, DAY, Duration::ZERO);
+        due(schedule, range)
     }
 
     #[test]
     fn store_restart_makes_its_ranges_due_soon() {
-        let (range, mut schedule) = listed();
-        schedule.ranges.get_mut(&RangeId(7)).unwrap().due = DAY;
-        schedule.update_ranges(vec![range.clone()], PRIORITY_DELAY, |_| 1);
-        assert_eq!(schedule.ranges[&RangeId(7)].due, DAY);
-        schedule.update_ranges(vec![range], PRIORITY_DELAY, |store| if store == StoreId(2) { 2 } else { 1 });
-        assert_eq!(schedule.ranges[&RangeId(7)].due, PRIORITY_DELAY);
+        let (range, mut schedule) = reported();
+        checked(&mut schedule, RANGE, Some(&CheckOutcome::Consistent));
+        schedule.update_range(range, PRIORITY_DELAY, |_| 1);
+        schedule.update_boots(PRIORITY_DELAY, |store| if store == StoreId(9) { 2 } else { 1 });
+        assert_eq!(due(&schedule, RANGE), DAY, "neither a new report nor the restart of another store counts");
+        schedule.update_boots(PRIORITY_DELAY, |store| if store == StoreId(2) { 2 } else { 1 });
+        assert_eq!(due(&schedule, RANGE), PRIORITY_DELAY);
     }
 
     #[test]
     fn diverged_range_is_rechecked_until_consistent() {
-        let (range, mut schedule) = listed();
-        let mut pause = |outcome: Option<CheckOutcome>| {
-            // The ranges are listed again between checks.
-            schedule.update_ranges(vec![range.clone()], PRIORITY_DELAY, |_| 1);
-            schedule.ranges.get_mut(&RangeId(7)).unwrap().record(outcome.as_ref(), DAY)
-        };
+        let (_, mut schedule) = reported();
+        let mut pause = |outcome: Option<CheckOutcome>| checked(&mut schedule, RANGE, outcome.as_ref());
         assert_eq!(pause(Some(CheckOutcome::Inconclusive)), PRIORITY_DELAY);
-        assert_eq!(
-            pause(Some(CheckOutcome::Incomplete)),
-            DAY,
-            "a large range or a store that is down must not cause rapid retries"
-        );
+        assert_eq!(pause(Some(CheckOutcome::Incomplete)), DAY, "a store that is down must not cause rapid retries");
         for outcome in
             [Some(CheckOutcome::NoMajority), Some(CheckOutcome::Inconclusive), Some(CheckOutcome::Incomplete), None]
         {
@@ -381,18 +419,21 @@ mod tests {
 
     #[test]
     fn range_split_off_inconsistent_range_is_due_immediately() {
-        for (outcome, due, retry_delay) in [
+        for (outcome, first_due, retry_delay) in [
             (CheckOutcome::Consistent, PRIORITY_DELAY, DAY),
             (CheckOutcome::Inconsistent(vec![ReplicaId(2)]), Duration::ZERO, DAY),
             (CheckOutcome::NoMajority, Duration::ZERO, PRIORITY_DELAY),
         ] {
-            let (range, mut schedule) = listed();
-            schedule.ranges.get_mut(&RangeId(7)).unwrap().record(Some(&outcome), DAY);
+            let (range, mut schedule) = reported();
+            checked(&mut schedule, RANGE, Some(&outcome));
             let (left, right) = range.split(&Key::new("m"), RangeId(8)).unwrap();
-            schedule.update_ranges(vec![left, right], PRIORITY_DELAY, |_| 1);
-            let split_off = schedule.ranges.get_mut(&RangeId(8)).unwrap();
-            assert_eq!(split_off.due, due, "{outcome:?}");
-            assert_eq!(split_off.record(Some(&CheckOutcome::Incomplete), DAY), retry_delay, "{outcome:?}");
+            [left, right].into_iter().for_each(|half| schedule.update_range(half, PRIORITY_DELAY, |_| 1));
+            assert_eq!(
+                [RANGE, RangeId(8)].map(|half| due(&schedule, half)),
+                [PRIORITY_DELAY, first_due],
+                "{outcome:?}"
+            );
+            assert_eq!(checked(&mut schedule, RangeId(8), Some(&CheckOutcome::Incomplete)), retry_delay, "{outcome:?}");
         }
     }
 }

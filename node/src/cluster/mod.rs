@@ -10,8 +10,8 @@
 //! - `recovery` makes ranges available again that have lost their quorum for good.
 //! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
 //! - `protections` polls the protected timestamps.
-//! - `driver` (placement) and `consistency` (replica checksums) are active only on the node that leads the
-//!   system range.
+//! - `driver` (placement) is active only on the node that leads the system range.
+//! - `consistency` compares the replicas of the ranges that this node leads.
 
 mod catch_up;
 mod consistency;
@@ -88,6 +88,10 @@ pub struct Cluster {
     /// its latest read of the registry succeeded.
     registry_current: AtomicBool,
 }
+
+/// Timeout of one request for a replica's hash. A peer responds after ten seconds even if the hash is not ready.
+const HASH_POLL_TIMEOUT: Duration = Duration::from_secs(20);
+const HASH_POLL_PAUSE: Duration = Duration::from_millis(10);
 
 /// Maintains the registry on a member: registers the member itself, and the nodes that join through it.
 struct Registrar {
@@ -276,37 +280,43 @@ impl Cluster {
         self.ids.next(&self.router, deadline).await
     }
 
-    /// Waits for the hash that the replica of `range` on `store` computes for `check`.
+    /// Waits for the hash that the replica of `range` on `store` computes for `check`. Both deadlines are monotonic
+    /// times.
     ///
     /// # Errors
-    /// Fails if the node is unreachable or the hash is not ready by `deadline`.
+    /// Fails if the node is unreachable, if it is not working on the hash after `start_deadline`, or if the hash is not
+    /// ready by `deadline`.
     pub async fn replica_hash(
         &self,
         store: StoreId,
         range: RangeId,
         check: CheckId,
+        start_deadline: Duration,
         deadline: Duration,
     ) -> Result<ChunkedHash, String> {
-        let timed_out = || format!("timed out waiting for the hash of {range} on {store}");
-        if let Some(local) = self.local(store) {
-            let chunked = local.hash(range, check, deadline).await;
-            return chunked.map(|chunked| (*chunked).clone()).ok_or_else(timed_out);
-        }
-        let request = wire::HashRequest { range_id: range.0, check_id: check.0 };
-        loop {
-            let remaining = deadline.saturating_sub(self.router.clock().mono());
-            if remaining.is_zero() {
-                return Err(timed_out());
+        let (request, clock) = (wire::HashRequest { range_id: range.0, check_id: check.0 }, self.router.clock());
+        let mut is_pending = true;
+        while clock.mono() < if is_pending { deadline } else { start_deadline } {
+            let timeout = deadline.saturating_sub(clock.mono()).min(HASH_POLL_TIMEOUT);
+            if let Some(local) = self.local(store) {
+                match local.hash(range, check, clock.mono() + timeout).await {
+                    Some(chunked) => return Ok((*chunked).clone()),
+                    None => is_pending = local.has_hash(range, check),
+                }
+                // The store returns at once if too many callers wait.
+                tokio::time::sleep(HASH_POLL_PAUSE).await;
+                continue;
             }
             let call = |mut client: wire::peer_client::PeerClient<_>| async move {
                 client.hash(request).await.map(Response::into_inner)
             };
-            let response =
-                self.peers.call(store, remaining, call).await.map_err(|status| status.message().to_owned())?;
+            let response = self.peers.call(store, timeout, call).await.map_err(|status| status.message().to_owned())?;
+            is_pending = response.is_pending;
             if let Some(chunked) = hash_from_wire(response) {
                 return Ok(chunked);
             }
         }
+        Err(format!("timed out waiting for the hash of {range} on {store}"))
     }
 
     /// Reports the result of a consistency check to `store`. If `inconsistent` names a replica and a reason, the store

@@ -13,14 +13,19 @@ use crate::store::StoreHandle;
 
 /// Maximum interval between reads. A GC threshold lags behind the present by the TTL plus up to this interval.
 const READ_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum pause after a read, which bounds the reads that leaders can request.
+const READ_GAP: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Polls until the task is aborted, at least once per `gc_interval`.
+/// Polls until the task is aborted, at least once per `gc_interval`, and whenever a leader requests it.
 pub(super) async fn poll(router: Router, store: StoreHandle, gc_interval: Duration) {
     let mut ticks = tokio::time::interval(READ_INTERVAL.min(gc_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            _ = ticks.tick() => {}
+            () = store.protections_wanted() => {}
+        }
         match policies::read_gc_limits(&router, router.clock().mono() + READ_TIMEOUT).await {
             Ok((protections, ttls)) => {
                 metrics::gauge!("flotilla_protections").set(protections.list.len() as f64);
@@ -31,5 +36,6 @@ pub(super) async fn poll(router: Router, store: StoreHandle, gc_interval: Durati
                 tracing::info!(%error, "cannot read protected timestamps; MVCC garbage collection is held back");
             }
         }
+        tokio::time::sleep(READ_GAP.min(gc_interval)).await;
     }
 }

@@ -1,8 +1,8 @@
 //! The memory budget of a process, and its division among the components that hold memory.
 //!
 //! Each component gets a fixed fraction of the budget and enforces its own limit, by evicting or by rejecting work.
-//! Except for the block cache and SQL, the shares stop growing at sizes beyond which they gain nothing, all of which a
-//! budget of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
+//! Except for the block cache, the memtables and SQL, the shares stop growing at sizes beyond which they gain nothing,
+//! all of which a budget of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
 //!
 //! - the program, thread stacks and the allocator's free pages;
 //! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
@@ -183,7 +183,8 @@ impl MemoryBudget {
             // The fraction is small because the page cache holds the same data compressed, and because the machine may
             // run other programs, or several nodes.
             block_cache: total / 8,
-            memtables: (total / 8).min(384 * MIB),
+            // A large machine has several raftstore threads, which fill more memtables during one flush.
+            memtables: (total / 8).min((total / 64).clamp(384 * MIB, 1536 * MIB)),
             entry_cache: (total / 16).min(256 * MIB),
             mailbox: (total / 16).min(160 * MIB),
             read_results: (total / 64).min(64 * MIB),
@@ -314,7 +315,7 @@ mod tests {
         };
         assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 16, 4, 32, 68]);
         assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 32, 8, 64, 136]);
-        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 64, 4096, 64, 128, 51_616]);
+        assert_eq!(mebibytes(65_536), [8192, 1024, 256, 160, 64, 256, 256, 64, 4096, 64, 128, 50_976]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
         assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 34 * MIB);
     }

@@ -23,6 +23,7 @@ use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use flotilla_kv::TxnConfig;
 use flotilla_proto::convert::port;
+use flotilla_range::event::ShardId;
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::log::writer::LogPriority;
@@ -121,13 +122,18 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME")]
     #[arg(default_value = "250ms", value_parser = parse_duration, help_heading = "Replication")]
     pub max_offset: Duration,
-    /// How often the leader of a range checks whether it has enough old MVCC versions to garbage-collect them.
+    /// The shortest time between two garbage collections of the old MVCC versions of a range.
     #[arg(long, env = "FLOTILLA_GC_INTERVAL", value_name = "TIME")]
-    #[arg(default_value = "10m", value_parser = parse_duration, help_heading = "Storage")]
+    #[arg(default_value = "1m", value_parser = parse_duration, help_heading = "Storage")]
     pub gc_interval: Duration,
     /// The limits on requests and transactions.
     #[command(flatten)]
     pub requests: RequestArgs,
+    /// Number of threads that run Raft, evaluate writes and apply entries, each for a part of the store's ranges.
+    /// Default: a quarter of the CPUs, at least 1 and at most 16.
+    #[arg(long, env = "FLOTILLA_RAFTSTORE_THREADS", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(ShardId::COUNT_MAX)), help_heading = "Process")]
+    pub raftstore_threads: Option<u8>,
     /// Number of threads that read individual keys from the disk. Default: the number of CPUs, and at least 4.
     #[arg(long, env = "FLOTILLA_READ_THREADS", value_name = "N")]
     #[arg(value_parser = thread_count(), help_heading = "Process")]
@@ -145,6 +151,9 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum)]
     #[arg(default_value_t = RaftLogPriority::Normal, help_heading = "Process")]
     pub raft_log_priority: RaftLogPriority,
+    /// For benchmarks: the time for which each request and each written key occupies a raftstore thread.
+    #[arg(long, hide = true, default_value = "0s", value_parser = parse_duration)]
+    pub service_time: Duration,
     /// The behaviour at shutdown.
     #[command(flatten)]
     pub shutdown: ShutdownArgs,
@@ -231,10 +240,14 @@ pub struct NodeConfig {
     pub gc: GcConfig,
     /// Limits on the transactions that this node coordinates.
     pub txn: TxnConfig,
+    /// The number of raftstore threads.
+    pub raftstore_threads: u8,
     /// The threads of the read pool, and its share of `memory`.
     pub read_pool: ReadPoolConfig,
     /// CPU priority of the log writer thread.
     pub raft_log_priority: LogPriority,
+    /// The injected time for each unit of work, or zero. See `store::ServiceTime`.
+    pub service_time: Duration,
     /// Request size limits, concurrency limits and the default timeout.
     pub admission: AdmissionConfig,
     /// For tests: offset added to the wall clock, in milliseconds.
@@ -383,11 +396,13 @@ impl TryFrom<StartArgs> for NodeConfig {
             max_offset: args.max_offset,
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
             txn: args.requests.txn(&memory),
+            raftstore_threads: args.raftstore_threads.unwrap_or_else(process::default_raftstore_threads),
             read_pool: ReadPoolConfig {
                 point_threads: args.read_threads.unwrap_or(pool.point_threads),
                 scan_threads: args.scan_threads.unwrap_or(pool.scan_threads),
                 result_bytes: memory.read_results,
             },
+            service_time: args.service_time,
             raft_log_priority: match args.raft_log_priority {
                 RaftLogPriority::Raised => LogPriority::Raised,
                 RaftLogPriority::Normal => LogPriority::Normal,
@@ -435,8 +450,10 @@ impl NodeConfig {
             max_offset: Duration::from_millis(250),
             gc: GcConfig::default(),
             txn: TxnConfig::default(),
+            raftstore_threads: 1,
             read_pool: ReadPoolConfig::default(),
             raft_log_priority: LogPriority::Normal,
+            service_time: Duration::ZERO,
             admission: AdmissionConfig::default(),
             clock_skew_ms: 0,
             versions: VersionRange::BINARY,

@@ -15,6 +15,12 @@ pub(super) fn thread_count() -> impl TypedValueParser<Value = NonZeroUsize> {
     RangedU64ValueParser::<usize>::new().range(1..=THREADS_MAX).try_map(NonZeroUsize::try_from)
 }
 
+/// Returns the default number of raftstore threads. Each forms its own batches, which costs CPU time.
+pub(super) fn default_raftstore_threads() -> u8 {
+    let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    (cpus / 4).clamp(1, 16) as u8
+}
+
 /// The options of the process that runs a node or a gateway.
 #[derive(Debug, Clone, Args)]
 pub struct ProcessArgs {

@@ -15,8 +15,8 @@ const LIMIT_MIN: usize = 1024;
 /// Descriptors for everything else: standard streams, event queues, listening sockets, the connection that each port
 /// is about to reject, name resolution, the temporary file of SQL, and reads of certificates and of /proc.
 const PROCESS_FILES: usize = 32;
-/// Bounds of the share for each direction of peer connections. A node keeps two connections to each peer, and opens
-/// others briefly for snapshots and RPCs.
+/// Bounds of the share for each direction of peer connections. A node keeps three connections to each peer, and
+/// opens others briefly for snapshots and RPCs.
 const PEER_FILES: (usize, usize) = (128, 8192);
 /// Bounds of the share of the HTTP port, which serves probes, scrapes and the console.
 const HTTP_FILES: (usize, usize) = (32, 256);

@@ -1,5 +1,5 @@
 //! Dials peers and reconnects after failures. This module also runs the dialling side of the heartbeat connection; the
-//! Raft connection is in `raft`.
+//! Raft and bulk connections are in `raft`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use tokio_util::either::Either;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
+use super::class::ConnectionClass;
 use super::handshake::LocalNode;
 use super::link::{HeartbeatItem, Link};
-use super::metrics::ConnectionClass;
 use super::{Peers, convert};
 use crate::listener::{Dialer, Stream};
 

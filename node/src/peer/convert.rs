@@ -140,6 +140,7 @@ pub(super) fn hash_to_wire(chunked: &ChunkedHash) -> wire::HashResponse {
             pairs: hash.pairs,
         }),
         chunks: chunks.iter().map(chunk).collect(),
+        is_pending: false,
     }
 }
 

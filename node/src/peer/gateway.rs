@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!  gateway ══ Raft connection ══► node    forwarded requests only
+//!          ══ bulk connection ══►         large requests and long scans
 //!          ══ gRPC connection ══►         pings that sample the node's clock, and all other RPCs
 //! ```
 //!
 //! The Raft connection uses the same framed protocol as between nodes, but a gateway sends no Raft messages on it.
 //!
-//! A gateway keeps exactly these two connections to each node, however many clients it has. A node never dials a
+//! A gateway keeps exactly these three connections to each node, however many clients it has. A node never dials a
 //! gateway, keeps no record of it beyond its connections, and takes no clock samples from it.
 
 use std::pin::pin;
@@ -116,13 +117,14 @@ pub(super) fn respond_to_pings(
     })
 }
 
-/// A node's state for the Raft connection of one gateway.
+/// A node's state for the Raft or bulk connection of one gateway.
 pub(super) struct ConnectedGateway {
     pub(super) metrics: Arc<PeerMetrics>,
     locality: Locality,
     /// The member that is nearest to the gateway, and a receiver that signals when the list of members changes.
     nearest: Mutex<(StoreId, watch::Receiver<u64>)>,
-    connected: Gauge,
+    /// Counts the gateway. `None` on its bulk connection, so that it is counted once.
+    connected: Option<Gauge>,
 }
 
 impl ConnectedGateway {
@@ -133,8 +135,8 @@ impl ConnectedGateway {
         let traffic = LocalityMetrics::new(&peers.local_node()?.contact.locality, &locality);
         let mut changes = peers.directory.watch();
         changes.mark_changed();
-        let connected = gauge!("flotilla_gateways_connected");
-        connected.increment(1);
+        let connected = (!handshake.bulk).then(|| gauge!("flotilla_gateways_connected"));
+        connected.iter().for_each(|connected| connected.increment(1));
         let metrics = Arc::new(PeerMetrics::new(StoreId::GATEWAY, traffic));
         Some(Self { metrics, locality, nearest: Mutex::new((StoreId::GATEWAY, changes)), connected })
     }
@@ -155,7 +157,7 @@ impl ConnectedGateway {
 
 impl Drop for ConnectedGateway {
     fn drop(&mut self) {
-        self.connected.decrement(1);
+        self.connected.iter().for_each(|connected| connected.decrement(1));
     }
 }
 

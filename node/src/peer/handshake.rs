@@ -90,6 +90,7 @@ impl LocalNode {
             called_store_id: target.0,
             recovered: self.recovered.0,
             gateway: self.is_gateway(),
+            bulk: false,
         }
     }
 

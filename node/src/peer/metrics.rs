@@ -6,26 +6,12 @@ use flotilla_types::{Locality, StoreId};
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use prost::Message;
 
-/// The kinds of long-lived connection between two nodes. Each snapshot uses an additional connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ConnectionClass {
-    Raft,
-    Heartbeats,
-}
-
-impl ConnectionClass {
-    /// Returns the name used in metric labels and logs.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Raft => "raft",
-            Self::Heartbeats => "heartbeats",
-        }
-    }
-}
+use super::class::ConnectionClass;
 
 /// The metrics of one peer.
 pub(super) struct PeerMetrics {
     raft: ClassMetrics,
+    bulk: ClassMetrics,
     heartbeats: ClassMetrics,
     /// Bytes of snapshot data sent.
     snapshot_bytes: Counter,
@@ -40,6 +26,7 @@ pub(super) struct PeerMetrics {
 /// The metrics of one connection class to and from one peer.
 pub(super) struct ClassMetrics {
     sent: Counter,
+    messages_sent: Counter,
     bytes_sent: Counter,
     pub(super) received: Counter,
     /// Messages dropped because the queue was full or there was no connection.
@@ -85,14 +72,17 @@ impl PeerMetrics {
     pub(super) fn new(peer: StoreId, locality: LocalityMetrics) -> Self {
         let peer = if peer == StoreId::GATEWAY { "gateway".to_owned() } else { peer.0.to_string() };
         let bytes_sent = |class| counter!("flotilla_peer_bytes_sent_total", "class" => class, "peer" => peer.clone());
+        let labels = |class: ConnectionClass| [("class", class.name().to_owned()), ("peer", peer.clone())];
         let class = |class: ConnectionClass| ClassMetrics {
-            sent: counter!("flotilla_peer_frames_sent_total", "class" => class.name(), "peer" => peer.clone()),
+            sent: counter!("flotilla_peer_frames_sent_total", &labels(class)),
+            messages_sent: counter!("flotilla_peer_messages_sent_total", &labels(class)),
             bytes_sent: bytes_sent(class.name()),
-            received: counter!("flotilla_peer_frames_received_total", "class" => class.name(), "peer" => peer.clone()),
-            dropped: counter!("flotilla_peer_messages_dropped_total", "class" => class.name(), "peer" => peer.clone()),
+            received: counter!("flotilla_peer_frames_received_total", &labels(class)),
+            dropped: counter!("flotilla_peer_messages_dropped_total", &labels(class)),
         };
         Self {
             raft: class(ConnectionClass::Raft),
+            bulk: class(ConnectionClass::Bulk),
             heartbeats: class(ConnectionClass::Heartbeats),
             snapshot_bytes: bytes_sent("snapshot"),
             locality,
@@ -104,24 +94,31 @@ impl PeerMetrics {
     pub(super) const fn class(&self, class: ConnectionClass) -> &ClassMetrics {
         match class {
             ConnectionClass::Raft => &self.raft,
+            ConnectionClass::Bulk => &self.bulk,
             ConnectionClass::Heartbeats => &self.heartbeats,
         }
     }
 
-    pub(super) fn raft_frame_sent(&self, frame: &wire::RaftFrame) {
+    pub(super) fn raft_frame_sent(&self, class: ConnectionClass, frame: &wire::RaftFrame) {
         let request_bytes = encoded_bytes(&frame.requests);
-        self.locality.raft_bytes.increment(self.raft.sent(frame) - request_bytes);
+        self.locality.raft_bytes.increment(self.class(class).sent(frame) - request_bytes);
+        self.class(class).messages_sent.increment((frame.envelopes.len() + frame.requests.len()) as u64);
         self.locality.request_bytes.increment(request_bytes);
         self.locality.requests.increment(frame.requests.len() as u64);
     }
 
-    /// Counts the responses to forwarded requests that were sent back on the peer's Raft connection.
-    pub(super) fn raft_response_sent(&self, response: &wire::RaftFrameResponse) {
+    /// Counts the responses to forwarded requests that were sent back on the peer's connection of `class`.
+    pub(super) fn raft_response_sent(&self, class: ConnectionClass, response: &wire::RaftFrameResponse) {
+        self.class(class).messages_sent.increment(response.replies.len() as u64);
         self.locality.request_bytes.increment(encoded_bytes(&response.replies));
     }
 
     pub(super) fn heartbeat_frame_sent(&self, frame: &wire::HeartbeatFrame) {
         self.locality.heartbeat_bytes.increment(self.heartbeats.sent(frame));
+        // The coalesced Raft heartbeats of a frame count as one message, and so do their responses.
+        let coalesced = [frame.raft_heartbeats.len(), frame.raft_heartbeat_responses.len()].map(|count| count.min(1));
+        let messages = frame.heartbeats.len() + frame.replies.len() + coalesced.iter().sum::<usize>();
+        self.heartbeats.messages_sent.increment(messages as u64);
     }
 
     pub(super) fn snapshot_frame_sent(&self, bytes: usize) {

@@ -1,14 +1,14 @@
 //! Communication between nodes, over long-lived connections to a dedicated port (docs/design/cluster.md).
 //!
 //! ```text
-//!  raftstore, liveness ──► Network ──► Outbox ══ connection (raft | heartbeats) ══► listener ──► StoreHandle
+//!  raftstore, liveness ──► Network ──► Outbox ══ raft | bulk | heartbeats ═══════► listener ──► StoreHandle
 //!  router ──► Transport ──► forward ─────┘                                                           │
-//!             response ◄── pending requests ◄════ responses on the Raft connection ◄─────────────────┘
+//!             response ◄── pending requests ◄════ responses on the same connection ◄─────────────────┘
 //! ```
 //!
-//! A node opens two connections to each peer, one for each connection class, so that heartbeats never queue behind Raft
-//! entries. Heartbeats also have a thread of their own. Snapshots and other RPCs use separate connections. The module
-//! guarantees that:
+//! A node opens three connections to each peer, one for each connection class, so that heartbeats never queue behind
+//! Raft entries, nor Raft entries behind bulk transfers. Heartbeats also have a thread of their own. Snapshots and
+//! other RPCs use separate connections. The module guarantees that:
 //!
 //! - Every frame carries the sender's HLC timestamp, and the receiver forwards its clock before it processes the frame.
 //! - Sending never blocks. A message that does not fit in its queue is dropped and reported.
@@ -18,6 +18,7 @@
 //! - A store that was removed from the cluster is no longer dialled, and its connections and RPCs are rejected.
 //! - The traffic between two idle nodes depends only on store liveness, and not on the number of ranges.
 
+mod class;
 mod connection;
 pub(crate) mod convert;
 pub mod directory;
@@ -63,19 +64,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use self::class::ConnectionClass;
 use self::directory::Directory;
 use self::handshake::{LocalNode, RejectionLog};
-use self::link::{HeartbeatItem, Link, RaftItem};
+use self::link::{HeartbeatItem, Link};
 pub use self::listener::serve;
-use self::metrics::{ConnectionClass, LocalityMetrics, PeerMetrics};
+use self::metrics::{LocalityMetrics, PeerMetrics};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::raft::fuzz;
+use self::raft::link::{RAFT_BYTES_DEFAULT, RaftItem};
 use self::signals::Signals;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
 use crate::ports::{Network, SnapshotSink};
 use crate::scan_threads::ScanThreads;
-use crate::store::{RangeMemory, StoreHandle};
+use crate::store::{RangeMemory, ServiceTime, StoreHandle};
 
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{Fence, check_offset, malformed, rejection};
@@ -144,6 +147,7 @@ pub struct Peers {
     queued_response_bytes: Arc<AtomicUsize>,
     range_memory: OnceLock<RangeMemory>,
     scan_threads: OnceLock<ScanThreads>,
+    service_time: OnceLock<ServiceTime>,
 }
 
 impl Peers {
@@ -182,10 +186,11 @@ impl Peers {
             shutting_down: CancellationToken::new(),
             stop: CancellationToken::new(),
             message_bytes_max,
-            queue_bytes_max: AtomicUsize::new(link::RAFT_BYTES_DEFAULT),
+            queue_bytes_max: AtomicUsize::new(RAFT_BYTES_DEFAULT),
             queued_response_bytes: Arc::default(),
             range_memory: OnceLock::new(),
             scan_threads: OnceLock::new(),
+            service_time: OnceLock::new(),
         })
     }
 
@@ -197,6 +202,11 @@ impl Peers {
     /// Sets the budgets to which the results from peers are charged. Call it before any connection is made.
     pub fn set_range_memory(&self, memory: RangeMemory) {
         let _ = self.range_memory.set(memory);
+    }
+
+    /// Charges `service_time` for each request that this node's router sends.
+    pub(crate) fn set_service_time(&self, service_time: ServiceTime) {
+        let _ = self.service_time.set(service_time);
     }
 
     /// Makes the scans of this node's ranges run their programs. Until then, they return their rows.
@@ -511,7 +521,12 @@ impl Peers {
         }
         let link = Arc::new(Link::new(peer, self.queue_bytes_max(), self.clock.mono()));
         self.links.insert(peer, Arc::clone(&link));
-        let raft = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run);
+        for framed in [&link.raft, &link.bulk].map(Arc::clone) {
+            let class = framed.class;
+            let run = move |peers, _| raft::client::run(peers, Arc::clone(&framed));
+            let maintained = connection::maintain(Arc::clone(self), Arc::clone(&link), class, run);
+            self.spawn_until_removed(peer, maintained, &self.runtime);
+        }
         let run = |peers: Arc<Self>, link| async move {
             if peers.is_gateway() {
                 gateway::ping(peers, link).await
@@ -520,7 +535,6 @@ impl Peers {
             }
         };
         let heartbeats = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Heartbeats, run);
-        self.spawn_until_removed(peer, raft, &self.runtime);
         self.spawn_until_removed(peer, heartbeats, self.heartbeat_runtime());
         let peers = Arc::clone(self);
         self.spawn(async move {
@@ -570,6 +584,7 @@ impl Peers {
         // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
         self.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
         let link = self.link(peer).ok_or_else(|| SendError::NotSent(format!("{peer} is not a known peer")))?;
+        let link = link.for_request(&request);
         if !link.has_responded() {
             return Err(SendError::NotSent(format!("{peer}: not connected")));
         }
@@ -670,6 +685,7 @@ impl Network for PeerNetwork {
                 PeerMessage::Raft(envelope) => RaftItem::Envelope(envelope),
                 PeerMessage::Release { range, replica, term } => RaftItem::Release { range, replica, term },
                 PeerMessage::Removed { range, next } => RaftItem::Removed { range, next },
+                PeerMessage::Merge(message) => RaftItem::Merge(message.encode()),
                 PeerMessage::RaftHeartbeats(heartbeats) => {
                     self.heartbeat(to, HeartbeatItem::RaftHeartbeats(heartbeats));
                     continue;
@@ -684,7 +700,8 @@ impl Network for PeerNetwork {
         let has_few_peers = raft.len() <= DIRECT_PEERS_MAX;
         for (to, items) in raft {
             let count = items.len();
-            let send = |link: Arc<Link>| if has_few_peers { link.send(items) } else { link.raft.push(items).len() };
+            let send =
+                |link: Arc<Link>| if has_few_peers { link.raft.send(items) } else { link.raft.queue.push(items).len() };
             let dropped = self.0.link(to).map_or(count, send);
             if dropped > 0 {
                 self.0.dropped(ConnectionClass::Raft, to, dropped);
@@ -701,7 +718,7 @@ impl Network for PeerNetwork {
     }
 
     fn unacknowledged(&self) -> BTreeMap<StoreId, Duration> {
-        self.0.links.iter().filter_map(|link| Some((link.peer, link.unacknowledged_since()?))).collect()
+        self.0.links.iter().filter_map(|link| Some((link.peer, link.raft.unacknowledged_since()?))).collect()
     }
 
     fn reachable(&self) -> BTreeSet<StoreId> {
@@ -739,6 +756,9 @@ impl flotilla_kv::Transport for PeerNetwork {
         request: RangeRequest,
         progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+        if let Some(service_time) = self.0.service_time.get() {
+            service_time.record_sent_request();
+        }
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
             if let Some(store) = peers.store().filter(|store| store.store() == to) {
@@ -801,7 +821,7 @@ mod tests {
         let peers = Peers::new(Directory::in_memory(), clock, Dialer::insecure(), 0, |_| {});
         peers.directory.learn(vec![LocalNode::local(2, 2).member()]);
         let link = Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO));
-        link.open_raft();
+        link.raft.open();
         peers.links.insert(StoreId(2), link);
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
         let request = RangeRequest { range: RangeId(1), timeout: RPC_TIMEOUT, origin: Default::default(), command };

@@ -17,8 +17,8 @@ use futures::{FutureExt as _, Stream, StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::class::ConnectionClass;
 use super::handshake::{Caller, check_minimum, malformed, rejection};
-use super::metrics::ConnectionClass;
 use super::{Peers, convert, gateway};
 use crate::store::StoreHandle;
 
@@ -229,8 +229,11 @@ impl Peer for PeerService {
     async fn hash(&self, request: Request<wire::HashRequest>) -> Result<Response<wire::HashResponse>, Status> {
         let wire::HashRequest { range_id, check_id } = request.into_inner();
         let deadline = self.peers.clock.mono() + HASH_WAIT;
-        let hash = self.peers.serving_store()?.hash(RangeId(range_id), CheckId(check_id), deadline).await;
-        Ok(Response::new(hash.map(|chunked| convert::hash_to_wire(&chunked)).unwrap_or_default()))
+        let (store, range, check) = (self.peers.serving_store()?, RangeId(range_id), CheckId(check_id));
+        Ok(Response::new(match store.hash(range, check, deadline).await {
+            Some(chunked) => convert::hash_to_wire(&chunked),
+            None => wire::HashResponse { is_pending: store.has_hash(range, check), ..Default::default() },
+        }))
     }
 
     async fn report_check(

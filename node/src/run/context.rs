@@ -361,7 +361,7 @@ impl NodeContext for NodeState {
     ) -> BoxFuture<'static, Result<ReplicaHash, String>> {
         let Some(components) = self.components.load_full() else { return Self::not_initialized() };
         Box::pin(async move {
-            components.cluster.replica_hash(store, range, check, deadline).await.map(|chunked| chunked.hash)
+            components.cluster.replica_hash(store, range, check, deadline, deadline).await.map(|chunked| chunked.hash)
         })
     }
 }

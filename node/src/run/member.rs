@@ -28,7 +28,7 @@ use crate::peer::directory::Directory;
 use crate::peer::{PeerNetwork, Peers};
 use crate::ports::Ports;
 use crate::sql_threads::SqlThreads;
-use crate::store::{DirError, FreshDir, StartError, Store, StoreConfig, StoreDir, StoreHandle};
+use crate::store::{DirError, FreshDir, ServiceTime, StartError, Store, StoreConfig, StoreDir, StoreHandle};
 
 /// ID of the store that bootstraps a cluster. This store holds all ranges until other nodes join.
 const FIRST_STORE: StoreId = StoreId(1);
@@ -143,6 +143,8 @@ impl Member {
 
 fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
     let defaults = StoreConfig::default();
+    let service_time = ServiceTime::new(config.service_time);
+    peers.set_service_time(service_time.clone());
     let memory = &config.memory;
     StoreConfig {
         engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
@@ -151,6 +153,7 @@ fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
             store_lock_bytes_max: (memory.total / 64).min(64 << 20),
             ..GroupConfig::default()
         },
+        raftstore_threads: config.raftstore_threads,
         mailbox_bytes: memory.mailbox,
         range_memory: peers.range_memory().clone(),
         read_pool: config.read_pool,
@@ -158,6 +161,7 @@ fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
         liveness: config.liveness,
         gc: config.gc,
         log_priority: config.raft_log_priority,
+        service_time,
         reserve_bytes: config.reserve_bytes,
         ..defaults
     }

@@ -520,7 +520,8 @@ impl Lifecycle {
         let engine = self.sql_server.start_engine(&member.cluster, &self.peers, plan.flatten());
         let job_runtime = self.job_thread.handle().clone();
         let memory = self.config.memory.total;
-        let backups = NodeBackups::new(cluster, member.cluster.system(), &engine, &self.peers, memory, job_runtime);
+        let (system, placement) = (member.cluster.system(), member.cluster.placement());
+        let backups = NodeBackups::new(cluster, system, placement, &engine, &self.peers, memory, job_runtime);
         member.run_jobs(&engine, &backups.service, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
         member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));

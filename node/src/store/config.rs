@@ -11,6 +11,7 @@ use flotilla_storage::rocks::RocksOptions;
 
 use super::disk::{RealSpace, SpaceProbe};
 use super::fatal::OnFailure;
+use super::raftstore::service_time::ServiceTime;
 use super::range_memory::RangeMemory;
 use super::workers::read_pool::ReadPoolConfig;
 
@@ -24,6 +25,8 @@ pub struct StoreConfig {
     /// Raft settings for all ranges. The timing fields are overridden from `liveness` and the clock, and a seed of 0 is
     /// replaced by a random one.
     pub group: GroupConfig,
+    /// The number of raftstore threads, from 1 to [`ShardId::COUNT_MAX`](flotilla_range::event::ShardId::COUNT_MAX).
+    pub raftstore_threads: u8,
     /// Maximum total size of the requests and messages that wait for the raftstore, in bytes.
     pub mailbox_bytes: usize,
     /// Limits the requests that the raftstore is executing, and their results.
@@ -34,12 +37,10 @@ pub struct StoreConfig {
     pub gc: GcConfig,
     /// Scheduling priority of the log writer thread.
     pub log_priority: LogPriority,
-    /// Rate limit for snapshot transfers, applied separately to each direction.
-    pub snapshot_bytes_per_second: u64,
-    /// Rate limit for the reads of consistency checks.
-    pub hash_bytes_per_second: u64,
     /// Size of the reserve file, which is released when the disk fills up. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
+    /// Slows the raftstore down to a fixed capacity, for benchmarks.
+    pub service_time: ServiceTime,
     /// Reports the free disk space.
     pub space: Arc<dyn SpaceProbe>,
     /// Handles fatal failures.
@@ -51,19 +52,19 @@ impl Default for StoreConfig {
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         Self {
             engine: RocksOptions {
-                background_jobs: i32::try_from((cores / 2).clamp(2, 8)).unwrap_or(2),
+                background_jobs: i32::try_from((cores / 2).clamp(2, 8).max(cores / 4)).unwrap_or(2),
                 ..RocksOptions::with_cache(256 << 20)
             },
             liveness: LivenessConfig::default(),
             group: GroupConfig::default(),
+            raftstore_threads: 1,
             mailbox_bytes: 160 << 20,
             range_memory: RangeMemory::default(),
             read_pool: ReadPoolConfig::default(),
             gc: GcConfig::default(),
             log_priority: LogPriority::default(),
-            snapshot_bytes_per_second: 32 << 20,
-            hash_bytes_per_second: 8 << 20,
             reserve_bytes: None,
+            service_time: ServiceTime::default(),
             space: Arc::new(RealSpace),
             on_failure: OnFailure::default(),
         }

@@ -18,18 +18,24 @@ use flotilla_types::{
 };
 use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::disk::Space;
 use super::liveness::LivenessMailbox;
 use super::log::WriteTimer;
 use super::raftstore::leaderless::Leaderless;
-use super::raftstore::mailbox::{Mailbox, Query, QueuedRequest};
+use super::raftstore::mailbox::Mailbox;
 use super::raftstore::responses::Responder;
+use super::raftstore::shard_mailbox::{Query, QueuedRequest};
+use super::raftstore::totals::Totals;
 use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
 use super::workers::hash_results::HashResults;
+use super::workers::throttle::Rates;
 use crate::clock::NodeClock;
+
+/// A status query is repeated up to this many times while replicas move between the raftstore threads.
+const STATUS_ATTEMPTS: usize = 8;
 
 /// A cheaply cloneable handle to a store. Its methods never block on disk I/O. A handle may outlive the store, in which
 /// case requests fail with `StoreNotServing`.
@@ -50,14 +56,14 @@ pub(crate) struct Shared {
     /// Weak, so that a handle does not keep the engine and the log open.
     pub(crate) engines: (Weak<dyn Engine>, Weak<dyn LogStore>),
     pub(crate) hashes: Arc<HashResults>,
+    pub(crate) rates: Arc<Rates>,
+    pub(crate) protections_wanted: Arc<Notify>,
     /// The number of CPU cores available to the process.
     pub(crate) cpus: u32,
     /// The disk space at the latest check, and its watermark in bytes.
     pub(crate) space: Arc<Mutex<(Space, u64)>>,
     pub(crate) write_timer: Arc<WriteTimer>,
-    /// Number of raftstore iterations so far.
-    pub(crate) iterations: Arc<AtomicU64>,
-    pub(crate) leaderless: Arc<Mutex<Leaderless>>,
+    pub(crate) totals: Arc<Totals>,
     /// Whether the store is suspended because its clock is not trusted.
     pub(crate) suspended: Arc<AtomicBool>,
     /// Whether [`StoreHandle::drain`] has been called.
@@ -74,7 +80,7 @@ pub(crate) struct Shared {
 pub(crate) struct StoreProgress {
     /// How long the current write of the Raft log has taken so far, or zero if there is none.
     pub(crate) log_write: Duration,
-    /// Number of raftstore iterations so far.
+    /// Rises while all raftstore threads keep iterating.
     pub(crate) iterations: u64,
     /// Updated every second while the raftstore runs.
     pub(crate) leaderless: Leaderless,
@@ -192,26 +198,56 @@ impl StoreHandle {
 
     /// Reports the result of `RangeTasks::push`. `number` identifies the push, and `None` means that it failed.
     pub fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
-        self.shared.mailbox.pushed(range, number, result);
+        // The range worker's concurrency limit bounds the number of these events.
+        self.shared.mailbox.push_event(Event::Pushed { range, number, result });
     }
 
     /// Reports the latest read of the cluster's protected timestamps, and of the GC TTLs of its spans.
     pub fn protections(&self, protections: Protections, ttls: GcTtls) {
-        self.shared.mailbox.protections(protections, ttls);
+        self.shared.mailbox.protections(&protections, &ttls);
+    }
+
+    /// Waits until a leader needs a new read of the protected timestamps. Requests since the last call count as one.
+    pub(crate) async fn protections_wanted(&self) {
+        self.shared.protections_wanted.notified().await;
     }
 
     /// Reports the latest read of the cluster settings. The store raises no GC threshold and advises no split before
     /// the first call.
     pub fn apply_settings(&self, settings: RangeSettings) {
+        self.shared.rates.set(settings);
         self.shared.mailbox.settings(settings);
     }
 
     /// Returns the ranges that this store leads and that changed after `cursor`, or `None` if the store has stopped or
     /// too many queries are queued.
     pub async fn range_changes(&self, cursor: ReportCursor) -> Option<RangeChanges> {
-        let (sender, changes) = oneshot::channel();
-        self.shared.mailbox.query(Query::RangeChanges(cursor, sender));
-        changes.await.ok()
+        let unhealthy = self.query_shards(STATUS_ATTEMPTS, Query::RefreshReports).await?;
+        Some(self.shared.mailbox.registry().range_changes(cursor, unhealthy.concat()))
+    }
+
+    /// Sends a query to every shard. Returns the responses, or `None` if the store has stopped or too many queries are
+    /// queued. A replica that moves in the meantime may be missed or seen twice, so the query is then repeated.
+    async fn query_shards<T>(&self, attempts: usize, query: impl Fn(oneshot::Sender<T>) -> Query) -> Option<Vec<T>> {
+        let mailbox = &self.shared.mailbox;
+        let ask = || {
+            let receivers: Vec<_> = mailbox.shards().map(|shard| shard.ask(&query)).collect();
+            futures::future::try_join_all(receivers)
+        };
+        self.without_handover(attempts, ask).await.ok()
+    }
+
+    /// Runs `attempt` until no replica has moved during it, but at most `attempts` times.
+    async fn without_handover<F: Future>(&self, mut attempts: usize, attempt: impl Fn() -> F) -> F::Output {
+        let registry = self.shared.mailbox.registry();
+        loop {
+            let before = registry.handovers();
+            let result = attempt().await;
+            attempts -= 1;
+            if attempts == 0 || registry.handovers() == before {
+                return result;
+            }
+        }
     }
 
     /// Returns the store's capacity and condition. The disk space may be a few seconds old.
@@ -240,39 +276,35 @@ impl StoreHandle {
     /// Runs `task` in the read pool, with which a test can block one of its threads.
     #[cfg(test)]
     pub(crate) fn submit_read(&self, task: flotilla_range::event::ReadTask) {
-        self.shared.mailbox.query(Query::Read(task));
+        self.shared.mailbox.shard(Default::default()).query(Query::Read(task));
     }
 
     /// Returns the store's progress without waiting for any of its threads.
     pub(crate) fn progress(&self) -> StoreProgress {
         StoreProgress {
             log_write: self.shared.write_timer.elapsed(),
-            iterations: self.shared.iterations.load(Ordering::Relaxed),
-            leaderless: self.shared.leaderless.lock().clone(),
+            iterations: self.shared.totals.rounds(),
+            leaderless: self.shared.totals.leaderless(),
         }
     }
 
     /// Returns the status of every range on the store. The result is empty if the store has stopped or too many queries
     /// are queued.
     pub async fn inspect(&self) -> Vec<RangeStatus> {
-        let (sender, status) = oneshot::channel();
-        self.shared.mailbox.query(Query::All(sender));
-        status.await.unwrap_or_default()
+        by_range(self.query_shards(STATUS_ATTEMPTS, Query::All).await)
     }
 
     /// Returns the status of one range, or `None` if the store has no replica of it or cannot run the query.
     pub async fn inspect_range(&self, range: RangeId) -> Option<RangeStatus> {
-        let (sender, status) = oneshot::channel();
-        self.shared.mailbox.query(Query::One(range, sender));
-        status.await.ok().flatten()
+        let ask = || self.shared.mailbox.owner_of(range).ask(|sender| Query::One(range, sender));
+        self.without_handover(STATUS_ATTEMPTS, ask).await.ok().flatten()
     }
 
     /// Returns the number of replicas and the number of leaders on the store. Both are 0 if the store has stopped or
     /// too many queries are queued.
     pub async fn counts(&self) -> (u64, u64) {
-        let (sender, counts) = oneshot::channel();
-        self.shared.mailbox.query(Query::Counts(sender));
-        counts.await.unwrap_or_default()
+        let counts = self.query_shards(STATUS_ATTEMPTS, Query::Counts).await.unwrap_or_default();
+        counts.into_iter().fold((0, 0), |sum, (replicas, leaders)| (sum.0 + replicas, sum.1 + leaders))
     }
 
     /// Waits for this store's hash of `range` for a consistency check. Returns `None` if the hash is not ready by
@@ -280,6 +312,12 @@ impl StoreHandle {
     pub async fn hash(&self, range: RangeId, check: CheckId, deadline: Duration) -> Option<Arc<ChunkedHash>> {
         let remaining = deadline.saturating_sub(self.shared.clock.mono());
         tokio::time::timeout(remaining, self.shared.hashes.get(range, check)).await.ok()?.ok()
+    }
+
+    /// Returns whether this store's hash of `range` for a consistency check is ready, queued or being computed.
+    #[must_use]
+    pub fn has_hash(&self, range: RangeId, check: CheckId) -> bool {
+        self.shared.hashes.is_available(range, check)
     }
 
     /// Applies the verdict of a consistency check. If `inconsistent` names a replica and a reason, the store
@@ -296,32 +334,36 @@ impl StoreHandle {
         diverged: bool,
     ) -> Result<(), String> {
         const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
-        self.shared.mailbox.push_event(match inconsistent {
+        let verdict = match inconsistent {
             Some((replica, reason)) => Event::Inconsistent { range, replica, reason },
             None => Event::Diverged { range, diverged },
-        });
-        let (sender, synced) = oneshot::channel();
-        self.shared.mailbox.query(Query::SyncVerdicts(sender));
-        let synced = tokio::time::timeout(FLUSH_TIMEOUT, synced).await.ok().and_then(Result::ok);
-        synced.ok_or_else(|| format!("{} did not store the verdict on {range}: check its disk", self.store()))
+        };
+        // If the replica moves, the query may overtake the verdict. Storing a verdict twice changes nothing.
+        let store = || {
+            self.shared.mailbox.push_event(verdict.clone());
+            self.query_shards(1, Query::SyncVerdicts)
+        };
+        let synced = tokio::time::timeout(FLUSH_TIMEOUT, self.without_handover(usize::MAX, store)).await;
+        synced
+            .ok()
+            .flatten()
+            .map(drop)
+            .ok_or_else(|| format!("{} did not store the verdict on {range}: check its disk", self.store()))
     }
 
     /// Returns the status of the replicas whose ranges have diverged. The list is empty if the store has stopped or too
     /// many queries are queued.
     pub async fn diverged_ranges(&self) -> Vec<RangeStatus> {
-        let (sender, diverged) = oneshot::channel();
-        self.shared.mailbox.query(Query::Diverged(sender));
-        diverged.await.unwrap_or_default()
+        by_range(self.query_shards(STATUS_ATTEMPTS, Query::Diverged).await)
     }
 
     /// Transfers all leaderships to other stores. Returns true when no transferable leadership is left, or false if
     /// `deadline`, a monotonic time, passes first.
     pub async fn drain(&self, deadline: Duration) -> bool {
         self.shared.draining.store(true, Ordering::Relaxed);
-        let (sender, drained) = oneshot::channel();
-        self.shared.mailbox.query(Query::Drain(sender));
+        let drained = self.query_shards(usize::MAX, Query::Drain);
         let remaining = deadline.saturating_sub(self.shared.clock.mono());
-        tokio::time::timeout(remaining, drained).await.is_ok_and(|drained| drained.is_ok())
+        tokio::time::timeout(remaining, drained).await.is_ok_and(|drained| drained.is_some())
     }
 
     /// Returns whether free disk space is below the watermark, in which case the store rejects new replicas.
@@ -335,4 +377,12 @@ impl StoreHandle {
     pub fn support(&self) -> Arc<SupportView> {
         self.shared.view.load_full()
     }
+}
+
+/// Combines the responses of the shards into one list, ordered by range id.
+fn by_range(responses: Option<Vec<Vec<RangeStatus>>>) -> Vec<RangeStatus> {
+    let mut status: Vec<_> = responses.into_iter().flatten().flatten().collect();
+    status.sort_by_key(|range| range.descriptor.range);
+    status.dedup_by_key(|range| range.descriptor.range);
+    status
 }

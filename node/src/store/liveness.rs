@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -27,6 +27,7 @@ use parking_lot::{Condvar, Mutex};
 use super::disk::LowSpace;
 use super::fatal::{Failure, OnFailure};
 use super::raftstore::mailbox::Mailbox;
+use super::raftstore::totals::Totals;
 use crate::clock::{NodeClock, Readings};
 use crate::ports::Network;
 
@@ -176,8 +177,8 @@ pub(crate) struct LivenessLoop {
     pub(crate) log: Arc<LogWriter>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
-    /// Number of raftstore iterations so far.
-    pub(crate) iterations: Arc<AtomicU64>,
+    /// Shows whether all raftstore threads keep iterating.
+    pub(crate) totals: Arc<Totals>,
     /// Whether the raftstore serves many foreground requests.
     pub(crate) has_many_requests: Arc<AtomicBool>,
     /// Whether free disk space is below the watermark.
@@ -206,7 +207,7 @@ impl LivenessLoop {
             if self.watch_clock(&ahead, &events).is_err() {
                 return;
             }
-            let current = self.iterations.load(Ordering::Relaxed);
+            let current = self.totals.rounds();
             if current != iterations {
                 iterations = current;
                 events.push(LivenessEvent::RaftStoreProgressed);
@@ -342,7 +343,7 @@ impl LivenessLoop {
         }
         withdrawn.iter().for_each(|(peer, _)| self.network.support_withdrawn(*peer));
         if view_differs || !withdrawn.is_empty() {
-            self.raftstore.support(withdrawn, view_differs);
+            self.raftstore.support(&withdrawn, view_differs);
         } else if bound_raised {
             // The raftstore may be unable to get a timestamp until the bound rises.
             self.raftstore.notify();

@@ -175,7 +175,7 @@ mod tests {
     fn start_writer(log: Arc<dyn LogStore>, on_failure: OnFailure, acks: Arc<DurableAcks>) -> LogWriter {
         let (metrics, synced, write_timer) = (LogMetrics::new(), Arc::default(), Arc::default());
         let observer = Observer { metrics, on_failure, log: Arc::clone(&log), synced, write_timer, acks };
-        LogWriter::spawn(log, LogPriority::Normal, observer).unwrap()
+        LogWriter::spawn(log, LogPriority::Normal, 1, observer).unwrap()
     }
 
     /// A log on which every write fails.

@@ -3,9 +3,10 @@
 //! The recorder must be installed before the store starts. The steps of a write are timed for at most one write per
 //! iteration, which is representative because the writes of an iteration are processed together.
 
+use flotilla_range::event::ShardId;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-/// Metrics of the raftstore thread.
+/// Metrics of a raftstore thread. All threads share them, unless they have the label `thread`.
 pub(crate) struct RaftStoreMetrics {
     pub(crate) iteration: Histogram,
     /// Number of events per iteration.
@@ -23,6 +24,8 @@ pub(crate) struct RaftStoreMetrics {
     /// Total time from entering the mailbox to the response.
     pub(crate) write: Histogram,
     pub(crate) applied_bytes: Counter,
+    /// Number of entries that this thread has applied.
+    pub(crate) applied_entries: Counter,
     /// Size of the entries submitted to the Raft log.
     pub(crate) appended_bytes: Counter,
     /// Number of iterations skipped because the store was unready: its clock could not issue a timestamp.
@@ -40,6 +43,7 @@ pub(crate) struct RaftStoreMetrics {
     /// Number of MVCC versions that compactions have garbage-collected.
     pub(crate) gc_versions: Counter,
     pub(crate) gc_bytes: Counter,
+    pub(crate) gc_scans: Gauge,
     /// Age of the oldest published GC threshold.
     pub(crate) gc_age: Gauge,
     /// Number of locks in ranges led by this store.
@@ -51,7 +55,7 @@ pub(crate) struct RaftStoreMetrics {
 }
 
 impl RaftStoreMetrics {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(shard: ShardId) -> Self {
         let step = |step| histogram!("flotilla_write_step_seconds", "step" => step);
         Self {
             iteration: histogram!("flotilla_raftstore_iteration_seconds"),
@@ -63,6 +67,7 @@ impl RaftStoreMetrics {
             apply: step("apply"),
             write: step("total"),
             applied_bytes: counter!("flotilla_engine_written_bytes_total"),
+            applied_entries: counter!("flotilla_raftstore_entries_applied_total", "thread" => shard.to_string()),
             appended_bytes: counter!("flotilla_log_appended_bytes_total"),
             unready_iterations: counter!("flotilla_raftstore_unready_iterations_total"),
             unready_dropped: dropped("unready"),
@@ -74,6 +79,7 @@ impl RaftStoreMetrics {
             backlog: gauge!("flotilla_engine_backlog_percent"),
             gc_versions: counter!("flotilla_gc_versions_collected_total"),
             gc_bytes: counter!("flotilla_gc_bytes_collected_total"),
+            gc_scans: gauge!("flotilla_gc_scans_pending"),
             gc_age: gauge!("flotilla_gc_threshold_age_seconds"),
             locks: gauge!("flotilla_locks"),
             lock_age: gauge!("flotilla_lock_age_seconds"),

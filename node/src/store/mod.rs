@@ -8,8 +8,10 @@
 //!     │           ▲  ▲  ▲            │
 //!     │ records   │  │  └─ flusher ◄─┤ flush requests          disk: reserve and watermark
 //!     ▼           │  │               │
-//!   log-writer ───┘  └─── workers ◄──┘ read pool, io-N, snapshot-out, hasher, measurer
+//!   log-writer ───┘  └─── workers ◄──┘ read pool, io-N, snapshot-out, hasher, measurer, reclaimer
 //! ```
+//!
+//! The store has one raftstore thread, with a mailbox of its own, for each shard of its replicas.
 //!
 //! All protocol decisions are made in `flotilla_range`. This module is the I/O layer that executes the resulting
 //! effects on the disk and the network. Once the store has started, it never blocks a tokio thread. Every queue is
@@ -46,6 +48,7 @@ pub use handle::StoreHandle;
 pub(crate) use handle::StoreProgress;
 #[cfg(test)]
 pub(crate) use raftstore::leaderless::Leaderless;
+pub use raftstore::service_time::ServiceTime;
 pub use range_memory::RangeMemory;
 pub(crate) use range_memory::ResultOwner;
 pub use snapshot::receive::{IncomingSnapshot, IncomingSnapshotError};
@@ -60,13 +63,12 @@ use crate::ports::Ports;
 use handle::Shared;
 use snapshot::send::SendManager;
 use startup::boot;
-use wiring::Wiring;
+use wiring::{Wiring, boot_raftstore};
 use workers::background::Background;
 use workers::hasher::Hasher;
 use workers::measurer::Measurer;
-use workers::rate_limiter::RateLimiter;
 use workers::read_pool::ReadPool;
-use workers::reclaim::Reclaim;
+use workers::reclaim::{Reclaim, Reclaimer};
 use workers::threads::{self, Workers};
 use workers::{flusher, io};
 
@@ -74,12 +76,11 @@ use workers::{flusher, io};
 pub struct Store {
     shared: Arc<Shared>,
     outgoing: Arc<SendManager>,
-    reclaim: Arc<Reclaim>,
-    /// Stopped after the raftstore thread, which submits their jobs.
+    /// Stopped after the raftstore threads, which submit their jobs.
     workers: Workers,
     flush: Option<flusher::FlushRequests>,
     log: Option<Arc<LogWriter>>,
-    raftstore: Option<JoinHandle<()>>,
+    raftstore: Vec<JoinHandle<()>>,
     liveness: Option<JoinHandle<()>>,
     flusher: Option<JoinHandle<()>>,
     /// Keeps the directory locked until everything else is closed.
@@ -97,8 +98,9 @@ impl Store {
     /// See [`StartError`]. On error, the store has sent no messages.
     pub fn start(dir: StoreDir, config: StoreConfig, ports: Ports) -> Result<(Self, StoreHandle), StartError> {
         let booted = boot::open(&dir, &config)?;
-        let (wiring, liveness) = Wiring::new(dir.identity(), &booted, config, ports)?;
-        let (raftstore, recovery_effects) = wiring.raftstore()?;
+        let shards = boot_raftstore(dir.identity(), &booted, &config, &ports)?;
+        let registry = Arc::clone(shards[0].0.registry());
+        let (wiring, liveness) = Wiring::new(dir.identity(), &booted, &registry, config, ports)?;
         let (config, on_failure) = (&wiring.config, wiring.config.on_failure.clone());
 
         let observer = log::Observer {
@@ -109,22 +111,20 @@ impl Store {
             write_timer: Arc::clone(&wiring.write_timer),
             acks: Arc::clone(&wiring.acks),
         };
-        let writer = LogWriter::spawn(Arc::clone(&wiring.log), config.log_priority, observer);
+        let writer = LogWriter::spawn(Arc::clone(&wiring.log), config.log_priority, registry.count(), observer);
         let writer = Arc::new(writer.map_err(|source| StartError::System { action: "cannot spawn a thread", source })?);
         let (flush, flush_requests) = flusher::requests();
         let (io, io_jobs) = io::queue();
-        let snapshot_bytes = config.snapshot_bytes_per_second;
         let (network, mailbox) = (Arc::clone(&wiring.ports.network), Arc::clone(&wiring.mailbox));
-        let outgoing = Arc::new(SendManager::new(network, mailbox, snapshot_bytes, on_failure.clone()));
+        let outgoing = Arc::new(SendManager::new(network, mailbox, wiring.rates.for_snapshots(), on_failure.clone()));
         let shared = wiring.handle(io.clone());
         let mut store = Self {
             shared: Arc::clone(&shared),
             outgoing: Arc::clone(&outgoing),
-            reclaim: Arc::new(Reclaim::new(Arc::clone(&wiring.low_space))),
             workers: Workers::new(on_failure.clone()),
             flush: Some(flush.clone()),
             log: Some(Arc::clone(&writer)),
-            raftstore: None,
+            raftstore: Vec::new(),
             liveness: None,
             flusher: None,
             _dir: dir,
@@ -136,13 +136,17 @@ impl Store {
             let (jobs, stop) = (io_jobs.clone(), workers.stop_signal());
             workers.spawn(name, move || io::run(&jobs, &stop))?;
         }
-        let limiter = RateLimiter::new(config.hash_bytes_per_second);
+        let limiter = wiring.rates.for_checks();
         let (hashes, hasher) =
             Hasher::new(limiter, Arc::clone(&wiring.hashes), Arc::clone(&wiring.mailbox), workers.stop_signal());
         workers.spawn("hasher", move || hasher.run())?;
         let (measurements, measurer) =
             Measurer::new(Arc::clone(&wiring.engine), Arc::clone(&wiring.mailbox), workers.stop_signal());
         workers.spawn("measurer", move || measurer.run())?;
+        let reclaim = Arc::new(Reclaim::load(wiring.engine.as_ref()));
+        let reclaimer = Reclaimer::new(&reclaim, &wiring.engine, &wiring.rates, &wiring.low_space);
+        let (stop, failure) = (workers.stop_signal(), on_failure.clone());
+        workers.spawn("reclaimer", move || reclaimer.run(&stop).unwrap_or_else(|error| failure.report(error)))?;
         let (disk, watch, stop, failure) = (booted.disk, booted.watch, workers.stop_signal(), on_failure.clone());
         let (mailbox, low_space) = (Arc::clone(&wiring.mailbox), Arc::clone(&wiring.low_space));
         workers.spawn("disk", move || disk.run(|| watch.check(), &stop, &mailbox, &low_space, &failure))?;
@@ -157,14 +161,19 @@ impl Store {
             marks: Arc::clone(&wiring.marks),
             io,
             outgoing,
-            reclaim: Arc::clone(&store.reclaim),
+            reclaim,
             hashes,
             measurements,
             reads,
+            protections_wanted: Arc::clone(&wiring.protections_wanted),
             on_failure: on_failure.clone(),
         };
-        let raftstore = wiring.raftstore_loop(raftstore, booted.point_reader, Arc::clone(&writer), background, flush);
-        store.raftstore = Some(threads::spawn("raftstore", &on_failure, move || raftstore.run(recovery_effects))?);
+        let background = Arc::new(background);
+        for ((shard, reader), (raftstore, effects)) in registry.shards().zip(booted.point_readers).zip(shards) {
+            let (log, background) = (Arc::clone(&writer), Arc::clone(&background));
+            let raftstore = wiring.raftstore_loop(shard, raftstore, reader, log, background, flush.clone());
+            store.raftstore.push(threads::spawn("raftstore", &on_failure, move || raftstore.run(effects))?);
+        }
         let liveness = wiring.liveness_loop(liveness, writer);
         store.liveness = Some(threads::spawn("liveness", &on_failure, move || liveness.run())?);
         let Identity { store: store_id, uuid, cluster } = wiring.identity;
@@ -186,9 +195,9 @@ impl Store {
         // Stop liveness before the raftstore, so that the store never requests support for replicas that have stopped.
         self.shared.liveness.close();
         threads::join("liveness", self.liveness.take());
-        threads::join("raftstore", self.raftstore.take());
-        // The raftstore thread has exited, so no more background jobs are submitted.
-        self.reclaim.stop();
+        self.raftstore.drain(..).for_each(|thread| threads::join("raftstore", Some(thread)));
+        self.shared.mailbox.registry().close();
+        // The raftstore threads have exited, so no more background jobs are submitted.
         self.workers.shutdown();
         // Dropping the log writer waits until all submissions are synced.
         self.log = None;

@@ -5,14 +5,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::channel::Receiver;
+use flotilla_range::event::{Effect, ShardId};
 use flotilla_range::liveness::{ClockWatch, Liveness, LivenessNow, SupportView};
-use flotilla_range::raft::GroupConfig;
-use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
+use flotilla_range::raft::{GroupConfig, LogRead};
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, Registry};
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::writer::LogWriter;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_storage::rocks::PointReader;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::config::StoreConfig;
 use super::disk::{LowSpace, Space};
@@ -20,10 +22,11 @@ use super::handle::Shared;
 use super::liveness::{LivenessLoop, LivenessMailbox};
 use super::log::{DurableAcks, LogReader, WriteTimer};
 use super::metrics;
+use super::raftstore::callers::Callers;
 use super::raftstore::event_loop::RaftStoreLoop;
-use super::raftstore::leaderless::Leaderless;
 use super::raftstore::mailbox::Mailbox;
 use super::raftstore::responses::ResponseDispatcher;
+use super::raftstore::totals::Totals;
 use super::snapshot::receive::ReceiveManager;
 use super::startup::boot::{Booted, StartError};
 use super::startup::identity::Identity;
@@ -32,7 +35,7 @@ use super::workers::flush_marks::FlushMarks;
 use super::workers::flusher::{FlushRequests, Flusher};
 use super::workers::hash_results::HashResults;
 use super::workers::io::IoQueue;
-use super::workers::rate_limiter::RateLimiter;
+use super::workers::throttle::Rates;
 use crate::ports::Ports;
 
 /// The state shared between a store's threads.
@@ -53,17 +56,39 @@ pub(crate) struct Wiring {
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) hashes: Arc<HashResults>,
     pub(crate) marks: Arc<FlushMarks>,
-    /// Number of raftstore iterations so far. The liveness thread uses it to detect a stuck raftstore.
-    pub(crate) iterations: Arc<AtomicU64>,
+    /// The progress of the raftstore threads. The liveness thread uses it to detect a stuck one.
+    totals: Arc<Totals>,
+    callers: Arc<Callers>,
     /// Whether the raftstore serves many foreground requests. The liveness thread reports it to the peers.
     pub(crate) has_many_requests: Arc<AtomicBool>,
+    pub(crate) rates: Arc<Rates>,
+    pub(crate) protections_wanted: Arc<Notify>,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<LowSpace>,
     /// The disk space at the latest check, and its watermark in bytes.
     space: Arc<Mutex<(Space, u64)>>,
     /// Whether the store is suspended because its clock is not trusted.
     suspended: Arc<AtomicBool>,
-    leaderless: Arc<Mutex<Leaderless>>,
+}
+
+/// Recovers the raftstore from the engine and the log. Returns its shards with their initial effects.
+pub(crate) fn boot_raftstore(
+    identity: Identity,
+    booted: &Booted,
+    config: &StoreConfig,
+    ports: &Ports,
+) -> Result<Vec<(RaftStore, Vec<Effect>)>, StartError> {
+    let group = Arc::new(GroupConfig {
+        heartbeat_interval: config.liveness.heartbeat_interval,
+        support_duration: config.liveness.support_duration,
+        max_offset: ports.clock.max_offset(),
+        seed: if config.group.seed == 0 { rand::random() } else { config.group.seed },
+        ..config.group.clone()
+    });
+    let shards = config.raftstore_threads;
+    let config = RaftStoreConfig { store: identity.store, boot: booted.boot, shards, group, gc: config.gc };
+    let log: Arc<dyn LogRead> = Arc::new(LogReader(Arc::clone(&booted.log)));
+    Ok(RaftStore::boot(&config, booted.engine.as_ref(), &log, &booted.log.heads(), ports.clock.mono())?)
 }
 
 impl Wiring {
@@ -72,6 +97,7 @@ impl Wiring {
     pub(crate) fn new(
         identity: Identity,
         booted: &Booted,
+        registry: &Arc<Registry>,
         config: StoreConfig,
         ports: Ports,
     ) -> Result<(Self, Liveness), StartError> {
@@ -79,6 +105,7 @@ impl Wiring {
         let phase = config.liveness.heartbeat_interval.mul_f64(rand::random::<f64>());
         let liveness = Liveness::restore(config.liveness, booted.boot, phase, &booted.log.metas(), now)?;
         ports.clock.start_at(liveness.bound());
+        let has_many_requests = Arc::<AtomicBool>::default();
         let wiring = Self {
             identity,
             boot: booted.boot,
@@ -86,7 +113,7 @@ impl Wiring {
             synced: Arc::new(AtomicU64::new(booted.log.seq().0)),
             write_timer: Arc::default(),
             acks: Arc::new(DurableAcks::new(Arc::clone(&ports.network))),
-            mailbox: Arc::new(Mailbox::new(identity.store, config.mailbox_bytes)),
+            mailbox: Arc::new(Mailbox::with_registry(identity.store, Arc::clone(registry), config.mailbox_bytes)),
             config,
             ports,
             engine: Arc::clone(&booted.engine),
@@ -95,28 +122,16 @@ impl Wiring {
             view: Arc::new(ArcSwap::new(liveness.view(now.hlc))),
             hashes: Arc::default(),
             marks: Arc::default(),
-            iterations: Arc::default(),
-            has_many_requests: Arc::default(),
+            totals: Arc::new(Totals::new(registry.count())),
+            callers: Arc::new(Callers::new(registry.count())),
+            protections_wanted: Arc::default(),
+            rates: Rates::new(&booted.engine, Arc::clone(&has_many_requests)),
+            has_many_requests,
             low_space: Arc::default(),
             space: Arc::clone(&booted.disk.latest),
             suspended: Arc::default(),
-            leaderless: Arc::default(),
         };
         Ok((wiring, liveness))
-    }
-
-    /// Recovers the raftstore from the engine and the log. Returns it with its initial effects.
-    pub(crate) fn raftstore(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
-        let group = Arc::new(GroupConfig {
-            heartbeat_interval: self.config.liveness.heartbeat_interval,
-            support_duration: self.config.liveness.support_duration,
-            max_offset: self.ports.clock.max_offset(),
-            seed: if self.config.group.seed == 0 { rand::random() } else { self.config.group.seed },
-            ..self.config.group.clone()
-        });
-        let config = RaftStoreConfig { store: self.identity.store, boot: self.boot, group, gc: self.config.gc };
-        let log_reader = Arc::new(LogReader(Arc::clone(&self.log)));
-        Ok(RaftStore::boot(config, self.engine.as_ref(), log_reader, &self.log.heads(), self.ports.clock.mono())?)
     }
 
     pub(crate) fn handle(&self, io: IoQueue) -> Arc<Shared> {
@@ -125,7 +140,7 @@ impl Wiring {
             engine: Arc::clone(&self.engine),
             mailbox: Arc::clone(&self.mailbox),
             io,
-            limiter: RateLimiter::new(self.config.snapshot_bytes_per_second),
+            limiter: self.rates.for_snapshots(),
             in_flight: AtomicUsize::new(0),
             low_space: Arc::clone(&self.low_space),
             on_failure: self.config.on_failure.clone(),
@@ -141,12 +156,13 @@ impl Wiring {
             view: Arc::clone(&self.view),
             engines: (Arc::downgrade(&self.engine), Arc::downgrade(&self.log)),
             hashes: Arc::clone(&self.hashes),
+            rates: Arc::clone(&self.rates),
+            protections_wanted: Arc::clone(&self.protections_wanted),
             cpus: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
             space: Arc::clone(&self.space),
             write_timer: Arc::clone(&self.write_timer),
             suspended: Arc::clone(&self.suspended),
-            iterations: Arc::clone(&self.iterations),
-            leaderless: Arc::clone(&self.leaderless),
+            totals: Arc::clone(&self.totals),
             draining: AtomicBool::new(false),
             incoming: ArcSwapOption::new(Some(incoming)),
             dropped: metrics::dropped("raftstore"),
@@ -171,15 +187,18 @@ impl Wiring {
 
     pub(crate) fn raftstore_loop(
         &self,
+        shard: ShardId,
         raftstore: RaftStore,
         point_reader: PointReader,
         log: Arc<LogWriter>,
-        background: Background,
+        background: Arc<Background>,
         flush: FlushRequests,
     ) -> RaftStoreLoop {
         RaftStoreLoop {
             store: self.identity.store,
+            shard,
             raftstore,
+            callers: Arc::clone(&self.callers),
             engine: Arc::clone(&self.engine),
             point_reader,
             mailbox: Arc::clone(&self.mailbox),
@@ -193,12 +212,12 @@ impl Wiring {
             marks: Arc::clone(&self.marks),
             background,
             flush,
-            iterations: Arc::clone(&self.iterations),
+            totals: Arc::clone(&self.totals),
             has_many_requests: Arc::clone(&self.has_many_requests),
             on_failure: self.config.on_failure.clone(),
-            leaderless: Arc::clone(&self.leaderless),
-            metrics: metrics::RaftStoreMetrics::new(),
+            metrics: metrics::RaftStoreMetrics::new(shard),
             memory: self.config.range_memory.clone(),
+            service_time: self.config.service_time.clone(),
             responses: ResponseDispatcher::default(),
         }
     }
@@ -212,7 +231,7 @@ impl Wiring {
             log,
             network: Arc::clone(&self.ports.network),
             view: Arc::clone(&self.view),
-            iterations: Arc::clone(&self.iterations),
+            totals: Arc::clone(&self.totals),
             has_many_requests: Arc::clone(&self.has_many_requests),
             low_space: Arc::clone(&self.low_space),
             watch: ClockWatch::new(self.ports.clock.max_offset()),

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 
 use crate::test_node::{Cluster, ports, ready_gateway};
 
-/// Connects `from` to `target`, unless it is the Raft connection of a gateway, which carries all of its requests.
+/// Connects `from` to `target`, unless it is a Raft or bulk connection of a gateway, which carry its requests.
 async fn proxy_unless_gateway(mut from: TcpStream, target: SocketAddr) -> io::Result<()> {
     let mut to = TcpStream::connect(target).await?;
     from.set_nodelay(true).and(to.set_nodelay(true))?;

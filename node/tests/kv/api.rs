@@ -127,7 +127,7 @@ async fn invalid_requests_are_rejected_with_reasons() {
     assert_eq!(reason(&server.kv.batch(batch(&["a", "a"])).await.unwrap_err()), Reason::Invalid);
     let empty = v1::BatchRequest { ops: vec![v1::BatchOp { op: None }], ..Default::default() };
     assert_eq!(reason(&server.kv.batch(empty).await.unwrap_err()), Reason::Invalid);
-    server.admin.split(v1::SplitRequest { key: keys::user(b"m").into_bytes() }).await.unwrap();
+    server.admin.split(v1::SplitRequest { key: keys::user(b"m").into_bytes(), lifetime_ms: None }).await.unwrap();
     server.kv.batch(batch(&["a", "z"])).await.unwrap();
 
     let backwards = v1::ScanRequest { start: text("b"), end: Some(text("a")), ..Default::default() };

@@ -79,7 +79,7 @@ async fn protected_versions_survive_gc() {
     server.put("kept", "1").await;
     let first = server.put("other", "1").await;
     let split_key = keys::user(b"m").into_bytes();
-    server.admin.split(v1::SplitRequest { key: split_key.clone() }).await.unwrap();
+    server.admin.split(v1::SplitRequest { key: split_key.clone(), lifetime_ms: None }).await.unwrap();
     let spans = vec![KeySpan { start: keys::user(b"a").into_bytes(), end: Some(split_key) }];
     let created =
         server.admin.protect(protect(spans.clone(), Some(first))).await.unwrap().into_inner().protection.unwrap();

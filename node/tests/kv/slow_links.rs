@@ -111,7 +111,7 @@ async fn client_transfers_last_as_long_as_they_make_progress() {
     server.node.stop().await.unwrap();
 }
 
-/// Runs `transfer` through a gateway whose link to the node is slow, and asserts that the Raft connection holds.
+/// Runs `transfer` through a gateway whose link to the node is slow, and asserts that its connections hold.
 async fn completes_through_gateway(options: Options, transfer: impl AsyncFnOnce(&Client, &SlowLink)) {
     let link = SlowLink::listen().await;
     let server = start_initialized(|config| config.peer_advertise = Some(link.address.to_string())).await;
@@ -120,6 +120,8 @@ async fn completes_through_gateway(options: Options, transfer: impl AsyncFnOnce(
     let gateway = ready_gateway(GatewayConfig::local(vec![link.address.to_string()])).await;
     let client = Client::connect([gateway.client_address().to_string()], options).await.unwrap();
     client.put("small", "1").await.unwrap();
+    // A scan waits for the bulk connection.
+    client.scan(Span::prefix("absent/"), ScanOptions::default()).collect().await.unwrap();
     let connections = link.raft_connections();
     transfer(&client, &link).await;
     assert_eq!(link.raft_connections(), connections);

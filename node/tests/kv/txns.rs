@@ -24,7 +24,11 @@ async fn start_with_splits() -> TestNode {
 async fn start_with_txn_config(txn: TxnConfig) -> TestNode {
     let mut server = test_node::start_initialized(|config| config.txn = txn).await;
     for split_key in ["c", "e", "g"] {
-        server.admin.split(v1::SplitRequest { key: keys::user(split_key.as_bytes()).into_bytes() }).await.unwrap();
+        server
+            .admin
+            .split(v1::SplitRequest { key: keys::user(split_key.as_bytes()).into_bytes(), lifetime_ms: None })
+            .await
+            .unwrap();
     }
     server
 }

@@ -95,8 +95,9 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     *target.lock() = Some(node.peer_address());
     let waits_for_replicas = async || {
         let reason = node.not_ready().expect("the node is ready although its replicas receive nothing");
-        // The reason names only five ranges, so it omits the new one if all six are behind.
-        let includes_new_range = reason.contains(&new_range.to_string()) || reason.contains("in 6 ranges");
+        // The reason names only five ranges, so it omits the new one if more are behind.
+        let includes_new_range = reason.contains(&new_range.to_string())
+            || ["in 6 ranges", "in 7 ranges"].iter().any(|count| reason.contains(count));
         (reason.contains("catch up") && includes_new_range).then_some(())
     };
     eventually("the node to wait for its replicas", waits_for_replicas).await;

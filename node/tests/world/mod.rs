@@ -20,7 +20,7 @@ use flotilla_storage::log::writer::LogPriority;
 use flotilla_storage::rocks::RocksOptions;
 use flotilla_types::{
     Admin, CheckId, ClusterId, Command, ConfTarget, Key, Origin, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, Read, ReadAt, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
+    RangeRequest, Read, ReadAt, Reply, RequestId, SplitExpiry, StoreId, Timestamp, Write, WriteResult, keys,
 };
 use parking_lot::Mutex;
 
@@ -388,7 +388,12 @@ impl Cluster {
                     return there.descriptor;
                 }
                 let Some(status) = leader.inspect_range(range).await else { continue };
-                let split = Admin::Split { generation: status.descriptor.generation, key: key.clone(), right };
+                let split = Admin::Split {
+                    generation: status.descriptor.generation,
+                    key: key.clone(),
+                    right,
+                    expiry: SplitExpiry::NONE,
+                };
                 let _ = self.admin(range, Command::Admin(split)).await;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

@@ -1,5 +1,7 @@
 //! `flotilla range hot`, `flotilla range scatter`, and the splitting of a span into several ranges.
 
+use std::time::Duration;
+
 use flotilla_client::json::field::{key_span, whole};
 use flotilla_client::{Client, Span, json};
 use flotilla_proto::v1::{self, SplitFinding};
@@ -74,6 +76,7 @@ pub(crate) async fn split_span(
     span: &Span,
     count: u16,
     alphabet: Alphabet,
+    lifetime: Option<Duration>,
     hide_progress: bool,
 ) -> Result<(), Failure> {
     let inner = split_keys(span, count, alphabet).ok_or_else(|| {
@@ -84,14 +87,14 @@ pub(crate) async fn split_span(
     let start = Some(&span.start[..]).filter(|start| !start.is_empty());
     let mut boundaries: Vec<&[u8]> =
         start.into_iter().chain(inner.iter().map(Vec::as_slice)).chain(span.end.as_deref()).collect();
-    // Splits cannot be undone. The longest key goes first, so that nothing is split if the node finds a key too large.
+    // The longest key goes first, so that nothing is split if the node finds a key too large.
     if let Some(longest) = (0..boundaries.len()).rev().max_by_key(|at| boundaries[*at].len()) {
         boundaries[..=longest].rotate_right(1);
     }
     let progress = progress::bar(None, hide_progress);
     for (done, key) in boundaries.into_iter().enumerate() {
         progress.set_message(counted(done as u64, "split"));
-        client.split(&keys::user(key)).await.inspect_err(|_| progress.finish_and_clear())?;
+        client.split_for(&keys::user(key), lifetime).await.inspect_err(|_| progress.finish_and_clear())?;
     }
     progress.finish_and_clear();
     Ok(())

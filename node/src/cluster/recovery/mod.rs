@@ -87,7 +87,7 @@ impl Recovery {
         if !self.is_staged_anywhere(plan, deadline).await? {
             self.check_current(plan, deadline).await?;
             let members = self.peers.directory.all_members().iter().map(Into::into).collect();
-            let remove = wire::RemoveStores { store_ids: to_wire(&plan.removed), members };
+            let remove = wire::RemoveStores { store_ids: to_wire(&plan.removed), members, base: plan.base };
             self.perform_everywhere(plan, Step::Remove(remove), deadline).await?;
             // A lost node may have been back for a moment. Only now can the ranges no longer change.
             self.check_current(plan, deadline).await?;

@@ -74,7 +74,9 @@ impl Recovery {
                 unknown.retain(|member| known.iter().all(|known| known.store != member.store));
                 directory.learn_removed(from_wire(remove.store_ids));
                 directory.learn(unknown);
-                self.on_disk(move |_, _| directory.save()).await
+                self.on_disk(move |_, _| directory.save()).await?;
+                let base = remove.base;
+                self.on_disk(move |engine, _| recovery::announce(engine, base)).await
             }
             Step::Stage(encoded) => self.stage(Plan::decode(&encoded).map_err(|error| malformed(&error))?).await,
             Step::Restart(_) => {

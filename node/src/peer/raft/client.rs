@@ -1,5 +1,5 @@
-//! The dialling side of a Raft connection. It sends Raft messages and forwarded requests, and receives acknowledgements
-//! and responses.
+//! The dialling side of a Raft or bulk connection. It sends Raft messages and forwarded requests, and receives
+//! acknowledgements and responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,29 +13,32 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tokio_util::codec::FramedRead;
 use tonic::Status;
 
+use super::link::{FramedLink, PROGRESS_INTERVAL};
 use super::writer::{FrameWriter, frame_of};
 use super::{ProtoCodec, is_read_only};
 use crate::listener::Stream;
+use crate::peer::class::ConnectionClass;
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
-use crate::peer::link::{Link, PROGRESS_INTERVAL};
 use crate::peer::{Peers, clock_offset_error, handshake};
 
 /// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
-pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<Link>) -> Status {
+pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<FramedLink>) -> Status {
     let cause = run_until_failure(&peers, &link).await;
-    link.on_raft_failure(cause.message());
-    if let Some(store) = peers.store() {
+    link.on_failure(cause.message());
+    if link.class == ConnectionClass::Raft
+        && let Some(store) = peers.store()
+    {
         store.unreachable(link.peer);
     }
     cause
 }
 
-async fn run_until_failure(peers: &Arc<Peers>, link: &Link) -> Status {
+async fn run_until_failure(peers: &Arc<Peers>, link: &FramedLink) -> Status {
     let connection = match dial(peers, link.peer).await {
         Ok(connection) => connection,
         Err(status) => return status,
     };
-    let incarnation = link.open_raft();
+    let incarnation = link.open();
     let (from, to) = tokio::io::split(connection);
     tokio::select! {
         // Poll the reader first. When the peer rejects the connection both halves fail, but only the response has the
@@ -46,13 +49,14 @@ async fn run_until_failure(peers: &Arc<Peers>, link: &Link) -> Status {
     }
 }
 
-async fn send(peers: &Arc<Peers>, link: &Link, incarnation: u64, to: WriteHalf<Stream>) -> Status {
+async fn send(peers: &Arc<Peers>, link: &FramedLink, incarnation: u64, to: WriteHalf<Stream>) -> Status {
     let Some(local_node) = peers.local_node() else { return Status::unavailable("this node is not a member yet") };
     let mut writer = FrameWriter::new(Arc::clone(peers), incarnation, to);
     let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The handshake is sent immediately in a frame of its own. The peer's response confirms that the connection works.
-    let mut frame = wire::RaftFrame { handshake: Some(local_node.handshake(link.peer)), ..wire::RaftFrame::default() };
+    let handshake = wire::Handshake { bulk: link.class == ConnectionClass::Bulk, ..local_node.handshake(link.peer) };
+    let mut frame = wire::RaftFrame { handshake: Some(handshake), ..wire::RaftFrame::default() };
     let mut is_batch = false;
     loop {
         // If the clock cannot issue a timestamp, wait for one: closing the connection would fail all requests in
@@ -64,7 +68,7 @@ async fn send(peers: &Arc<Peers>, link: &Link, incarnation: u64, to: WriteHalf<S
         let next_frame_is_due = async {
             tokio::select! {
                 biased;
-                () = link.raft.wait_while_drained(incarnation) => {}
+                () = link.queue.wait_while_drained(incarnation) => {}
                 _ = pings.tick() => {}
             }
         };
@@ -74,7 +78,7 @@ async fn send(peers: &Arc<Peers>, link: &Link, incarnation: u64, to: WriteHalf<S
             writer = link.idle_writer.lend(writer, next_frame_is_due).await;
         }
         // An empty frame serves as a ping.
-        let Some(items) = link.raft.take_now(incarnation, FRAME_BYTES) else {
+        let Some(items) = link.queue.take_now(incarnation, FRAME_BYTES) else {
             return Status::cancelled("the send queue was closed");
         };
         is_batch = items.len() > 1;
@@ -82,7 +86,7 @@ async fn send(peers: &Arc<Peers>, link: &Link, incarnation: u64, to: WriteHalf<S
     }
 }
 
-async fn receive(peers: &Peers, link: &Link, from: ReadHalf<Stream>) -> Status {
+async fn receive(peers: &Peers, link: &FramedLink, from: ReadHalf<Stream>) -> Status {
     let mut responses = FramedRead::new(from, ProtoCodec::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
     // How long nothing has arrived, and how much of the next response had arrived at the last check.
     let (mut silence, mut buffered) = (Duration::ZERO, 0);
@@ -120,7 +124,7 @@ async fn receive(peers: &Peers, link: &Link, from: ReadHalf<Stream>) -> Status {
     }
 }
 
-fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse) {
+fn handle_response(peers: &Peers, link: &FramedLink, response: wire::RaftFrameResponse) {
     let mut clock_ok = true;
     let is_forwarded = peers.forward_clock(link.peer, response.now);
     if !is_forwarded {

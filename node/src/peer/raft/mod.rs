@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Frames carry Raft messages and forwarded requests. Responses carry cumulative acknowledgements of frames, and the
-//! results of forwarded requests.
+//! results of forwarded requests. The bulk connection runs the same protocol, but carries no Raft messages.
 //!
 //! On a slow link, one large message may take longer than any timeout. Each end therefore counts the arrival of any
 //! part of a message as progress, and the server reports such progress to the client. The client passes it on to the
@@ -16,8 +16,9 @@
 pub(super) mod client;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+pub(super) mod link;
 pub(super) mod server;
-pub(super) mod writer;
+mod writer;
 
 use std::io;
 use std::marker::PhantomData;
@@ -102,13 +103,14 @@ mod tests {
     use flotilla_types::{StoreId, Timestamp};
     use tokio_util::sync::CancellationToken;
 
+    use super::link::FramedLink;
     use super::*;
     use crate::clock::NodeClock;
     use crate::fixture::local_listener;
     use crate::listener::{Dialer, Port};
+    use crate::peer::class::ConnectionClass;
     use crate::peer::directory::Directory;
     use crate::peer::handshake::{Fence, LocalNode};
-    use crate::peer::link::Link;
     use crate::peer::{Peers, serve};
 
     fn frame(number: u64) -> RaftFrame {
@@ -157,7 +159,8 @@ mod tests {
             });
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
         serve(&there, listener, tonic::service::Routes::default(), CancellationToken::new());
-        let call = || client::run(Arc::clone(&here), Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO)));
+        let link = || Arc::new(FramedLink::new(StoreId(2), ConnectionClass::Raft, 1 << 20));
+        let call = || client::run(Arc::clone(&here), link());
         let status = call().await;
         assert!(status.message().contains("not known") && Fence::of(&status).is_none(), "{status}");
         let copy = LocalNode::local(1, 1).member();

@@ -1,4 +1,4 @@
-//! The accepting side of a Raft connection. It delivers messages to the store, executes or relays forwarded
+//! The accepting side of a Raft or bulk connection. It delivers messages to the store, executes or relays forwarded
 //! requests, and sends back acknowledgements and responses.
 
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_kv::SendError;
 use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
-use flotilla_range::message::PeerMessage;
+use flotilla_range::message::{MergeMessage, PeerMessage};
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term, Timestamp};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
@@ -21,18 +21,19 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::link::{PROGRESS_INTERVAL, RETRY_AFTER};
 use super::{PREFACE, ProtoCodec, is_read_only};
 use crate::listener::{self, Stream};
+use crate::peer::class::ConnectionClass;
 use crate::peer::connection::FRAME_BYTES;
 use crate::peer::gateway::{ConnectedGateway, FrameClock};
 use crate::peer::handshake::{self, Caller};
-use crate::peer::link::{PROGRESS_INTERVAL, RETRY_AFTER};
-use crate::peer::metrics::{ConnectionClass, PeerMetrics};
+use crate::peer::metrics::PeerMetrics;
 use crate::peer::outbox::{ByteSize, Outbox};
 use crate::peer::{PeerNetwork, Peers, clock_offset_error, convert};
 use crate::store::StoreHandle;
 
-/// Maximum number of forwarded requests in flight from one peer, including those whose responses are still queued.
+/// Maximum number of forwarded requests in flight on one connection, including those whose responses are still queued.
 const REQUESTS_MAX: usize = 4096;
 /// Maximum number of queued responses, including rejections. Only a peer that has stopped reading reaches it, and its
 /// connection is then closed.
@@ -100,6 +101,7 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader) -> Result<Connecti
     let handshake = frames.next().await.transpose()?.and_then(|frame| frame.handshake);
     let caller = peers.admit(handshake.clone())?;
     let store = peers.serving_store()?;
+    let is_bulk = handshake.as_ref().is_some_and(|handshake| handshake.bulk);
     let gateway = handshake.and_then(|handshake| ConnectedGateway::of(peers, handshake));
     let responses = Outbox::new(RESPONSES_MAX, usize::MAX);
     let incarnation = responses.open();
@@ -109,6 +111,7 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader) -> Result<Connecti
         peers: Arc::clone(peers),
         store,
         caller,
+        class: if is_bulk { ConnectionClass::Bulk } else { ConnectionClass::Raft },
         gateway,
         responses,
         incarnation,
@@ -194,6 +197,7 @@ struct Connection {
     peers: Arc<Peers>,
     store: StoreHandle,
     caller: Caller,
+    class: ConnectionClass,
     /// Set if the caller is a gateway.
     gateway: Option<ConnectedGateway>,
     responses: Outbox<Outgoing>,
@@ -278,7 +282,7 @@ impl Connection {
                     Outgoing::Reply(reply, _) => response.replies.push(*reply),
                 }
             }
-            self.metrics().raft_response_sent(&response);
+            self.metrics().raft_response_sent(self.class, &response);
             if to.send(&response).await.is_err() {
                 return;
             }
@@ -313,7 +317,7 @@ impl Connection {
     /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
     /// the number of this peer's requests that are already executing.
     fn handle_frame(&self, frame: wire::RaftFrame, in_flight: usize) -> Result<Vec<Admitted>, Status> {
-        self.metrics().class(ConnectionClass::Raft).received.increment(1);
+        self.metrics().class(self.class).received.increment(1);
         // A gateway's frame holds only requests, and `execute` forwards the clock for each of them.
         let clock_ok = self.gateway.is_some() || self.peers.forward_clock(self.caller.store, frame.now);
         self.last_received.store(frame.number, Ordering::Relaxed);
@@ -338,6 +342,10 @@ impl Connection {
             range: RangeId(removed.range_id),
             next: ReplicaId(removed.next_replica_id),
         }));
+        for bytes in frame.merges {
+            let message = MergeMessage::decode(&bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            messages.push(PeerMessage::Merge(Box::new(message)));
+        }
         if !messages.is_empty() {
             self.store.deliver(self.caller.store, messages);
         }

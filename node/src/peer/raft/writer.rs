@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use tokio::io::WriteHalf;
 use tokio_util::codec::FramedWrite;
 
+use super::link::{FramedLink, RaftItem};
 use super::{PREFACE, ProtoCodec};
 use crate::listener::Stream;
-use crate::peer::link::{Link, RaftItem};
 use crate::peer::outbox::ByteSize as _;
 use crate::peer::{Peers, convert};
 
@@ -50,7 +50,12 @@ impl FrameWriter {
     ///
     /// If the previous call has completed, the first poll buffers the whole frame. The future may then be dropped, and
     /// the next call sends the rest.
-    pub(super) async fn write(&mut self, link: &Link, mut frame: wire::RaftFrame, now: Timestamp) -> io::Result<()> {
+    pub(super) async fn write(
+        &mut self,
+        link: &FramedLink,
+        mut frame: wire::RaftFrame,
+        now: Timestamp,
+    ) -> io::Result<()> {
         (frame.number, frame.now) = (self.number, Some(now.into()));
         self.number += 1;
         if self.peers.is_gateway() {
@@ -60,7 +65,7 @@ impl FrameWriter {
             link.sent(self.incarnation, frame.number, self.peers.clock.mono());
             link.sent_requests(frame.number, &frame.requests);
         }
-        self.peers.metrics(link.peer).raft_frame_sent(&frame);
+        self.peers.metrics(link.peer).raft_frame_sent(link.class, &frame);
         // `send` also flushes, so no part of the frame stays in the TLS buffer.
         self.frames.send(&frame).await
     }
@@ -68,7 +73,7 @@ impl FrameWriter {
 
 /// Holds a connection's writer while its task has nothing to send.
 #[derive(Default)]
-pub(in crate::peer) struct IdleWriter(Mutex<Option<FrameWriter>>);
+pub(super) struct IdleWriter(Mutex<Option<FrameWriter>>);
 
 impl IdleWriter {
     /// Lets other threads use `writer` until `wait` completes. If the future is dropped, so is the writer.
@@ -82,10 +87,10 @@ impl IdleWriter {
 
     /// Writes `item` in a frame of its own, without waiting for the socket. Returns the item if it must be queued
     /// instead. Any thread may call this.
-    pub(in crate::peer) fn try_write(&self, link: &Link, item: RaftItem) -> Option<RaftItem> {
+    pub(super) fn try_write(&self, link: &FramedLink, item: RaftItem) -> Option<RaftItem> {
         let Some(mut idle) = self.0.try_lock() else { return Some(item) };
         let Some(writer) = idle.as_mut() else { return Some(item) };
-        if !link.raft.is_drained(writer.incarnation) || item.byte_size() > DIRECT_BYTES_MAX {
+        if !link.queue.is_drained(writer.incarnation) || item.byte_size() > DIRECT_BYTES_MAX {
             return Some(item);
         }
         let Ok(now) = writer.peers.clock.now() else { return Some(item) };
@@ -95,7 +100,7 @@ impl IdleWriter {
         if !matches!(writer.write(link, frame_of([item]), now).now_or_never(), Some(Ok(()))) {
             // The task waits for the socket, or finds it broken. Until then the queue is not empty, so no other sender
             // uses the writer.
-            link.raft.push([RaftItem::Flush]);
+            link.queue.push([RaftItem::Flush]);
         }
         None
     }
@@ -122,6 +127,7 @@ pub(super) fn frame_of(items: impl IntoIterator<Item = RaftItem>) -> wire::RaftF
             RaftItem::Removed { range, next } => {
                 frame.removed.push(wire::Removed { range_id: range.0, next_replica_id: next.0 });
             }
+            RaftItem::Merge(message) => frame.merges.push(message),
             RaftItem::Request(request) => frame.requests.push(*request),
             RaftItem::Cancel { request } => frame.cancelled.push(request),
             RaftItem::Flush => {}
@@ -145,6 +151,7 @@ mod tests {
     use super::*;
     use crate::clock::NodeClock;
     use crate::listener::Dialer;
+    use crate::peer::class::ConnectionClass;
     use crate::peer::directory::Directory;
     use crate::peer::handshake::LocalNode;
     use crate::peer::raft::client;
@@ -153,14 +160,14 @@ mod tests {
 
     /// Returns a link, the task of its connection, and the frames that follow the handshake. The tests' runtime has one
     /// thread, so the task runs only while a test waits.
-    async fn connect() -> (Arc<Link>, JoinHandle<tonic::Status>, Frames) {
+    async fn connect() -> (Arc<FramedLink>, JoinHandle<tonic::Status>, Frames) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let clock = Arc::new(NodeClock::new(Duration::ZERO));
         clock.raise_bound(Timestamp::MAX);
         let peers = Peers::new(Directory::in_memory(), clock, Dialer::insecure(), 1 << 20, |_| {});
         assert!(peers.local_node.set(LocalNode::local(1, 1)).is_ok());
         peers.directory.learn(vec![LocalNode::local(2, listener.local_addr().unwrap().port()).member()]);
-        let link = Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO));
+        let link = Arc::new(FramedLink::new(StoreId(2), ConnectionClass::Raft, 1 << 20));
         let task = tokio::spawn(client::run(peers, Arc::clone(&link)));
         let (mut socket, _) = listener.accept().await.unwrap();
         socket.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
@@ -191,7 +198,7 @@ mod tests {
         let (link, _task, mut frames) = connect().await;
         let queued_after = |items: Vec<RaftItem>| {
             assert_eq!(link.send(items), 0);
-            link.raft.queued().0
+            link.queue.queued().0
         };
         assert_eq!(queued_after(vec![message(1, 100)]), 0);
         assert_eq!(queued_after(vec![message(2, 100), message(3, 100)]), 2);
@@ -211,7 +218,7 @@ mod tests {
         // Like the raftstore, this thread has no runtime.
         let fill = std::thread::spawn(move || {
             let mut sent = 0;
-            while sender.raft.queued().0 == 0 {
+            while sender.queue.queued().0 == 0 {
                 sent += 1;
                 assert_eq!(sender.send([message(sent, 10_000)]), 0);
             }

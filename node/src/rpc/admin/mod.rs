@@ -14,12 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::Router;
+use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, admin_server::Admin};
+use flotilla_system::policies;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{CheckId, ConfTarget, Key, KeySpan, NodeId, RangeDescriptor, RangeId, StoreId};
+use flotilla_types::{CheckId, ConfTarget, Key, KeySpan, NodeId, RangeDescriptor, RangeId, SplitExpiry, StoreId};
 use futures::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,9 +35,11 @@ use crate::auth::audit;
 const RANGES_PER_PAGE: usize = 500;
 /// Number of ranges that are checksummed concurrently. A checksum reads all of the range's data on every replica.
 const CHECK_CONCURRENCY: usize = 4;
+/// Maximum number of checks of a range that keeps changing while its hashes are collected.
+const CHECK_ATTEMPTS: usize = 4;
 /// Time limit for the first hash of a range. A store hashes the concurrent ranges one after another and at a limited
-/// rate, so each gets the two minutes that it has in a periodic check.
-const HASH_TIMEOUT: Duration = Duration::from_secs(120 * CHECK_CONCURRENCY as u64);
+/// rate, so each gets enough for 1 GiB on a busy store, even if periodic checks take half of that rate.
+const HASH_TIMEOUT: Duration = Duration::from_secs(300 * CHECK_CONCURRENCY as u64);
 /// Number of transactions listed if the client sets no limit. `TRANSACTIONS_MAX` keeps the response to a few MB.
 const TRANSACTIONS_DEFAULT: usize = 1000;
 const TRANSACTIONS_MAX: usize = 10_000;
@@ -47,7 +50,7 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for the current memberships in a list of nodes. It is short, because the list is needed most while the
 /// system range is unavailable.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout of `ChangeReplicas` if the client sets no deadline. The usual default is too short to copy a range.
+/// Timeout of `ChangeReplicas` and `Merge` if the client sets no deadline. The usual one is too short to copy a range.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Implements `flotilla.v1.Admin`.
@@ -146,7 +149,8 @@ impl Admin for AdminService {
     async fn split(&self, request: Request<v1::SplitRequest>) -> RpcResult<v1::SplitResponse> {
         audit::describe_message(&request);
         let admitted = self.admission.admit_admin(&request)?;
-        let key = Key::new(request.into_inner().key);
+        let v1::SplitRequest { key, lifetime_ms } = request.into_inner();
+        let key = Key::new(key);
         self.admission.check_logical_key(&key)?;
         if key <= flotilla_types::keys::META2 || key >= Key::MAX {
             return Err(error_status(
@@ -155,9 +159,44 @@ impl Admin for AdminService {
             ));
         }
         let right = self.admission.context.next_range_id(admitted.deadline).await.map_err(|error| kv_status(&error))?;
-        let halves = admitted.router.split(&key, right, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        let now = admitted.router.clock().now().map_err(|error| kv_status(&KvError::from(error)))?;
+        let expiry = lifetime_ms.map_or(SplitExpiry::NEVER, |ms| SplitExpiry::after(now, Duration::from_millis(ms)));
+        let halves = admitted.router.split_until(&key, right, expiry, admitted.deadline).await;
+        let halves = halves.map_err(|error| kv_status(&error))?;
         let (left, right) = ((&halves.left).into(), (&halves.right).into());
         Ok(Response::new(v1::SplitResponse { left: Some(left), right: Some(right) }))
+    }
+
+    async fn unsplit(&self, request: Request<v1::UnsplitRequest>) -> RpcResult<v1::UnsplitResponse> {
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
+        let span = request.into_inner().span.ok_or_else(|| error_status(Reason::Invalid, "the request has no span"))?;
+        let span = protect::parse_span(span)?;
+        let splits = admitted.router.unsplit(&span, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        Ok(Response::new(v1::UnsplitResponse { splits }))
+    }
+
+    async fn merge(&self, request: Request<v1::MergeRequest>) -> RpcResult<v1::MergeResponse> {
+        audit::describe_message(&request);
+        let mut admitted = self.admission.admit_admin(&request)?;
+        if !request.metadata().contains_key("grpc-timeout") {
+            admitted.deadline = admitted.router.clock().mono() + MOVE_TIMEOUT;
+        }
+        let (router, deadline) = (&admitted.router, admitted.deadline);
+        let left = router.range(RangeId(request.get_ref().range_id), deadline).await;
+        let left = left.map_err(|error| kv_status(&error))?;
+        let boundary = &left.span.end;
+        let policies = policies::read(router, deadline).await.map_err(|error| system_status(&error))?;
+        if policies.spans().iter().any(|entry| entry.span.start == *boundary || entry.span.end == *boundary) {
+            let message = format!("{} ends where a policy starts or ends: remove the policy first", left.range);
+            return Err(error_status(Reason::Invalid, &message));
+        }
+        if flotilla_types::keys::is_mergeable(boundary) {
+            let right = router.owner(boundary, deadline).await.map_err(|error| kv_status(&error))?;
+            self.check_not_leaving(&right, &left.conf_target())?;
+        }
+        let merged = router.merge(boundary, deadline).await.map_err(|error| kv_status(&error))?;
+        Ok(Response::new(v1::MergeResponse { descriptor: Some((&merged).into()) }))
     }
 
     async fn transfer_leader(
@@ -334,6 +373,29 @@ async fn check(
     range: RangeDescriptor,
     timeout: Duration,
 ) -> v1::ChecksumResponse {
+    let (mut checked, mut response) = check_once(&*context, &router, range, timeout).await;
+    for _ in 1..CHECK_ATTEMPTS {
+        if response.hashes.iter().all(|hash| hash.error.is_none()) {
+            break;
+        }
+        // A merge or a move destroys replicas together with their hashes, which is no sign of damage.
+        let current = router.owner(&checked.span.start, router.clock().mono() + timeout).await;
+        let Some(current) = current.ok().filter(|current| current.generation > checked.generation) else { break };
+        (checked, response) = check_once(&*context, &router, current, timeout).await;
+    }
+    if !response.agree {
+        tracing::warn!(range = %checked.range, hashes = ?response.hashes, "replica checksums differ or are missing");
+    }
+    response
+}
+
+/// Checks the range that now contains the start key of `range`, and returns its descriptor with the result.
+async fn check_once(
+    context: &dyn NodeContext,
+    router: &Router,
+    range: RangeDescriptor,
+    timeout: Duration,
+) -> (RangeDescriptor, v1::ChecksumResponse) {
     let check = CheckId(rand::random());
     let deadline = router.clock().mono() + timeout;
     let (range, failed) = match router.check(&range.span.start, check, deadline).await {
@@ -353,10 +415,8 @@ async fn check(
     let hashes: Vec<_> = range.replicas.iter().zip(responses).map(|(replica, it)| convert::hash(replica, it)).collect();
     let states: Vec<_> = hashes.iter().map(|hash| (hash.applied_index, hash.hash, hash.pairs)).collect();
     let agree = hashes.iter().all(|hash| hash.error.is_none()) && states.windows(2).all(|pair| pair[0] == pair[1]);
-    if !agree {
-        tracing::warn!(range = %range.range, ?states, "replica checksums differ or are missing");
-    }
-    v1::ChecksumResponse { range_id: range.range.0, hashes, agree }
+    let response = v1::ChecksumResponse { range_id: range.range.0, hashes, agree };
+    (range, response)
 }
 
 /// Returns the results of `fetches`, in their order. A replica that has skipped the check never responds, so once a

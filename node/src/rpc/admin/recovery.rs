@@ -109,7 +109,7 @@ fn failure_status(failure: RecoveryFailure) -> Status {
     error_status(if is_unknown { Reason::NodeNotFound } else { Reason::WrongState }, &failure.to_string())
 }
 
-fn range_message(PlannedRange { range, span, store, source }: PlannedRange) -> v1::RecoveredRange {
+fn range_message(PlannedRange { range, span, store, source, .. }: PlannedRange) -> v1::RecoveredRange {
     let source = source.map(|source| v1::RecoverySource {
         range_id: source.range.0,
         last_index: source.last.index.0,

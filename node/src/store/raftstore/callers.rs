@@ -3,9 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use flotilla_range::event::CallerId;
+use crossbeam::utils::CachePadded;
+use flotilla_range::event::{CallerId, ShardId};
 use flotilla_types::RangeId;
 use flotilla_types::budget::Reservation;
+use parking_lot::Mutex;
 use slab::Slab;
 
 use super::responses::Responder;
@@ -20,18 +22,25 @@ pub(crate) struct Caller {
 }
 
 /// The callers of in-flight requests, indexed by [`CallerId`].
-#[derive(Default)]
-pub(crate) struct Callers(Slab<Caller>);
+///
+/// A request moves to another shard together with its replica, so any thread may respond to a caller. Each shard has
+/// its own table, whose lock is contended only then.
+pub(crate) struct Callers(Box<[CachePadded<Mutex<Slab<Caller>>>]>);
 
 impl Callers {
-    /// Registers a caller. The returned id is unique until it is removed.
-    pub(crate) fn insert(&mut self, caller: Caller) -> CallerId {
-        CallerId(self.0.insert(caller) as u64)
+    pub(crate) fn new(shards: usize) -> Self {
+        Self((0..shards).map(|_| CachePadded::default()).collect())
+    }
+
+    /// Registers a caller whose request `shard` has received. The returned id is unique until it is removed.
+    pub(crate) fn insert(&self, shard: ShardId, caller: Caller) -> CallerId {
+        let slot = self.0[shard.index()].lock().insert(caller);
+        CallerId(((slot as u64) << u8::BITS) | u64::from(shard.0))
     }
 
     /// Removes a caller and returns it. The id may be reused afterwards.
-    pub(crate) fn remove(&mut self, caller: CallerId) -> Option<Caller> {
-        self.0.try_remove(caller.0 as usize)
+    pub(crate) fn remove(&self, caller: CallerId) -> Option<Caller> {
+        self.0.get(usize::from(caller.0 as u8))?.lock().try_remove((caller.0 >> u8::BITS) as usize)
     }
 }
 
@@ -57,12 +66,13 @@ mod tests {
 
     #[tokio::test]
     async fn caller_id_is_unique_until_removed() {
-        let mut callers = Callers::default();
+        let callers = Callers::new(2);
         let caller = || Caller { responder: Responder::channel().0, owner: ResultOwner::default(), _memory: None };
-        let (a, b) = (callers.insert(caller()), callers.insert(caller()));
+        let (a, b) = (callers.insert(ShardId(0), caller()), callers.insert(ShardId(1), caller()));
         assert_ne!(a, b);
+        assert!(callers.remove(CallerId::NONE).is_none());
         assert!(callers.remove(a).is_some());
         assert!(callers.remove(a).is_none(), "the caller was already removed");
-        assert_eq!(callers.insert(caller()), a, "ids are reused");
+        assert_eq!(callers.insert(ShardId(0), caller()), a, "ids are reused");
     }
 }

@@ -1,4 +1,4 @@
-//! The event loop that drives every replica of the store.
+//! The event loop of a raftstore thread, which drives the replicas of one shard.
 //!
 //! ```text
 //!  mailbox ─► all events ─► clock ─► RaftStore::step ─► effects, in order
@@ -16,11 +16,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, Now, Readers};
+use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, Now, Readers, ShardId};
 use flotilla_range::liveness::SupportView;
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RaftStore;
@@ -28,15 +28,17 @@ use flotilla_storage::engine::{Engine, WriteBatch};
 use flotilla_storage::log::LogOp;
 use flotilla_storage::log::writer::{LogWriter, Submission};
 use flotilla_storage::rocks::PointReader;
-use flotilla_types::{CLOSED_TIMESTAMP_LAG, Command, RangeError, StoreId};
+use flotilla_types::{Command, RangeError, StoreId};
 use metrics::{Counter, Histogram};
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::callers::{Caller, Callers, WriteSample};
-use super::leaderless::{Leaderless, LeaderlessTracker};
-use super::mailbox::{Batch, Mailbox, Query, QueuedRequest};
+use super::leaderless::LeaderlessTracker;
+use super::mailbox::Mailbox;
 use super::responses::{RangeResult, ResponseDispatcher};
+use super::service_time::ServiceTime;
+use super::shard_mailbox::{Batch, Query, QueuedRequest};
+use super::totals::Totals;
 use crate::clock::NodeClock;
 use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
@@ -51,9 +53,11 @@ use crate::store::workers::flusher::FlushRequests;
 /// Longest time between two iterations. The liveness thread stops requesting support if the raftstore does not
 /// iterate. That thread also wakes the loop each time it raises the HLC upper bound.
 const ITERATION_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of appends in flight. An iteration submits one, so the limit is reached only if the disk stalls. The
-/// log writer's queue is larger than this.
+/// Maximum number of a thread's appends in flight. An iteration submits one, so the limit is reached only if the disk
+/// stalls. The log writer's queue holds more than this for each thread.
 const APPENDS_MAX: u64 = 512;
+/// A sampled write is given up after this long. Its replica may have moved to a thread that has responded to it.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between updates of the replica, GC and lock gauges.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between searches for replicas without a leader.
@@ -64,10 +68,12 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_THRESHOLD: Duration = Duration::from_micros(500);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The raftstore and the dependencies of its thread.
+/// A shard of the raftstore and the dependencies of its thread.
 pub(crate) struct RaftStoreLoop {
     pub(crate) store: StoreId,
+    pub(crate) shard: ShardId,
     pub(crate) raftstore: RaftStore,
+    pub(crate) callers: Arc<Callers>,
     pub(crate) engine: Arc<dyn Engine>,
     /// The cache-only engine reader that iterations use.
     pub(crate) point_reader: PointReader,
@@ -80,20 +86,19 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) range_tasks: Arc<dyn RangeTasks>,
     pub(crate) liveness: Arc<LivenessMailbox>,
     pub(crate) marks: Arc<FlushMarks>,
-    pub(crate) background: Background,
+    pub(crate) background: Arc<Background>,
     pub(crate) flush: FlushRequests,
-    pub(crate) iterations: Arc<AtomicU64>,
+    pub(crate) totals: Arc<Totals>,
     pub(crate) has_many_requests: Arc<AtomicBool>,
-    pub(crate) leaderless: Arc<Mutex<Leaderless>>,
     pub(crate) on_failure: OnFailure,
     pub(crate) metrics: RaftStoreMetrics,
     pub(crate) memory: RangeMemory,
+    pub(crate) service_time: ServiceTime,
     pub(crate) responses: ResponseDispatcher,
 }
 
 /// State that the loop carries between iterations.
 struct LoopState {
-    callers: Callers,
     /// Whether the last iteration could not get a timestamp. No timer can fire until the HLC upper bound rises, which
     /// wakes the loop.
     unready: bool,
@@ -147,7 +152,6 @@ impl RaftStoreLoop {
     pub(crate) fn run(mut self, recovery_effects: Vec<Effect>) {
         let now = Instant::now();
         let mut state = LoopState {
-            callers: Callers::default(),
             unready: false,
             sample: None,
             submitted: AppendSeq(0),
@@ -172,11 +176,11 @@ impl RaftStoreLoop {
         while outcome.is_ok() {
             let until = self.wake_at(&state);
             let awaits_log = self.raftstore.awaits_log();
-            if self.mailbox.take(until, awaits_log, &mut batch).is_err() {
+            if self.mailbox.shard(self.shard).take(until, awaits_log, &mut batch).is_err() {
                 return;
             }
             batch.take_internal(&mut events);
-            self.iterations.fetch_add(1, Ordering::Relaxed);
+            self.totals.count_iteration(self.shard);
             state.note_persisted(&events);
             outcome = self.iterate(&mut batch, &mut events, &mut state);
         }
@@ -224,7 +228,8 @@ impl RaftStoreLoop {
                 self.background.reads.release(read);
             }
         }
-        events.reserve(batch.messages.len() + batch.requests.len());
+        let requests = batch.requests.len();
+        events.reserve(batch.messages.len() + requests);
         let messages = batch.messages.drain(..);
         events.extend(messages.map(|(from, message)| Event::Message { from, message }));
         for queued in batch.requests.drain(..) {
@@ -244,7 +249,11 @@ impl RaftStoreLoop {
         if let Some(sample) = state.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
             sample.iteration_start = started;
         }
+        let service_time = self.service_time.of_iteration(requests, &effects);
         self.execute(effects, state)?;
+        if !service_time.is_zero() {
+            std::thread::sleep(service_time.saturating_sub(started.elapsed()));
+        }
         if self.raftstore.verdicts_are_durable() {
             for synced in state.syncing_verdicts.drain(..) {
                 let _ = synced.send(());
@@ -260,7 +269,8 @@ impl RaftStoreLoop {
     fn await_log(&self, events: &mut Vec<Event>, state: &mut LoopState) {
         while state.submitted.0 - state.persisted.0 >= APPENDS_MAX {
             let from = events.len();
-            if self.mailbox.take_internal(Instant::now() + ITERATION_INTERVAL_MAX, events).is_err() {
+            let until = Instant::now() + ITERATION_INTERVAL_MAX;
+            if self.mailbox.shard(self.shard).take_internal(until, events).is_err() {
                 return;
             }
             state.note_persisted(&events[from..]);
@@ -296,7 +306,8 @@ impl RaftStoreLoop {
         request.timeout = request.timeout.saturating_sub(waited);
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let is_write = matches!(request.command, Command::Write { .. });
-        let caller = state.callers.insert(Caller { responder, owner: ResultOwner::of(&request), _memory: memory });
+        let owner = ResultOwner::of(&request);
+        let caller = self.callers.insert(self.shard, Caller { responder, owner, _memory: memory });
         if is_write && state.sample.is_none() {
             let range = request.range;
             state.sample = Some(WriteSample {
@@ -320,9 +331,7 @@ impl RaftStoreLoop {
             Query::Counts(sender) => {
                 let _ = sender.send((self.raftstore.replica_count() as u64, self.raftstore.leader_count() as u64));
             }
-            Query::RangeChanges(cursor, sender) => {
-                drop(sender.send(self.raftstore.range_changes(cursor, self.clock.mono())))
-            }
+            Query::RefreshReports(sender) => drop(sender.send(self.raftstore.refresh_reports(self.clock.mono()))),
             Query::Diverged(sender) => drop(sender.send(self.raftstore.diverged_ranges())),
             Query::SyncVerdicts(sender) => {
                 state.syncing_verdicts.retain(|waiting| !waiting.is_closed());
@@ -347,7 +356,7 @@ impl RaftStoreLoop {
                     self.background.send_snapshot(to, *header, self.engine.snapshot());
                 }
                 Effect::Ingest { id, files, cleared } => {
-                    self.background.ingest(id, files, cleared, self.marks.ingest_begins());
+                    self.background.ingest(id, files, cleared, self.marks.ingest_begins(self.shard));
                 }
                 Effect::Discard { files } => self.background.discard(files),
                 Effect::Hash { descriptor, replica, check, applied } => {
@@ -358,9 +367,13 @@ impl RaftStoreLoop {
                 Effect::Compact(span) => self.background.reclaim.add_deleted(span),
                 Effect::PublishGc { span, threshold, garbage } => {
                     self.engine.gc().publish(&span, threshold);
-                    self.background.reclaim.add_garbage(span, garbage);
+                    self.background.reclaim.add_garbage(span, threshold, garbage);
                 }
-                Effect::WithdrawGc { span } => self.engine.gc().withdraw(&span),
+                Effect::WithdrawGc { span } => {
+                    self.engine.gc().withdraw(&span);
+                    self.background.reclaim.forget_garbage(&span);
+                }
+                Effect::ReadProtections => self.background.protections_wanted.notify_one(),
                 Effect::Flush => self.flush.request(),
                 Effect::PublishDescriptor { descriptor } => self.range_tasks.publish_descriptor(*descriptor),
                 Effect::LookupDescriptor { range, key } => self.range_tasks.lookup_descriptor(range, key),
@@ -369,8 +382,17 @@ impl RaftStoreLoop {
                 Effect::Quarantined { range, reason } => {
                     tracing::error!(%range, reason, "replica quarantined; it does not vote and must be replaced");
                     self.range_tasks.quarantined(range, &reason);
+                    // Compacting a corrupt SST would stop the whole engine.
+                    if let Some(status) = self.raftstore.status_of(range) {
+                        self.background.reclaim.forget_garbage(&status.descriptor.span);
+                    }
                 }
+                Effect::Forward(event) => self.mailbox.push_event(*event),
+                Effect::Notify(shard) => self.mailbox.shard(shard).notify(),
                 Effect::Count(name, by) => {
+                    if name == "flotilla_entries_applied_total" {
+                        self.metrics.applied_entries.increment(by);
+                    }
                     state.counters.entry(name).or_insert_with(|| metrics::counter!(name)).increment(by);
                 }
                 Effect::Timing(name, time) => {
@@ -388,7 +410,7 @@ impl RaftStoreLoop {
     fn write(&self, batch: &WriteBatch) -> Result<(), Failure> {
         let started = Instant::now();
         self.engine.write(batch)?;
-        self.marks.written(batch.bytes);
+        self.marks.written(self.shard, batch.bytes);
         self.metrics.apply.record(started.elapsed());
         self.metrics.applied_bytes.increment(batch.bytes as u64);
         Ok(())
@@ -412,13 +434,13 @@ impl RaftStoreLoop {
             sample.submitted = Some(Instant::now());
             Arc::clone(&sample.durable)
         });
-        let (mailbox, durable_acks) = (Arc::clone(&self.mailbox), Arc::clone(&self.acks));
+        let (mailbox, durable_acks, shard) = (Arc::clone(&self.mailbox), Arc::clone(&self.acks), self.shard);
         let done = Box::new(move |_| {
             if let Some(durable) = sampled {
                 let _ = durable.set(Instant::now());
             }
             durable_acks.add(acks);
-            mailbox.persisted(seq);
+            mailbox.shard(shard).persisted(seq);
         });
         // `await_log` keeps the queue from filling up. The writer stops only after a failure, which ends the process.
         self.log.submit(Submission { ops, done }).map_err(|error| {
@@ -442,40 +464,32 @@ impl RaftStoreLoop {
                 self.metrics.quorum.record(durable.elapsed());
                 self.metrics.write.record(sample.queued_at.elapsed());
             }
-            if let Some(Caller { responder, owner, .. }) = state.callers.remove(caller) {
+            if let Some(Caller { responder, owner, .. }) = self.callers.remove(caller) {
                 self.responses.push(responder, result.and_then(|reply| self.memory.charge_result(owner, reply)));
             }
         }
         self.responses.flush();
     }
 
-    /// Runs periodic work: updates gauges, schedules space reclamation, and completes drains.
+    /// Runs periodic work: updates gauges and completes drains.
     fn run_periodic(&self, state: &mut LoopState) {
         if state.leaderless_at.elapsed() >= LEADERLESS_INTERVAL {
             state.leaderless_at = Instant::now();
             let view = self.view.load_full();
             let leaderless = state.leaderless.update(self.raftstore.leaderless(view.as_ref()), self.clock.mono());
-            self.metrics.leaderless.set(leaderless.count as f64);
-            *self.leaderless.lock() = leaderless;
+            self.totals.set_leaderless(self.shard, leaderless);
+            self.metrics.leaderless.set(self.totals.leaderless().count as f64);
+            state.sample.take_if(|sample| sample.queued_at.elapsed() >= SAMPLE_TIMEOUT);
         }
         if state.gauges_at.elapsed() >= GAUGE_INTERVAL {
             state.gauges_at = Instant::now();
-            self.background.poll();
-            self.metrics.replicas.set(self.raftstore.replica_count() as f64);
-            self.metrics.leaders.set(self.raftstore.leader_count() as f64);
-            self.metrics.asleep.set(self.raftstore.asleep_count() as f64);
-            self.metrics.lagging_voters.set(self.raftstore.lagging_voters() as f64);
+            let now = (self.clock.peek(), self.clock.mono());
+            self.totals.update_gauges(self.shard, &self.raftstore, now, &self.metrics);
             let (versions, bytes) = self.engine.gc().collected();
             self.metrics.gc_versions.absolute(versions);
             self.metrics.gc_bytes.absolute(bytes);
             let age = self.engine.gc().oldest().map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
             self.metrics.gc_age.set(age.as_secs_f64());
-            let locks = self.raftstore.lock_stats();
-            let age = locks.oldest.map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
-            self.metrics.locks.set(locks.count as f64);
-            self.metrics.lock_age.set(age.as_secs_f64());
-            let age = CLOSED_TIMESTAMP_LAG + self.raftstore.max_closed_timestamp_stall(self.clock.mono());
-            self.metrics.closed_age.set(age.as_secs_f64());
         }
         if !state.draining.is_empty() && state.drain_polled_at.elapsed() >= DRAIN_POLL_INTERVAL {
             state.drain_polled_at = Instant::now();

@@ -18,6 +18,16 @@ pub(crate) struct Leaderless {
     pub(crate) examples: Vec<RangeId>,
 }
 
+impl Leaderless {
+    /// Combines the replicas of all shards.
+    pub(super) fn combine(shards: &[Self]) -> Self {
+        let mut examples: Vec<_> = shards.iter().flat_map(|shard| &shard.examples).copied().collect();
+        examples.sort_unstable();
+        examples.truncate(EXAMPLES_MAX);
+        Self { count: shards.iter().map(|shard| shard.count).sum(), examples }
+    }
+}
+
 /// For each range without a leader, the monotonic time at which that was first seen.
 #[derive(Debug, Default)]
 pub(super) struct LeaderlessTracker(BTreeMap<RangeId, Duration>);

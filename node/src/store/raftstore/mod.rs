@@ -1,8 +1,11 @@
-//! The raftstore thread, which drives all replicas of the store, with its input (the mailbox) and its output to
-//! callers.
+//! The raftstore threads, each of which drives one shard of the store's replicas, with their input (the mailbox) and
+//! their output to callers.
 
 pub(super) mod callers;
 pub(super) mod event_loop;
 pub(super) mod leaderless;
 pub(super) mod mailbox;
 pub(super) mod responses;
+pub(super) mod service_time;
+pub(super) mod shard_mailbox;
+pub(super) mod totals;

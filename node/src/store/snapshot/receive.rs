@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_range::event::Event;
@@ -20,7 +20,7 @@ use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::workers::io::IoQueue;
 use crate::store::workers::is_backlogged;
-use crate::store::workers::rate_limiter::RateLimiter;
+use crate::store::workers::throttle::Throttle;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Below the watermark, one snapshot may take the disk's headroom divided by this.
@@ -49,7 +49,7 @@ pub(crate) struct ReceiveManager {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) io: IoQueue,
-    pub(crate) limiter: RateLimiter,
+    pub(crate) limiter: Throttle,
     /// Number of incoming transfers in flight.
     pub(crate) in_flight: AtomicUsize,
     /// Whether free disk space is below the watermark.
@@ -128,7 +128,7 @@ impl IncomingSnapshot {
         if !self.incoming.has_room(&self.header, self.bytes) {
             return Err(IncomingSnapshotError::Full);
         }
-        let pause = self.incoming.limiter.reserve(frame.len(), Instant::now());
+        let pause = self.incoming.limiter.reserve(frame.len());
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }

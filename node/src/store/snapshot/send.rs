@@ -17,8 +17,8 @@ use crate::ports::Network;
 use crate::store::fatal::OnFailure;
 use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
-use crate::store::workers::rate_limiter::RateLimiter;
 use crate::store::workers::threads;
+use crate::store::workers::throttle::Throttle;
 
 /// A transfer may take this long, plus `TIMEOUT_PER_MIB`. A slower one is aborted, because its engine snapshot keeps
 /// obsolete data on disk.
@@ -30,7 +30,7 @@ const TIMEOUT_PER_MIB: Duration = Duration::from_secs(60);
 pub(crate) struct SendManager {
     network: Arc<dyn Network>,
     mailbox: Arc<Mailbox>,
-    limiter: RateLimiter,
+    limiter: Throttle,
     stopping: AtomicBool,
     state: Mutex<State>,
     stopped: Condvar,
@@ -47,13 +47,13 @@ impl SendManager {
     pub(crate) fn new(
         network: Arc<dyn Network>,
         mailbox: Arc<Mailbox>,
-        bytes_per_second: u64,
+        limiter: Throttle,
         on_failure: OnFailure,
     ) -> Self {
         Self {
             network,
             mailbox,
-            limiter: RateLimiter::new(bytes_per_second),
+            limiter,
             stopping: AtomicBool::new(false),
             state: Mutex::default(),
             stopped: Condvar::new(),
@@ -122,7 +122,7 @@ impl SendManager {
                 tracing::warn!(%range, %to, mebibytes, "aborted a slow snapshot transfer; it will be retried");
                 return false;
             }
-            if !self.sleep(self.limiter.reserve(frame.len(), Instant::now())) {
+            if !self.sleep(self.limiter.reserve(frame.len())) {
                 return false;
             }
             sent.increment(frame.len() as u64);
@@ -172,6 +172,7 @@ mod tests {
     use crate::fixture::range_on;
     use crate::ports::SnapshotSink;
     use crate::store::Failure;
+    use crate::store::workers::throttle::Rates;
 
     struct PanickingNetwork;
 
@@ -196,7 +197,8 @@ mod tests {
         let (sender, failures) = crossbeam::channel::bounded(1);
         let on_failure = OnFailure::new(move |failure| sender.send(failure).unwrap());
         let mailbox = Arc::new(Mailbox::new(StoreId(1), 160 << 20));
-        let manager = Arc::new(SendManager::new(Arc::new(PanickingNetwork), mailbox, u64::MAX, on_failure));
+        let manager =
+            Arc::new(SendManager::new(Arc::new(PanickingNetwork), mailbox, Rates::idle().for_snapshots(), on_failure));
         let (range, message) = (RangeId(7), bytes::Bytes::new());
         let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message };
         let header =

@@ -109,8 +109,8 @@ fn or_open_files<E: ToString>(error: E, disk_fault: fn(E) -> StartError) -> Star
 /// The opened and validated engines of a store.
 pub(crate) struct Booted {
     pub(crate) engine: Arc<dyn Engine>,
-    /// The engine reader for the raftstore thread.
-    pub(crate) point_reader: PointReader,
+    /// An engine reader for each raftstore thread.
+    pub(crate) point_readers: Vec<PointReader>,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) boot: u32,
     /// Sequence number of the last log batch that was recovered at startup.
@@ -155,7 +155,8 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
         error => StartError::Recovery(error),
     })?;
     let engine = Arc::new(engine);
-    Ok(Booted { point_reader: engine.point_reader(), engine, log: Arc::new(log), boot, recovered, disk, watch })
+    let point_readers = (0..config.raftstore_threads).map(|_| engine.point_reader()).collect();
+    Ok(Booted { point_readers, engine, log: Arc::new(log), boot, recovered, disk, watch })
 }
 
 fn disk_monitor(dir: &StoreDir, config: &StoreConfig) -> Result<DiskMonitor, StartError> {

@@ -12,11 +12,11 @@ use flotilla_range::stats::measure::{MeasureError, MeasureJob};
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
+use tokio::sync::Notify;
 
 use super::flush_marks::FlushMarks;
 use super::hasher::{HashJob, HashQueue};
 use super::io::IoQueue;
-use super::is_backlogged;
 use super::measurer::QueuedJob;
 use super::read_pool::ReadPool;
 use super::reclaim::Reclaim;
@@ -36,6 +36,8 @@ pub(crate) struct Background {
     pub(crate) hashes: HashQueue,
     pub(crate) measurements: Sender<QueuedJob>,
     pub(crate) reads: ReadPool,
+    /// Wakes the task that reads the protected timestamps.
+    pub(crate) protections_wanted: Arc<Notify>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -67,11 +69,6 @@ impl Background {
         }
     }
 
-    /// Starts deferred work if the engine has capacity for it. Must be called periodically.
-    pub(crate) fn poll(&self) {
-        self.reclaim.poll(&self.io, &self.engine);
-    }
-
     pub(crate) fn discard(&self, files: Vec<String>) {
         let engine = Arc::clone(&self.engine);
         if self.io.run(move || discard(engine.as_ref(), &files)).is_err() {
@@ -94,10 +91,6 @@ impl Background {
         applied: LogIndex,
         snapshot: Box<dyn Reader + Send>,
     ) {
-        if is_backlogged(self.engine.as_ref()) {
-            tracing::info!(range = %descriptor.range, "skipped a consistency check: the engine is backlogged");
-            return;
-        }
         self.hashes.add(HashJob { descriptor, replica, check, applied, snapshot, snapshot_at: Instant::now() });
     }
 }

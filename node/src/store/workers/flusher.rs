@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use flotilla_range::event::{Event, FlushMark};
+use flotilla_range::event::Event;
 use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::flush_mark;
 use flotilla_storage::log::LogStore;
@@ -44,6 +44,10 @@ const IDLE_FLUSH_DELAY: Duration = Duration::from_secs(30);
 /// truncation both wait for a flush.
 const DIRTY_MAX: Duration = Duration::from_secs(120);
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often old log files are deleted although the log is still small, under low and under high write load. They may
+/// hold data that has since been deleted. Each such purge deletes about two thirds of the files.
+const EARLY_PURGE_INTERVAL: Duration = Duration::from_secs(60);
+const BUSY_EARLY_PURGE_INTERVAL: Duration = Duration::from_secs(180);
 /// Shortest time between two calls of `Engine::maintain`. During a large transaction, each reads hundreds of blocks.
 const MAINTAIN_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum log growth between two flushes: a quarter of raft-engine's purge threshold. Entries cannot be truncated
@@ -106,6 +110,7 @@ struct Progress {
     /// Since when there have been changes that are not known to be durable.
     dirty_since: Option<Instant>,
     purged_at: Instant,
+    purged_early_at: Instant,
     maintained_at: Instant,
     flushed_at: Instant,
     /// Total bytes written as of the last poll, and the time of that poll.
@@ -130,6 +135,7 @@ impl Progress {
             newest: (0, now),
             dirty_since: None,
             purged_at: now,
+            purged_early_at: now,
             maintained_at: now,
             flushed_at: now.checked_sub(FLUSH_GAP).unwrap_or(now),
             written: (0, now),
@@ -150,6 +156,19 @@ impl Progress {
         self.dirty_since.is_some_and(|since| {
             grown >= LOG_GROWTH_MAX || older_than(self.newest.1, IDLE_FLUSH_DELAY) || older_than(since, DIRTY_MAX)
         })
+    }
+
+    /// Returns whether the log of `log_bytes` should be purged below its size limit, and if so starts the next
+    /// interval. `headroom` is that of a nearly full disk.
+    fn take_early_purge(&mut self, log_bytes: u64, headroom: Option<u64>, now: Instant) -> bool {
+        let interval = if self.busy_until.is_some() { BUSY_EARLY_PURGE_INTERVAL } else { EARLY_PURGE_INTERVAL };
+        let is_old = now.saturating_duration_since(self.purged_early_at) >= interval;
+        // The purge may have to copy the whole log, and running out of space in it would be fatal.
+        let is_due = headroom.map_or(is_old, |headroom| headroom >= log_bytes);
+        if is_due {
+            self.purged_early_at = now;
+        }
+        is_due
     }
 
     /// Returns whether the write load is high, or is expected to be high again after a stall. `written` is the total
@@ -204,7 +223,7 @@ impl Flusher {
         if requested {
             progress.requested = self.marks.started();
         }
-        let done = self.marks.done();
+        let done = self.marks.checkpoint();
         // A flush that runs during an ingest covers none of the changes that follow the ingest, so it is repeated when
         // the ingest has ended. A destroyed replica could otherwise not be replaced until the next flush, minutes
         // later.
@@ -251,7 +270,7 @@ impl Flusher {
     fn flush(&self, progress: &mut Progress) -> Result<(), EngineError> {
         std::thread::sleep(FLUSH_GAP.saturating_sub(progress.flushed_at.elapsed()));
         // Read the count before the flush starts, because later changes may not be included in it.
-        let done = self.marks.done();
+        let done = self.marks.checkpoint();
         let started = Instant::now();
         self.engine.flush()?;
         self.metrics.flush.record(started.elapsed());
@@ -265,7 +284,7 @@ impl Flusher {
         if durable > progress.reported {
             progress.reported = durable;
             progress.dirty_since = None;
-            self.mailbox.flushed(FlushMark(durable));
+            self.marks.flushed(durable).into_iter().for_each(|(shard, mark)| self.mailbox.shard(shard).flushed(mark));
         }
     }
 
@@ -275,8 +294,11 @@ impl Flusher {
         progress.purged_at = Instant::now();
         self.engine.check_health()?;
         let pinned = self.log.purge()?;
-        // The purge may have to copy the whole log, and running out of space in it would be fatal.
-        if self.low_space.headroom().is_some_and(|headroom| headroom >= self.log.used_bytes()) {
+        // A long purge would delay the flush that the raftstore is waiting for.
+        let is_flush_awaited = progress.requested > progress.reported || !self.requests.is_empty();
+        if !is_flush_awaited
+            && progress.take_early_purge(self.log.used_bytes(), self.low_space.headroom(), Instant::now())
+        {
             self.log.purge_early()?;
         }
         self.metrics.log_bytes.set(self.log.used_bytes() as f64);
@@ -295,6 +317,7 @@ mod tests {
     use std::io::Write as _;
     use std::path::Path;
 
+    use flotilla_range::event::ShardId;
     use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::rocks::{RocksEngine, RocksOptions};
@@ -342,6 +365,16 @@ mod tests {
     }
 
     #[test]
+    fn small_log_is_purged_periodically_and_at_once_on_a_full_disk() {
+        let began = Instant::now();
+        let mut progress = Progress::new(began);
+        let mut is_due =
+            |seconds, headroom| progress.take_early_purge(100, headroom, began + Duration::from_secs(seconds));
+        assert_eq!([50, 60, 70, 120].map(|seconds| is_due(seconds, None)), [false, true, false, true]);
+        assert_eq!([is_due(121, Some(100)), is_due(500, Some(99))], [true, false]);
+    }
+
+    #[test]
     fn deleted_engine_file_is_fatal() {
         for part in [".sst", "MANIFEST", "CURRENT"] {
             assert!(failure_after(part, |_, path| std::fs::remove_file(path).unwrap()).contains(part));
@@ -356,12 +389,12 @@ mod tests {
             flusher.poll(&mut progress, requested, Duration::ZERO).unwrap();
             progress.reported
         };
-        let ingest = flusher.marks.ingest_begins();
-        flusher.marks.written(1);
+        let ingest = flusher.marks.ingest_begins(ShardId(0));
+        flusher.marks.written(ShardId(0), 1);
         assert_eq!(poll(true), 0);
         flusher.marks.ingest_ended(ingest);
         assert_eq!(poll(false), 2);
-        flusher.marks.written(1);
+        flusher.marks.written(ShardId(0), 1);
         assert_eq!(poll(false), 2, "the request has been satisfied");
     }
 

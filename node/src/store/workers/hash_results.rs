@@ -1,6 +1,6 @@
 //! Holds the replica hashes that the hasher has computed, until the consistency checker fetches them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use flotilla_range::check::ChunkedHash;
@@ -24,6 +24,8 @@ struct State {
     results: BTreeMap<ResultKey, Arc<ChunkedHash>>,
     /// Keys of `results` in insertion order, so that the oldest is evicted first.
     order: VecDeque<ResultKey>,
+    /// The hashes that are queued or being computed.
+    pending: BTreeSet<ResultKey>,
     waiters: Vec<(ResultKey, oneshot::Sender<Arc<ChunkedHash>>)>,
 }
 
@@ -66,6 +68,21 @@ impl HashResults {
             }
         }
         result
+    }
+
+    pub(crate) fn set_pending(&self, range: RangeId, check: CheckId, is_pending: bool) {
+        let pending = &mut self.state().pending;
+        if is_pending {
+            pending.insert((check, range));
+        } else {
+            pending.remove(&(check, range));
+        }
+    }
+
+    /// Returns whether the hash is ready, queued or being computed.
+    pub(crate) fn is_available(&self, range: RangeId, check: CheckId) -> bool {
+        let state = self.state();
+        state.pending.contains(&(check, range)) || state.results.contains_key(&(check, range))
     }
 
     /// Returns whether any caller is waiting for this hash.

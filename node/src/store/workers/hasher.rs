@@ -1,5 +1,5 @@
-//! The thread that hashes replicas for consistency checks. It hashes one replica at a time, under a rate limit that
-//! bounds the load on the disk.
+//! The thread that hashes replicas for consistency checks. It hashes one replica at a time, within the store's rate
+//! limit for these checks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,11 +11,10 @@ use flotilla_storage::engine::Reader;
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId};
 
 use super::hash_results::HashResults;
-use super::rate_limiter::RateLimiter;
+use super::throttle::Throttle;
 use crate::store::raftstore::mailbox::Mailbox;
 
-/// Maximum number of queued jobs, each of which pins an engine snapshot. Further checks are skipped, and their callers
-/// time out.
+/// Maximum number of queued jobs, each of which pins an engine snapshot. Further checks are skipped.
 const QUEUE_MAX: usize = 16;
 /// A job is abandoned if no caller has waited for it for this long, because its engine snapshot keeps obsolete data of
 /// all ranges on disk. The consistency checker polls more often than this.
@@ -33,12 +32,17 @@ pub(crate) struct HashJob {
 }
 
 /// Submits jobs to the hasher thread. The thread exits when this value is dropped.
-pub(crate) struct HashQueue(Sender<HashJob>);
+pub(crate) struct HashQueue {
+    jobs: Sender<HashJob>,
+    hashes: Arc<HashResults>,
+}
 
 impl HashQueue {
     pub(crate) fn add(&self, job: HashJob) {
-        if let Err(error) = self.0.try_send(job) {
-            let range = error.into_inner().descriptor.range;
+        let (range, check) = (job.descriptor.range, job.check);
+        self.hashes.set_pending(range, check, true);
+        if self.jobs.try_send(job).is_err() {
+            self.hashes.set_pending(range, check, false);
             tracing::warn!(%range, "skipped a consistency check: the hash queue is full");
         }
     }
@@ -47,7 +51,7 @@ impl HashQueue {
 /// The state and dependencies of the hasher thread.
 pub(crate) struct Hasher {
     jobs: Receiver<HashJob>,
-    limiter: RateLimiter,
+    limiter: Throttle,
     hashes: Arc<HashResults>,
     mailbox: Arc<Mailbox>,
     /// Disconnects when the store stops.
@@ -56,18 +60,19 @@ pub(crate) struct Hasher {
 
 impl Hasher {
     pub(crate) fn new(
-        limiter: RateLimiter,
+        limiter: Throttle,
         hashes: Arc<HashResults>,
         mailbox: Arc<Mailbox>,
         stop: Receiver<()>,
     ) -> (HashQueue, Self) {
         let (queue, jobs) = bounded(QUEUE_MAX);
-        (HashQueue(queue), Self { jobs, limiter, hashes, mailbox, stop })
+        (HashQueue { jobs: queue, hashes: Arc::clone(&hashes) }, Self { jobs, limiter, hashes, mailbox, stop })
     }
 
     pub(crate) fn run(self) {
         for job in &self.jobs {
             self.hash(&job);
+            self.hashes.set_pending(job.descriptor.range, job.check, false);
         }
     }
 
@@ -81,7 +86,7 @@ impl Hasher {
             }
             // The rate-limit sleep also aborts the job if the store is stopping.
             now.duration_since(last_awaited) < UNAWAITED_MAX
-                && self.stop.recv_timeout(self.limiter.reserve(bytes, now)) == Err(RecvTimeoutError::Timeout)
+                && self.stop.recv_timeout(self.limiter.reserve(bytes)) == Err(RecvTimeoutError::Timeout)
         };
         // The job may have expired in the queue.
         if !should_continue(0) {
@@ -108,12 +113,13 @@ mod tests {
 
     use super::*;
     use crate::fixture::range_on;
+    use crate::store::workers::throttle::Rates;
 
     #[test]
     fn hash_without_a_waiter_is_abandoned() {
         let (hashes, mailbox, (_stop, stopped)) =
             (Arc::default(), Arc::new(Mailbox::new(StoreId(1), 160 << 20)), bounded(0));
-        let (queue, hasher) = Hasher::new(RateLimiter::new(u64::MAX), Arc::clone(&hashes), mailbox, stopped);
+        let (queue, hasher) = Hasher::new(Rates::idle().for_checks(), Arc::clone(&hashes), mailbox, stopped);
         let mut awaited = hashes.get(RangeId(7), CheckId(2));
         for check in [1, 2] {
             queue.add(HashJob {
@@ -126,8 +132,10 @@ mod tests {
             });
         }
         drop(queue);
+        assert!(hashes.is_available(RangeId(7), CheckId(1)), "a caller must keep waiting for a queued job");
         hasher.run();
         assert_eq!(awaited.try_recv().unwrap().hash.applied, LogIndex(9));
         assert!(hashes.get(RangeId(7), CheckId(1)).try_recv().is_err());
+        assert_eq!([1, 2].map(|check| hashes.is_available(RangeId(7), CheckId(check))), [false, true]);
     }
 }

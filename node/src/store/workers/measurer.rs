@@ -7,10 +7,10 @@ use std::time::Instant;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use flotilla_range::event::Event;
 use flotilla_range::raftstore::MEASUREMENTS_MAX;
+use flotilla_range::rate::RateLimiter;
 use flotilla_range::stats::measure::{MeasureJob, measure};
 use flotilla_storage::engine::{Engine, Reader};
 
-use super::rate_limiter::RateLimiter;
 use crate::store::raftstore::mailbox::Mailbox;
 
 /// The rate limit, in bytes before compression. A range is scanned before and after it splits, so this must be several
@@ -38,10 +38,12 @@ impl Measurer {
 
     /// Runs jobs until the sending end of the queue is dropped.
     pub(crate) fn run(self) {
-        let limiter = RateLimiter::new(BYTES_PER_SECOND);
+        let (limiter, started) = (RateLimiter::default(), Instant::now());
         // The rate-limit sleep also abandons the job if the store is stopping.
-        let mut pace =
-            |bytes| self.stop.recv_timeout(limiter.reserve(bytes, Instant::now())) == Err(RecvTimeoutError::Timeout);
+        let mut pace = |bytes: usize| {
+            let pause = limiter.reserve(bytes as u64, BYTES_PER_SECOND, started.elapsed());
+            self.stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
+        };
         for (job, snapshot) in &self.jobs {
             let result = measure(&job, snapshot.as_ref(), self.engine.as_ref(), &mut pace);
             self.mailbox.push_event(Event::Measured { range: job.range, number: job.number, result });

@@ -8,10 +8,10 @@ pub(super) mod hash_results;
 pub(super) mod hasher;
 pub(super) mod io;
 pub(super) mod measurer;
-pub(super) mod rate_limiter;
 pub(super) mod read_pool;
 pub(super) mod reclaim;
 pub(super) mod threads;
+pub(super) mod throttle;
 
 use flotilla_storage::engine::Engine;
 

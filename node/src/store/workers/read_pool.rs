@@ -53,7 +53,7 @@ impl Default for ReadPoolConfig {
     }
 }
 
-/// The raftstore thread's interface to the pool. No method blocks. Dropping it stops the threads.
+/// The raftstore threads' interface to the pool. No method blocks. Dropping it stops the threads.
 pub(crate) struct ReadPool {
     engine: Arc<dyn Engine>,
     mailbox: Arc<Mailbox>,
@@ -283,7 +283,7 @@ mod tests {
             let (deadline, mut events) = (Instant::now() + Duration::from_secs(60), Vec::new());
             while events.is_empty() || !handle.is_finished() {
                 assert!(Instant::now() < deadline, "the task did not finish");
-                self.pool.mailbox.take_internal(deadline, &mut events).unwrap();
+                self.pool.mailbox.owner_of(RangeId(1)).take_internal(deadline, &mut events).unwrap();
             }
             (handle.take().unwrap(), events)
         }

@@ -1,123 +1,139 @@
-//! Reclaims the disk space of destroyed replicas and MVCC garbage with manual compactions. Only one compaction runs at
-//! a time, because it occupies an I/O thread for long and the other must stay available for snapshots.
+//! Reclaims the disk space of destroyed replicas and MVCC garbage with manual compactions, one at a time.
 //!
 //! An SST holds many small ranges, and rewriting it for one range removes the garbage of all of them. Adjacent ranges
-//! are therefore compacted together. After each garbage compaction the worker pauses for nine times its duration, which
-//! limits it to a tenth of the time. Spans whose deleted entries slow down scans are compacted within the same limit.
+//! are therefore compacted together. Compactions for garbage, and for deleted entries that slow down scans, keep within
+//! `gc.max_rate`, and pause while the store is busy.
+//!
+//! The pending spans are stored in the engine, because nothing else would compact them after a restart. A span gets
+//! one such retry: a compaction that meets a corrupt block stops the store, and must not do so after every start.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_storage::engine::Engine;
+use crossbeam::channel::{Receiver, RecvTimeoutError};
+use flotilla_range::gc::{COMPACT_GARBAGE_MIN, is_dense};
+use flotilla_range::rate::StoreLoad;
+use flotilla_storage::engine::{Engine, EngineError, WriteBatch};
 use flotilla_storage::keys::{self, PhysicalSpan};
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, RecordError, RecordReader, RecordWriter, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::io::IoQueue;
 use super::is_backlogged;
+use super::throttle::Rates;
 use crate::store::disk::LowSpace;
 
+/// The name and the format version of the store-local record with the pending spans.
+const RECORD: &str = "reclaim";
+const VERSION: u8 = 1;
 /// Maximum number of pending spans of each kind. Further spans are left to RocksDB's automatic compactions.
 const PENDING_MAX: usize = 4096;
 /// When too many spans are pending, the one with the least garbage among this many neighbours is evicted. Scanning all
 /// of them would delay the raftstore thread.
 const NEIGHBOURS: usize = 16;
-/// Minimum number of reclaimable bytes that justifies a manual compaction.
-const RECLAIM_BYTES_MIN: u64 = 4 << 20;
-/// Replaces `RECLAIM_BYTES_MIN` for destroyed replicas while the disk is below the watermark. Otherwise a store with
+/// Replaces `COMPACT_GARBAGE_MIN` for destroyed replicas while the disk is below the watermark. Otherwise a store with
 /// small ranges would stay full after they have moved away.
 const LOW_SPACE_DESTROYED_BYTES_MIN: u64 = 64 << 10;
-/// A range is compacted only if at least one in this many of its bytes is garbage. Otherwise it waits for more garbage
-/// or for an automatic compaction.
-const GARBAGE_RATIO_DIVISOR: u64 = 5;
 /// Approximate amount of garbage that one compaction covers, in bytes.
 const JOB_BYTES: u64 = 64 << 20;
-/// Pause after a garbage compaction, as a multiple of its duration.
-const PAUSE_FACTOR: u32 = 9;
-/// Replace `GARBAGE_RATIO_DIVISOR` and `PAUSE_FACTOR` while the disk is below the watermark.
-const LOW_SPACE_LIMITS: (u64, u32) = (64, 1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before checking again when no pending span justifies a compaction.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Shortest time between two flushes for the record. Each creates an L0 file.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Queues spans with reclaimable space, and compacts them on an I/O thread.
+/// The spans with reclaimable space. No method waits for the disk.
 #[derive(Default)]
-pub(crate) struct Reclaim {
-    state: Mutex<State>,
-    low_space: Arc<LowSpace>,
-}
+pub(crate) struct Reclaim(Mutex<Pending>);
 
-#[derive(Default)]
-struct State {
+#[derive(Debug, Default)]
+struct Pending {
     destroyed: VecDeque<KeySpan>,
-    /// Spans with many deleted entries. A span stays listed while it is being compacted.
+    /// How many spans at the front of `destroyed` were loaded at startup.
+    destroyed_retries: usize,
+    /// Spans with many deleted entries. They are not stored, because the next scan finds them again.
     deleted: VecDeque<PhysicalSpan>,
     garbage: GarbageSpans,
-    /// Whether a job is queued or running on an I/O thread.
-    running: bool,
-    /// Set when the store stops. Pending spans are then left to automatic compactions.
-    stopped: bool,
-    /// No garbage compaction starts before this time.
-    paused_until: Option<Instant>,
+    /// Whether the record is out of date.
+    has_changed: bool,
 }
 
-impl State {
-    fn pause_is_over(&self) -> bool {
-        self.paused_until.is_none_or(|until| until <= Instant::now())
+impl Pending {
+    fn encode(&self) -> Vec<u8> {
+        let span = |record: RecordWriter, start: &Key, end: &Key| record.bytes(start.as_bytes()).bytes(end.as_bytes());
+        let record = RecordWriter::new(VERSION).u32(self.destroyed.len() as u32);
+        let record = self.destroyed.iter().fold(record, |record, it| span(record, &it.start, &it.end));
+        let record = self.garbage.0.iter().fold(record.u32(self.garbage.0.len() as u32), |record, (start, it)| {
+            span(record, start, &it.end).timestamp(it.threshold).u64(it.bytes)
+        });
+        record.finish()
     }
 
-    fn has_garbage_due(&self) -> bool {
-        self.pause_is_over() && !(self.deleted.is_empty() && self.garbage.0.is_empty())
-    }
-
-    fn next(&mut self) -> Option<Job> {
-        if self.stopped {
-            return None;
+    fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        let span = |record: &mut RecordReader<'_>| {
+            let (start, end) = (Key::new(record.bytes()?.to_vec()), Key::new(record.bytes()?.to_vec()));
+            KeySpan::new(start, end).or_else(|_| record.reject("a span is empty"))
+        };
+        let mut record = RecordReader::new("pending compactions", VERSION, bytes)?;
+        let destroyed = (0..record.u32()?).map(|_| span(&mut record)).collect::<Result<VecDeque<_>, _>>()?;
+        let mut garbage = GarbageSpans::default();
+        for _ in 0..record.u32()? {
+            garbage.add(span(&mut record)?, record.timestamp()?, record.u64()?);
         }
-        if let Some(span) = self.destroyed.pop_front() {
-            return Some(Job::Destroyed(span));
-        }
-        let job = || self.deleted.front().cloned().map_or_else(|| Job::Garbage(self.garbage.all()), Job::Deleted);
-        self.has_garbage_due().then(job)
+        record.end()?;
+        garbage.0.values_mut().for_each(|garbage| garbage.is_retry = true);
+        Ok(Self { destroyed_retries: destroyed.len(), destroyed, garbage, ..Self::default() })
     }
 }
 
-enum Job {
-    Destroyed(KeySpan),
-    Deleted(PhysicalSpan),
-    /// All pending spans, each with its estimated garbage in bytes.
-    Garbage(Vec<(KeySpan, u64)>),
+/// The garbage of one range.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RangeGarbage {
+    end: Key,
+    /// The GC threshold that a compaction needs in order to drop all of it.
+    threshold: Timestamp,
+    /// The size before compression.
+    bytes: u64,
+    /// Whether the entry was loaded at startup.
+    is_retry: bool,
 }
 
-/// Estimated garbage for each range. Maps the start key to the end key and the number of bytes.
-#[derive(Default)]
-struct GarbageSpans(BTreeMap<Key, (Key, u64)>);
+/// The garbage that GC scans have found, by the start key of its range.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct GarbageSpans(BTreeMap<Key, RangeGarbage>);
 
 impl GarbageSpans {
-    fn add(&mut self, span: KeySpan, bytes: u64) {
-        // At startup the raftstore publishes every range's GC threshold with an estimate of zero.
-        if bytes == 0 {
-            return;
-        }
-        let before = self.0.get(&span.start).map_or(0, |(_, sum)| *sum);
-        self.0.insert(span.start.clone(), (span.end, before + bytes));
+    fn add(&mut self, span: KeySpan, threshold: Timestamp, bytes: u64) {
+        let bytes = bytes.saturating_add(self.0.get(&span.start).map_or(0, |before| before.bytes));
+        self.0.insert(span.start.clone(), RangeGarbage { end: span.end, threshold, bytes, is_retry: false });
         if self.0.len() > PENDING_MAX {
             let neighbours = self.0.range(span.start..).chain(&self.0).take(NEIGHBOURS);
-            let least = neighbours.min_by_key(|(_, (_, bytes))| *bytes).map(|(start, _)| start.clone());
+            let least = neighbours.min_by_key(|(_, garbage)| garbage.bytes).map(|(start, _)| start.clone());
             if let Some(start) = least {
                 self.0.remove(&start);
             }
         }
     }
 
-    fn all(&self) -> Vec<(KeySpan, u64)> {
-        let span = |start: &Key, end: &Key| KeySpan { start: start.clone(), end: end.clone() };
-        self.0.iter().map(|(start, (end, bytes))| (span(start, end), *bytes)).collect()
+    /// Returns the spans, with their garbage in bytes, for whose start key and threshold `is_ready` returns true.
+    fn ready(&self, is_ready: impl Fn(&Key, Timestamp) -> bool) -> Vec<(KeySpan, u64)> {
+        let ready = self.0.iter().filter(|(start, garbage)| is_ready(start, garbage.threshold));
+        ready.map(|(start, it)| (KeySpan { start: start.clone(), end: it.end.clone() }, it.bytes)).collect()
     }
 
-    /// Removes the entries that start within `span`, which is about to be compacted.
-    fn remove(&mut self, span: &KeySpan) {
-        self.0.retain(|start, _| *start < span.start || *start >= span.end);
+    /// Returns a copy of the entries that start within `span`.
+    fn within(&self, span: &KeySpan) -> Self {
+        Self(self.0.range(&span.start..&span.end).map(|(start, it)| (start.clone(), it.clone())).collect())
+    }
+
+    /// Subtracts `done`, an earlier copy of some entries. Garbage that was added since then stays.
+    fn subtract(&mut self, done: &Self) {
+        for (start, done) in &done.0 {
+            if let Some(mut garbage) = self.0.remove(start).filter(|garbage| garbage.bytes > done.bytes) {
+                garbage.bytes -= done.bytes;
+                self.0.insert(start.clone(), garbage);
+            }
+        }
     }
 }
 
@@ -134,141 +150,247 @@ fn best_run(garbage: impl Iterator<Item = (KeySpan, u64)>) -> Option<(KeySpan, u
             _ => runs.push((next, bytes)),
         }
     }
-    runs.into_iter().max_by_key(|(_, bytes)| *bytes).filter(|(_, bytes)| *bytes >= RECLAIM_BYTES_MIN)
+    runs.into_iter().max_by_key(|(_, bytes)| *bytes).filter(|(_, bytes)| *bytes >= COMPACT_GARBAGE_MIN)
 }
 
 impl Reclaim {
-    pub(crate) fn new(low_space: Arc<LowSpace>) -> Self {
-        Self { state: Mutex::default(), low_space }
+    /// Loads the spans that were pending when the store stopped. If that fails, they are left to automatic compactions.
+    pub(crate) fn load(engine: &dyn Engine) -> Self {
+        let stored = engine.get(&keys::store_local(RECORD)).map_err(|error| error.to_string());
+        let pending =
+            stored.and_then(|bytes| bytes.map(|it| Pending::decode(&it)).transpose().map_err(|e| e.to_string()));
+        let pending = pending.inspect_err(|error| tracing::warn!(%error, "cannot read the pending compactions"));
+        Self(Mutex::new(pending.ok().flatten().unwrap_or_default()))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        self.0.lock()
     }
 
-    /// Prevents further compactions from starting.
-    pub(crate) fn stop(&self) {
-        self.state().stopped = true;
+    fn update(&self, change: impl FnOnce(&mut Pending)) {
+        let mut pending = self.pending();
+        change(&mut pending);
+        pending.has_changed = true;
     }
 
     /// Queues the span of a replica that was destroyed, or replaced by a snapshot.
     pub(crate) fn add_destroyed(&self, span: KeySpan) {
-        let waiting = &mut self.state().destroyed;
-        if waiting.len() < PENDING_MAX {
-            waiting.push_back(span);
+        let mut pending = self.pending();
+        if pending.destroyed.len() < PENDING_MAX {
+            pending.destroyed.push_back(span);
+            pending.has_changed = true;
         }
     }
 
     /// Queues a span with many deleted entries, unless it is queued already.
     pub(crate) fn add_deleted(&self, span: PhysicalSpan) {
-        let waiting = &mut self.state().deleted;
+        let waiting = &mut self.pending().deleted;
         if waiting.len() < PENDING_MAX && !waiting.contains(&span) {
             waiting.push_back(span);
         }
     }
 
-    /// Records that `span` holds about `bytes` more bytes of garbage.
-    pub(crate) fn add_garbage(&self, span: KeySpan, bytes: u64) {
-        self.state().garbage.add(span, bytes);
-    }
-
-    /// Starts processing the pending spans if any are due and the engine is not backlogged. Must be called
-    /// periodically.
-    pub(crate) fn poll(self: &Arc<Self>, io: &IoQueue, engine: &Arc<dyn Engine>) {
-        let mut state = self.state();
-        let pending = !state.destroyed.is_empty() || state.has_garbage_due();
-        if state.running || !pending || is_backlogged(engine.as_ref()) {
-            return;
+    /// Records that `span` holds `bytes` more bytes of garbage below `threshold`. Does nothing if `bytes` is 0.
+    pub(crate) fn add_garbage(&self, span: KeySpan, threshold: Timestamp, bytes: u64) {
+        if bytes > 0 {
+            self.update(|pending| pending.garbage.add(span, threshold, bytes));
         }
-        let (this, engine) = (Arc::clone(self), Arc::clone(engine));
-        // If the I/O queue is full, the next poll tries again.
-        state.running = io.run(move || this.run(engine.as_ref())).is_ok();
     }
 
-    fn run(&self, engine: &dyn Engine) {
-        loop {
-            let next = {
-                let backlogged = is_backlogged(engine);
-                let mut state = self.state();
-                let next = if backlogged { None } else { state.next() };
-                state.running = next.is_some();
-                next
-            };
-            let started_at = Instant::now();
-            match next {
-                Some(Job::Destroyed(span)) => {
-                    let span = keys::version_span(&span);
-                    let least = if self.low_space.is_low() { LOW_SPACE_DESTROYED_BYTES_MIN } else { RECLAIM_BYTES_MIN };
-                    if engine.approximate_bytes(std::slice::from_ref(&span)).iter().sum::<u64>() >= least {
-                        engine.reclaim(&span);
-                    }
-                }
-                Some(Job::Deleted(span)) => {
-                    engine.reclaim(&span);
-                    let mut state = self.state();
-                    state.deleted.pop_front();
-                    state.paused_until = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
-                }
-                Some(Job::Garbage(waiting)) => {
-                    let (divisor, pause_factor) =
-                        if self.low_space.is_low() { LOW_SPACE_LIMITS } else { (GARBAGE_RATIO_DIVISOR, PAUSE_FACTOR) };
-                    let spans: Vec<_> = waiting.iter().map(|(span, _)| keys::version_span(span)).collect();
-                    let sized = waiting.into_iter().zip(engine.approximate_bytes(&spans));
-                    // Filter before merging, so that a large neighbour with little garbage does not dilute a range's
-                    // garbage ratio.
-                    let candidates =
-                        sized.filter(|((_, bytes), size)| *bytes >= size / divisor).map(|(garbage, _)| garbage);
-                    let pause = if let Some((span, _)) = best_run(candidates) {
-                        self.state().garbage.remove(&span);
-                        engine.collect(&keys::version_span(&span));
-                        started_at.elapsed() * pause_factor
-                    } else {
-                        RECHECK_INTERVAL
-                    };
-                    self.state().paused_until = Some(Instant::now() + pause);
-                }
-                None => return,
+    /// Forgets the garbage of a replica that was destroyed or quarantined.
+    pub(crate) fn forget_garbage(&self, span: &KeySpan) {
+        let mut pending = self.pending();
+        let forgotten = pending.garbage.within(span);
+        pending.garbage.subtract(&forgotten);
+        pending.has_changed |= !forgotten.0.is_empty();
+    }
+}
+
+/// The state and dependencies of the thread that compacts the pending spans.
+pub(crate) struct Reclaimer {
+    spans: Arc<Reclaim>,
+    engine: Arc<dyn Engine>,
+    rates: Arc<Rates>,
+    low_space: Arc<LowSpace>,
+    /// No compaction for garbage or deleted entries starts before this time.
+    paused_until: Instant,
+    flushed_at: Instant,
+}
+
+impl Reclaimer {
+    pub(crate) fn new(spans: &Arc<Reclaim>, engine: &Arc<dyn Engine>, rates: &Arc<Rates>, low: &Arc<LowSpace>) -> Self {
+        let (spans, engine, rates, now) = (Arc::clone(spans), Arc::clone(engine), Arc::clone(rates), Instant::now());
+        Self { spans, engine, rates, low_space: Arc::clone(low), paused_until: now, flushed_at: now }
+    }
+
+    /// Runs until `stop` disconnects.
+    ///
+    /// # Errors
+    /// The engine cannot be written.
+    pub(crate) fn run(mut self, stop: &Receiver<()>) -> Result<(), EngineError> {
+        let (mut pause, mut saved_at) = (POLL_INTERVAL, Instant::now());
+        while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            // The record may be large, and thousands of small spans can be handled in a second.
+            if saved_at.elapsed() >= POLL_INTERVAL {
+                self.save()?;
+                saved_at = Instant::now();
             }
+            let has_worked = !is_backlogged(self.engine.as_ref()) && self.run_job()?;
+            let remaining = self.paused_until.saturating_duration_since(Instant::now());
+            pause = match has_worked {
+                true => Duration::ZERO,
+                false if remaining.is_zero() => POLL_INTERVAL,
+                false => remaining.min(POLL_INTERVAL),
+            };
         }
+        self.save()
     }
+
+    fn save(&self) -> Result<(), EngineError> {
+        let mut batch = WriteBatch::default();
+        {
+            let mut pending = self.spans.pending();
+            if !std::mem::take(&mut pending.has_changed) {
+                return Ok(());
+            }
+            batch.put(keys::store_local(RECORD), pending.encode());
+        }
+        self.engine.write(&batch)
+    }
+
+    /// Handles the most urgent span, and returns whether there was one.
+    fn run_job(&mut self) -> Result<bool, EngineError> {
+        let (destroyed, deleted, has_garbage) = {
+            let pending = self.spans.pending();
+            (pending.destroyed.front().cloned(), pending.deleted.front().cloned(), !pending.garbage.0.is_empty())
+        };
+        if let Some(span) = destroyed {
+            let span = keys::version_span(&span);
+            let least = if self.low_space.is_low() { LOW_SPACE_DESTROYED_BYTES_MIN } else { COMPACT_GARBAGE_MIN };
+            let is_retry = self.spans.pending().destroyed_retries > 0;
+            let remove = |pending: &mut Pending| {
+                pending.destroyed.pop_front();
+                pending.destroyed_retries = pending.destroyed_retries.saturating_sub(1);
+            };
+            if self.size(&span) >= least {
+                self.compact_and_remove(is_retry, |this| this.engine.reclaim(&span), remove)?;
+            } else {
+                self.spans.update(remove);
+            }
+        } else if Instant::now() < self.paused_until {
+            return Ok(false);
+        } else if let Some(span) = deleted {
+            self.compact_and_pause(&span, |engine, span| engine.reclaim(span));
+            self.spans.pending().deleted.pop_front();
+        } else if has_garbage {
+            self.collect_garbage()?;
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Compacts the adjacent ranges with the most garbage, if that is worthwhile.
+    fn collect_garbage(&mut self) -> Result<(), EngineError> {
+        let before = self.spans.pending().garbage.clone();
+        // A threshold takes effect only when the older engine snapshots are closed.
+        let ready = before.ready(|start, threshold| self.engine.gc().active_for(start) >= Some(threshold));
+        let spans: Vec<_> = ready.iter().map(|(span, _)| keys::version_span(span)).collect();
+        let sized = ready.into_iter().zip(self.engine.approximate_bytes(&spans));
+        // Filter before merging, so that a large neighbour with little garbage does not dilute a range's garbage ratio.
+        let dense = sized.filter(|((_, bytes), size)| is_dense(*bytes, *size, self.low_space.is_low()));
+        let Some((span, _)) = best_run(dense.map(|(garbage, _)| garbage)) else {
+            self.paused_until = Instant::now() + RECHECK_INTERVAL;
+            return Ok(());
+        };
+        let (done, span) = (before.within(&span), keys::version_span(&span));
+        metrics::counter!("flotilla_gc_compactions_total").increment(1);
+        self.compact_and_remove(
+            done.0.values().any(|garbage| garbage.is_retry),
+            |this| this.compact_and_pause(&span, |engine, span| engine.collect(span)),
+            |pending| pending.garbage.subtract(&done),
+        )
+    }
+
+    /// Runs a compaction, and `remove`s its spans: durably before it if it is a retry, and otherwise after it.
+    fn compact_and_remove(
+        &mut self,
+        is_retry: bool,
+        compact: impl FnOnce(&mut Self),
+        remove: impl Fn(&mut Pending),
+    ) -> Result<(), EngineError> {
+        if is_retry {
+            self.spans.update(&remove);
+        }
+        // The flusher does not know that the record has changed.
+        if is_retry || self.flushed_at.elapsed() >= FLUSH_INTERVAL {
+            self.save()?;
+            self.engine.flush()?;
+            self.flushed_at = Instant::now();
+        }
+        compact(self);
+        if !is_retry {
+            self.spans.update(&remove);
+        }
+        Ok(())
+    }
+
+    fn size(&self, span: &PhysicalSpan) -> u64 {
+        self.engine.approximate_bytes(std::slice::from_ref(span)).iter().sum()
+    }
+
+    fn compact_and_pause(&mut self, span: &PhysicalSpan, compact: impl FnOnce(&dyn Engine, &PhysicalSpan)) {
+        let (bytes, started_at) = (self.size(span), Instant::now());
+        compact(self.engine.as_ref(), span);
+        let mut load = self.rates.load();
+        load.has_many_requests &= !self.low_space.is_low();
+        let max_rate = self.rates.settings().gc_bytes_per_second;
+        self.paused_until = started_at + paced_duration(bytes, started_at.elapsed(), max_rate, load);
+    }
+}
+
+/// Returns the time from the start of a compaction of `bytes`, which `took` some time, to the start of the next one.
+/// The time counts as well as the size, because a compaction rewrites whole SSTs, however small the span is.
+fn paced_duration(bytes: u64, took: Duration, max_rate: u64, load: StoreLoad) -> Duration {
+    Duration::from_secs_f64(bytes as f64 / load.limit(max_rate).max(1) as f64).max(took * load.slowdown())
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use flotilla_storage::engine::WriteBatch;
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::Timestamp;
+    use flotilla_storage::mvcc;
 
     use super::*;
+
+    const THRESHOLD: Timestamp = Timestamp::from_wall(5);
 
     fn span(start: u8, end: u8) -> KeySpan {
         KeySpan { start: Key::new(vec![start]), end: Key::new(vec![end]) }
     }
 
     fn pop_best(garbage: &mut GarbageSpans) -> Option<(KeySpan, u64)> {
-        let found = best_run(garbage.all().into_iter())?;
-        garbage.remove(&found.0);
+        let found = best_run(garbage.ready(|_, _| true).into_iter())?;
+        garbage.subtract(&garbage.within(&found.0));
         Some(found)
     }
 
     #[test]
     fn adjacent_spans_are_merged_and_most_garbage_goes_first() {
         let mut garbage = GarbageSpans::default();
-        garbage.add(span(1, 2), RECLAIM_BYTES_MIN / 2);
+        garbage.add(span(1, 2), THRESHOLD, COMPACT_GARBAGE_MIN / 2);
         assert_eq!(pop_best(&mut garbage), None, "too little garbage");
-        garbage.add(span(2, 3), RECLAIM_BYTES_MIN / 2);
-        garbage.add(span(4, 5), RECLAIM_BYTES_MIN * 3);
-        garbage.add(span(1, 2), RECLAIM_BYTES_MIN / 2);
-        assert_eq!(pop_best(&mut garbage), Some((span(4, 5), RECLAIM_BYTES_MIN * 3)));
-        assert_eq!(pop_best(&mut garbage), Some((span(1, 3), RECLAIM_BYTES_MIN * 3 / 2)));
+        garbage.add(span(2, 3), THRESHOLD, COMPACT_GARBAGE_MIN / 2);
+        garbage.add(span(4, 5), THRESHOLD, COMPACT_GARBAGE_MIN * 3);
+        garbage.add(span(1, 2), THRESHOLD, COMPACT_GARBAGE_MIN / 2);
+        assert_eq!(pop_best(&mut garbage), Some((span(4, 5), COMPACT_GARBAGE_MIN * 3)));
+        assert_eq!(pop_best(&mut garbage), Some((span(1, 3), COMPACT_GARBAGE_MIN * 3 / 2)));
         assert!(pop_best(&mut garbage).is_none() && garbage.0.is_empty());
     }
 
     #[test]
     fn garbage_per_compaction_is_limited() {
         let mut garbage = GarbageSpans::default();
-        (0..9).for_each(|n| garbage.add(span(n, n + 1), JOB_BYTES / 2));
+        (0..9).for_each(|n| garbage.add(span(n, n + 1), THRESHOLD, JOB_BYTES / 2));
         let jobs: Vec<_> = std::iter::from_fn(|| pop_best(&mut garbage)).collect();
         assert_eq!(jobs.len(), 5);
         assert!(jobs.iter().all(|(_, bytes)| *bytes <= JOB_BYTES));
@@ -278,28 +400,90 @@ mod tests {
     fn span_with_least_garbage_is_evicted_when_full() {
         let mut garbage = GarbageSpans::default();
         let at = |n: usize| KeySpan::point(Key::new(n.to_be_bytes().to_vec()));
-        (0..=PENDING_MAX).for_each(|n| garbage.add(at(n), if n == 7 { 1 } else { 2 }));
+        (0..=PENDING_MAX).for_each(|n| garbage.add(at(n), THRESHOLD, if n == 7 { 1 } else { 2 }));
         assert!(garbage.0.len() == PENDING_MAX && !garbage.0.contains_key(&at(7).start));
+    }
+
+    /// Returns the reclaimer of an engine with `mebibytes` in the span from 1 to 2.
+    fn reclaimer(mebibytes: u8) -> Reclaimer {
+        let (engine, value): (Arc<dyn Engine>, _) = (Arc::new(MemoryEngine::new()), vec![7; 1 << 20]);
+        let mut batch = WriteBatch::default();
+        (0..mebibytes).for_each(|n| mvcc::write(&mut batch, &Key::new(vec![1, n]), THRESHOLD, Some(&value[..]), None));
+        engine.write(&batch).unwrap();
+        Reclaimer::new(&Arc::default(), &engine, &Rates::idle(), &Arc::default())
+    }
+
+    /// Runs all jobs without pauses, and returns the start keys of the garbage that remains.
+    fn remaining(reclaimer: &mut Reclaimer) -> Vec<Key> {
+        for _ in 0..4 {
+            reclaimer.paused_until = Instant::now();
+            reclaimer.run_job().unwrap();
+        }
+        reclaimer.spans.pending().garbage.0.keys().cloned().collect()
     }
 
     #[test]
     fn span_with_low_garbage_ratio_is_deferred() {
-        let (engine, value) = (MemoryEngine::new(), Bytes::from(vec![7; 1 << 20]));
-        let mut batch = WriteBatch::default();
-        (0..40u8).for_each(|n| batch.put(keys::version(&Key::new(vec![1, n]), Timestamp::ZERO), value.clone()));
-        engine.write(&batch).unwrap();
-        let reclaim = Reclaim::default();
-        let pending = |bytes| {
-            reclaim.add_garbage(span(1, 2), bytes);
-            reclaim.state().paused_until = None;
-            reclaim.run(&engine);
-            reclaim.state().garbage.0.keys().cloned().collect::<Vec<_>>()
+        let mut reclaimer = reclaimer(40);
+        reclaimer.engine.gc().publish(&KeySpan::ALL, THRESHOLD);
+        let (spans, low_space) = (Arc::clone(&reclaimer.spans), Arc::clone(&reclaimer.low_space));
+        let mut pending = |bytes| {
+            spans.add_garbage(span(1, 2), THRESHOLD, bytes);
+            remaining(&mut reclaimer)
         };
         // The neighbouring range has less garbage, but almost no live data.
-        reclaim.add_garbage(span(2, 3), RECLAIM_BYTES_MIN);
+        spans.add_garbage(span(2, 3), THRESHOLD, COMPACT_GARBAGE_MIN);
         assert_eq!(pending(5 << 20), [span(1, 2).start], "an eighth of the span is garbage");
         assert!(pending(5 << 20).is_empty(), "a quarter of the span is garbage");
-        reclaim.low_space.set(Some(0));
+        low_space.set(Some(0));
         assert!(pending(5 << 20).is_empty(), "an eighth is enough on a full disk");
+    }
+
+    #[test]
+    fn compaction_waits_until_its_threshold_is_active() {
+        let mut reclaimer = reclaimer(0);
+        let snapshot = reclaimer.engine.snapshot();
+        reclaimer.engine.gc().publish(&KeySpan::ALL, THRESHOLD);
+        reclaimer.spans.add_garbage(span(1, 2), THRESHOLD, COMPACT_GARBAGE_MIN);
+        assert_eq!(remaining(&mut reclaimer).len(), 1, "the compaction would drop nothing");
+        drop(snapshot);
+        assert!(remaining(&mut reclaimer).is_empty());
+    }
+
+    #[test]
+    fn garbage_that_is_added_during_a_compaction_stays_pending() {
+        let mut garbage = GarbageSpans::default();
+        garbage.add(span(1, 2), THRESHOLD, 100);
+        let compacted = garbage.within(&span(0, 9));
+        garbage.add(span(1, 2), THRESHOLD, 7);
+        garbage.subtract(&compacted);
+        assert_eq!(garbage.ready(|_, _| true), [(span(1, 2), 7)]);
+    }
+
+    #[test]
+    fn pending_spans_survive_a_restart_for_one_retry() {
+        let mut reclaimer = reclaimer(0);
+        reclaimer.engine.gc().publish(&KeySpan::ALL, THRESHOLD);
+        reclaimer.spans.add_destroyed(span(7, 9));
+        reclaimer.spans.add_garbage(span(1, 2), THRESHOLD, COMPACT_GARBAGE_MIN);
+        reclaimer.save().unwrap();
+        let saved = reclaimer.spans.pending().encode();
+        reclaimer.spans = Arc::new(Reclaim::load(reclaimer.engine.as_ref()));
+        assert_eq!(reclaimer.spans.pending().encode(), saved);
+        // The jobs save the record only before a retry.
+        assert!(remaining(&mut reclaimer).is_empty());
+        assert_eq!(
+            reclaimer.engine.get_flushed(&keys::store_local(RECORD)).unwrap().unwrap(),
+            Pending::default().encode()
+        );
+    }
+
+    #[test]
+    fn compactions_keep_within_the_rate_and_yield_to_requests() {
+        let seconds = |mebibytes: u64, has_many_requests| {
+            let load = StoreLoad { backlog: 0, has_many_requests };
+            paced_duration(mebibytes << 20, Duration::from_secs(2), 64 << 20, load).as_secs()
+        };
+        assert_eq!([seconds(1, false), seconds(640, false), seconds(1, true), seconds(640, true)], [2, 10, 8, 40]);
     }
 }

@@ -24,6 +24,7 @@ const REASONS = {
   "split-by-load": "The range is too busy",
   diversity: "The replicas can cover more failure domains",
   scatter: "A scatter was requested",
+  merge: "The range and its neighbour are small and cold",
   "follow-load": "Most requests arrive closer to another voter",
   "leader-balance": "Leaders are unevenly spread",
   succession: "Leaders would be unevenly spread after a failure",

@@ -31,13 +31,19 @@ export function rangeTable(ranges, empty) {
   return table("Ranges", ranges, empty, [
     ["Range", (row) => rangeLink(row.range)],
     ["State", rangeState],
-    ["Start key", (row) => code(row.start), "key"],
+    ["Start key", (row) => [code(row.start), splitNote(row)], "key"],
     ["End key", (row) => code(row.end), "key"],
     ["Nodes", (row) => row.replicas.toSorted((a, b) => parseInt(a) - parseInt(b)).join(", ")],
     ["Leader", (row) => row.leader, "number"],
     ["Size", (row) => bytes(row.bytes), "number"],
     ["Requests/s", (row) => number(row.requests_per_second), "number"],
   ]);
+}
+
+/** Says why the range is not merged into its left neighbour, if a split is the reason. */
+function splitNote({ split_expires: expires }) {
+  if (expires === "never") return h("p.muted", "Manual split");
+  return expires && Date.parse(expires) > Date.now() ? h("p.muted", `Split kept until ${expires}`) : null;
 }
 
 function rangeState({ problems }) {
