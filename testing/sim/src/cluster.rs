@@ -14,12 +14,14 @@ use flotilla_sql_lite::Engine;
 use flotilla_storage::locks;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
+use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{ClusterId, Key, KeySpan, Locality, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
 use parking_lot::Mutex;
 
 use crate::run::final_checks::recovery;
 use crate::runtime::disk::Disk;
+use crate::runtime::network::Traffic;
 use crate::setup::Setup;
 use crate::sql::new_engine;
 use crate::world::World;
@@ -107,7 +109,7 @@ impl Cluster {
     /// Starts a cluster that runs the placement driver, with the given cluster settings as (name, value).
     ///
     /// The stores are assigned in turn to `dc=east`, `dc=central` and `dc=west`, and a message between datacenters
-    /// takes `one_way` longer than within one. Ranges split at a sixteenth of `range.max_size`.
+    /// takes `one_way` longer than within one.
     ///
     /// # Panics
     /// Panics if a setting is invalid.
@@ -123,6 +125,12 @@ impl Cluster {
         let mut cluster = Self { world, next_range: 100 };
         cluster.run_for(Duration::from_secs(6));
         cluster
+    }
+
+    /// Returns the SQL engine of a store of a cluster [with a placement driver](Cluster::with_driver), if it is up.
+    #[must_use]
+    pub fn sql(&self, store: u64) -> Option<Engine> {
+        Some(self.world.services(StoreId(store))?.sql.clone())
     }
 
     /// Starts a SQL engine and a job runner on a store of a cluster without a placement driver. They stop when the
@@ -163,6 +171,10 @@ impl Cluster {
     #[must_use]
     pub fn engine_reads(&self) -> u64 {
         self.world.hosts.values().filter_map(|host| host.node.as_ref()).map(|node| node.reads.engine_reads()).sum()
+    }
+
+    pub(crate) const fn traffic(&self) -> Traffic {
+        self.world.traffic
     }
 
     /// Returns the virtual time since the cluster was created.
@@ -217,6 +229,12 @@ impl Cluster {
         recovery::leaders(&self.world).into_iter().map(|(range, store)| (range, store.0)).collect()
     }
 
+    /// Returns a store's handle to the placement driver, or `None` if it is down or the cluster has no driver.
+    #[must_use]
+    pub fn placement_handle(&self, store: u64) -> Option<PlacementHandle> {
+        Some(self.world.services(StoreId(store))?.placement.clone())
+    }
+
     /// Returns the status and the view of the placement driver, or `None` if none responds.
     pub fn placement(&mut self) -> Option<(Status, ClusterSnapshot)> {
         let driver = self.world.driver()?;
@@ -243,6 +261,15 @@ impl Cluster {
         self.next_range += 1;
         let done = self.call(1, Duration::from_secs(10), move |router, deadline| async move {
             router.split(&key, right, deadline).await
+        });
+        done.is_some_and(|response| response.result.is_ok())
+    }
+
+    /// Merges the two ranges that meet at `boundary`. Returns whether the merge succeeded.
+    pub fn merge(&mut self, boundary: &Key) -> bool {
+        let boundary = boundary.clone();
+        let done = self.call(1, Duration::from_secs(20), move |router, deadline| async move {
+            router.merge(&boundary, deadline).await
         });
         done.is_some_and(|response| response.result.is_ok())
     }
@@ -426,11 +453,12 @@ impl Cluster {
         self.world.restart(StoreId(store), Duration::from_secs(1));
     }
 
-    /// Crashes a store, corrupts one entry of its Raft log, and restarts it after one second. Returns `false` if the
-    /// log had no entry to corrupt.
-    pub fn corrupt_entry(&mut self, store: u64) -> bool {
+    /// Crashes a store, corrupts the last log entry of the range that contains `key`, and restarts the store after one
+    /// second. Returns `false` if the log had no entry to corrupt.
+    pub fn corrupt_entry(&mut self, store: u64, key: &Key) -> bool {
+        let range = self.replicas(key).first().map(|status| status.descriptor.range);
         self.world.crash(StoreId(store));
-        let hit = self.world.hosts.get(&StoreId(store)).and_then(|host| host.disk.corrupt_entry());
+        let hit = self.world.hosts.get(&StoreId(store)).and_then(|host| host.disk.corrupt_entry(range));
         if hit.is_some() {
             self.world.damaged.insert(StoreId(store));
         }
@@ -477,6 +505,9 @@ impl Cluster {
         let surveys = survivors.iter().map(survey).collect();
         let (plan, _) = quorum_recovery::plan(ClusterId([1; 16]), &[lost].into(), &surveys).expect("a plan");
         let at = self.router(survivors[0].0).and_then(|router| router.clock().now().ok()).expect("a clock reading");
+        for store in &survivors {
+            quorum_recovery::announce(&self.world.hosts[store].disk.engine, plan.base).expect("an announcement");
+        }
         for store in &survivors {
             let is_staged = quorum_recovery::stage(&self.world.hosts[store].disk.engine, &plan, at);
             assert_eq!(is_staged, Ok(true), "{store} cannot stage the plan");

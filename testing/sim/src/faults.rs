@@ -209,7 +209,7 @@ impl World {
             Fault::CrashTrigger(crash_trigger) => self.crash_trigger = Some(*crash_trigger),
             Fault::DamagedEntry(store) => {
                 self.crash(*store);
-                let hit = self.hosts.get(store).and_then(|host| host.disk.corrupt_entry());
+                let hit = self.hosts.get(store).and_then(|host| host.disk.corrupt_entry(None));
                 if let Some(range) = hit {
                     self.trace.count("corrupted log entries");
                     self.note(&format!("corrupted a log entry of {range} on {store}"));

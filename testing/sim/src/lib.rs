@@ -4,11 +4,12 @@
 //! The simulator runs the production `RaftStore`, `Liveness`, `Router`, placement driver, system services and SQL
 //! engine unchanged. It replaces only the node's I/O layer: threads, sockets, disks and clocks.
 //!
-//! There are two entry points:
+//! There are three entry points:
 //!
 //! - [`run()`] executes one seed. It runs random workloads under random faults, heals the cluster, checks the results
 //!   and returns a [`Report`].
 //! - [`Cluster`] lets a test inject chosen faults and send chosen requests.
+//! - [`MessageCounts`] measures the messages per operation in a cluster of any size.
 //!
 //! ```text
 //!   run          schedules everything that happens in one seed, and checks the state after healing
@@ -40,6 +41,7 @@ mod faults;
 mod node;
 mod run;
 mod runtime;
+mod scale_out;
 mod services;
 mod setup;
 mod sql;
@@ -50,4 +52,5 @@ mod world;
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
 pub use run::{Options, Report, SqlSeeds, run};
+pub use scale_out::MessageCounts;
 pub use sql::{IS_SPILL_DISK_FULL, Recorder, SMALL_THRESHOLDS, THREAD_BYTES, with_stack};

@@ -1,9 +1,9 @@
 //! `flotilla-sim` runs a range of simulation seeds in parallel.
 //!
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
-//! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split, replica
-//! move, leader transfer, successor change or driver failover, or lacks one of the main events of the coordination or
-//! SQL workload. `lib.rs` describes how the simulator works.
+//! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split or merge,
+//! replica move, leader transfer, successor change or driver failover, has no merge in one of the workloads, or lacks
+//! one of the main events of the coordination or SQL workload. `lib.rs` describes how the simulator works.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use flotilla_sim::{Options, Report, SqlSeeds, run};
+use flotilla_sim::{MessageCounts, Options, Report, SqlSeeds, run};
 use parking_lot::Mutex;
 
 /// With the system allocator, about a fifth of a seed's CPU time goes to allocation.
@@ -46,15 +46,28 @@ struct Args {
     /// Turn off the detection of lost in-memory locks, to check that seeds with SQL then fail.
     #[arg(long)]
     ignore_lost_locks: bool,
+    /// Run no seeds. Instead, count the messages per operation in clusters with these numbers of stores, for example
+    /// 10,100, and fail if they grow by a quarter.
+    #[arg(long, value_name = "STORES", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(3..=1000))]
+    scale_out: Vec<u64>,
 }
 
 /// The driver's counters, as (key in the result line, name). None may be zero after `COVERAGE_SEEDS` full-length seeds.
-const DRIVER_COUNTERS: [(&str, &str); 5] = [
+const DRIVER_COUNTERS: [(&str, &str); 6] = [
     ("automatic_splits", "driver splits"),
+    ("automatic_merges", "driver merges"),
     ("replica_moves", "driver replica changes"),
     ("leader_transfers", "driver leader transfers"),
     ("successor_changes", "driver successor changes"),
     ("driver_failovers", "driver failovers"),
+];
+/// The same for merges. The first counts all that were completed, and the last three successful requests.
+const MERGE_COUNTERS: [(&str, &str); 5] = [
+    ("merges", "flotilla_range_merges_total"),
+    ("aborted_merges", "flotilla_range_merges_aborted_total"),
+    ("kv_merges", "merges in the key-value workload"),
+    ("txn_merges", "merges in the transaction workload"),
+    ("coordination_merges", "merges in the coordination workload"),
 ];
 /// The same for watches and coordination.
 const COORDINATION_COUNTERS: [(&str, &str); 7] = [
@@ -67,8 +80,9 @@ const COORDINATION_COUNTERS: [(&str, &str); 7] = [
     ("messages_consumed", "messages consumed"),
 ];
 /// The same for the SQL workload, of which only the seeds that run it count.
-const SQL_COUNTERS: [(&str, &str); 5] = [
+const SQL_COUNTERS: [(&str, &str); 6] = [
     ("sql_committed", "SQL transactions committed"),
+    ("sql_merges", "merges in the SQL workload"),
     ("constraint_races", "SQL constraint races committed"),
     ("schema_changes", "SQL schema changes committed"),
     ("sql_unknown_outcomes", "SQL errors 40003 (unknown outcome)"),
@@ -90,6 +104,9 @@ struct Totals {
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
 fn main() -> ExitCode {
     let args = Args::parse();
+    if !args.scale_out.is_empty() {
+        return count_messages(&args.scale_out);
+    }
     // raft-rs panics on a corrupt log entry. The range crate catches the panic and quarantines the replica. The
     // simulator injects such corruption on purpose, so these panics are not printed.
     let default_hook = std::panic::take_hook();
@@ -132,6 +149,8 @@ fn main() -> ExitCode {
     let count_of = |name| totals.counts.get(name).copied().unwrap_or(0);
     for (counters, seeds) in [
         (&DRIVER_COUNTERS[..], args.seeds),
+        // Many seeds have no aborted merge, or none in one of the workloads.
+        (&MERGE_COUNTERS[..], args.seeds / 5),
         (&COORDINATION_COUNTERS[..], args.seeds),
         (&SQL_COUNTERS[..], count_of("seeds with SQL")),
     ] {
@@ -151,6 +170,27 @@ fn main() -> ExitCode {
         args.seeds
     );
     if failed == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Measures a cluster of each size, and compares the others with the first.
+#[allow(clippy::print_stdout, reason = "the result is for standard output")]
+fn count_messages(sizes: &[u64]) -> ExitCode {
+    let (mut first, mut growth) = (None, f64::MIN);
+    for stores in sizes {
+        match MessageCounts::measure(*stores) {
+            Ok(counts) => {
+                println!("{counts}");
+                growth = growth.max(counts.growth_from(first.get_or_insert(counts)));
+            }
+            Err(error) => {
+                println!("FAILED with {stores} stores: {error}\nresult failed=1");
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    let has_failed = growth >= MessageCounts::GROWTH_MAX;
+    println!("result failed={} growth_percent={:.1}", u8::from(has_failed), growth * 100.0);
+    if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 /// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.

@@ -3,6 +3,8 @@
 //! A [`Host`] drives the production `RaftStore` and `Liveness` state machines and executes their effects, in place of
 //! the node's raftstore, liveness, log writer, flusher, read pool and I/O threads. It never accesses the world
 //! directly: each call appends [`HostOutput`]s to an [`Env`], and the world handles them afterwards.
+//!
+//! Each shard of the raftstore has its own queue and its own schedule, so their iterations interleave at random.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,14 +14,14 @@ use bytes::Bytes;
 use flotilla_coordination::Coordinator;
 use flotilla_kv::{Router, RouterConfig, TxnConfig, WatchConfig};
 use flotilla_range::check::hash;
-use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now, ReadClass, Readers};
+use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now, ReadClass, Readers, ShardId};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
     Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
 };
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::{GroupConfig, LogRead};
-use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
@@ -35,6 +37,7 @@ use flotilla_types::{
 };
 use parking_lot::Mutex;
 use rand::Rng;
+use rand::seq::IteratorRandom;
 use rand_chacha::ChaCha8Rng;
 
 use crate::checks::versions::versions_in;
@@ -53,6 +56,9 @@ pub(crate) const LIVENESS: LivenessConfig =
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of steps in one iteration. A raftstore that needs more is considered to be livelocked.
 const STEPS_MAX: usize = 10_000;
+/// On a store with several shards, the probabilities that an iteration is followed by a handover, and by a pause.
+const HANDOVER_RATE: f64 = 0.005;
+const SHARD_PAUSE_RATE: f64 = 0.002;
 /// The size that every store reports for its disk.
 const CAPACITY_BYTES: u64 = 1 << 40;
 
@@ -97,8 +103,8 @@ pub(crate) enum HostOutput {
 /// Work that a host schedules for itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// Runs the raftstore's event loop once.
-    Iteration,
+    /// Runs the event loop of one shard of the raftstore once.
+    Iteration(ShardId),
     /// Ticks store liveness.
     Liveness,
     /// Completes the Raft log's current fsync.
@@ -140,9 +146,34 @@ impl LogRead for SharedLog {
     }
 }
 
+/// The state of one shard's event loop.
+#[derive(Default)]
+struct ShardLoop {
+    /// Events queued for the next step.
+    events: Vec<Event>,
+    /// Number of engine changes (writes and ingestions) that the shard has issued since this boot.
+    written: u64,
+    /// Time of the next scheduled iteration.
+    iteration_at: Option<Duration>,
+    /// The shard does not iterate before this time, as if its thread had no CPU.
+    paused_until: Duration,
+    /// Whether the shard has iterated since store liveness was last told of progress.
+    has_progressed: bool,
+}
+
+/// An unfinished snapshot ingestion.
+struct Ingestion {
+    shard: ShardId,
+    /// Its number among the shard's engine changes.
+    number: u64,
+    files: Vec<String>,
+    /// The files that clear old data.
+    cleared: Vec<SstFile>,
+}
+
 /// The volatile state of a running store. A crash drops it.
 pub(crate) struct Node {
-    pub(crate) raftstore: RaftStore,
+    pub(crate) raftstore: ShardSet,
     pub(crate) liveness: Liveness,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
@@ -151,23 +182,18 @@ pub(crate) struct Node {
     pub(crate) services: Option<Services>,
     /// `None` unless the node runs a SQL engine.
     pub(crate) scan_processor: Option<ScanProcessor>,
-    /// Events queued for the raftstore's next step.
-    pub(crate) events: Vec<Event>,
+    shards: Vec<ShardLoop>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
     /// The newest descriptor of each range whose meta record this node still has to write.
     pub(crate) unpublished: Arc<Mutex<BTreeMap<RangeId, RangeDescriptor>>>,
     pub(crate) clock_monitor: ClockMonitor,
     /// The latest store liveness state, from which the raftstore derives its leases.
     view: Arc<SupportView>,
-    /// Number of engine changes (writes and ingestions) that the raftstore has issued since this boot.
-    written: u64,
-    /// Unfinished snapshot ingestions, as (engine change number, files to ingest, files that clear old data).
-    ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
+    ingesting: BTreeMap<SnapshotId, Ingestion>,
     /// The results of measurements that have not been reported to the raftstore yet.
     measured: VecDeque<Event>,
     pub(crate) reads: ReadPool,
-    /// Time of the next scheduled raftstore iteration. `liveness_at` and `flush_at` are the same for their work.
-    iteration_at: Option<Duration>,
+    /// Time of the next scheduled tick of store liveness, and of the next flush.
     liveness_at: Option<Duration>,
     flush_at: Option<Duration>,
 }
@@ -178,6 +204,8 @@ pub(crate) struct Host {
     pub(crate) locality: Locality,
     /// Whether the node runs the placement driver and the other system services.
     pub(crate) runs_services: bool,
+    /// The number of shards of the raftstore.
+    pub(crate) shards: u8,
     pub(crate) disk: Disk,
     pub(crate) wall: Arc<Mutex<WallClock>>,
     pub(crate) node: Option<Node>,
@@ -225,6 +253,7 @@ impl Host {
             store,
             locality,
             runs_services,
+            shards: 1,
             disk: Disk::new(),
             wall,
             node: None,
@@ -280,7 +309,7 @@ impl Host {
                 env.outputs.push(HostOutput::Count("splits replayed", 1));
             }
         }
-        let reader = Arc::new(SharedLog(Arc::clone(log)));
+        let reader: Arc<dyn LogRead> = Arc::new(SharedLog(Arc::clone(log)));
         let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
         let hands_over_locks = self.hands_over_locks;
         let mut group = GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() };
@@ -289,9 +318,12 @@ impl Host {
             (group.deleted_keys_min, group.intent_spans_max) = (1, 2);
         }
         let group = Arc::new(group);
-        let config = RaftStoreConfig { store: self.store, boot, group, gc: gc_config(seed) };
-        let (raftstore, effects) =
-            RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|error| error.to_string())?;
+        let config = RaftStoreConfig { store: self.store, boot, shards: self.shards, group, gc: gc_config(seed) };
+        let booted = RaftStore::boot(&config, engine, &reader, &log.heads(), env.time);
+        let (shards, effects): (Vec<_>, Vec<_>) = booted.map_err(|error| error.to_string())?.into_iter().unzip();
+        // The services read the settings from the system range.
+        let settings = (!self.runs_services).then(|| settings_event(seed, RangeSettings::DEFAULT));
+        let new_loop = |_| ShardLoop { events: settings.clone().into_iter().collect(), ..ShardLoop::default() };
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: env.time };
         let phase = Duration::from_millis(env.random.random_range(0..500));
         let liveness =
@@ -316,57 +348,70 @@ impl Host {
         let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);
         self.node = Some(Node {
-            raftstore,
+            shards: (0..self.shards).map(new_loop).collect(),
+            raftstore: ShardSet::new(shards),
             liveness,
             clock,
             coordinator: Coordinator::new(router.clone()),
             router,
             services: None,
             scan_processor: None,
-            // The services read the settings from the system range.
-            events: if self.runs_services { Vec::new() } else { vec![settings_event(seed, RangeSettings::DEFAULT)] },
             hashes: BTreeMap::new(),
             unpublished: Arc::default(),
             clock_monitor,
             view,
-            written: 0,
             ingesting: BTreeMap::new(),
             measured: VecDeque::new(),
             // Scripted tests, which run no services, choose their own faults.
             reads: ReadPool::new(boot_seed, self.runs_services),
-            iteration_at: None,
             liveness_at: None,
             flush_at: None,
         });
-        let peers = self.execute_effects(env, effects, Timestamp::ZERO);
-        if let Some(peers) = peers {
-            self.step_liveness(env, LivenessEvent::Peers(peers));
+        for (shard, effects) in self.shard_ids().zip(effects) {
+            if let Some(peers) = self.execute_effects(env, shard, effects, Timestamp::ZERO) {
+                self.step_liveness(env, LivenessEvent::Peers(peers));
+            }
         }
         if self.disk_headroom.is_some() {
             self.send_event(env, Event::DiskHeadroom(self.disk_headroom));
         }
-        self.schedule_iteration(env, Duration::ZERO);
+        self.wake_shards(env);
         self.step_liveness(env, LivenessEvent::Tick);
         Ok(())
     }
 
-    /// Queues an event for the raftstore and schedules an iteration. Does nothing if the store is down.
-    pub(crate) fn send_event(&mut self, env: &mut Env<'_>, event: Event) {
-        let Some(node) = &mut self.node else { return };
-        node.events.push(event);
-        let soon = Duration::from_micros(env.random.random_range(10..80));
-        self.schedule_iteration(env, soon);
+    fn shard_ids(&self) -> impl Iterator<Item = ShardId> + use<> {
+        (0..self.shards).map(ShardId)
     }
 
-    fn schedule_iteration(&mut self, env: &mut Env<'_>, after: Duration) {
+    /// Queues an event for the shards that must handle it, and schedules their iterations. Does nothing if the store is
+    /// down.
+    pub(crate) fn send_event(&mut self, env: &mut Env<'_>, event: Event) {
+        let Some(node) = &self.node else { return };
+        Arc::clone(node.raftstore.registry()).route(event, |shard, event| self.send_to_shard(env, shard, Some(event)));
+    }
+
+    /// Schedules an iteration of one shard, with or without a new event.
+    fn send_to_shard(&mut self, env: &mut Env<'_>, shard: ShardId, event: Option<Event>) {
         let Some(node) = &mut self.node else { return };
-        let mut at = env.time + after;
+        node.shards[shard.index()].events.extend(event);
+        let soon = Duration::from_micros(env.random.random_range(10..80));
+        self.schedule_iteration(env, shard, soon);
+    }
+
+    fn wake_shards(&mut self, env: &mut Env<'_>) {
+        self.shard_ids().for_each(|shard| self.schedule_iteration(env, shard, Duration::ZERO));
+    }
+
+    fn schedule_iteration(&mut self, env: &mut Env<'_>, shard: ShardId, after: Duration) {
+        let Some(state) = self.node.as_mut().map(|node| &mut node.shards[shard.index()]) else { return };
+        let mut at = (env.time + after).max(state.paused_until);
         if let Some(time) = self.iteration_time {
             at = time * u32::try_from(at.as_nanos().div_ceil(time.as_nanos())).unwrap_or(u32::MAX);
         }
-        if node.iteration_at.is_none_or(|planned| at < planned) {
-            node.iteration_at = Some(at);
-            env.schedule_at(at, Work::Iteration);
+        if state.iteration_at.is_none_or(|planned| at < planned) {
+            state.iteration_at = Some(at);
+            env.schedule_at(at, Work::Iteration(shard));
         }
     }
 
@@ -374,9 +419,9 @@ impl Host {
     pub(crate) fn work(&mut self, env: &mut Env<'_>, work: Work) -> Result<(), String> {
         let Some(node) = &mut self.node else { return Ok(()) };
         match work {
-            Work::Iteration if node.iteration_at.is_some_and(|at| at <= env.time) => {
-                node.iteration_at = None;
-                return self.iterate(env);
+            Work::Iteration(shard) if node.shards[shard.index()].iteration_at.is_some_and(|at| at <= env.time) => {
+                node.shards[shard.index()].iteration_at = None;
+                return self.iterate(env, shard);
             }
             Work::Liveness if node.liveness_at.is_some_and(|at| at <= env.time) => {
                 node.liveness_at = None;
@@ -399,13 +444,13 @@ impl Host {
             Work::Compact => self.compact(env),
             Work::Synced => return self.synced(env),
             Work::Ingest(id) => return self.ingest(env, id),
-            Work::Iteration | Work::Liveness | Work::Flush => {}
+            Work::Iteration(_) | Work::Liveness | Work::Flush => {}
         }
         Ok(())
     }
 
-    /// Runs one iteration of the raftstore's event loop and schedules the next.
-    fn iterate(&mut self, env: &mut Env<'_>) -> Result<(), String> {
+    /// Runs one iteration of a shard's event loop and schedules the next.
+    fn iterate(&mut self, env: &mut Env<'_>, shard: ShardId) -> Result<(), String> {
         let mut peers = None;
         for step in 0.. {
             if step == STEPS_MAX {
@@ -414,9 +459,10 @@ impl Host {
             let Some(node) = &mut self.node else { return Ok(()) };
             if let Some(suspended) = node.clock_monitor.check(node.clock.physical(), env.time) {
                 node.clock.suspend(suspended);
-                node.events.push(Event::Suspended(suspended));
                 env.outputs.push(HostOutput::Count(if suspended { "stores suspended" } else { "stores resumed" }, 1));
+                self.send_event(env, Event::Suspended(suspended));
             }
+            let Some(node) = &mut self.node else { return Ok(()) };
             // A store must not use a clock reading above its durable HLC upper bound (docs/design/leases.md, 1.3).
             // Raising the bound schedules another iteration.
             let Ok(hlc) = node.clock.reading() else {
@@ -424,27 +470,50 @@ impl Host {
                 return Ok(());
             };
             let now = Now { hlc, mono: env.time };
-            let events = std::mem::take(&mut node.events);
+            let events = std::mem::take(&mut node.shards[shard.index()].events);
             let effects = {
                 let cached = node.reads.cached(&self.disk.engine, self.disk.has_slow_reads);
                 let readers = Readers { cached: &cached, blocking: &self.disk.engine };
-                node.raftstore.step(events, now, readers, node.view.as_ref())
+                node.raftstore[shard].step(events, now, readers, node.view.as_ref())
             };
-            peers = self.execute_effects(env, effects, hlc).or(peers);
+            peers = self.execute_effects(env, shard, effects, hlc).or(peers);
             let Some(node) = &mut self.node else { return Ok(()) };
-            if node.events.is_empty() && !node.raftstore.has_work() {
+            if node.shards[shard.index()].events.is_empty() && !node.raftstore[shard].has_work() {
+                break;
+            }
+            // Let the other shards act between two steps of this one, before it has published its changes.
+            if self.shards > 1 && env.random.random_bool(0.5) {
+                self.send_to_shard(env, shard, None);
                 break;
             }
         }
         if let Some(peers) = peers {
             self.step_liveness(env, LivenessEvent::Peers(peers));
         }
-        self.step_liveness(env, LivenessEvent::RaftStoreProgressed);
-        let Some(node) = &self.node else { return Ok(()) };
-        let wake =
-            node.raftstore.next_wake().map_or(IDLE_INTERVAL, |at| at.saturating_sub(env.time).min(IDLE_INTERVAL));
-        self.schedule_iteration(env, wake.max(Duration::from_micros(50)));
+        let Some(node) = &mut self.node else { return Ok(()) };
+        let wake = node.raftstore[shard].next_wake().map_or(IDLE_INTERVAL, |at| at.saturating_sub(env.time));
+        node.shards[shard.index()].has_progressed = true;
+        if node.shards.iter().all(|state| state.has_progressed) {
+            node.shards.iter_mut().for_each(|state| state.has_progressed = false);
+            self.step_liveness(env, LivenessEvent::RaftStoreProgressed);
+        }
+        self.disturb_shard(env, shard);
+        self.schedule_iteration(env, shard, wake.clamp(Duration::from_micros(50), IDLE_INTERVAL));
         Ok(())
+    }
+
+    /// On a store with several shards, sometimes pauses this one, or moves one of its awake replicas to another.
+    fn disturb_shard(&mut self, env: &mut Env<'_>, shard: ShardId) {
+        let Some(node) = self.node.as_mut().filter(|_| self.shards > 1) else { return };
+        if env.random.random_bool(SHARD_PAUSE_RATE) {
+            node.shards[shard.index()].paused_until = env.time + Duration::from_millis(env.random.random_range(1..50));
+        }
+        if env.random.random_bool(HANDOVER_RATE)
+            && let Some(status) = node.raftstore[shard].status().into_iter().filter(|it| !it.asleep).choose(env.random)
+        {
+            let to = ShardId(env.random.random_range(0..self.shards));
+            self.send_event(env, Event::HandOver { range: status.descriptor.range, to });
+        }
     }
 
     /// Executes the raftstore's effects in order. Outgoing messages carry the HLC reading `sent`. Returns the new set
@@ -452,13 +521,16 @@ impl Host {
     fn execute_effects(
         &mut self,
         env: &mut Env<'_>,
+        shard: ShardId,
         effects: Vec<Effect>,
         sent: Timestamp,
     ) -> Option<BTreeSet<StoreId>> {
         let mut peers = None;
         for effect in effects {
             match effect {
-                Effect::Append { seq, ops, acks } => self.submit(env, ops, Submitter::RaftStore(seq, acks)),
+                Effect::Append { seq, ops, acks } => self.submit(env, ops, Submitter::RaftStore(shard, seq, acks)),
+                Effect::Forward(event) => self.send_event(env, *event),
+                Effect::Notify(other) => self.send_to_shard(env, other, None),
                 Effect::Peers(stores) => {
                     if let Some(node) = &mut self.node {
                         node.clock_monitor.peers = stores.len();
@@ -479,18 +551,20 @@ impl Host {
                 }
                 Effect::Quarantined { range, reason } => env.outputs.push(HostOutput::Quarantined { range, reason }),
                 Effect::Count(name, by) => env.outputs.push(HostOutput::Count(name, by)),
+                // The protections are polled every few seconds.
+                Effect::ReadProtections => {}
                 Effect::Flush => {
                     let soon = Duration::from_millis(env.random.random_range(2..40));
                     self.schedule_flush(env, soon);
                 }
-                other => self.execute_engine_effect(env, other, sent),
+                other => self.execute_engine_effect(env, shard, other, sent),
             }
         }
         peers
     }
 
     /// Executes an effect that writes or reads the engine.
-    fn execute_engine_effect(&mut self, env: &mut Env<'_>, effect: Effect, sent: Timestamp) {
+    fn execute_engine_effect(&mut self, env: &mut Env<'_>, shard: ShardId, effect: Effect, sent: Timestamp) {
         let engine = &self.disk.engine;
         let Some(node) = &mut self.node else { return };
         match effect {
@@ -508,7 +582,7 @@ impl Host {
             Effect::Write(batch) => {
                 // Writes to the in-memory engine do not fail.
                 if engine.write(&batch).is_ok() {
-                    node.written += 1;
+                    node.shards[shard.index()].written += 1;
                 }
                 if self.runs_services {
                     env.outputs.extend(versions_in(&batch, engine).into_iter().map(HostOutput::Version));
@@ -525,8 +599,9 @@ impl Host {
                 env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Snapshot(*header, frames) });
             }
             Effect::Ingest { id, files, cleared } => {
-                node.written += 1;
-                node.ingesting.insert(id, (node.written, files, cleared));
+                let written = &mut node.shards[shard.index()].written;
+                *written += 1;
+                node.ingesting.insert(id, Ingestion { shard, number: *written, files, cleared });
                 let at = env.time + Duration::from_millis(env.random.random_range(1..60));
                 env.schedule_at(at, Work::Ingest(id));
             }
@@ -559,7 +634,7 @@ impl Host {
     /// Flushes the engine and ingests a snapshot's files, as the node's I/O thread does.
     fn ingest(&mut self, env: &mut Env<'_>, id: SnapshotId) -> Result<(), String> {
         let Some(node) = &mut self.node else { return Ok(()) };
-        let Some((_, files, cleared)) = node.ingesting.remove(&id) else { return Ok(()) };
+        let Some(Ingestion { files, cleared, .. }) = node.ingesting.remove(&id) else { return Ok(()) };
         install(&self.disk.engine, id, &files, &cleared).map_err(|error| error.to_string())?;
         env.outputs.push(HostOutput::Count("snapshots ingested", 1));
         self.report_pinned_ranges(env);
@@ -579,12 +654,15 @@ impl Host {
     fn flush(&mut self, env: &mut Env<'_>) -> Result<(), String> {
         self.disk.engine.flush().map_err(|error| error.to_string())?;
         self.compact(env);
-        let Some(node) = &self.node else { return Ok(()) };
-        // The flush mark reports to the raftstore that all engine changes up to that number are durable. An unfinished
-        // ingestion already has a number but is not durable, so the mark must stay below the first one.
-        let before_first_ingestion = node.ingesting.values().map(|(number, _, _)| number - 1).min();
-        let mark = FlushMark(before_first_ingestion.unwrap_or(node.written));
-        self.send_event(env, Event::Flushed(mark));
+        for shard in self.shard_ids() {
+            let Some(node) = &self.node else { return Ok(()) };
+            // The flush mark reports to a shard that all its engine changes up to that number are durable. An
+            // unfinished ingestion already has a number but is not durable, so the mark must stay below the first one.
+            let ingestions = node.ingesting.values().filter(|ingestion| ingestion.shard == shard);
+            let before_first_ingestion = ingestions.map(|ingestion| ingestion.number - 1).min();
+            let mark = FlushMark(before_first_ingestion.unwrap_or(node.shards[shard.index()].written));
+            self.send_to_shard(env, shard, Some(Event::Flushed(mark)));
+        }
         self.report_pinned_ranges(env);
         Ok(())
     }
@@ -642,7 +720,7 @@ impl Host {
         }
         for submitter in submitters {
             match submitter {
-                Submitter::RaftStore(seq, acks) => self.persisted(env, seq, acks),
+                Submitter::RaftStore(shard, seq, acks) => self.persisted(env, shard, seq, acks),
                 Submitter::Liveness(seq) => self.step_liveness(env, LivenessEvent::Durable(seq)),
             }
         }
@@ -651,7 +729,7 @@ impl Host {
 
     /// Sends the acknowledgements for a durable append directly to the peers, then queues the event for the raftstore.
     /// The raftstore is woken only if it is waiting for the log.
-    fn persisted(&mut self, env: &mut Env<'_>, seq: AppendSeq, acks: Vec<(StoreId, PeerMessage)>) {
+    fn persisted(&mut self, env: &mut Env<'_>, shard: ShardId, seq: AppendSeq, acks: Vec<(StoreId, PeerMessage)>) {
         let Some(node) = &mut self.node else { return };
         // Every message must carry a clock reading. Without one the acknowledgements are dropped.
         if let Ok(sent) = node.clock.reading() {
@@ -661,10 +739,10 @@ impl Host {
                 packet: Packet::Range(message),
             }));
         }
-        if node.raftstore.awaits_log() {
-            return self.send_event(env, Event::Persisted(seq));
+        if node.raftstore[shard].awaits_log() {
+            return self.send_to_shard(env, shard, Some(Event::Persisted(seq)));
         }
-        node.events.push(Event::Persisted(seq));
+        node.shards[shard.index()].events.push(Event::Persisted(seq));
     }
 
     /// Passes an event to store liveness and executes the resulting effects.
@@ -675,14 +753,14 @@ impl Host {
             let Some(node) = &mut self.node else { return };
             let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
             node.liveness.set_disk_headroom(self.disk_headroom);
-            node.liveness.set_has_many_requests(node.raftstore.has_many_requests(env.time));
+            node.liveness.set_has_many_requests(node.raftstore[ShardId(0)].has_many_requests(env.time));
             for effect in node.liveness.step(event, now) {
                 match effect {
                     LivenessEffect::WriteLog(seq, ops) => self.submit(env, ops, Submitter::Liveness(seq)),
                     LivenessEffect::RaiseBound(bound) => {
                         let Some(node) = &self.node else { return };
                         node.clock.raise_bound(bound);
-                        self.schedule_iteration(env, Duration::ZERO);
+                        self.wake_shards(env);
                     }
                     LivenessEffect::Send(to, message) => self.send_liveness(env, to, message),
                     LivenessEffect::SupportWithdrawn(peer, epoch) => {

@@ -13,16 +13,19 @@ use rand_chacha::ChaCha8Rng;
 const DATACENTERS: [&str; 3] = ["east", "central", "west"];
 
 /// The settings that a seed varies, each with equally likely values. They are chosen so that stores die, and ranges
-/// split and move, within a minute.
-const SETTINGS: [(&str, &[&str]); 8] = [
+/// split, merge and move, within a minute.
+const SETTINGS: [(&str, &[&str]); 11] = [
     ("placement.balance_leaders", &["true", "true", "true", "true", "false"]),
     ("placement.balance_replicas", &["true", "true", "true", "true", "false"]),
     ("placement.dead_after", &["5s", "5s", "10s"]),
     ("placement.move_cooldown", &["0s", "10s"]),
     ("placement.snapshots_received_max", &["1", "2"]),
     ("placement.snapshots_sent_max", &["1", "4"]),
+    ("range.load_split_expiry", &["0s", "10s", "1h"]),
     ("range.load_split_threshold", &["0", "4", "4", "10"]),
-    ("range.max_size", &["64KiB", "128KiB", "256KiB", "256MiB"]),
+    ("range.max_size", &["4KiB", "8KiB", "16KiB", "16MiB"]),
+    ("range.merge_delay", &["0s", "5s", "15s"]),
+    ("range.merge_enabled", &["true", "true", "true", "false"]),
 ];
 
 /// What a cluster starts with. The initial ranges are always on the first three stores.
@@ -41,6 +44,8 @@ pub(crate) struct Setup {
     pub(crate) hands_over_locks: bool,
     /// Whether transactions condense their locks after the first two, as large ones do after many thousands.
     pub(crate) condenses_locks: bool,
+    /// The number of raftstore threads of each store. With several, replicas also move between them at random.
+    pub(crate) shards: u8,
 }
 
 impl Setup {
@@ -55,6 +60,7 @@ impl Setup {
             watch,
             hands_over_locks: true,
             condenses_locks: false,
+            shards: 1,
         }
     }
 
@@ -67,7 +73,8 @@ impl Setup {
         let settings = SETTINGS.map(|setting| draw_value(random, setting));
         let (watch, hands_over_locks) = (draw_watch_config(random), random.random_bool(0.5));
         let condenses_locks = random.random_bool(0.4);
-        Self { stores, wan, settings: Some(settings.into()), has_sql, watch, hands_over_locks, condenses_locks }
+        let shards = random.random_range(1..=4);
+        Self { stores, wan, settings: Some(settings.into()), has_sql, watch, hands_over_locks, condenses_locks, shards }
     }
 
     pub(crate) fn locality(&self, store: StoreId) -> Locality {

@@ -1,5 +1,5 @@
-//! Injects a fault after every message of every commit path: a gateway crash, a leader crash, a leadership transfer or
-//! a split.
+//! Injects a fault after every message of every commit path: a gateway crash, a leader crash, a leadership transfer,
+//! a split or a merge.
 //!
 //! In every case the transaction must be atomic, the result reported to the client must be correct, and a retry with
 //! the same request id must take effect exactly once.
@@ -49,6 +49,8 @@ enum Fault {
     Transfer(Side),
     /// A range is split at one of the two keys.
     Split(Side),
+    /// The two ranges are merged. They are split again before the next transaction.
+    Merge,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,6 +170,7 @@ impl Case {
                 self.leader = next_leader;
             }
             Fault::Split(side) => assert!(self.cluster.split(&keys[side as usize])),
+            Fault::Merge => assert!(self.cluster.merge(&keys::user(b"m"))),
         }
     }
 
@@ -175,6 +178,7 @@ impl Case {
     /// client had its response before the fault.
     fn run(&mut self, step: u64) -> bool {
         let (anchor, keys) = (self.path.anchor(step), self.path.keys(step));
+        assert!(self.fault != Fault::Merge || self.cluster.split(&keys::user(b"m")));
         self.prepare(&keys);
         if anchor != keys[0] {
             self.prepare(std::slice::from_ref(&anchor));
@@ -336,6 +340,11 @@ fn commit_is_atomic_under_split_at_anchor() {
 #[test]
 fn commit_is_atomic_under_split_at_other_key() {
     at_every_step(Fault::Split(Side::Other));
+}
+
+#[test]
+fn commit_is_atomic_under_merge() {
+    at_every_step(Fault::Merge);
 }
 
 #[test]

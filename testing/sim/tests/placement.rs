@@ -1,5 +1,5 @@
-//! The placement driver on stores in three datacenters: ranges split and balance by themselves, replicas leave a full
-//! store, and the loss of a datacenter moves exactly the leaders that what-if predicts.
+//! The placement driver on stores in three datacenters: ranges split, merge and balance by themselves, replicas leave a
+//! full store, and the loss of a datacenter moves exactly the leaders that what-if predicts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use flotilla_kv::KvError;
 use flotilla_placement::ClusterSnapshot;
 use flotilla_placement::whatif::{Loss, Outcome, predict};
-use flotilla_sim::Cluster;
-use flotilla_types::{Locality, StoreId, keys};
+use flotilla_sim::{Cluster, MessageCounts};
+use flotilla_types::{ConfTarget, KeySpan, Locality, StoreId, Write, keys};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -44,6 +44,15 @@ fn assert_even(outcome: &Outcome, ranges: u64) {
     assert!(counts.iter().all(|count| count.abs_diff(share) <= 3), "{ranges} leaders are divided {counts:?}");
 }
 
+/// `make sim-scale-out` compares 10 stores with 100.
+#[test]
+fn messages_per_operation_do_not_grow_with_the_cluster() {
+    let [small, large] = [9, 21].map(|stores| MessageCounts::measure(stores).unwrap());
+    // A put needs an append and a response for each follower, and half of the operations are puts.
+    assert!(small.per_operation > 2.0 && small.liveness_per_store_second > 0.0, "{small}");
+    assert!(large.growth_from(&small) < MessageCounts::GROWTH_MAX, "{small}, but {large}");
+}
+
 #[test]
 fn replicas_leave_a_full_store_once_others_have_room() {
     let (mut cluster, key) = (Cluster::with_driver(1, 6, Duration::from_millis(5), &[]), keys::user(b"k"));
@@ -62,10 +71,74 @@ fn replicas_leave_a_full_store_once_others_have_room() {
     assert_eq!(cluster.failures(), [""; 0]);
 }
 
+/// `MERGE_RANGES=1000` runs this at full size.
+#[test]
+fn emptied_ranges_are_merged_while_they_sleep() {
+    let wanted: u64 = std::env::var("MERGE_RANGES").map_or(24, |count| count.parse().unwrap());
+    // This seed's stores collect garbage after eight seconds. A range holds up to four of these values.
+    let settings = [("range.max_size", "4KiB"), ("range.merge_delay", "5s")];
+    let mut cluster = Cluster::with_driver(3, 6, Duration::from_millis(5), &settings);
+    let (key, value) = (|n: u64| keys::user(format!("{n:05}").as_bytes()), "x".repeat(1000));
+    let user_ranges =
+        |view: &ClusterSnapshot| view.ranges.iter().filter(|range| range.descriptor.span.start >= keys::USER).count();
+    for n in 0..4 * wanted {
+        assert_eq!(cluster.put(1 + n % 6, &key(n), &value, 60 * SECOND).unwrap().result, Ok(()));
+    }
+    let full = user_ranges(&settle(&mut cluster));
+    assert!(full as u64 >= wanted, "only {full} ranges");
+
+    let (merges, rest) = (cluster.count("driver merges"), KeySpan { start: key(1), end: key(4 * wanted) });
+    let deleted = cluster.call(1, 600 * SECOND, move |router, deadline| async move {
+        for range in router.divide_by_range(&rest, deadline).await? {
+            router.write(router.request_id()?, Write::DeleteRange { span: range, keys_max: 100 }, deadline).await?;
+        }
+        Ok(())
+    });
+    assert_eq!(deleted.unwrap().result, Ok(()));
+    // The first key stays, and may make its range too large to be merged with the empty rest.
+    let limit = cluster.now() + 120 * SECOND + wanted as u32 * SECOND;
+    while cluster.placement().is_none_or(|(_, view)| user_ranges(&view) > 2) {
+        assert!(cluster.now() < limit, "the ranges do not shrink: {:#?}", cluster.placement());
+        cluster.run_for(SECOND);
+    }
+    let view = settle(&mut cluster);
+    assert!(cluster.count("driver merges") - merges < full as u64, "a merged range was split and merged again");
+    assert_eq!(cluster.leaders().len(), view.ranges.len(), "the driver's view has no merged range");
+    let listed = cluster.call(2, 10 * SECOND, |router, deadline| async move {
+        router.ranges(&KeySpan::prefix(keys::USER), deadline).await
+    });
+    assert_eq!(listed.unwrap().result.unwrap().len(), user_ranges(&view));
+    for store in 1..=6 {
+        assert_eq!(cluster.get(store, &key(0), 10 * SECOND).unwrap().result, Ok(Some(value.clone())));
+        assert_eq!(cluster.get(store, &key(store * wanted / 2), 10 * SECOND).unwrap().result, Ok(None));
+    }
+    assert_eq!(cluster.failures(), [""; 0]);
+}
+
+#[test]
+fn manual_merge_moves_the_replicas_together() {
+    let mut cluster = Cluster::new(1, 5);
+    let (left, boundary) = (keys::user(b"a"), keys::user(b"m"));
+    assert!(cluster.split(&boundary));
+    assert_eq!(cluster.put(1, &boundary, "right", 10 * SECOND).unwrap().result, Ok(()));
+    let key = boundary.clone();
+    let merged = cluster.call(2, 120 * SECOND, move |router, deadline| async move {
+        let target = ConfTarget { voters: [3, 4, 5].map(StoreId).into_iter().collect(), learners: Default::default() };
+        router.change_replicas(&key, target, deadline).await?;
+        assert!(matches!(router.merge(&keys::USER, deadline).await, Err(KvError::Invalid { .. })));
+        router.merge(&key, deadline).await
+    });
+    let merged = merged.unwrap().result.unwrap();
+    assert!(merged.span.contains(&left) && merged.span.contains(&boundary), "{merged:?}");
+    assert_eq!(merged.conf_target().voters[..], [1, 2, 3].map(StoreId));
+    assert_eq!(cluster.get(1, &boundary, 10 * SECOND).unwrap().result, Ok(Some("right".to_owned())));
+    assert_eq!(cluster.failures(), [""; 0]);
+}
+
 #[test]
 fn leaders_of_a_lost_datacenter_go_where_what_if_predicts() {
     for (seed, lost) in [(1, "dc=east"), (2, "dc=central"), (3, "dc=west")] {
-        let mut cluster = Cluster::with_driver(seed, 9, Duration::from_millis(30), &[("range.max_size", "64KiB")]);
+        let mut cluster = Cluster::with_driver(seed, 9, Duration::from_millis(30), &[("range.max_size", "4KiB")]);
         let (key, value) = (|n: u64| keys::user(format!("{:03}", n * 37 % 120).as_bytes()), "x".repeat(1000));
         for n in 0..120 {
             assert_eq!(cluster.put(1 + n % 9, &key(n), &value, 10 * SECOND).unwrap().result, Ok(()));
@@ -104,4 +177,30 @@ fn leaders_of_a_lost_datacenter_go_where_what_if_predicts() {
         }
         assert_eq!(cluster.failures(), [""; 0]);
     }
+}
+
+#[test]
+fn the_driver_splits_meta2_and_keeps_working() {
+    let settings = [("range.max_size", "4KiB"), ("range.merge_enabled", "false")];
+    let mut cluster = Cluster::with_driver(1, 4, Duration::from_millis(5), &settings);
+    // Long keys make long addressing records.
+    let (key, value) = (|n: u64| keys::user(format!("{n:0>200}").as_bytes()), "x".repeat(1000));
+    for n in 0..40 {
+        assert_eq!(cluster.put(1, &key(n), &value, 60 * SECOND).unwrap().result, Ok(()));
+    }
+    let view = settle(&mut cluster);
+    let meta2 = view.ranges.iter().filter(|range| (keys::META2..keys::SYSTEM).contains(&range.descriptor.span.start));
+    assert!(meta2.count() > 1, "{view:#?}");
+
+    // A restart empties the node's range cache.
+    cluster.crash(4, SECOND);
+    let mut expected: Vec<_> = settle(&mut cluster).ranges.iter().map(|range| range.descriptor.span.clone()).collect();
+    expected.sort();
+    for n in (0..40).rev() {
+        assert_eq!(cluster.get(4, &key(n), 10 * SECOND).unwrap().result, Ok(Some(value.clone())));
+    }
+    let listed =
+        cluster.call(4, 10 * SECOND, |router, deadline| async move { router.ranges(&KeySpan::ALL, deadline).await });
+    assert_eq!(Vec::from_iter(listed.unwrap().result.unwrap().into_iter().map(|range| range.span)), expected);
+    assert_eq!(cluster.failures(), [""; 0]);
 }

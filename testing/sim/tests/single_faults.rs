@@ -140,7 +140,7 @@ fn corrupt_entry_quarantines_only_its_replica() {
     for n in 0..10 {
         assert_eq!(cluster.put(2, &key(), &format!("new {n}"), LONG).unwrap().result, Ok(()));
     }
-    assert!(cluster.corrupt_entry(3));
+    assert!(cluster.corrupt_entry(3, &key()));
     cluster.run_for(Duration::from_secs(8));
     assert_eq!(cluster.count("replicas quarantined"), 1, "the corruption was not detected");
     assert_eq!(cluster.put(2, &key(), "later", LONG).unwrap().result, Ok(()));

@@ -1,20 +1,21 @@
 //! Runs one seed.
 //!
 //! A run has three phases. First, clients execute random operations and transactions while faults are injected and
-//! the placement driver and an administrator split and move ranges. Second, all faults are healed and the cluster must
-//! recover. Third, the histories that the clients recorded are checked. The simulation stops at the first failure.
+//! the placement driver and an administrator split, merge and move ranges. Second, all faults are healed and the
+//! cluster must recover. Third, the histories that the clients recorded are checked. The simulation stops at the first
+//! failure.
 
 pub(crate) mod final_checks;
+mod range_changes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_check::{Operation, Outcome};
-use flotilla_types::{Isolation, Key, Keyspace, StoreId, nanoseconds};
+use flotilla_types::{Isolation, Key, StoreId, nanoseconds};
 use parking_lot::Mutex;
 use rand::Rng;
-use rand::seq::IndexedRandom;
 
 use self::final_checks::{coordination, placement, recovery, sql};
 use crate::admin::Administrator;
@@ -123,7 +124,7 @@ enum Plan {
     /// Lets the administrator act.
     Administer,
     EndFault(Fault),
-    /// Starts a random split, leadership transfer or membership change.
+    /// Starts a random split, merge, leadership transfer or membership change.
     Change,
 }
 
@@ -322,7 +323,7 @@ impl Run {
                 self.change_range();
                 // Perform the initial splits in quick succession, so that transactions span several ranges from the
                 // start.
-                let max_pause_ms = if self.split_keys.is_empty() { 4000 } else { 501 };
+                let max_pause_ms = if self.split_keys.is_empty() { 3000 } else { 501 };
                 let pause = Duration::from_millis(self.world.random.random_range(500..max_pause_ms));
                 self.plan(pause, Plan::Change);
             }
@@ -527,79 +528,6 @@ impl Run {
         }
     }
 
-    /// Starts a random split, leadership transfer or membership change, as an administrator would.
-    fn change_range(&mut self) {
-        let up = self.world.up();
-        let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else { return };
-        let drawn = key(self.world.random.random_range(0..KEYS));
-        let use_txn_key = self.world.random.random_bool(0.5);
-        let split_keys = transactions::split_keys();
-        let first = self.split_keys.pop();
-        let kind = if first.is_some() { 0 } else { self.world.random.random_range(0..3) };
-        let at = if let Some(split_key) = first {
-            split_key
-        } else if self.world.random.random_bool(0.25)
-            && let Some(coordination_key) = self.coordination.draw_key(&mut self.world.random)
-        {
-            self.world.trace.count("range changes in the coordination keyspace");
-            coordination_key
-        } else if kind != 0
-            && let Some(sql_key) = self.draw_sql_range()
-        {
-            sql_key
-        } else if use_txn_key {
-            split_keys[self.world.random.random_range(0..split_keys.len())].clone()
-        } else {
-            drawn
-        };
-        let Some(services) = self.world.services(gateway) else { return };
-        let (router, ids) = (services.router.clone(), Arc::clone(&services.ids));
-        let deadline = self.world.now() + Duration::from_secs(20);
-        let members = self.world.hosts.values().filter(|host| host.fenced.is_none() && !host.is_removed);
-        let all: Vec<_> = members.map(|host| host.store).collect();
-        let changes = Arc::clone(&self.world.changes);
-        match kind {
-            0 => {
-                self.world.executor.spawn(gateway, async move {
-                    let split = async { router.split(&at, ids.next(&router, deadline).await?, deadline).await };
-                    let done = split.await.map(drop).map_err(|error| error.to_string());
-                    changes.lock().push((["splits", "splits failed"], format!("split at {at}"), done));
-                });
-            }
-            1 => {
-                let to = all[self.world.random.random_range(0..all.len())];
-                self.world.executor.spawn(gateway, async move {
-                    let done = router.transfer(&at, to, deadline).await.map_err(|error| error.to_string());
-                    changes.lock().push((["transfers", "transfers failed"], format!("transfer {at} to {to}"), done));
-                });
-            }
-            _ => {
-                let mut voters = all;
-                while voters.len() > 3 {
-                    voters.remove(self.world.random.random_range(0..voters.len()));
-                }
-                let target =
-                    flotilla_types::ConfTarget { voters: voters.into_iter().collect(), learners: Default::default() };
-                self.world.executor.spawn(gateway, async move {
-                    let description = format!("move {at} to {:?}", target.voters);
-                    let done = router.change_replicas(&at, target, deadline).await;
-                    let done = done.map(drop).map_err(|error| error.to_string());
-                    changes.lock().push((["membership changes", "membership changes failed"], description, done));
-                });
-            }
-        }
-    }
-
-    /// Sometimes returns the first key of a random range of the SQL keyspace. The SQL workload does its own splits.
-    fn draw_sql_range(&mut self) -> Option<Key> {
-        if self.sql.is_none() || self.world.random.random_bool(0.4) {
-            return None;
-        }
-        let starts = recovery::ranges(&self.world).into_values().map(|range| range.span.start);
-        let starts: Vec<_> = starts.filter(|start| start.keyspace() == Keyspace::Sql).collect();
-        starts.choose(&mut self.world.random).cloned()
-    }
-
     /// Ends the workload by isolating a gateway while one of its SQL sessions commits, until that session gives up.
     /// The random faults rarely leave the outcome of a commit unknown.
     fn isolate_committing_gateway(&mut self) {
@@ -683,8 +611,8 @@ impl Run {
     }
 
     /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, the
-    /// workloads end cleanly, no locks remain, placement settles, watched ranges sleep, replicas are identical, and
-    /// the meta records are correct.
+    /// workloads end cleanly, no locks remain, placement settles, watched ranges sleep, merges end, replicas are
+    /// identical, and the meta records are correct.
     fn verify(&mut self) {
         self.world.heal();
         self.fail_orphaned_operations();
@@ -698,6 +626,7 @@ impl Run {
         // The retries of a transaction whose outcome stays unknown would keep its ranges awake.
         self.plans.retain(|_, plan| *plan != Plan::Resolve);
         coordination::watched_ranges_sleep(self);
+        recovery::merges_end(self);
         recovery::replicas_equal(self);
         recovery::records_cover_all(self);
     }

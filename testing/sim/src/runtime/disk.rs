@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_range::event::AppendSeq;
+use flotilla_range::event::{AppendSeq, ShardId};
 use flotilla_range::liveness::LogWriteSeq;
 use flotilla_range::message::PeerMessage;
 use flotilla_storage::log::memory::MemoryLog;
@@ -22,8 +22,8 @@ use rand_chacha::ChaCha8Rng;
 /// The component to notify when a log write is durable.
 #[derive(Debug)]
 pub(crate) enum Submitter {
-    /// The raftstore, with the acknowledgements that the log writer sends to peers after the fsync.
-    RaftStore(AppendSeq, Vec<(StoreId, PeerMessage)>),
+    /// A shard of the raftstore, with the acknowledgements that the log writer sends to peers after the fsync.
+    RaftStore(ShardId, AppendSeq, Vec<(StoreId, PeerMessage)>),
     Liveness(LogWriteSeq),
 }
 
@@ -134,9 +134,10 @@ impl Disk {
         }
     }
 
-    /// Corrupts the last log entry of one range and returns that range, or `None` if no range has an entry.
-    pub(crate) fn corrupt_entry(&self) -> Option<RangeId> {
-        let heads = self.log.heads();
+    /// Corrupts the last log entry of the range `only`, or of any. Returns that range, or `None` if it has no entry.
+    pub(crate) fn corrupt_entry(&self, only: Option<RangeId>) -> Option<RangeId> {
+        let mut heads = self.log.heads();
+        heads.retain(|(range, _)| only.is_none_or(|only| only == *range));
         let corrupted = heads.iter().rev().find(|(range, head)| self.log.damage(*range, head.last.index));
         corrupted.map(|(range, _)| *range)
     }

@@ -41,6 +41,22 @@ impl Packet {
     }
 }
 
+/// The numbers of messages that stores have sent to other stores.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    /// Messages of store liveness, and pings with their responses.
+    pub(crate) liveness: u64,
+    pub(crate) other: u64,
+}
+
+impl Traffic {
+    pub(crate) fn add(&mut self, from: StoreId, to: StoreId, is_liveness: bool, messages: u64) {
+        if from != to {
+            *(if is_liveness { &mut self.liveness } else { &mut self.other }) += messages;
+        }
+    }
+}
+
 /// The network's decision about one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delivery {

@@ -18,7 +18,7 @@ use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::nodes::{DriverProgress, Memberships, Nodes, Remaining, register_jobs};
 use flotilla_system::placement::{Host, PlacementHandle, Runner};
 use flotilla_system::settings;
-use flotilla_types::{Locality, RangeDescriptor, RangeSettings, ReportCursor, StoreId, StoreReport, Term};
+use flotilla_types::{Locality, RangeDescriptor, ReportCursor, StoreId, StoreReport, Term};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
 
@@ -27,8 +27,6 @@ use crate::runtime::control::Call;
 use crate::runtime::transport::TaskOutput;
 use crate::sql::new_engine;
 
-/// Stores apply `range.max_size` divided by this. The workloads write too little to reach the setting's minimum.
-const SIZE_DIVISOR: u64 = 16;
 /// Interval between reads of the settings and the memberships.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,9 +83,7 @@ impl Services {
             if let Ok(read) = settings::read(&self.router, self.deadline()).await
                 && applied.replace(read.range()) != applied
             {
-                let range = read.range();
-                let settings = RangeSettings { range_max_bytes: range.range_max_bytes / SIZE_DIVISOR, ..range };
-                self.peers.outbox.push(TaskOutput::Settings { gateway: self.peers.store, settings });
+                self.peers.outbox.push(TaskOutput::Settings { gateway: self.peers.store, settings: read.range() });
             }
             self.router.clock().sleep(POLL_INTERVAL).await;
         }

@@ -65,6 +65,10 @@ impl World {
     }
 
     pub(super) fn send_control(&mut self, from: StoreId, to: StoreId, message: Message) {
+        // A response does not say to which kind of call it belongs, so it is counted with its call.
+        if let Message::Call(call) = &message {
+            self.traffic.add(from, to, matches!(call, Call::Ping(_)), 2);
+        }
         match self.delivery(from, to, false) {
             Delivery::Arrives(delay, _) => self.schedule(delay, SimEvent::Control { from, to, message }),
             Delivery::Lost => self.trace.count("control messages lost"),
@@ -139,6 +143,7 @@ impl World {
         self.note(&format!("driver on {driver}: {range}{}", notice.message));
         let (kind, reason) = match notice.kind {
             NoticeKind::Split(reason) => ("driver splits", Some(reason)),
+            NoticeKind::Merged => ("driver merges", Some(Reason::Merge)),
             NoticeKind::ReplicasChanged(reason) => ("driver replica changes", Some(reason)),
             NoticeKind::LeaderTransferred(reason) => ("driver leader transfers", Some(reason)),
             NoticeKind::SuccessorsChanged => ("driver successor changes", None),

@@ -44,7 +44,7 @@ use crate::checks::versions::Versions;
 use crate::node::{Env, Host, HostOutput, Node, Work, settings_event};
 use crate::runtime::control::Message;
 use crate::runtime::executor::Executor;
-use crate::runtime::network::{CallId, Delivery, Network, Packet};
+use crate::runtime::network::{CallId, Delivery, Network, Packet, Traffic};
 use crate::runtime::time::Time;
 use crate::runtime::transport::{Outbox, TaskOutput};
 use crate::services::Directory;
@@ -134,6 +134,7 @@ pub(crate) struct World {
     has_driver: bool,
     watch: WatchConfig,
     hands_over_locks: bool,
+    shards: u8,
     condenses_locks: bool,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
@@ -147,6 +148,7 @@ pub(crate) struct World {
     due: Vec<u64>,
     /// Number of messages delivered so far, excluding liveness messages.
     pub(crate) arrived: u64,
+    pub(crate) traffic: Traffic,
 }
 
 impl World {
@@ -177,6 +179,7 @@ impl World {
             has_driver: setup.settings.is_some(),
             watch: setup.watch,
             hands_over_locks: setup.hands_over_locks,
+            shards: setup.shards,
             condenses_locks: setup.condenses_locks,
             driver_term: None,
             queue: BTreeMap::new(),
@@ -184,6 +187,7 @@ impl World {
             in_flight: BTreeMap::new(),
             due: Vec::new(),
             arrived: 0,
+            traffic: Traffic::default(),
         };
         let records = initial_records(setup.settings.as_deref().unwrap_or_default(), 0, BOOTSTRAP_STORES[0].into());
         for store in (1..=setup.stores).map(StoreId) {
@@ -199,7 +203,7 @@ impl World {
         self.outbox.add_store(store);
         let mut host = Host::new(store, locality, self.has_driver);
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
-        host.condenses_locks = self.condenses_locks;
+        (host.condenses_locks, host.shards) = (self.condenses_locks, self.shards);
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);
             for (key, value) in records {
@@ -317,7 +321,7 @@ impl World {
         if let Some(Err(message)) = self.with(store, |host, env| host.work(env, work)) {
             self.fail(format!("{store}: {message}"));
         }
-        if work == Work::Iteration {
+        if matches!(work, Work::Iteration(_)) {
             self.check_invariants(store);
         }
     }
@@ -364,6 +368,7 @@ impl World {
     }
 
     fn send(&mut self, from: StoreId, to: StoreId, sent: Timestamp, packet: Packet) {
+        self.traffic.add(from, to, matches!(packet, Packet::Liveness(_)), 1);
         match self.delivery(from, to, packet.may_duplicate()) {
             Delivery::Arrives(delay, duplicate) => {
                 if let Some(delay) = duplicate {

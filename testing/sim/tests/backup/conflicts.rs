@@ -14,6 +14,7 @@ use super::storage::{Fault, Operation, URL};
 fn ranges_are_exported_concurrently_and_do_not_block_writes() {
     let sim = &mut BackupCluster::new(1);
     (1..6).for_each(|range| sim.split_at(&format!("data/0{range}")).unwrap());
+    (0..6).for_each(|range| sim.lead(&format!("data/0{range}"), 1));
     sim.fill(60, 0);
     let expected = sim.content(DATA);
     sim.storage.inject_after(Operation::Put, 0, Fault::Block);
@@ -22,7 +23,7 @@ fn ranges_are_exported_concurrently_and_do_not_block_writes() {
     sim.fill(60, 1);
     sim.split_at("data/055").unwrap();
     sim.advance(SECOND);
-    assert_eq!(sim.storage.blocked(), 4, "the default of backup.concurrency");
+    assert_eq!(sim.storage.blocked(), 4, "the default of backup.concurrency, on the one leader");
 
     sim.storage.heal();
     sim.succeed(job);

@@ -9,7 +9,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_backup::{BackupConfig, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreTarget};
+use flotilla_backup::{BackupConfig, BackupLocation, BackupServices, Backups, Manifest, PrefixRewrite, RestoreTarget};
 use flotilla_kv::{KvError, ScanRequest, TxnConfig, WatchConfig};
 use flotilla_sim::{Cluster, Recorder};
 use flotilla_sql_lite::{ConnectOptions, Engine, SqlError};
@@ -18,6 +18,7 @@ use flotilla_system::jobs::{Control, Job, JobId, JobRunner, JobState, Jobs, Runn
 use flotilla_system::{RangeIds, SystemError};
 use flotilla_types::{ClusterId, ConditionalOp, ConditionalTxn, KeySpan, StoreId, Timestamp};
 
+use super::peers::TaskNetwork;
 use super::storage::{Fault, MemoryStorage, Operation, URL, is_data};
 pub(super) use crate::coordination::harness::{GATEWAY, HOUR, OTHER_GATEWAY, SECOND, Scenario, bytes, key, name};
 
@@ -68,19 +69,32 @@ pub(crate) struct BackupNode {
     pub(crate) jobs: Jobs,
     pub(super) events: EventLog,
     pub(super) engine: Engine,
+    network: TaskNetwork,
     store: u64,
 }
 
 impl BackupNode {
     /// Creates the services of a store that runs `engine`. `cluster_id` distinguishes the clusters of one test.
-    pub(crate) fn new(cluster: &Cluster, cluster_id: u64, store: u64, engine: Engine, storage: &MemoryStorage) -> Self {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        cluster_id: u64,
+        store: u64,
+        engine: Engine,
+        storage: &MemoryStorage,
+        network: TaskNetwork,
+    ) -> Self {
         let router = cluster.router(store).unwrap();
         let (events, _) = EventLog::new(router.clone(), StoreId(store).into());
         let jobs = Jobs::new(router.clone(), events.clone());
         let id: ClusterId = format!("{cluster_id:032x}").parse().unwrap();
-        let (storage, sql) = (storage.provider(store, router.clock()), engine.restore_catalog());
-        let backups = Backups::new(router, jobs.clone(), events.clone(), id, storage, sql, CONFIG);
-        Self { backups, jobs, events, engine, store }
+        let services = BackupServices {
+            storage: storage.provider(store, router.clock()),
+            peers: network.peers(store),
+            sql: engine.restore_catalog(),
+            placement: cluster.placement_handle(store),
+        };
+        let backups = Backups::new(router, jobs.clone(), events.clone(), id, services, CONFIG);
+        Self { backups, jobs, events, engine, network, store }
     }
 
     pub(super) fn runner(&self, config: RunnerConfig) -> JobRunner {
@@ -89,9 +103,14 @@ impl BackupNode {
         runner
     }
 
-    /// Runs jobs and the scheduler until the store crashes.
+    /// Runs jobs, the tasks of other nodes and the scheduler until the store crashes.
     pub(crate) fn start(&self, cluster: &mut Cluster) {
         let (runner, backups) = (self.runner(RUNNER), self.backups.clone());
+        let server = self.network.server(self.store, self.backups.clone());
+        cluster.start(self.store, HOUR, |_, _| async move {
+            server.await;
+            Ok(())
+        });
         cluster.start(self.store, HOUR, |_, _| async move {
             futures::future::select(Box::pin(runner.run()), Box::pin(backups.run_scheduler())).await;
             Ok(())
@@ -104,6 +123,7 @@ pub(super) struct BackupCluster {
     pub(super) storage: MemoryStorage,
     /// What the requests of this harness name.
     pub(super) location: BackupLocation,
+    network: TaskNetwork,
     seed: u64,
     /// The stores that have started their services since their last crash.
     nodes: BTreeMap<u64, BackupNode>,
@@ -133,8 +153,13 @@ impl BackupCluster {
 
     pub(super) fn build(seed: u64, txn: TxnConfig, storage: MemoryStorage) -> Self {
         let watch = WatchConfig { batch_bytes: CONFIG.file_bytes, ..WatchConfig::default() };
-        let scenario = Scenario::on(Cluster::with_coordination(seed, OTHER_GATEWAY, txn, watch));
-        let mut sim = Self { scenario, storage, location: URL.into(), seed, nodes: BTreeMap::new(), copies: 0 };
+        Self::on(Cluster::with_coordination(seed, OTHER_GATEWAY, txn, watch), seed, storage)
+    }
+
+    /// Starts the services on `cluster`, which must have five stores.
+    pub(super) fn on(cluster: Cluster, seed: u64, storage: MemoryStorage) -> Self {
+        let (scenario, network, nodes) = (Scenario::on(cluster), TaskNetwork::default(), BTreeMap::new());
+        let mut sim = Self { scenario, storage, location: URL.into(), network, seed, nodes, copies: 0 };
         sim.start_services();
         sim
     }
@@ -145,7 +170,7 @@ impl BackupCluster {
                 continue;
             }
             let Some(engine) = self.start_sql(store) else { continue };
-            let node = BackupNode::new(self, self.seed, store, engine, &self.storage);
+            let node = BackupNode::new(self, self.seed, store, engine, &self.storage, self.network.clone());
             if store < GATEWAY {
                 node.start(self);
             }
@@ -198,6 +223,25 @@ impl BackupCluster {
         let (router, deadline) = (self.router(), self.now() + 5 * SECOND);
         let right = self.run(RangeIds::default().next(&router, deadline))?;
         self.run(router.split(&key(name), right, deadline)).map(drop)
+    }
+
+    /// Merges the range that contains the key `name` with its left neighbour.
+    pub(super) fn merge_at(&mut self, name: &str) -> Result<(), KvError> {
+        let (router, deadline) = (self.router(), self.now() + 10 * SECOND);
+        let boundary = self.run(router.owner(&key(name), deadline))?.span.start;
+        self.run(router.merge(&boundary, deadline)).map(drop)
+    }
+
+    /// Makes `store` the leader of the range that contains the key `name`.
+    pub(super) fn lead(&mut self, name: &str, store: u64) {
+        self.wait_until(|sim| {
+            let (router, deadline, key) = (sim.router(), sim.deadline(), key(name));
+            if sim.leader(&key) != Some(store) {
+                // A transfer that fails is repeated.
+                let _ = sim.run(router.transfer(&key, StoreId(store), deadline));
+            }
+            sim.leader(&key) == Some(store)
+        });
     }
 
     /// Returns the owners of all protected timestamps.

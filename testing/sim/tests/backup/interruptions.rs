@@ -204,6 +204,21 @@ fn restore_can_be_cancelled_until_it_publishes() {
 }
 
 #[test]
+fn restore_splits_again_if_its_destination_was_merged_before_it_went_offline() {
+    let (mut cluster, content) = BackupCluster::with_backup(20);
+    let sim = &mut cluster;
+    let mut owner = SuspendedOwner::after(sim, 0, |sim| sim.start_restore(copy_to("new/"), None));
+    while !owner.job(sim).checkpoint.unwrap_or_default().to_string().contains("TakingOffline") {
+        owner.step(sim);
+    }
+    sim.merge_at("new/").unwrap();
+    let job = owner.job;
+    sim.within(20 * SECOND, owner.runner);
+    sim.succeed(job);
+    assert_eq!(sim.content("new/"), content);
+}
+
+#[test]
 fn former_owner_of_a_rollback_deletes_no_write_of_a_client() {
     let (mut cluster, _) = BackupCluster::with_backup(400);
     let sim = &mut cluster;

@@ -3,11 +3,13 @@
 mod conflicts;
 mod contents;
 mod damage;
+mod distribution;
 mod encryption;
 pub(crate) mod harness;
 mod history;
 mod identity;
 mod interruptions;
+pub(crate) mod peers;
 mod random;
 mod recovery;
 mod repairs;

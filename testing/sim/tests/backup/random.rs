@@ -66,6 +66,7 @@ fn inject_fault(sim: &mut BackupCluster, random: &mut ChaCha8Rng, job: JobId, pr
         7 => drop(sim.transfer(&key(&name), store)),
         8 => drop([Control::Pause, Control::Resume].map(|control| sim.control(job, control))),
         9..13 => sim.heal(),
+        13 | 14 => drop(sim.merge_at(&name)),
         _ => {}
     }
 }

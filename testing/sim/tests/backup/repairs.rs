@@ -298,3 +298,21 @@ fn subscriber_continues_after_lost_messages() {
     let offset = sim.pull_messages("t")[0].offset;
     sim.execute(&[Action::Acknowledge(name("t"), name("reader"), offset..offset + 1)]).unwrap();
 }
+
+#[test]
+fn a_lost_part_of_meta2_is_rebuilt() {
+    with_stack(|| {
+        let sim = &mut BackupCluster::new(1);
+        sim.write(&["d/a", "d/m", "d/x"], "value");
+        ["d/f", "d/p"].into_iter().for_each(|at| sim.split_at(at).unwrap());
+        let start = keys::meta_record(&keys::USER, &key("d/g")).unwrap();
+        sim.stop_replicating(&[KeySpan { start, end: keys::SYSTEM }]);
+        // The records of this split are lost.
+        sim.split_at("d/t").unwrap();
+        sim.lose_quorum()(sim);
+        assert_eq!(Vec::from_iter(sim.content("d/").into_keys()), ["a", "m", "x"]);
+        let listed = sim.ok(sim.router().ranges(&span("d/"), sim.deadline()));
+        let starts = listed.into_iter().skip(1).map(|range| range.span.start);
+        assert_eq!(Vec::from_iter(starts), ["d/f", "d/p", "d/t"].map(key));
+    });
+}

@@ -55,7 +55,8 @@ struct Bucket {
     rule: Option<FaultRule>,
     /// Dropping a sender lets its request continue.
     blocked: Vec<oneshot::Sender<()>>,
-    executed: Vec<(Operation, String)>,
+    /// The requests that took effect, each with its store.
+    executed: Vec<(Operation, String, u64)>,
 }
 
 /// The test's handle to the files. Clones share them.
@@ -137,7 +138,16 @@ impl MemoryStorage {
 
     /// Returns how often `operation` has been executed on a data file.
     pub(super) fn data_requests(&self, operation: Operation) -> usize {
-        self.bucket().executed.iter().filter(|(other, path)| *other == operation && is_data(path)).count()
+        self.bucket().executed.iter().filter(|(other, path, _)| *other == operation && is_data(path)).count()
+    }
+
+    /// Returns how many bytes of the existing data files each of the stores 1 to 3 has transferred with `operation`.
+    pub(super) fn data_bytes_by_store(&self, operation: Operation) -> [usize; 3] {
+        let bucket = self.bucket();
+        [1, 2, 3].map(|store| {
+            let own = bucket.executed.iter().filter(|it| it.0 == operation && is_data(&it.1) && it.2 == store);
+            own.filter_map(|(_, path, _)| bucket.files.get(path)).map(Bytes::len).sum()
+        })
     }
 }
 
@@ -170,7 +180,7 @@ impl Connection {
                 Some(Fault::LoseResponse) | None => {}
             }
             let mut bucket = self.storage.bucket();
-            bucket.executed.push((operation, path.to_owned()));
+            bucket.executed.push((operation, path.to_owned(), self.store));
             let Bucket { files, local_files, .. } = &mut *bucket;
             let response = execute(local_files.get_mut(&self.store).unwrap_or(files));
             if fault == Some(Fault::LoseResponse) { Err(timeout()) } else { Ok(response) }

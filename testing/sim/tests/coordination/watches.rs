@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use flotilla_kv::{
-    KvError, ScanRequest, TxnOptions, Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent, WatchRequest, WatchStats,
+    ChangeScan, KvError, ScanRequest, TxnOptions, Watch, WatchBatch, WatchConfig, WatchCursor, WatchEvent,
+    WatchRequest, WatchStats,
 };
 use flotilla_sim::{IS_SPILL_DISK_FULL, with_stack};
 use flotilla_types::{Change, Key, KeySpan, Timestamp, Write};
@@ -208,6 +209,26 @@ fn a_watch_survives_splits() {
 }
 
 #[test]
+fn a_watch_survives_a_merge() {
+    assert_survives(|sim| assert!(sim.merge(&key("m"))));
+}
+
+#[test]
+fn a_watch_survives_a_merge_and_a_split_at_the_same_key() {
+    assert_survives(|sim| assert!(sim.merge(&key("m")) && sim.split(&key("m"))));
+}
+
+#[test]
+fn a_late_watch_finds_the_changes_that_only_the_right_range_had_before_a_merge() {
+    let sim = &mut Scenario::new();
+    let after = WatchCursor::after(sim.write(&["a"], "before the watch"));
+    let expected = write(sim, &["x"], "right");
+    assert!(sim.merge(&key("m")));
+    let mut watch = open(sim, request(Some(after)));
+    assert_eq!(versions(sim, &mut watch), expected);
+}
+
+#[test]
 fn a_watch_survives_a_leader_transfer() {
     assert_survives(|sim| assert!(sim.transfer(&key("a"), 2)));
 }
@@ -293,9 +314,9 @@ fn a_transaction_far_above_the_memory_for_watches_is_read_about_once() {
     assert!(reads < 15_000, "{reads} reads");
 }
 
-/// Lets a watch catch up on `count` keys in transactions of ten, and returns the number of engine reads that it takes.
-/// Consecutive keys are `step` apart, which must be coprime to `count`.
-fn reads_of_a_backlog(count: usize, step: usize, value: &str, is_disk_full: bool) -> u64 {
+/// Lets a watch catch up on `count` keys in transactions of ten, and returns its engine reads as a multiple of those of
+/// one scan of the span. Consecutive keys are `step` apart, which must be coprime to `count`.
+fn scans_of_a_backlog(count: usize, step: usize, value: &str, is_disk_full: bool) -> f64 {
     with_stack(|| {
         IS_SPILL_DISK_FULL.set(is_disk_full);
         let config = WatchConfig { memory_max: 64 << 10, batch_bytes: 2 << 10, ..WatchConfig::default() };
@@ -310,30 +331,32 @@ fn reads_of_a_backlog(count: usize, step: usize, value: &str, is_disk_full: bool
         // The SQL engine has the node's temporary file.
         sim.start_sql(GATEWAY).unwrap();
         sim.run_for(SECOND);
-        let reads = sim.engine_reads();
+        let (before, after, span) = (sim.engine_reads(), watch.cursor().resolved(), request(None).span);
         assert_eq!(versions(sim, &mut watch), expected);
-        sim.engine_reads() - reads
+        let (caught_up, router, mut scan) = (sim.engine_reads(), sim.router(), ChangeScan::new(span.clone()));
+        while *scan.position() < span.end {
+            sim.ok(scan.next_page(&router, after, watch.cursor().resolved()));
+        }
+        (caught_up - before) as f64 / (sim.engine_reads() - caught_up) as f64
     })
 }
 
 #[test]
-fn a_long_backlog_is_read_a_few_times_in_any_key_order() {
+fn a_long_backlog_is_scanned_once_in_any_key_order() {
     // Each of more than 30 passes would otherwise step over all keys.
-    let [appended, random] = [1, 617].map(|step| reads_of_a_backlog(1500, step, "v", false));
-    assert!(appended < 30_000 && random < 30_000, "{appended} and {random} reads");
-    let of_a_third = reads_of_a_backlog(500, 617, "v", false);
-    assert!(random < 4 * of_a_third, "{random} reads, but {of_a_third} for a third of the changes");
+    let [appended, random] = [1, 617].map(|step| scans_of_a_backlog(1500, step, "v", false));
+    assert!(appended < 1.3 && random < 1.3, "{appended} and {random} scans");
 }
 
 #[test]
 fn a_sorted_backlog_may_have_changes_that_exceed_the_memory_of_a_pass() {
-    reads_of_a_backlog(50, 617, &"v".repeat(10_000), false);
+    scans_of_a_backlog(50, 617, &"v".repeat(10_000), false);
 }
 
 #[test]
 fn a_watch_that_cannot_spill_catches_up_in_passes() {
-    let reads = reads_of_a_backlog(1500, 617, "v", true);
-    assert!(reads > 30_000, "only {reads} reads, so the backlog was sorted without a disk");
+    let scans = scans_of_a_backlog(1500, 617, "v", true);
+    assert!(scans > 5.0, "only {scans} scans, so the backlog was sorted without a disk");
 }
 
 #[test]

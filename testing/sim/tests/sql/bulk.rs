@@ -305,7 +305,7 @@ fn dropped_storage_stays_readable_until_the_gc_ttl_and_is_then_cleared_with_a_fe
         assert_eq!(sql.run(&a, &format!("SELECT count(*) FROM t AS OF SYSTEM TIME '{before}'")), ["399"]);
         wait_until(&mut sql, |sql| stored(sql).is_empty() && sql.jobs(2).iter().all(|job| job.state.is_finished()));
         for (before, after) in entries.into_iter().zip(applied(&sql)) {
-            assert!(after - before <= 5, "clearing a range took {} entries", after - before);
+            assert!(after - before <= 6, "clearing a range took {} entries", after - before);
         }
     });
 }

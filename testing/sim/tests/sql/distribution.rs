@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::RangeId;
+use flotilla_types::{RangeId, keys};
 
 use super::harness::{Recorder, SqlCluster, with_stack};
 
@@ -20,6 +20,76 @@ fn show_ranges_names_the_leaseholders_of_ranges_that_the_node_has_never_used() {
         for row in shown {
             assert_eq!(row[4], leaders[&RangeId(row[0].parse().unwrap())].to_string(), "{row:?}");
         }
+    });
+}
+
+/// Returns a cluster whose driver merges ranges as soon as it may.
+fn merging_cluster(seed: u64) -> SqlCluster {
+    SqlCluster::with_driver(seed, &[("range.merge_delay", "0s"), ("sql.auto_analyze", "false")])
+}
+
+/// Runs until the cluster has `count` ranges.
+#[track_caller]
+fn wait_for_ranges(sql: &mut SqlCluster, count: usize) {
+    let limit = sql.cluster.now() + Duration::from_secs(120);
+    while sql.cluster.placement().is_none_or(|(status, view)| !status.settled || view.ranges.len() != count) {
+        assert!(sql.cluster.now() < limit, "expected {count} ranges: {:#?}", sql.cluster.placement());
+        sql.cluster.run_for(Duration::from_secs(1));
+    }
+}
+
+#[test]
+fn dropped_and_truncated_tables_leave_no_ranges_behind() {
+    with_stack(|| {
+        let mut sql = merging_cluster(1);
+        let (a, initial) = (sql.connect(1), keys::INITIAL_BOUNDARIES.len() - 1);
+        sql.run(&a, "CREATE TABLE kept (k int PRIMARY KEY)");
+        sql.run(&a, "ALTER TABLE kept SPLIT AT VALUES (5)");
+        for round in 0..10 {
+            sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int UNIQUE); INSERT INTO t VALUES (15, 15)");
+            sql.run(&a, "ALTER TABLE t SPLIT AT VALUES (10), (20)");
+            sql.run(&a, "ALTER INDEX t_v_key SPLIT AT VALUES (10)");
+            if round == 0 {
+                sql.run(&a, "TRUNCATE t");
+                wait_for_ranges(&mut sql, initial + 1);
+            }
+            sql.run(&a, "DROP TABLE t");
+        }
+        sql.run(&a, "BEGIN; CREATE TABLE t (k int PRIMARY KEY); ALTER TABLE t SPLIT AT VALUES (1); ROLLBACK");
+        sql.run(&a, "CREATE SCHEMA s; CREATE TABLE s.t (k int PRIMARY KEY); ALTER TABLE s.t SPLIT AT VALUES (1)");
+        sql.run(&a, "CREATE INDEX i ON kept (k DESC)");
+        sql.run(&a, "ALTER INDEX i SPLIT AT VALUES (1)");
+        sql.run(&a, "DROP INDEX i; DROP SCHEMA s CASCADE");
+        wait_for_ranges(&mut sql, initial + 1);
+        assert_eq!(sql.run(&a, "SHOW RANGES FROM TABLE kept").len(), 2);
+        assert_eq!(sql.cluster.failures(), [""; 0]);
+    });
+}
+
+#[test]
+fn manual_splits_last_until_they_expire_or_are_ended() {
+    with_stack(|| {
+        let mut sql = merging_cluster(2);
+        let (a, initial) = (sql.connect(1), keys::INITIAL_BOUNDARIES.len() - 1);
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t VALUES (5), (15), (25), (35), (45)");
+        sql.run(&a, "ALTER TABLE t SPLIT AT VALUES (10), (20)");
+        sql.run(&a, "ALTER TABLE t SPLIT AT VALUES (20), (30), (40) WITH EXPIRATION '15 seconds'");
+        sql.run(&a, "ALTER TABLE t SPLIT AT VALUES (40)");
+        assert_eq!(sql.error(&a, "ALTER TABLE t SPLIT AT VALUES (50) WITH EXPIRATION '2001-01-01'"), "22023");
+        sql.cluster.run_for(Duration::from_secs(10));
+        let shown = sql.try_run(&a, "SHOW RANGES FROM TABLE t").unwrap().rows();
+        let is_permanent: Vec<_> = shown.iter().map(|row| row[5] == "infinity").collect();
+        assert_eq!(is_permanent, [false, true, true, false, true], "a split is extended, but never shortened");
+
+        wait_for_ranges(&mut sql, initial + 3);
+        sql.run(&a, "ALTER TABLE t UNSPLIT AT VALUES (20)");
+        wait_for_ranges(&mut sql, initial + 2);
+        let shown = sql.try_run(&a, "SHOW RANGES FROM TABLE t").unwrap().rows();
+        assert_eq!((&*shown[1][1], &*shown[2][1]), ("/10", "/40"));
+        sql.run(&a, "ALTER TABLE t UNSPLIT ALL");
+        wait_for_ranges(&mut sql, initial);
+        assert_eq!(sql.run(&a, "SELECT sum(k) FROM t"), ["125"]);
+        assert_eq!(sql.cluster.failures(), [""; 0]);
     });
 }
 

@@ -44,6 +44,13 @@ impl SqlCluster {
         sql
     }
 
+    /// Starts a cluster of three nodes that runs the placement driver, with the given cluster settings.
+    pub(crate) fn with_driver(seed: u64, settings: &[(&str, &str)]) -> Self {
+        let cluster = Cluster::with_driver(seed, 3, Duration::from_micros(200), settings);
+        let engines = (1..=3).map(|node| (node, cluster.sql(node).expect("the node is down"))).collect();
+        Self { cluster, engines, connections: 0 }
+    }
+
     /// Starts the engine of a node. Call it again after the node has restarted.
     pub(crate) fn start_engine(&mut self, node: u64) {
         self.engines.insert(node, self.cluster.start_sql(node).expect("the node is down"));

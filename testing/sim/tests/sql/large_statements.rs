@@ -336,7 +336,7 @@ fn the_round_trips_of_a_statement_do_not_depend_on_each_row() {
              CREATE TABLE tree (id int PRIMARY KEY, l int REFERENCES tree ON DELETE CASCADE,
                  r int REFERENCES tree ON DELETE CASCADE)",
         );
-        let leader = sql.cluster.leader(&flotilla_sql_lite::data_span(&[0]).start).unwrap();
+        let leader = sql.cluster.leader(&flotilla_sql_lite::data_span(&[0]).end).unwrap();
         let a = sql.connect_read_committed(leader % 3 + 1);
         for text in [
             "INSERT INTO c SELECT g, g % 500, g FROM generate_series(1, 2000) g",

@@ -13,6 +13,7 @@ mod harness;
 mod large_statements;
 mod limits;
 mod lost_locks;
+mod many_tables;
 mod memory;
 mod plan_cache;
 mod plans;

@@ -74,8 +74,6 @@ fn statements_that_differ_only_in_literals_are_parsed_and_planned_once_per_node(
         let mut sql = SqlCluster::new(1);
         let first = sql.connect(1);
         sql.run(&first, SCHEMA);
-        // The first plan for a new catalog version empties the cache.
-        sql.run(&first, "SELECT 1");
         let transactions = |sql: &mut SqlCluster| {
             for k in 1..=9 {
                 let (session, delta) = (sql.connect(1), 5 - k);

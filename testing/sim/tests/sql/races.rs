@@ -105,9 +105,13 @@ fn timeouts_have_their_own_codes_and_are_not_early_when_a_request_waits_for_a_la
             sql.cluster.run_for(Duration::from_secs(3));
             sql.run(&a, "BEGIN; SELECT v FROM t WHERE k = 1 FOR UPDATE; UPDATE t SET v = v + 1 WHERE k = 1");
             // The commit holds its latch until the disks work again. `lock_timeout` starts when a lock is found.
-            let started = sql.cluster.now();
+            let (started, waits) = (sql.cluster.now(), sql.cluster.count("flotilla_txn_lock_waits_total"));
             let waiting = (setting == "lock_timeout").then(|| sql.start(&b, statement, Recorder::default()));
             sql.cluster.run_for(Duration::from_millis(20));
+            while waiting.is_some() && sql.cluster.count("flotilla_txn_lock_waits_total") == waits {
+                assert!(sql.cluster.now() - started < Duration::from_millis(250), "{statement} does not wait");
+                sql.cluster.run_for(Duration::from_millis(5));
+            }
             (1..=3).for_each(|store| sql.cluster.stall_disk(store, Duration::from_millis(600)));
             let commit = sql.start(&a, "COMMIT", Recorder::default());
             sql.cluster.run_for(Duration::from_millis(5));

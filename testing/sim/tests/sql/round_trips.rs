@@ -68,8 +68,10 @@ fn select_reads_the_catalog_once_while_the_schema_change_window_is_open() {
         let mut sql = SqlCluster::with_delay(1, ONE_WAY);
         let session = sql.connect(1);
         sql.run(&session, "CREATE TABLE t (k int PRIMARY KEY)");
-        let catalog = data_span(&[0]).start;
-        assert!(sql.cluster.leader(&catalog) == Some(2) || sql.cluster.transfer(&catalog, 2));
+        let catalog = data_span(&[0]);
+        for key in [catalog.start, catalog.end] {
+            assert!(sql.cluster.leader(&key) == Some(2) || sql.cluster.transfer(&key, 2));
+        }
         // This keeps the window open, and makes the node find the new leader.
         sql.run(&session, "COMMENT ON TABLE t IS 'changed'");
         let times = (0..3).map(|_| measure(&mut sql, &session, "SELECT k FROM t WHERE k = 1".to_owned()));

@@ -52,6 +52,9 @@ pub(crate) fn watched_ranges_sleep(run: &mut Run) {
     let mut last_awake: BTreeMap<RangeId, Timestamp> = watched.map(|range| (range.range, highest_clock(run))).collect();
     wait_for(run, |run| {
         let (now, leaders) = (highest_clock(run), leaders(&run.world));
+        // The driver may still merge ranges, which then no longer exist.
+        let existing = ranges(&run.world);
+        last_awake.retain(|range, _| existing.contains_key(range));
         let position = run.coordination.watcher_positions().swap_remove(0);
         let resolved = position.map(|(_, cursor)| cursor.resolved()).unwrap_or_default();
         last_awake.retain(|range, awake_at| {

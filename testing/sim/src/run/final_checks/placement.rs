@@ -107,7 +107,7 @@ fn check(world: &World, Observed { config, status, view, jobs }: &Observed) -> R
         // System ranges have five replicas if that lets them survive as much as three do.
         let system = Policy { replicas: if range.replicas.len() == 5 { 5 } else { 3 }, ..Policy::default() };
         let policy = match overlapping().next_back() {
-            _ if range.span.start < keys::SQL => &system,
+            _ if range.span.start < keys::SQL_TABLES => &system,
             Some(innermost) => &innermost.policy,
             None => &config.policies.default,
         };

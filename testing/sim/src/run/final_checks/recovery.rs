@@ -8,6 +8,7 @@ use std::time::Duration;
 use flotilla_range::check::hash;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::locks;
+use flotilla_storage::log::LogStore;
 use flotilla_types::{Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, StoreId};
 use parking_lot::Mutex;
 
@@ -23,7 +24,12 @@ const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).sat
 /// its store was down: it keeps its data, locks included, until it looks up its descriptor a minute after the restart.
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(75);
 
-/// Returns the newest descriptor of every range that has a replica on a running store.
+/// Time within which all merges must have ended. The slowest case is again a replica that was removed while its store
+/// was down, from a range that has since been merged.
+const MERGES_END_WITHIN: Duration = Duration::from_secs(150);
+
+/// Returns the newest descriptor of every range that has a replica on a running store, and has not been merged into its
+/// left neighbour.
 pub(crate) fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     let mut newest: BTreeMap<RangeId, RangeDescriptor> = BTreeMap::new();
     for status in world.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| node.raftstore.status()) {
@@ -33,6 +39,11 @@ pub(crate) fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
             *known = descriptor;
         }
     }
+    // The generation of a key's owner only increases, and a range keeps its start key for as long as it exists.
+    let all: Vec<_> = newest.values().map(|range| (range.span.clone(), range.generation)).collect();
+    newest.retain(|_, range| {
+        !all.iter().any(|(span, generation)| *generation > range.generation && span.contains(&range.span.start))
+    });
     newest
 }
 
@@ -92,6 +103,31 @@ pub(crate) fn leaders_elected(run: &mut Run) {
         let missing: Vec<_> = ranges(world).into_values().filter(|range| !leaders.contains_key(&range.range)).collect();
         world.fail(format!("ranges without a leader {LEADERS_WITHIN:?} after healing: {missing:?}"));
     }
+}
+
+/// Checks that no range stays frozen or in a merge, and that merged ranges leave neither a replica nor a Raft log.
+pub(crate) fn merges_end(run: &mut Run) {
+    eventually(run, MERGES_END_WITHIN, Duration::from_millis(500), |run| {
+        let (world, ranges) = (&run.world, ranges(&run.world));
+        for (store, host) in &world.hosts {
+            let Some(node) = &host.node else { continue };
+            for status in node.raftstore.status() {
+                match ranges.get(&status.descriptor.range) {
+                    None => return Err(format!("{store} still has a replica of the merged {:?}", status.descriptor)),
+                    Some(range) if range.on_store(*store).is_some() && status.merge.is_some() => {
+                        return Err(format!("{} on {store} is still in a merge: {:?}", range.range, status.merge));
+                    }
+                    Some(_) => {}
+                }
+            }
+            // A learner that was removed before its first snapshot has no key to look up, and keeps its empty log.
+            let mut heads = host.disk.log.heads().into_iter().filter(|(_, head)| head.last.index > LogIndex(0));
+            if let Some((range, head)) = heads.find(|(range, _)| !ranges.contains_key(range)) {
+                return Err(format!("{store} still has the Raft log of the merged {range}: {head:?}"));
+            }
+        }
+        Ok(())
+    });
 }
 
 /// Returns the applied index and content hash of each replica of a range, or `None` for a replica that is unavailable.

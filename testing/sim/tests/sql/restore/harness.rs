@@ -9,6 +9,7 @@ use flotilla_system::jobs::{Control, Job, JobId, JobState};
 use flotilla_types::{KeySpan, Row, Timestamp};
 
 use crate::backup::harness::BackupNode;
+use crate::backup::peers::TaskNetwork;
 use crate::backup::storage::{MemoryStorage, URL};
 use crate::sql::harness::{Connection, SqlCluster};
 
@@ -41,7 +42,7 @@ impl RestoreCluster {
 
     fn with_storage(seed: u64, storage: MemoryStorage) -> Self {
         let mut sql = SqlCluster::new(seed);
-        let node = BackupNode::new(&sql.cluster, seed, 1, sql.engine(1), &storage);
+        let node = BackupNode::new(&sql.cluster, seed, 1, sql.engine(1), &storage, TaskNetwork::default());
         node.start(&mut sql.cluster);
         Self { session: sql.connect(2), sql, node, storage }
     }
