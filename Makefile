@@ -19,12 +19,13 @@ NODES ?= 6
 SEEDS ?= 1000
 FIRST_SEED ?= 0
 SECONDS ?= 300
+STORES ?= 10,100
 IMAGE ?= flotilla:local
 
 .PHONY: help demo dev test test-scenarios libraries shell
-.PHONY: lint build dist dist-binaries image sim fuzz random-sql bench instruction-count packages
+.PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-recover
+.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-recover sim-scale-out
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -40,6 +41,9 @@ Usage: make TARGET [VARIABLE=value ...]
                      Debian package bin/flotilla_*.deb.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
+  sim-scale-out      Count the messages per operation in simulated clusters of 10 and 100 stores.  STORES=10,100
+  models             Model-check range merges, and show that removing any rule gives a counterexample.
+                     ARGS="--list"  ARGS="--without barrier-flush"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
                      TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|import_rows|
                      pg_messages|sql_text|sql_values|sql_keys|copy_data
@@ -48,6 +52,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=load|bank|histories|abandon|contend|power  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
+  e2e-lifecycle      Load 3 GiB into three nodes, grow to five, delete nine tenths and shrink to three, while nodes are
+                     killed. Needs 27 GiB of disk space.  ARGS="--size 256MiB"
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
                      paused. Takes two to three minutes.  ARGS="--help"
   e2e-abuse          Attack the memory, the shared resources and the privileges of three TLS nodes, beside a
@@ -58,8 +64,9 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-backup         Test backups and restores under load while nodes are killed, with a directory and with S3
                      (SeaweedFS).  ARGS="--help"
   e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
-                     builds under faults; the disk space of dropped data. Default: all three, in about ten minutes.
-                     SCENARIO=clients|faults|space  ARGS="--help"
+                     builds under faults; the disk space of dropped data; 5,000 tables. Default: all four.
+                     SCENARIO=clients|faults|space|tables, or deletes for the disk space of three million deleted keys
+                     ARGS="--help"
   e2e-isolation      Compare random interleavings of READ COMMITTED transactions with PostgreSQL: results, errors and
                      who waits, while ranges split and leaders move.  ARGS="--help"
   e2e-large          Test transactions of two million rows, rows of 256 KiB and statements on large tables, within 1 GiB
@@ -73,12 +80,13 @@ Usage: make TARGET [VARIABLE=value ...]
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|versus-postgres|versus-postgres-large|contention|txn-cost|tls-cost|breakdown|
-                     scaling|idle|failover|adversity|backup|coordination|geo|soak|overload
+                     scale-out|idle|failover|adversity|backup|coordination|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, sim, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit with a
-nonzero status on failure. e2e-backup, e2e-compose and e2e-kubernetes install some of their tools with micromamba.
+demo, sim, models, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit
+with a nonzero status on failure. e2e-backup, e2e-compose and e2e-kubernetes install some tools with micromamba.
+With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
 help:
@@ -113,6 +121,7 @@ test-scenarios: libraries
 lint: libraries
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
+	cargo fmt --manifest-path testing/models/Cargo.toml --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --package flotilla-client -- -D warnings
 	cargo test --workspace --test lints
@@ -141,6 +150,13 @@ sim: libraries
 	@scripts/sim-injected-bug $(CARGO_TARGET_DIR)/release/flotilla-sim
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS) $(ARGS)
 
+sim-scale-out: libraries
+	cargo build --release --workspace --bin flotilla-sim
+	@$(CARGO_TARGET_DIR)/release/flotilla-sim --scale-out $(STORES)
+
+models: packages
+	@cargo run --quiet --release --locked --manifest-path testing/models/Cargo.toml -- $(ARGS)
+
 fuzz: libraries
 	@scripts/fuzz $(SECONDS) $(TARGET)
 
@@ -159,7 +175,10 @@ else
 endif
 
 e2e-placement: build
-	@testing/e2e/run placement $(ARGS)
+	@testing/e2e/run placement/balance $(ARGS)
+
+e2e-lifecycle: build
+	@testing/e2e/run placement/lifecycle $(ARGS)
 
 e2e-recover: build
 	@testing/e2e/run recover $(ARGS)
@@ -183,6 +202,7 @@ else
 	@testing/e2e/run sql/clients $(ARGS)
 	@testing/e2e/run sql/faults $(ARGS)
 	@testing/e2e/run sql/space $(ARGS)
+	@testing/e2e/run sql/tables $(ARGS)
 endif
 
 e2e-large: build

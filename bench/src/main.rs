@@ -57,7 +57,7 @@ use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
 use scenario::{
-    adversity, backup, breakdown, contention, coordination, failover, geo, idle, overload, scaling, soak, tls_cost,
+    adversity, backup, breakdown, contention, coordination, failover, geo, idle, overload, scale_out, soak, tls_cost,
     txn_cost, versus,
 };
 use workload::{bank, consistency, counter, kv, tpcc, txn, ycsb};
@@ -124,7 +124,7 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::TxnCost(args) => txn_cost::run(&args).await,
         Command::Breakdown(args) => breakdown::run(&args).await,
         Command::Contention(args) => contention::run(&args).await,
-        Command::Scaling(args) => scaling::run(&args).await,
+        Command::ScaleOut(args) => scale_out::run(&args).await,
         Command::Overload(args) => overload::run(&args).await,
         Command::Idle(args) => idle::run(&args).await,
         Command::Coordination(args) => coordination::run(&args).await,

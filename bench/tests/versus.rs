@@ -207,14 +207,18 @@ fn tls_cost_compares_a_secure_cluster_with_an_insecure_one() {
 
 #[test]
 #[ignore = "slow; run by `make test-scenarios`"]
-fn scaling_measures_each_power_of_ten() {
-    let quick = ["--ranges-max", "10", "--rounds", "1", "--duration", "500ms", "--warm-up", "100ms", "--keys", "2000"];
-    let (lines, _) = run_scenario("scaling", &[&quick[..], &["--clients", "8", "--in-flight", "64"]].concat());
-    let ranges: Vec<f64> = lines.iter().map(|line| field(line, "ranges")).collect();
-    assert_eq!(ranges, [1.0, 10.0, 1.0, 10.0], "both range counts, over unary RPCs and streams: {lines:#?}");
-    // With ten ranges, the cluster's internal log entries can outnumber the few puts.
-    let least = |line: &str| if line.contains("ranges=1 ") { 1.0 } else { 0.0 };
-    assert!(lines.iter().all(|line| field(line, "writes_per_entry") >= least(line)), "{lines:#?}");
+fn scale_out_measures_each_size_at_a_fixed_capacity() {
+    let quick = ["--nodes", "3,6", "--duration", "3s", "--warm-up", "500ms", "--service-time", "2ms"];
+    let small = ["--keys-per-node", "500", "--kv-clients", "8", "--tpcc-clients", "1"];
+    let (lines, report) = run_scenario("scale-out", &[&quick[..], &small].concat());
+    assert_eq!(report["capacity"], "service-time");
+    let nodes: Vec<f64> = lines.iter().map(|line| field(line, "nodes")).collect();
+    assert_eq!(nodes, [3.0, 6.0, 3.0, 6.0], "both sizes, for kv and TPC-C: {lines:#?}");
+    for line in &lines {
+        // An operation is at least one request, which one node sends and one receives.
+        assert!(field(line, "operations_per_second") <= 250.0 * field(line, "nodes"), "{line}");
+        assert!(field(line, "messages_per_operation") > 0.0 && field(line, "server_cpu") > 0.0, "{line}");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ import argparse
 import collections
 import contextlib
 import datetime
+import hashlib
 import json
 import os
 import pathlib
@@ -18,6 +19,7 @@ import subprocess
 import sys
 import threading
 import time
+import urllib.request
 
 import grpc
 import psycopg
@@ -30,10 +32,13 @@ from sql_cluster import SqlCluster, check_index, load, rows, say, value
 STORAGES = {"directory": backup_storage.directory, "s3": backup_storage.s3}
 ACCOUNTS = 100
 BALANCE = 1000
-# The filler takes half a minute at the slow rate, which leaves time to kill the owner of a job.
+# The filler takes each node at least 20 seconds at the slow rate, which leaves time to kill the owner of a job.
 FILLER_KEYS = 1000
 FILLER_VALUE_BYTES = 4096
-SLOW_RATE = "128KiB"
+SLOW_RATE = "64KiB"
+# The data with which the nodes' shares are measured: this many ranges, each with this many filler values.
+SPREAD_RANGES = 12
+SPREAD_KEYS_PER_RANGE = 750
 TRANSFER_PAUSE_SECONDS = 0.05
 PASSWORD = "a password from the backup"
 EPOCH = datetime.datetime.fromtimestamp(0, datetime.timezone.utc)
@@ -93,6 +98,22 @@ class BackupCluster(SqlCluster):
         self.restart(third)
         say(self.wait_for_job(job, "succeed", lambda job: job["state"] == "succeeded")["status"])
         self.figures.update(kills=2, jobs_moved=1)
+
+    def counters(self, name):
+        """Returns each node's sum of all series of a metric."""
+
+        def total(node):
+            with urllib.request.urlopen(f"http://{node.http}/metrics", timeout=self.timeout) as response:
+                lines = response.read().decode().splitlines()
+            return sum(float(line.split()[-1]) for line in lines if re.match(rf"{name}[ {{]", line))
+
+        return [total(node) for node in self.nodes]
+
+    def increases(self, names, *arguments):
+        """Runs a command, and returns for each of the metrics `names` how much it has risen on each node."""
+        before = [self.counters(name) for name in names]
+        self.command(*arguments)
+        return [[new - old for new, old in zip(self.counters(name), olds)] for name, olds in zip(names, before)]
 
     def sql(self):
         return self.connect(next(node for node in self.nodes if not node.has_exited()))
@@ -395,6 +416,61 @@ def check_local_directories(cluster):
     cluster.figures.update(unshared_rejected=5)
 
 
+def check_distribution(cluster):
+    """Checks that all nodes share the work of a job, and that the others take over from one that is killed."""
+    url, client = cluster.storage.url("spread"), flotilla_grpc.connect(cluster.addresses)[0]
+    # Only the scatters move leaders then.
+    cluster.query("settings", "set", "placement.balance_leaders", "false")
+    cluster.query("settings", "set", "backup.duty_cycle", "100")
+    prefixes = [f"spread/{number:02}/" for number in range(SPREAD_RANGES)]
+    for prefix in ("spread/", *prefixes[1:], "spread0"):
+        cluster.query("range", "split", prefix)
+    cluster.query("range", "scatter", "--prefix", "spread/")
+    for prefix in prefixes:
+        for first in range(0, SPREAD_KEYS_PER_RANGE, 50):
+            keys = (f"{prefix}{number:04}".encode() for number in range(first, first + 50))
+            puts = [{"put": {"key": key, "value": os.urandom(FILLER_VALUE_BYTES)}} for key in keys]
+            client.kv.Transact(timeout=60, success=puts)
+
+    def shares(amounts):
+        return [round(100 * amount / sum(amounts)) for amount in amounts]
+
+    def digest(prefix):
+        return hashlib.sha256(repr(sorted(cluster.keys(prefix).items())).encode()).hexdigest()
+
+    metrics = ("flotilla_backup_written_bytes_total", "flotilla_peer_bytes_sent_total")
+    written, sent = cluster.increases(metrics, "backup", "create", url)
+    traffic = 100 * sum(sent) / sum(written)
+    say(f"the nodes wrote {shares(written)} % of the backup, and sent each other {traffic:.1f} % of its size")
+    require(all(25 <= share <= 40 for share in shares(written)), f"the nodes wrote {written} bytes")
+    require(traffic < 5, f"the nodes sent each other {sent} bytes for a backup of {written}")
+    restore = ("restore", url, "--prefix", "spread/", "--into")
+    (loaded,) = cluster.increases(["flotilla_backup_restored_rows_total"], *restore, "first/")
+    say(f"the nodes loaded {shares(loaded)} % of the restore")
+    require(min(shares(loaded)) >= 15, f"the nodes loaded {loaded} keys")
+
+    def finish_despite_kills(*arguments):
+        nodes = cluster.nodes_by_id()
+        cluster.query("settings", "set", "backup.max_rate", "256KiB")
+        job = cluster.command(*arguments, "--no-wait")
+        job = cluster.wait_for_job(job, "store a checkpoint", lambda job: re.search(r"[1-9].* written", job["status"]))
+        owner = nodes.pop(job["node"])
+        for node in (nodes.popitem()[1], owner):
+            cluster.crash(node)
+            cluster.restart(node)
+            cluster.wait_for_sql(node)
+        cluster.query("settings", "reset", "backup.max_rate")
+        cluster.wait_for_job(job, "succeed", lambda job: job["state"] == "succeeded")
+        cluster.figures.update(kills=2)
+
+    url = cluster.storage.url("spread-again")
+    finish_despite_kills("backup", "create", url)
+    finish_despite_kills("restore", url, *restore[2:], "second/")
+    digests = {prefix: digest(prefix) for prefix in ("spread/", "first/", "second/")}
+    require(len(set(digests.values())) == 1, f"the restored keys have other hashes: {digests}")
+    cluster.check_alive()
+
+
 def restart_with(cluster, **variables):
     for node in cluster.nodes:
         node.kill()
@@ -448,6 +524,9 @@ def check_storage(storage, root, timeout, figures):
         source.check_alive()
         if storage.credentials:
             check_wrong_credentials(source)
+    if not storage.credentials:
+        with BackupCluster(root / "spread", timeout, storage, figures) as cluster:
+            check_distribution(cluster)
 
 
 def run(arguments, stores):

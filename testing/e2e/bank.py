@@ -27,6 +27,7 @@ from load import (
     attempt,
     is_replicated,
     kill_leader,
+    merge,
     place_leaders,
     processes_by_store,
     ranges,
@@ -431,8 +432,9 @@ def open_accounts(bank, node):
 
 
 def inject_faults(bank, cluster, nodes, samples, kills, rng):
-    """Kills leaders repeatedly. After every third kill, splits a range that may hold locks and records."""
-    processes = processes_by_store(cluster, nodes)
+    """Kills leaders repeatedly. Between some kills, splits or merges ranges that may hold locks and records."""
+    # The boundaries of the span with the leader policy cannot be merged away.
+    processes, boundaries = processes_by_store(cluster, nodes), rng.sample(samples[1:-1], len(samples) - 2)
     for number in range(kills):
         summary = kill_leader(cluster, nodes, processes, samples[number % len(samples)], rng, bank.stop)
         if bank.stop.is_set():
@@ -440,6 +442,8 @@ def inject_faults(bank, cluster, nodes, samples, kills, rng):
         bank.count("kills")
         print(f"kill {number + 1} of {kills}: {summary}; {bank.counts['snapshots']} snapshots", flush=True)
         bank.stop.wait(rng.uniform(0.5, 3.0))
+        if number % 3 == 1 and boundaries and merge(nodes[0], flotilla_grpc.logical(boundaries.pop())):
+            bank.count("merges")
         if number % 3 == 2:
             split_key = rng.choice((account(rng.randrange(bank.accounts)), TRANSFER + b"%x" % rng.randrange(1, 256)))
             attempt(lambda: nodes[0].admin.Split(timeout=5, key=flotilla_grpc.logical(split_key)))
@@ -533,7 +537,7 @@ def run(arguments, stores):
         nodes = flotilla_grpc.connect(cluster.addresses)
         more = [TRANSFER, TRANSFER + b"8"]
         split(nodes, split_keys + more)
-        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(split_keys + more) + 5), 120, 0.5)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(split_keys + more) + 6), 120, 0.5)
         open_accounts(bank, nodes[0])
         place_leaders(nodes[0], samples[0], TRANSFER)
         bank.begin()
@@ -579,7 +583,7 @@ def run(arguments, stores):
     outcomes = collections.Counter(transfer.outcome for transfer in bank.transfers)
     print(
         f"result committed={outcomes[COMMITTED]} aborted={outcomes[ABORTED]} unknown_settled={bank.counts['unknown']} "
-        f"snapshots={bank.counts['snapshots']} kills={bank.counts['kills']} "
+        f"snapshots={bank.counts['snapshots']} kills={bank.counts['kills']} merges={bank.counts['merges']} "
         f"total_ok={str(not bank.violations).lower()} "
         f"lost={lost} phantom={phantom} longest_gap_ms={round(bank.longest * 1000)} restarts={bank.counts['restarts']}",
         flush=True,

@@ -102,10 +102,14 @@ def reserve_address():
 
 
 def layout(localities, sql=False, cache="32MiB"):
-    """Returns the variables of one node per locality, with reserved ports. With `sql`, the nodes also serve SQL."""
+    """Returns the variables of one node per locality, with reserved ports. With `sql`, the nodes also serve SQL.
+
+    If `cache` is None, the nodes derive the size of the block cache from their memory budget.
+    """
     listeners = ["LISTEN", "PEER_LISTEN", "HTTP", *(["SQL_LISTEN"] if sql else [])]
     return [
-        {"FLOTILLA_LOCALITY": locality, "FLOTILLA_CACHE": cache}
+        {"FLOTILLA_LOCALITY": locality}
+        | ({"FLOTILLA_CACHE": cache} if cache else {})
         | {f"FLOTILLA_{listener}": reserve_address() for listener in listeners}
         for locality in localities
     ]
@@ -216,6 +220,15 @@ def memory_status(node, field):
     except OSError:
         return 0
     return next((int(line.split()[1]) << 10 for line in lines if line.startswith(f"{field}:")), 0)
+
+
+def sst_bytes(node):
+    total = 0
+    for path in node.store.rglob("*.sst"):
+        # A compaction may delete the file.
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total
 
 
 def wait_for_start(nodes, description, condition, seconds=START_TIMEOUT_SECONDS, **options):

@@ -224,7 +224,7 @@ def run(arguments, stores):
         nodes = flotilla_grpc.connect(cluster.addresses)
         keys = [COUNTER] + [cycle_key(number) for number in range(5)]
         split(nodes, keys)
-        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(keys) + 5), 120, 0.5)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(keys) + 6), 120, 0.5)
         place_leaders(nodes[0], min(keys), max(keys) + b"~")
         # Warm up each node's range cache, so that lookups do not count towards the measured waits.
         for node in nodes:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks random transactions for isolation anomalies while leaders are killed and moved and ranges are split.
+"""Checks random transactions for isolation anomalies while leaders die and move, and ranges split and merge.
 
 `flotilla-bench consistency` runs the transactions and checks the history that its clients observed. An anomaly that the
 isolation level forbids fails the run, and the history is saved. The workload runs repeatedly for short periods, so that
@@ -16,8 +16,8 @@ import threading
 
 import flotilla_grpc
 from bank import inject_transfers
-from cluster import BENCH, Cluster, Failed, run_script, wait_for
-from load import attempt, is_replicated, kill_leader, processes_by_store, split
+from cluster import BENCH, Cluster, Failed, require, run_script, wait_for
+from load import attempt, is_replicated, kill_leader, merge, processes_by_store, split
 
 # The workload's keys: two counters, six lists, six registers and two sets.
 OBJECTS = [b"consistency/%c%d" % (kind, n) for kind, count in zip(b"clrs", (2, 6, 6, 2)) for n in range(count)]
@@ -28,7 +28,7 @@ COUNTERS = ["transactions", "committed", "aborted", "unknown_settled", "unknown"
 
 
 def inject_faults(cluster, nodes, kills, rng, stop, counts):
-    """Kills the leader of each range in turn. Between kills, splits a range and moves the leaders."""
+    """Kills the leader of each range in turn. Between kills, splits a range, merges two, and moves the leaders."""
     processes, samples = processes_by_store(cluster, nodes), [OBJECTS[0]] + SPLIT_KEYS
     split_keys = [key for key in OBJECTS[1:] if key not in SPLIT_KEYS]
     rng.shuffle(split_keys)
@@ -47,6 +47,10 @@ def inject_faults(cluster, nodes, kills, rng, stop, counts):
         # The killed node's locks block most other transactions for five seconds. Pause so that the workload makes
         # progress between kills.
         stop.wait(rng.uniform(1, 4))
+        boundary = rng.choice([key for key in samples if key != OBJECTS[0] and key not in split_keys])
+        if merge(nodes[number % 3], flotilla_grpc.logical(boundary)):
+            counts["merges"] += 1
+            split_keys.insert(0, boundary)
         rng.shuffle(samples)
         attempt(lambda: inject_transfers(nodes, samples))
         stop.wait(rng.uniform(1, 4))
@@ -74,7 +78,7 @@ def run(arguments, stores):
     with Cluster(stores) as cluster, concurrent.futures.ThreadPoolExecutor(1) as pool:
         nodes = flotilla_grpc.connect(cluster.addresses)
         split(nodes, SPLIT_KEYS)
-        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(SPLIT_KEYS) + 5), 120, 0.5)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(SPLIT_KEYS) + 6), 120, 0.5)
         faults = pool.submit(inject_faults, cluster, nodes, arguments.kills, rng, stop, counts)
         try:
             while not counts["runs"] or not faults.done():
@@ -84,8 +88,9 @@ def run(arguments, stores):
         finally:
             stop.set()
         faults.result()
+        require(counts["merges"] or arguments.kills < 3, "no merge has succeeded")
         print(f"{len(cluster.checksums())} replica checksums verified", flush=True)
-    names = COUNTERS + ["kills", "splits", "runs"]
+    names = COUNTERS + ["kills", "splits", "merges", "runs"]
     print(f"result {' '.join(f'{name}={counts[name]}' for name in names)}", flush=True)
     return 0
 

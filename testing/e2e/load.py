@@ -169,6 +169,20 @@ def split(nodes, splits):
         wait_for(f"a split at {key}", lambda: attempt(lambda: nodes[0].admin.Split(key=flotilla_grpc.logical(key))))
 
 
+def merge(node, key):
+    """Merges the range that starts at the logical `key` into its left neighbour. Returns whether that succeeded.
+
+    A merge is aborted if it meets another change of its ranges, or a replica that is down or behind.
+    """
+    for left in (entry.descriptor for entry in ranges(node) if entry.descriptor.end == key):
+        try:
+            node.admin.Merge(timeout=30, range_id=left.range_id)
+            return True
+        except grpc.RpcError as error:
+            print(f"could not merge range {left.range_id}: {flotilla_grpc.reason(error)}", flush=True)
+    return False
+
+
 def attempt(call):
     """Returns the result of `call()`, or None if it fails with a retryable gRPC error."""
     try:
@@ -265,15 +279,19 @@ def wait_for_value(description, poll):
 
 
 def read_all(node):
-    """Scans all rows through one node, resuming after retryable errors for up to ten minutes."""
-    rows, start, deadline = {}, b"", time.monotonic() + 600
+    return dict(scan(node))
+
+
+def scan(node):
+    """Yields all keys and values through one node, resuming after retryable errors for up to ten minutes."""
+    start, deadline = b"", time.monotonic() + 600
     while True:
         try:
             for chunk in node.kv.Scan(timeout=120, start=start):
                 for row in chunk.rows:
-                    rows[row.key] = row.value
+                    yield row.key, row.value
                     start = row.key + b"\0"
-            return rows
+            return
         except grpc.RpcError as error:
             if error.code() not in RETRYABLE or time.monotonic() > deadline:
                 raise
@@ -300,7 +318,7 @@ def run(arguments, stores, cluster_class=Cluster):
     with cluster_class(stores) as cluster:
         nodes = flotilla_grpc.connect(cluster.addresses)
         split(nodes, splits)
-        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(splits) + 5), 120, 0.5)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(splits) + 6), 120, 0.5)
         progress, pacer, stop = Progress(splits), Pacer(len(records), arguments.kills), threading.Event()
         work = queue.Queue()
         for index, (key, value) in enumerate(records.items()):

@@ -22,7 +22,7 @@ import flotilla_grpc
 from cluster import Cluster, in_background, layout, require, run_script, wait_for
 
 PREFIXES = [b"p/", b"q/", b"r/"]
-SYSTEM_RANGES = [1, 2, 3]
+SYSTEM_RANGES, CATALOG_RANGE = [1, 2, 3], 4
 # The key that a transaction has written when the survivor goes down. The transaction commits afterwards.
 HALF_COMMITTED = b"q/half-committed"
 # The exit status of a node that has been removed from the cluster.
@@ -39,6 +39,10 @@ class Case:
     system: str
     # The nodes that hold each prefix. `None` stands for all other keys.
     placement: dict
+
+    def catalog(self):
+        """Returns the nodes that hold the SQL catalog. The checks of tables need a surviving replica of it."""
+        return self.system if "a" in self.system else self.placement[None]
 
     def holders(self, prefix):
         return self.placement.get(prefix, self.placement[None])
@@ -140,20 +144,24 @@ class Scenario:
     def place(self):
         for prefix in PREFIXES:
             self.clients["a"].admin.Split(key=flotilla_grpc.logical(prefix), timeout=self.timeout)
+        # The record of p/ then lies in one range of meta2, and the following ones in another.
+        halves = self.clients["a"].admin.Split(key=b"\x02" + flotilla_grpc.logical(b"q/1"), timeout=self.timeout)
+        system = dict.fromkeys([*SYSTEM_RANGES, halves.right.range_id], self.case.system)
+        system[CATALOG_RANGE] = self.case.catalog()
         for prefix, names in self.case.placement.items():
             span = f"--prefix={prefix.decode()}" if prefix else "--default"
             self.succeed("policy", "set", span, f"--replicas={len(names)}", *(f"--allow=dc={name}" for name in names))
 
         def is_placed(row):
             prefix = row["start"].removeprefix("/user/").encode()
-            names = self.case.system if row["range"] in SYSTEM_RANGES else self.case.holders(prefix)
+            names = system.get(row["range"]) or self.case.holders(prefix)
             return sorted(row["replicas"]) == sorted(str(self.ids[name]) for name in names)
 
         def move_system_ranges():
             """Policies do not apply to these ranges. The driver's initial replication can undo a first attempt."""
-            voters = [self.ids[name] for name in self.case.system]
             with contextlib.suppress(grpc.RpcError):
-                for range_id in SYSTEM_RANGES:
+                for range_id, names in system.items():
+                    voters = [self.ids[name] for name in names]
                     self.clients["a"].admin.ChangeReplicas(range_id=range_id, voters=voters)
             return self.all_ranges(is_placed)
 

@@ -17,7 +17,8 @@ pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use coordination::{Coordination, CoordinationPart};
 pub(crate) use recovery::{Adversity, Backup, Phase};
 pub(crate) use scenario::{
-    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost,
+    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, ScaleOut, ScaleOutWorkload, Settings, Soak,
+    TlsCost, TxnCost,
 };
 pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
 pub(crate) use versus::{
@@ -33,7 +34,7 @@ const VERSION: &str =
 /// Load generator and benchmark suite for Flotilla.
 ///
 /// Workloads (kv to consistency in the list below) run against an existing cluster, given by --host or --url.
-/// Scenarios (versus to overload) start their own three-node clusters on this machine and remove them afterwards.
+/// Scenarios (versus to overload) start their own clusters on this machine and remove them afterwards.
 ///
 /// The exit status is 0 on success, 1 if the measurement failed or the cluster violated an invariant, and 2 for an
 /// invalid command line.
@@ -73,8 +74,8 @@ pub(crate) enum Command {
     Breakdown(Breakdown),
     /// Measure hot keys, and transactions and point operations beside scans (starts local clusters).
     Contention(Contention),
-    /// Measure put throughput as the number of ranges grows (starts local clusters).
-    Scaling(Scaling),
+    /// Measure how throughput grows with nodes or raftstore threads of a fixed capacity (starts local clusters).
+    ScaleOut(ScaleOut),
     /// Measure the CPU, memory and network cost of idle ranges (starts a local cluster).
     Idle(Idle),
     /// Measure watches, locks and work queues, and compare the first two with etcd (starts local clusters).

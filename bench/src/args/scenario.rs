@@ -136,31 +136,66 @@ pub(crate) struct Breakdown {
     pub(crate) timed: TimedArgs,
 }
 
-/// Options of `flotilla-bench scaling`.
+/// Options of `flotilla-bench scale-out`.
 #[derive(Debug, Clone, Args, Serialize)]
-pub(crate) struct Scaling {
-    /// Maximum number of ranges. One cluster is started for each power of ten up to this value: 1, 10, 100 and so on.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+pub(crate) struct ScaleOut {
+    /// Workloads to measure, comma-separated.
+    #[arg(long, value_enum, default_value = "kv,tpcc", value_delimiter = ',')]
     #[serde(skip)]
-    pub(crate) ranges_max: u64,
-    /// Number of concurrent clients for unary RPCs, with about one connection each.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) workloads: Vec<ScaleOutWorkload>,
+    /// Numbers of nodes to measure, comma-separated. The nodes are divided among three datacenters, so use multiples of
+    /// three. Speedups are relative to the first number.
+    #[arg(long, default_value = "3,6,9", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(3..=99))]
     #[serde(skip)]
-    pub(crate) clients: u32,
-    /// Number of concurrent puts for the measurements over streams.
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) nodes: Vec<u32>,
+    /// Numbers of raftstore threads per node to measure, comma-separated. Each is combined with each of --nodes.
+    #[arg(long, default_value = "1", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=16))]
     #[serde(skip)]
-    pub(crate) in_flight: u32,
-    /// Number of rounds. Unary RPCs are measured in every round, streams in every third.
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(crate) raftstore_threads: Vec<u32>,
+    /// Time for which one unit of work occupies a raftstore thread: a request that a node sends or receives, or a key
+    /// that it writes. Raise it if the nodes together saturate this machine.
+    #[arg(long, default_value = "400us", value_parser = humantime::parse_duration)]
+    #[serde(serialize_with = "serialize_duration")]
+    pub(crate) service_time: Duration,
+    /// Number of keys that the kv workload loads for each node.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub(crate) keys_per_node: u64,
+    /// Number of concurrent clients of the kv workload for each raftstore thread of the cluster.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(crate) kv_clients: u32,
+    /// Number of TPC-C clients, and of warehouses, for each raftstore thread of the cluster.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) tpcc_clients: u32,
+    /// Length of each measurement.
+    #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     #[serde(skip)]
-    pub(crate) rounds: u32,
-    /// Number of keys to load and then access.
-    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) keys: u64,
+    pub(crate) duration: Duration,
+    /// Time to run the load before each measurement starts, in which the placement driver splits and moves busy ranges.
+    #[arg(long, default_value = "90s", value_parser = humantime::parse_duration)]
+    #[serde(skip)]
+    pub(crate) warm_up: Duration,
     #[command(flatten)]
     #[serde(skip)]
-    pub(crate) timed: TimedArgs,
+    pub(crate) local: LocalArgs,
+}
+
+/// The workloads of `flotilla-bench scale-out`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ScaleOutWorkload {
+    /// Gets and puts in equal numbers, uniformly distributed over the keys.
+    Kv,
+    /// The five transactions of TPC-C over SQL, on small warehouses.
+    Tpcc,
+}
+
+impl ScaleOutWorkload {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Kv => "kv",
+            Self::Tpcc => "tpcc",
+        }
+    }
 }
 
 /// Options of `flotilla-bench idle`.

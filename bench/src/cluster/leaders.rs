@@ -1,6 +1,6 @@
 //! Tells the placement driver where a scenario needs its leaders, and waits until they are there.
 //!
-//! Each node is a datacenter of its own, so that a policy can name it.
+//! The nodes are assigned to three datacenters in turn. In a cluster of three, a policy can therefore name each node.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::workload::keys::key;
 
 /// Returns the locality of the node at position `node`.
 pub(super) fn locality(node: usize) -> String {
-    format!("dc=dc-{}", node + 1)
+    format!("dc=dc-{}", node % NODES + 1)
 }
 
 /// Gives the application keys a policy of their own. The driver then spreads their leaders evenly, whichever nodes lead
@@ -56,16 +56,17 @@ async fn set_leaders(client: &Client, span: &KeySpan, leaders: Leaders) -> Resul
 /// A store that stalls can lose its leaders, so scenarios call this again between measurements.
 pub(crate) async fn wait_until_settled(servers: &mut Servers) -> Result<(), BenchError> {
     let client = Client::open(&servers.args()).await?;
-    let settled = || async { is_settled(&client).await.unwrap_or(false) };
+    let nodes = servers.node_count();
+    let settled = || async { is_settled(&client, nodes).await.unwrap_or(false) };
     Ok(servers.wait_until("the placement driver has settled", settled).await?)
 }
 
-async fn is_settled(client: &Client) -> Result<bool, BenchError> {
+async fn is_settled(client: &Client, nodes: usize) -> Result<bool, BenchError> {
     let status = client.placement_status().await?;
     let live: u64 = status.datacenters.iter().map(|datacenter| datacenter.nodes_live).sum();
     let is_healthy =
         status.ranges.is_some_and(|ranges| ranges == RangeCounts { total: ranges.total, ..Default::default() });
-    if !status.settled || !is_healthy || live != NODES as u64 {
+    if !status.settled || !is_healthy || live != nodes as u64 {
         return Ok(false);
     }
     // The driver learns of splits and elections only with its next poll, and looks settled until then.

@@ -1,4 +1,4 @@
-//! Starts, loads and stops the three-node clusters that scenarios run on this machine.
+//! Starts, loads and stops the clusters that scenarios run on this machine.
 //!
 //! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
 //! is dropped. [`proxy`] adds latency or partitions between the nodes, and [`stall`] stalls their disks. The placement
@@ -48,7 +48,7 @@ pub(crate) use stall::DiskStall;
 
 /// Default value size in bytes.
 pub(crate) const VALUE_SIZE: u32 = 256;
-/// The cluster settings of every scenario. Ranges do not split by themselves, because results depend on their number.
+/// The cluster settings of most scenarios. Ranges do not split by themselves, because results depend on their number.
 /// The higher operator rate shortens the setup of thousands of ranges.
 const SETTINGS: [(&str, &str); 3] =
     [("range.load_split_threshold", "0"), ("range.max_size", "8GiB"), ("placement.operators_per_second", "1000")];
@@ -154,14 +154,14 @@ impl LocalArgs {
 
     /// Starts a cluster like [`LocalArgs::start`], and waits until every node accepts SQL connections.
     pub(crate) async fn start_sql(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
-        self.launch(name, dir, &[], Layout::new(free_ports_with_sql()?)).await
+        self.launch(name, dir, &[], Layout::new(free_ports_with_sql(NODES)?)).await
     }
 
     /// Starts a cluster like [`LocalArgs::start_sql`] without jemalloc's thread caches. The nodes are slower, but their
     /// counts of allocations are exact.
     pub(crate) async fn start_counting(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
         let environment = vec![("MALLOC_CONF", "tcache:false".into())];
-        self.launch(name, dir, &[], Layout { environment, ..Layout::new(free_ports_with_sql()?) }).await
+        self.launch(name, dir, &[], Layout { environment, ..Layout::new(free_ports_with_sql(NODES)?) }).await
     }
 
     /// Starts a cluster like [`LocalArgs::start`], with TLS. The nodes and the client share one certificate directory.
@@ -204,17 +204,45 @@ impl LocalArgs {
         mesh: &Mesh,
         stall: &DiskStall,
     ) -> Result<(Servers, Proxies), BenchError> {
-        let (layout, proxies) = Layout::proxied(free_ports_with_sql()?, mesh).await?;
+        let (layout, proxies) = Layout::proxied(free_ports_with_sql(NODES)?, mesh).await?;
         Ok((self.launch(name, dir, &[], Layout { environment: stall.environment(), ..layout }).await?, proxies))
     }
 
-    /// Starts and initialises a cluster.
+    /// Starts `nodes` nodes that serve SQL, with the given cluster settings. All placement is left to the driver.
+    pub(crate) async fn start_unplaced(
+        &self,
+        dir: &Path,
+        nodes: usize,
+        options: &[&str],
+        settings: &[(&str, &str)],
+    ) -> Result<Servers, BenchError> {
+        let layout = Layout::new(free_ports_with_sql(nodes)?);
+        let mut servers = self.initialise("flotilla", dir, options, layout, settings).await?;
+        wait_until_settled(&mut servers).await?;
+        Ok(servers)
+    }
+
+    /// Starts a cluster with [`SETTINGS`], and spreads its leaders.
     async fn launch(
         &self,
         name: &'static str,
         dir: &Path,
         options: &[&str],
         layout: Layout,
+    ) -> Result<Servers, BenchError> {
+        let mut servers = self.initialise(name, dir, options, layout, &SETTINGS).await?;
+        leaders::spread_leaders(&mut servers).await?;
+        Ok(servers)
+    }
+
+    /// Starts and initialises a cluster.
+    async fn initialise(
+        &self,
+        name: &'static str,
+        dir: &Path,
+        options: &[&str],
+        layout: Layout,
+        settings: &[(&str, &str)],
     ) -> Result<Servers, BenchError> {
         let Layout { ports, peers, certs_dir, environment } = layout;
         let all = peers.join(",");
@@ -242,14 +270,10 @@ impl LocalArgs {
                 })
                 .await?;
         }
-        note!("cluster settings: {}", SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" "));
-        Client::open_one(&ports[0].client, &args).await?.with_timeout(INIT_TIMEOUT).init_with(&SETTINGS).await?;
-        wait_until_joined(&mut servers).await?;
-        leaders::spread_leaders(&mut servers).await?;
-        for address in servers.sql_addresses() {
-            let accepts = || async { sql::connect(name, &address, sql::DATABASE).await.is_ok() };
-            servers.wait_until("every node accepts SQL connections", accepts).await?;
-        }
+        let assignments: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        note!("cluster settings: {}", assignments.join(" "));
+        Client::open_one(&ports[0].client, &args).await?.with_timeout(INIT_TIMEOUT).init_with(settings).await?;
+        wait_until_serving(&mut servers).await?;
         Ok(servers)
     }
 }
@@ -279,6 +303,16 @@ pub(crate) async fn wait_until_joined(servers: &mut Servers) -> Result<(), Bench
     let all_live =
         || async { client.nodes().await.is_ok_and(|nodes| nodes.iter().filter(|n| n.live).count() == args.host.len()) };
     Ok(servers.wait_until("all nodes are live members", all_live).await?)
+}
+
+/// Waits like [`wait_until_joined`], and until the nodes that have a SQL port accept connections on it.
+pub(crate) async fn wait_until_serving(servers: &mut Servers) -> Result<(), BenchError> {
+    wait_until_joined(servers).await?;
+    for address in servers.sql_addresses() {
+        let accepts = || async { sql::connect("flotilla", &address, sql::DATABASE).await.is_ok() };
+        servers.wait_until("every node accepts SQL connections", accepts).await?;
+    }
+    Ok(())
 }
 
 /// Waits until the processes are idle, so that background work from earlier writes does not distort the next

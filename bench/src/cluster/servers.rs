@@ -19,9 +19,9 @@ use crate::error::ServerError;
 
 /// Timeout of one operation, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of nodes per cluster.
+/// Number of datacenters per cluster, and of nodes unless a scenario chooses more.
 pub(crate) const NODES: usize = 3;
-/// Timeout for each setup step, generous enough for a slow machine.
+/// Timeout for each setup step of [`NODES`] nodes, generous enough for a slow machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time to wait for a killed process to exit. A process that is blocked on disk I/O does not exit immediately.
@@ -43,12 +43,12 @@ pub(crate) struct Ports {
 
 /// Returns unused addresses for all nodes of a cluster. They stay reserved until their [`Ports`] are dropped.
 pub(crate) fn free_ports() -> Result<Vec<Ports>, ServerError> {
-    Ok(free_ports_with_sql()?.into_iter().map(|node| Ports { sql: None, ..node }).collect())
+    Ok(free_ports_with_sql(NODES)?.into_iter().map(|node| Ports { sql: None, ..node }).collect())
 }
 
-/// Returns addresses like [`free_ports`], including one for SQL.
-pub(super) fn free_ports_with_sql() -> Result<Vec<Ports>, ServerError> {
-    let nodes = (0..NODES).map(|_| reserve_ports());
+/// Returns addresses like [`free_ports`] for `count` nodes, including one for SQL.
+pub(super) fn free_ports_with_sql(count: usize) -> Result<Vec<Ports>, ServerError> {
+    let nodes = (0..count).map(|_| reserve_ports());
     nodes.collect::<Result<_, _>>().map_err(|error| ServerError::System("find free ports".to_owned(), error))
 }
 
@@ -111,17 +111,27 @@ impl Servers {
         Ok(())
     }
 
+    /// Returns the number of nodes, including those that are not running.
+    pub(crate) const fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Adds a command-line option to all nodes. It takes effect when they are started again.
+    pub(crate) fn add_option(&mut self, option: &str) {
+        self.nodes.iter_mut().for_each(|node| node.arguments.push(option.to_owned()));
+    }
+
     /// Kills a node with SIGKILL and waits for it to exit.
     pub(crate) async fn kill(&mut self, node: usize) -> Result<(), ServerError> {
         let Some(mut child) = self.nodes[node].child.take() else { return Ok(()) };
         child.kill().await.map_err(|error| ServerError::System("kill a node".to_owned(), error))
     }
 
-    /// Shuts a node down with SIGTERM. Fails unless it exits with status 0 within [`STEP_TIMEOUT`].
+    /// Shuts a node down with SIGTERM. Fails unless it exits with status 0 in time.
     pub(crate) async fn terminate(&mut self, node: usize) -> Result<(), ServerError> {
         self.signal(node, Signal::TERM)?;
         let Some(mut child) = self.nodes[node].child.take() else { return Ok(()) };
-        match tokio::time::timeout(STEP_TIMEOUT, child.wait()).await {
+        match tokio::time::timeout(self.step_timeout(), child.wait()).await {
             Ok(Ok(status)) if status.success() => Ok(()),
             Ok(Ok(status)) => Err(self.exited(node, status)),
             Ok(Err(error)) => Err(ServerError::System("wait for a node to exit".to_owned(), error)),
@@ -168,7 +178,7 @@ impl Servers {
         self.nodes.iter().filter_map(|node| node.ports.sql.clone()).collect()
     }
 
-    /// Polls until `condition` returns true. Fails if a node exits or [`STEP_TIMEOUT`] elapses. `description` completes
+    /// Polls until `condition` returns true. Fails if a node exits or the step times out. `description` completes
     /// the error message "timed out waiting until ...".
     pub(crate) async fn wait_until<F: Future<Output = bool>>(
         &mut self,
@@ -190,7 +200,7 @@ impl Servers {
                 return Ok(value);
             }
             self.check_alive()?;
-            if began.elapsed() > STEP_TIMEOUT {
+            if began.elapsed() > self.step_timeout() {
                 return Err(self.timed_out(description));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -216,7 +226,12 @@ impl Servers {
     }
 
     const fn timed_out(&self, condition: &'static str) -> ServerError {
-        ServerError::Timeout { cluster: self.cluster, condition, timeout: STEP_TIMEOUT }
+        ServerError::Timeout { cluster: self.cluster, condition, timeout: self.step_timeout() }
+    }
+
+    /// Returns the timeout for a setup step. More nodes on the same machine take longer.
+    const fn step_timeout(&self) -> Duration {
+        STEP_TIMEOUT.saturating_mul(self.nodes.len().div_ceil(NODES) as u32)
     }
 
     fn log(&self, node: usize) -> PathBuf {

@@ -50,6 +50,13 @@ pub(crate) struct Run {
     pub(crate) other_cpu_cores: Option<f64>,
     /// Log fsyncs per second, summed over all nodes.
     pub(crate) fsyncs_per_second: Option<f64>,
+    /// Raft messages, forwarded requests and their responses per operation, summed over all nodes.
+    pub(crate) messages_per_operation: Option<f64>,
+    /// Store liveness messages and coalesced Raft heartbeats per second, summed over all nodes.
+    pub(crate) heartbeats_per_second: Option<f64>,
+    /// For each node, the average number of raftstore threads that were in an iteration.
+    #[serde(default)]
+    pub(crate) busy_raftstore_threads: Vec<f64>,
     /// Mean number of puts per Raft log entry.
     pub(crate) writes_per_proposal: Option<f64>,
     /// Mean time from a request's arrival at the gateway to its response, in microseconds.
@@ -103,6 +110,15 @@ impl Run {
         };
         let request_us =
             requests("sum").zip(requests("count")).filter(|(_, count)| *count > 0.0).map(|(sum, n)| sum * 1e6 / n);
+        let messages = |are_heartbeats: bool| {
+            after.increase_where(before, "flotilla_peer_messages_sent_total", |labels| {
+                (labels.get("class") == Some("heartbeats")) == are_heartbeats
+            })
+        };
+        let busy_threads = after.metrics.iter().zip(&before.metrics).filter_map(|(now, was)| {
+            let name = "flotilla_raftstore_iteration_seconds_sum";
+            Some((now.get(name)? - was.get(name)?) / seconds)
+        });
         let mean_per_client = per_client.iter().sum::<u64>() as f64 / per_client.len().max(1) as f64;
         let slowest = per_client.iter().min().copied().unwrap_or_default() as f64;
         Self {
@@ -124,6 +140,9 @@ impl Run {
                 .iter()
                 .find_map(|name| after.increase(before, name))
                 .map(|fsyncs| fsyncs / seconds),
+            messages_per_operation: messages(false).and_then(count_each),
+            heartbeats_per_second: messages(true).map(|count| count / seconds),
+            busy_raftstore_threads: busy_threads.collect(),
             writes_per_proposal: puts.zip(proposals).map(|(puts, proposals)| puts / proposals),
             request_us,
             write_steps: STEPS.iter().filter_map(|name| step(name)).collect(),

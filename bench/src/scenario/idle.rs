@@ -39,10 +39,10 @@ const AWAKE: Duration = Duration::from_secs(8);
 const BASELINE_RANGES: u64 = 100;
 /// Maximum number of concurrent puts when waking ranges.
 const WAKE_CONCURRENCY: usize = 1_000;
-/// Number of ranges that the consistency checker may keep awake. It checks one range every two seconds, starting ten
-/// minutes after the range was created (docs/design/durability.md, "Consistency checks"). Each check wakes the range
-/// for [`AWAKE`].
-const AWAKE_FOR_CHECKS: u64 = 5;
+/// Number of ranges that the consistency checkers of the three nodes may keep awake. Each checks one range every two
+/// seconds, starting ten minutes after the range was created (docs/design/durability.md, "Consistency checks"). A check
+/// wakes the range for [`AWAKE`].
+const AWAKE_FOR_CHECKS: u64 = 3 * 5;
 /// Number of ranges, spread over the key space, to write to after a node is killed.
 const PROBED_RANGES: u64 = 50;
 /// Timeout for a write that waits for a failover, or behind many writes to its key.

@@ -12,7 +12,7 @@ pub(crate) mod failover;
 pub(crate) mod geo;
 pub(crate) mod idle;
 pub(crate) mod overload;
-pub(crate) mod scaling;
+pub(crate) mod scale_out;
 pub(crate) mod soak;
 pub(crate) mod tls_cost;
 pub(crate) mod txn_cost;

@@ -23,7 +23,7 @@ import worker
 from client import Client
 from cluster import ROOT, Cluster, Failed, layout, require, run_script, wait_for, wait_for_start
 from flotilla_grpc import logical
-from load import attempt, is_replicated, processes_by_store, ranges
+from load import attempt, is_replicated, merge, processes_by_store, ranges
 
 WORKLOADS = {
     "mirror": check_mirror.Mirrors,
@@ -54,13 +54,13 @@ TRANSFERS_PER_KILL = 3
 
 
 class NodeFaults:
-    """Splits ranges, moves leaders and kills nodes. `counts` has the faults that took effect."""
+    """Splits and merges ranges, moves leaders and kills nodes. `counts` has the faults that took effect."""
 
     def __init__(self, cluster, arguments):
         self.cluster, self.arguments, self.rng = cluster, arguments, random.Random(arguments.seed)
         nodes = flotilla_grpc.connect(cluster.addresses)
         self.node, self.processes = nodes[0], processes_by_store(cluster, nodes)
-        self.counts = collections.Counter(kills=0, outages=0, splits=0, transfers=0)
+        self.counts = collections.Counter(kills=0, outages=0, splits=0, merges=0, transfers=0)
 
     def wait(self, description, condition):
         wait_for(description, condition, self.arguments.timeout, pause=0.2)
@@ -89,6 +89,13 @@ class NodeFaults:
         for key in [logical(self.rng.choice(check_mirror.KEYS)), *LATER_SPLITS[self.counts["kills"] :][:1]]:
             self._split(key)
         self.counts["splits"] += len(self._ranges()) - before
+
+    def merge_ranges(self):
+        """Removes one of the boundaries that `split_ranges` has created."""
+        candidates = {*LATER_SPLITS, *map(logical, check_mirror.KEYS)}
+        boundaries = [entry.descriptor.start for entry in self._ranges() if entry.descriptor.start in candidates]
+        if len(boundaries) > 1:
+            self.counts["merges"] += merge(self.node, self.rng.choice(boundaries))
 
     def transfer_leaders(self):
         for entry in self.rng.sample(self._ranges(), TRANSFERS_PER_KILL):
@@ -154,6 +161,7 @@ def inject_faults(faults, workloads, kills):
         if faults.counts["kills"] == kills // 2:
             recover(faults.kill_all())
         faults.split_ranges()
+        faults.merge_ranges()
         faults.transfer_leaders()
         recover(faults.kill_leader())
     require(all(faults.counts.values()), f"some kinds of fault never took effect: {dict(faults.counts)}")

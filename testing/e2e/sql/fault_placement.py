@@ -21,7 +21,7 @@ class Tables:
     def show(self, relation):
         """Returns the replicas and the leaseholder of each range, by its id."""
         shown = rows(self.connection, f"SHOW RANGES FROM {relation}")
-        return {range_id: (replicas, leaseholder) for range_id, _, _, replicas, leaseholder in shown}
+        return {range_id: (replicas, leaseholder) for range_id, _, _, replicas, leaseholder, _ in shown}
 
     def wait(self, relation, description, condition):
         """Waits until the ranges satisfy a condition, and `flotilla range ls` confirms them. Returns them."""

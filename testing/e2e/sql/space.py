@@ -14,7 +14,7 @@ import time
 
 import psycopg
 
-from cluster import Failed, require, run_script, wait_for
+from cluster import Failed, require, run_script, sst_bytes, wait_for
 from sql_cluster import SqlCluster, rows, say
 
 GC_TTL_SECONDS = 240
@@ -24,15 +24,6 @@ PARTS, PARTS_KEPT = 6, 1
 # The share of one part that may remain. It is below 1, so that no statement can hide behind the others.
 REMAINDER_MAX = 0.5
 MIB = 1 << 20
-
-
-def sst_bytes(node):
-    total = 0
-    for path in node.store.rglob("*.sst"):
-        # A compaction may delete the file.
-        with contextlib.suppress(FileNotFoundError):
-            total += path.stat().st_size
-    return total
 
 
 def fill(connection, table, count):
