@@ -13,7 +13,7 @@ use super::harness::{
 };
 use super::storage::{Fault, Files, Operation, is_data};
 
-/// The number of steps between two points at which a job is interrupted. No stage is shorter.
+/// The number of steps between two points at which a job is interrupted. Only a restore publishes in fewer.
 const STRIDE: usize = 3;
 const STEPS_MAX: usize = 500;
 
@@ -169,8 +169,8 @@ fn backup_can_be_cancelled_until_it_commits() {
 
 fn interrupt_restores(control: Control) {
     let (mut cluster, content) = BackupCluster::with_backup(20);
-    let (sim, mut checkpoints) = (&mut cluster, String::new());
-    for steps in (0..).step_by(STRIDE) {
+    let (sim, mut checkpoints, mut steps) = (&mut cluster, String::new(), 0);
+    loop {
         let prefix = sim.new_prefix();
         let mut owner = SuspendedOwner::after(sim, steps, |sim| sim.start_restore(copy_to(&prefix), None));
         match sim.content_at(&prefix, None) {
@@ -187,6 +187,8 @@ fn interrupt_restores(control: Control) {
         }
         owner.resume(sim);
         assert_eq!(sim.content(&prefix), expected, "after {steps} steps");
+        let may_skip_publishing = checkpoints.contains("Loading") && !checkpoints.contains("Publishing");
+        steps += if may_skip_publishing { 1 } else { STRIDE };
     }
     for stage in ["TakingOffline", "Loading", "Publishing", "BringingOnline"] {
         assert_contains(&checkpoints, stage);
