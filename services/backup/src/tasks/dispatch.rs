@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of leaseholders that are looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 64;
-/// Each task connects to the storage anew, so many spans are grouped into tasks. A worker still gets this many tasks,
+/// Each task opens its own connection, so many spans are grouped into tasks. A worker still gets this many tasks,
 /// so that all workers finish at about the same time.
 const TASKS_PER_WORKER: usize = 16;
 const SPANS_PER_TASK_MAX: usize = 64;
