@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Admin, CheckId, Command, ConfTarget, Key, KeySpan, RangeDescriptor, RangeId, Reply, SplitExpiry, StoreId, keys,
+    Admin, CheckId, Command, ConfTarget, Generation, Key, KeySpan, RangeDescriptor, RangeId, Reply, SplitExpiry,
+    StoreId, keys,
 };
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use crate::router::send::{Action, OVERLOAD_RETRIES, Target};
+use crate::router::send::{Action, NOT_READY_PAUSE, OVERLOAD_RETRIES, Target};
 use crate::{KvError, Router};
 
 /// The number of ranges whose split expiry [`Router::unsplit`] clears at a time.
@@ -37,7 +38,7 @@ impl Router {
     ///
     /// # Errors
     /// - `GenerationMismatch`, with the current descriptor, if the command names another generation.
-    /// - `Overloaded`, without a retry, if the range cannot run the command yet, for example because a new replica is
+    /// - `NotReady`, without a retry, if the range cannot run the command yet, for example because a new replica is
     ///   still catching up.
     /// - `Unavailable` if the addressing records assign `start` to another range, as they briefly do after a split.
     ///
@@ -110,6 +111,9 @@ impl Router {
     /// If a range already starts at `key`, extends its expiry if that is earlier, and returns the range and its left
     /// neighbour. `right` then stays unused.
     ///
+    /// A range id must never be used twice: the stores would take the new range for the destroyed one, and delete its
+    /// data. If an earlier attempt may have taken effect and been undone by a merge, the right half gets a new id.
+    ///
     /// # Errors
     /// See [`KvError`].
     pub fn split_until<'a>(
@@ -120,12 +124,21 @@ impl Router {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Halves, KvError>> {
         Box::pin(async move {
-            let mut backoff = self.backoff();
+            let (mut backoff, mut may_have_split) = (self.backoff(), false);
+            // The lowest generation for which a split with the id `right` was sent.
+            let (mut right, mut sent_at) = (right, None::<Generation>);
             loop {
-                let mut is_permanent = false;
+                let (mut is_permanent, mut needs_id) = (false, false);
                 let build = |owner: &RangeDescriptor| {
                     let generation = owner.generation;
-                    if owner.span.start != *key {
+                    let is_inside = owner.span.start != *key;
+                    // A split and a merge each increment the generation.
+                    needs_id |= is_inside && sent_at.is_some_and(|sent| generation > sent.next());
+                    if needs_id {
+                        return Err(KvError::GenerationMismatch { current: Box::new(owner.clone()) });
+                    }
+                    if is_inside {
+                        sent_at = Some(sent_at.map_or(generation, |sent| sent.min(generation)));
                         return Ok(Admin::Split { generation, key: key.clone(), right, expiry });
                     }
                     is_permanent = !keys::is_mergeable(key);
@@ -137,16 +150,26 @@ impl Router {
                 if is_permanent {
                     return self.halves(key, deadline).await;
                 }
+                if needs_id {
+                    let ids = self.reserve_ids(&keys::range_id_counter(), Self::FIRST_RANGE_ID, 1, deadline).await;
+                    right = RangeId(ids.map_err(|error| unfinished("the split", error))?.start);
+                    (sent_at, may_have_split) = (None, true);
+                    continue;
+                }
                 match result {
                     Ok((halves, _)) => {
                         let mut halves = halves.into_iter();
                         return match (halves.next(), halves.next()) {
                             (Some(left), Some(right)) => Ok(Halves { left, right }),
-                            _ => self.halves(key, deadline).await,
+                            _ => self.halves(key, deadline).await.map_err(|error| unfinished("the split", error)),
                         };
                     }
                     Err(error) if is_retryable(&error) && self.shared.clock.mono() < deadline => {
+                        may_have_split |= may_have_applied(&error);
                         self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
+                    }
+                    Err(error) if may_have_split || may_have_applied(&error) => {
+                        return Err(unfinished("the split", error));
                     }
                     Err(error) => return Err(error),
                 }
@@ -163,8 +186,9 @@ impl Router {
         Box::pin(async move {
             let parts = self.divide_by_range(span, deadline).await?;
             let parts: Vec<_> = parts.into_iter().map(|part| self.unsplit_part(part, deadline)).collect();
-            let counts: Vec<u64> = stream::iter(parts).buffer_unordered(CONCURRENT_RANGES).try_collect().await?;
-            Ok(counts.into_iter().sum())
+            let counts: Result<Vec<u64>, KvError> =
+                stream::iter(parts).buffer_unordered(CONCURRENT_RANGES).try_collect().await;
+            Ok(counts.map_err(|error| unfinished("ending the splits", error))?.into_iter().sum())
         })
     }
 
@@ -216,34 +240,45 @@ impl Router {
     /// at once if there already is one.
     ///
     /// # Errors
-    /// Returns `Invalid` for a boundary that no merge may remove, and `DeadlineExceeded` with the last obstacle if the
-    /// merge was not complete in time. The call is safe to retry.
+    /// Returns `Invalid` for a boundary that no merge may remove, and `Ambiguous` with the last obstacle if the merge
+    /// was not complete in time: the ranges finish an attempt by themselves. The call is safe to retry.
     pub fn merge<'a>(
         &'a self,
         boundary: &'a Key,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<RangeDescriptor, KvError>> {
         Box::pin(async move {
+            if *boundary == Key::MAX {
+                let message = "the last range has no right neighbour: merge its left neighbour instead".to_owned();
+                return Err(KvError::Invalid { message });
+            }
             if !keys::is_mergeable(boundary) {
                 let message = format!("the boundary at {boundary} is permanent: choose a range with another end key");
                 return Err(KvError::Invalid { message });
             }
-            let mut backoff = self.backoff();
+            let (mut backoff, mut obstacle) = (self.backoff(), None);
             loop {
-                let obstacle = match self.try_to_merge(boundary, deadline).await {
+                match self.try_to_merge(boundary, deadline).await {
                     Ok(left) if left.span.contains(boundary) => return Ok(left),
-                    Ok(_) => "the ranges are still changing".to_owned(),
-                    Err(error @ (KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. })) => error.to_string(),
-                    Err(error) if is_retryable(&error) => error.to_string(),
+                    Ok(_) => obstacle = Some("the ranges are still changing".to_owned()),
+                    // An attempt that the deadline cuts short must not hide why the earlier ones have failed.
+                    Err(error @ (KvError::Ambiguous { .. } | KvError::DeadlineExceeded { .. })) => {
+                        obstacle = obstacle.or_else(|| Some(cause(error)));
+                    }
+                    Err(error) if is_retryable(&error) || matches!(error, KvError::Unavailable { .. }) => {
+                        obstacle = Some(cause(error));
+                    }
+                    Err(error) if obstacle.is_some() => return Err(unfinished("the merge", error)),
                     Err(error) => return Err(error),
-                };
+                }
                 self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
                 if self.shared.clock.mono() >= deadline {
                     let message = format!(
-                        "the merge at {boundary} is incomplete ({obstacle}); if a range still starts there, repeat the \
-                         merge, which continues where it stopped"
+                        "the merge at {boundary} did not finish in time, and may still take effect ({}); repeat it \
+                         only if a range still starts at that key",
+                        obstacle.unwrap_or_default()
                     );
-                    return Err(KvError::DeadlineExceeded { message });
+                    return Err(KvError::Ambiguous { message });
                 }
             }
         })
@@ -298,12 +333,28 @@ impl Router {
     /// the resulting descriptor. The call is safe to retry, and completed steps are not undone.
     ///
     /// # Errors
-    /// Returns `DeadlineExceeded` or the last attempt's error if the target was not reached in time.
+    /// Returns the last attempt's error if the target was not reached in time, as `Ambiguous` if any step may have
+    /// taken effect.
     pub fn change_replicas<'a>(
         &'a self,
         key: &'a Key,
         target: ConfTarget,
         deadline: Duration,
+    ) -> BoxFuture<'a, Result<RangeDescriptor, KvError>> {
+        Box::pin(async move {
+            let mut may_have_changed = false;
+            let result = self.step_to_target(key, target, deadline, &mut may_have_changed).await;
+            result.map_err(|error| if may_have_changed { unfinished("the replica change", error) } else { error })
+        })
+    }
+
+    /// Performs the steps of [`Self::change_replicas`], and sets `may_have_changed` once one may have taken effect.
+    fn step_to_target<'a>(
+        &'a self,
+        key: &'a Key,
+        target: ConfTarget,
+        deadline: Duration,
+        may_have_changed: &'a mut bool,
     ) -> BoxFuture<'a, Result<RangeDescriptor, KvError>> {
         Box::pin(async move {
             let mut backoff = self.backoff();
@@ -325,13 +376,15 @@ impl Router {
                     continue;
                 }
                 if self.shared.clock.mono() >= deadline {
-                    let message = "the replica change is incomplete: retry to continue it".to_owned();
+                    let message = "the range does not have the requested replicas yet".to_owned();
                     return Err(last.unwrap_or(KvError::DeadlineExceeded { message }));
                 }
                 let build = |owner: &RangeDescriptor| {
                     Ok(Admin::ChangeReplicas { generation: owner.generation, target: target.clone() })
                 };
-                match self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await {
+                let result = self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await;
+                *may_have_changed |= result.as_ref().err().is_none_or(may_have_applied);
+                match result {
                     Ok((learned, used)) => {
                         confirmed = learned.iter().map(|now| now.generation).max().or(confirmed);
                         let moved = learned.iter().any(|now| now.generation > used.generation);
@@ -343,9 +396,9 @@ impl Router {
                         self.shared.cache.evict(&used);
                     }
                     // The range is waiting for something, for example for a new replica to catch up.
-                    Err(error @ KvError::Overloaded { retry_after, .. }) => {
+                    Err(error @ (KvError::NotReady { .. } | KvError::Overloaded { .. })) => {
                         last = Some(error);
-                        self.pause(self.shared.rng.jitter(retry_after), deadline).await;
+                        self.pause(self.shared.rng.jitter(NOT_READY_PAUSE), deadline).await;
                         continue;
                     }
                     Err(
@@ -399,7 +452,30 @@ fn matches(descriptor: &RangeDescriptor, target: &ConfTarget) -> bool {
 
 /// Returns whether an admin command may succeed if it is built again from the current descriptor.
 const fn is_retryable(error: &KvError) -> bool {
-    matches!(error, KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. } | KvError::Overloaded { .. })
+    may_have_applied(error) || matches!(error, KvError::NotReady { .. } | KvError::Overloaded { .. })
+}
+
+/// Returns whether a failed admin command may have taken effect. The generation also differs if the router has repeated
+/// a command whose response was lost.
+const fn may_have_applied(error: &KvError) -> bool {
+    matches!(error, KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. })
+}
+
+/// Converts the error of one step of `operation`, whose earlier steps may have taken effect. Any error but `Ambiguous`
+/// would promise that they have not. `Invalid` is kept, because it says what to correct.
+fn unfinished(operation: &str, error: KvError) -> KvError {
+    if matches!(error, KvError::Invalid { .. }) {
+        return error;
+    }
+    KvError::Ambiguous { message: format!("{operation} did not finish, but may have taken effect: {}", cause(error)) }
+}
+
+/// Describes the error of one step, without its statement about the outcome.
+fn cause(error: KvError) -> String {
+    match error {
+        KvError::Ambiguous { message } | KvError::DeadlineExceeded { message } => message,
+        error => error.to_string(),
+    }
 }
 
 fn is_boundary(key: &Key) -> KvError {

@@ -96,6 +96,14 @@ pub enum KvError {
         /// The suggested delay before a retry.
         retry_after: Duration,
     },
+    /// The range cannot run an admin command in its current state. Retry later.
+    #[error("{range} is not ready: {reason}")]
+    NotReady {
+        /// The affected range.
+        range: RangeId,
+        /// What the command waits for.
+        reason: Cow<'static, str>,
+    },
     /// The request is invalid, and a retry would fail too.
     #[error("{message}")]
     Invalid {

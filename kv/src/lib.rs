@@ -39,6 +39,7 @@ mod backoff;
 mod bulk;
 mod config;
 mod error;
+mod ids;
 mod local_scan;
 mod ports;
 mod protect;

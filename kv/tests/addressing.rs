@@ -67,6 +67,16 @@ fn pruning_retires_covered_records_and_deletes_only_old_markers() {
 }
 
 #[test]
+fn listing_has_the_current_descriptor_of_the_first_range() {
+    let world = World::new(1);
+    let old = world.state().ranges[0].descriptor.clone();
+    let current = RangeDescriptor { generation: old.generation.next(), ..old.clone() };
+    world.state().known_root = Some(old);
+    world.state().ranges[0].descriptor = current.clone();
+    assert_eq!(world.run(world.router().ranges(&KeySpan::ALL, world.deadline(10))).unwrap()[0], current);
+}
+
+#[test]
 fn router_that_knows_the_parts_follows_a_merge() {
     let world = World::new(1);
     let router = world.router();
@@ -84,6 +94,25 @@ fn router_that_knows_the_parts_follows_a_merge() {
     // The cached boundary no longer exists, so it must not count as the result.
     let last = world.run(router.split(&key(5), RangeId(52), world.deadline(10))).unwrap();
     assert!(last.right.generation > again.right.generation);
+}
+
+/// The router cannot tell whether its own first attempt has made the split that was merged again.
+#[test]
+fn split_takes_a_new_range_id_after_a_split_and_a_merge_but_not_after_one_change() {
+    for is_merged in [false, true] {
+        let world = World::new(1);
+        let router = world.router();
+        world.run(router.get(key(5), world.deadline(10))).unwrap();
+        world.state().split(&key(if is_merged { 5 } else { 9 }));
+        if is_merged {
+            let merged = world.state().merge(&key(5));
+            world.run(world.router().update_meta_record(merged, world.deadline(10))).unwrap();
+        }
+        let halves = world.run(router.split(&key(5), RangeId(50), world.deadline(10))).unwrap();
+        assert_eq!(halves.right.span.start, key(5));
+        let counter = world.run(router.get(keys::range_id_counter(), world.deadline(10))).unwrap();
+        assert_eq!(counter.row.is_some(), is_merged);
+    }
 }
 
 #[test]

@@ -64,6 +64,14 @@ pub enum RangeError {
         /// How long the caller should wait before it retries.
         retry_after: Duration,
     },
+    /// The range cannot run an admin command in its current state. The caller should retry shortly.
+    #[error("{range} is not ready: {reason}")]
+    NotReady {
+        /// The range that was addressed.
+        range: RangeId,
+        /// What the command waits for, for display.
+        reason: Cow<'static, str>,
+    },
     /// The range depends on a disk that is nearly full. Reads still succeed.
     #[error("the disk of {store} is nearly full")]
     DiskFull {
@@ -155,4 +163,7 @@ impl RangeError {
     pub const ENGINE_QUEUE: &str = "the engine's flushes and compactions";
     /// The queue of an `Overloaded` error while writes outrun the splits of their range.
     pub const SPLIT_QUEUE: &str = "the range's writes (it is far above the size limit and waits to be split)";
+    /// The reason of a `NotReady` error while two ranges cannot reach the GC threshold that their merge requires.
+    pub const THRESHOLDS_DIFFER: &str = "both ranges need the same GC threshold, which an old lock, a protected \
+                                         timestamp, or a restore or recovery within gc.ttl can delay";
 }

@@ -258,7 +258,7 @@ pub enum Admin {
         expiry: SplitExpiry,
     },
     /// Merges the range with its right neighbour, which ceases to exist (docs/design/merges.md). The range responds
-    /// with its new descriptor once it has applied the merge. `RangeError::Overloaded` means that this command has
+    /// with its new descriptor once it has applied the merge. `RangeError::NotReady` means that this command has
     /// merged nothing and may be sent again; an aborted attempt increments the generation of the neighbour.
     Merge {
         /// The expected generation of the range's descriptor.

@@ -56,7 +56,7 @@ impl Admin for Node {
     type RangesStream = Chunks<v1::RangesResponse>;
 
     async fn ranges(&self, _: Request<v1::RangesRequest>) -> Result<Response<Self::RangesStream>, Status> {
-        let stats = Some(v1::RangeStats { applied_index: 12, term: 6, bytes: 4096 });
+        let stats = Some(v1::RangeStats { applied_index: 12, term: 6, bytes: Some(4096) });
         let range = |descriptor| v1::Range { descriptor: Some(descriptor), leaseholder: Some(1), stats };
         let pages = vec![
             Ok(v1::RangesResponse { ranges: vec![range(descriptor(1, b"", b"\x10\0\0\0\0m"))] }),

@@ -1,9 +1,11 @@
-//! Writes the addressing records, and retires those that a merge has made obsolete.
+//! Writes the addressing records (meta1 and meta2), and retires those that a merge has made obsolete.
 //!
 //! A record is stored under the end key of its range. After a merge, the record of the former left range therefore lies
 //! in front of that of the merged one. Deleting it would let a delayed `PutMeta` bring it back. It is replaced by a
 //! *marker* instead: the merged descriptor, under a key that is not its own. Lookups skip a marker, and its generation
 //! rejects every older write, while a new split at the same key overwrites it.
+//!
+//! The example shows the records under the keys `m` and `z`, each with its range, span and generation:
 //!
 //! ```text
 //!   before   m ─► r1 [a, m) g5       z ─► r2 [m, z) g6

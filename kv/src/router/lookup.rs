@@ -147,7 +147,9 @@ impl Router {
             let (mut at, mut max) = (span.start.clone(), READ_AHEAD_RECORDS);
             while at < span.end {
                 let page = match keys::meta_lookup(&at) {
-                    None => vec![self.root(None, deadline).await?],
+                    // The first range has no record, and a node without a replica of it is not told of its changes.
+                    // Every known generation is therefore suspect.
+                    None => vec![self.root(Some(Generation(u64::MAX)), deadline).await?],
                     Some(records) => self.page(&records, max, deadline).await?,
                 };
                 max = PAGE_RECORDS.min(max * 8);

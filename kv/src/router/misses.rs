@@ -1,7 +1,8 @@
 //! Lets concurrent misses of the range cache share a lookup.
 //!
 //! Whether two keys belong to one range is known only after the lookup. Misses therefore share one if no cached
-//! descriptor ends between their keys. Those that it does not resolve miss again, in the smaller gaps that it leaves.
+//! descriptor ends between their keys. Such a run of uncached keys is a *gap*. A miss that the shared lookup does not
+//! resolve tries again, in one of the smaller gaps between the newly cached descriptors.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -57,7 +57,9 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often unanswered attempts double the attempt timeout, and how often attempts that could not start in time do.
 const UNANSWERED_DOUBLINGS: u32 = 2;
 const EXPIRED_DOUBLINGS: u32 = 3;
-/// Number of `Overloaded` responses that are retried before the error is returned to the caller.
+/// The mean delay before an admin command is repeated after `NotReady`.
+pub(crate) const NOT_READY_PAUSE: Duration = Duration::from_millis(200);
+/// Number of `Overloaded` or `NotReady` responses that are retried before the error is returned to the caller.
 pub(crate) const OVERLOAD_RETRIES: u32 = 4;
 
 /// Identifies the range that a request is routed to.
@@ -673,6 +675,15 @@ impl Router {
                 attempts.overload_retries -= u32::from(!waits);
                 attempts.last = Some(overloaded);
                 Next::Pause(retry_after)
+            }
+            RangeError::NotReady { range, reason } => {
+                let not_ready = KvError::NotReady { range, reason };
+                if attempts.overload_retries == 0 {
+                    return attempts.reject(not_ready);
+                }
+                attempts.overload_retries -= 1;
+                attempts.last = Some(not_ready);
+                Next::Pause(NOT_READY_PAUSE)
             }
             RangeError::Ambiguous { reason: message } => {
                 attempts.last = Some(unavailable);

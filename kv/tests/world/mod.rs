@@ -78,6 +78,8 @@ pub struct State {
     pub contacted: Vec<StoreId>,
     /// The store nearest to the gateway.
     pub near: Option<StoreId>,
+    /// The descriptor of the first range that the gateway returns unless it is told to ask its peers.
+    pub known_root: Option<RangeDescriptor>,
     /// The closed timestamp. Any replica serves reads at or below it.
     pub closed: Timestamp,
     late: Vec<(Duration, StoreId, RangeRequest)>,
@@ -305,8 +307,10 @@ impl Transport for World {
         usize::from(self.state().near != Some(to))
     }
 
-    fn root(&self, _: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {
-        let root = self.state().ranges[0].descriptor.clone();
+    fn root(&self, stale: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {
+        let state = self.state();
+        let known = state.known_root.clone().filter(|known| stale.is_none_or(|stale| known.generation > stale));
+        let root = known.unwrap_or_else(|| state.ranges[0].descriptor.clone());
         futures::future::ready(Ok(root)).boxed()
     }
 }

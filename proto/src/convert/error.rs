@@ -35,6 +35,9 @@ impl From<RangeError> for wire::RangeError {
             RangeError::Overloaded { queue, retry_after } => {
                 Self { text: queue.into_owned(), retry_after_ns: nanoseconds(retry_after), ..of(Kind::Overloaded) }
             }
+            RangeError::NotReady { range, reason } => {
+                Self { range_id: range.0, text: reason.into_owned(), ..of(Kind::NotReady) }
+            }
             RangeError::DiskFull { store, over_quota } => {
                 Self { store_id: store.0, ..of(if over_quota { Kind::DiskQuota } else { Kind::DiskFull }) }
             }
@@ -95,6 +98,7 @@ impl TryFrom<wire::RangeError> for RangeError {
                 let queue = error.text.into();
                 Self::Overloaded { queue, retry_after: Duration::from_nanos(error.retry_after_ns) }
             }
+            Kind::NotReady => Self::NotReady { range, reason: error.text.into() },
             Kind::DiskFull => Self::DiskFull { store, over_quota: false },
             Kind::DiskQuota => Self::DiskFull { store, over_quota: true },
             Kind::Uncertain => {

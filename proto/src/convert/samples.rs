@@ -189,6 +189,7 @@ pub(super) fn errors() -> impl Iterator<Item = RangeError> {
         RangeError::Ambiguous { reason: reason.clone() },
         RangeError::TooOld { range, floor: at(1) },
         RangeError::Diverged { range },
+        RangeError::NotReady { range, reason: "a merge is in progress".into() },
         RangeError::Offline { range, job: 7 },
         RangeError::Invalid { message: reason },
     ]
