@@ -1,28 +1,29 @@
 //! The in-memory KV engine, for tests and the simulator.
 //!
 //! The engine keeps two images of the data, live and flushed. A simulated crash resets the live image to the flushed
-//! one. Images are copy-on-write, so snapshots and flushes share them until the next write.
+//! one. Images are persistent maps, so a snapshot or a flush copies nothing, and the next write only one path.
 //!
 //! The flushed image corresponds to RocksDB's SSTs and is the input of compactions. Compactions run only on request.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use rpds::RedBlackTreeMapSync;
 
 use crate::SstFile;
 use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, SstBuilder, WriteBatch};
 use crate::gc::{GcThresholds, SnapshotGuard};
 use crate::keys::{self, PhysicalSpan};
 
-type Image = BTreeMap<Vec<u8>, Bytes>;
+type Image = RedBlackTreeMapSync<Vec<u8>, Bytes>;
 
 #[derive(Debug, Default)]
 struct Inner {
-    live: Arc<Image>,
-    flushed: Arc<Image>,
+    live: Image,
+    flushed: Image,
     /// SSTs that were built but not yet ingested. Like real files, they survive a crash.
     files: HashMap<String, SstFile>,
 }
@@ -44,7 +45,7 @@ impl MemoryEngine {
     /// Simulates a crash: discards all unflushed writes and all published GC thresholds.
     pub fn crash(&self) {
         let mut inner = self.lock();
-        inner.live = Arc::clone(&inner.flushed);
+        inner.live = inner.flushed.clone();
         self.gc.crash();
     }
 
@@ -63,13 +64,11 @@ impl MemoryEngine {
         let mut inner = self.lock();
         let is_garbage = |(key, value): &(&Vec<u8>, &Bytes)| includes(key) && collector.drops(key, value);
         let removed: Vec<_> = inner.flushed.iter().filter(is_garbage).map(|(key, _)| key.clone()).collect();
-        if removed.is_empty() {
-            return;
-        }
         let Inner { live, flushed, .. } = &mut *inner;
         for image in [live, flushed] {
-            let image = Arc::make_mut(image);
-            removed.iter().for_each(|key| drop(image.remove(key)));
+            for key in &removed {
+                image.remove_mut(key);
+            }
         }
     }
 
@@ -78,13 +77,13 @@ impl MemoryEngine {
     }
 
     fn image(&self) -> MemoryView {
-        MemoryView(Arc::clone(&self.lock().live))
+        MemoryView(self.lock().live.clone())
     }
 }
 
 /// A read-only reference to one image.
 #[derive(Debug, Clone)]
-struct MemoryView(Arc<Image>);
+struct MemoryView(Image);
 
 impl Reader for MemoryView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -92,7 +91,7 @@ impl Reader for MemoryView {
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(MemoryCursor::new(Arc::clone(&self.0), lower, upper))
+        Box::new(MemoryCursor::new(self.0.clone(), lower, upper))
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
@@ -145,16 +144,15 @@ impl Engine for MemoryEngine {
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
         let mut inner = self.lock();
-        let live = Arc::make_mut(&mut inner.live);
         for change in &batch.changes {
-            apply(live, change);
+            apply(&mut inner.live, change);
         }
         Ok(())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
         let mut inner = self.lock();
-        inner.flushed = Arc::clone(&inner.live);
+        inner.flushed = inner.live.clone();
         Ok(())
     }
 
@@ -173,7 +171,7 @@ impl Engine for MemoryEngine {
     }
 
     fn approximate_bytes(&self, spans: &[PhysicalSpan]) -> Vec<u64> {
-        let live = Arc::clone(&self.lock().live);
+        let live = self.lock().live.clone();
         let span_bytes = |(start, end): &PhysicalSpan| {
             let pairs = live.range(start.clone()..end.clone());
             pairs.map(|(key, value)| (key.len() + value.len()) as u64).sum()
@@ -195,10 +193,9 @@ impl Engine for MemoryEngine {
         let Inner { live, flushed, .. } = &mut *inner;
         // Ingested files are durable immediately, while unflushed writes stay volatile, so update both images.
         for image in [live, flushed] {
-            let image = Arc::make_mut(image);
             for file in &files {
                 apply(image, &Change::DeleteRange(file.start.clone(), file.end.clone()));
-                image.extend(file.pairs.iter().cloned());
+                file.pairs.iter().for_each(|(key, value)| image.insert_mut(key.clone(), value.clone()));
             }
         }
         inner.files.retain(|name, _| !names.contains(name));
@@ -254,23 +251,21 @@ impl SstBuilder for MemorySst {
 
 fn apply(image: &mut Image, change: &Change) {
     match change {
-        Change::Put(key, value) => {
-            image.insert(key.clone(), value.clone());
-        }
+        Change::Put(key, value) => image.insert_mut(key.clone(), value.clone()),
         Change::Delete(key) => {
-            image.remove(key);
+            image.remove_mut(key);
         }
         Change::DeleteRange(start, end) if start < end => {
             let removed: Vec<_> = image.range(start.clone()..end.clone()).map(|(key, _)| key.clone()).collect();
             for key in removed {
-                image.remove(&key);
+                image.remove_mut(&key);
             }
         }
         Change::DeleteRange(..) => {}
     }
 }
 
-/// Returns the first pair in [from, to). Unlike `BTreeMap::range`, this does not panic on reversed bounds.
+/// Returns the first pair in [from, to). Unlike `Image::range`, this does not panic on reversed bounds.
 fn first<'a>(image: &'a Image, from: &[u8], to: &[u8]) -> Option<(&'a Vec<u8>, &'a Bytes)> {
     if from >= to {
         return None;
@@ -286,14 +281,14 @@ fn last<'a>(image: &'a Image, from: &[u8], to: &[u8]) -> Option<(&'a Vec<u8>, &'
 }
 
 struct MemoryCursor {
-    image: Arc<Image>,
+    image: Image,
     lower: Vec<u8>,
     upper: Vec<u8>,
     current: Option<(Vec<u8>, Bytes)>,
 }
 
 impl MemoryCursor {
-    fn new(image: Arc<Image>, lower: &[u8], upper: &[u8]) -> Self {
+    fn new(image: Image, lower: &[u8], upper: &[u8]) -> Self {
         Self { image, lower: lower.to_vec(), upper: upper.to_vec(), current: None }
     }
 
