@@ -282,14 +282,22 @@ pub enum Effect {
     },
     /// Compact a span in the background, because its deleted entries slow down scans. The request may be ignored.
     Compact(PhysicalSpan),
-    /// Pass a GC threshold that is now durable to `Engine::gc`, and compact the span if it holds enough garbage.
+    /// Record the garbage that a GC scan has found. Compact the span if that is enough, once `threshold` has been
+    /// published and has taken effect. The record should be durable as soon as the end of the scan is.
+    CollectGarbage {
+        /// The span, in logical keys.
+        span: KeySpan,
+        /// The GC threshold that a compaction needs in order to drop the garbage.
+        threshold: Timestamp,
+        /// The size of the garbage before compression.
+        bytes: u64,
+    },
+    /// Pass a GC threshold that is now durable to `Engine::gc`.
     PublishGc {
         /// The span, in logical keys.
         span: KeySpan,
         /// The GC threshold. Reads at or below it are rejected.
         threshold: Timestamp,
-        /// The bytes that a GC scan has just found for a compaction to drop, before compression, or 0.
-        garbage: u64,
     },
     /// Remove the GC threshold of a destroyed replica's span. Compactions drop no versions there until another
     /// threshold is published.

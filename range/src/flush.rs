@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use flotilla_storage::state::ReplicaTombstone;
 use flotilla_types::{LogIndex, RangeId, StoreId, Timestamp};
 
 use crate::event::FlushMark;
@@ -18,9 +19,10 @@ pub(crate) enum PostFlushAction {
     MayTruncate { range: RangeId },
     /// The destruction of the replica is durable, so its log may be removed.
     RemoveLog { range: RangeId },
-    /// A raised GC threshold is durable, so compactions may remove the versions below it. `garbage` is the size of
-    /// those that a GC scan has just found, in bytes, or 0.
-    PublishGc { range: RangeId, threshold: Timestamp, garbage: u64 },
+    /// The term and vote of an uninitialized replica are durable in `tombstone`, so the replica may be unloaded.
+    Unload { range: RangeId, tombstone: ReplicaTombstone },
+    /// A raised GC threshold is durable, so compactions may remove the versions below it.
+    PublishGc { range: RangeId, threshold: Timestamp },
     /// The split that created the range is durable, so its log no longer needs the split origin.
     ClearSplitOrigin { range: RangeId },
     /// The freeze of `range` for a merge attempt is durable, so the store `leader` of the left range may commit it.
@@ -37,13 +39,16 @@ impl PostFlushAction {
             | Self::PublishGc { range: of, .. }
             | Self::ClearSplitOrigin { range: of }
             | Self::MergeBarrier { range: of, .. } => of == range,
-            Self::RemoveLog { .. } | Self::AcknowledgeVerdict => false,
+            Self::RemoveLog { .. } | Self::Unload { .. } | Self::AcknowledgeVerdict => false,
         }
     }
 
     /// Returns whether the action requests a flush when it is queued, instead of waiting for the next one.
     pub(crate) const fn is_urgent(&self) -> bool {
-        matches!(self, Self::RemoveLog { .. } | Self::AcknowledgeVerdict | Self::MergeBarrier { .. })
+        matches!(
+            self,
+            Self::RemoveLog { .. } | Self::Unload { .. } | Self::AcknowledgeVerdict | Self::MergeBarrier { .. }
+        )
     }
 }
 

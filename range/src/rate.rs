@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The engine backlog, in percent, above which background work slows down. L0 alone reaches a third between two
-/// ordinary compactions.
+/// The engine backlog, in percent, above which background work slows down. L0 files alone take the backlog to
+/// about 33 % between two ordinary compactions.
 const BACKLOG_NORMAL: u8 = 35;
 /// Each further step of this many percentage points halves the rate, up to `HALVINGS_MAX` times.
 const BACKLOG_STEP: u8 = 10;

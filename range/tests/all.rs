@@ -37,4 +37,5 @@ mod splits;
 mod succession;
 mod txn_edge_cases;
 mod txn_protocol;
+mod uninitialized;
 mod world;

@@ -11,6 +11,8 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::keys as physical;
 use flotilla_types::{Admin, BatchOp, CheckId, Command, Key, KeySpan, Outcome, RangeId, StoreId, TxnOp, Write};
 
+use crate::merges::merge_at;
+use crate::splits::split;
 use crate::world::txns::{exec, meta, now, resolve, txn};
 use crate::world::{USER, World, put, user};
 
@@ -21,6 +23,7 @@ const GC: GcConfig =
 const STORES: [StoreId; 3] = [StoreId(1), StoreId(2), StoreId(3)];
 const SCANNED: &str = "flotilla_gc_scanned_bytes_total";
 const SCANS: &str = "flotilla_gc_scans_total";
+const TO_COMPACT: &str = "garbage to compact";
 
 fn key(n: u32) -> Key {
     user(&format!("d{n:06}"))
@@ -75,6 +78,7 @@ fn emptied_range_shrinks_after_restarts_although_it_sleeps() {
     assert_eq!(count(&world, SCANNED), 0, "no leader searches for garbage");
     run_until_scans(&mut world, 3);
     assert_eq!(STORES.map(|store| stored(&world, store)), [0; 3]);
+    assert!(count(&world, TO_COMPACT) > 3 * 30_000, "the compaction is requested before the scan is flushed");
     world.run_until("the range reports its new size", |world| size(world) == Some(0));
     world.run_for(TTL * 2);
     assert!(world.all_asleep() && count(&world, SCANS) == 3, "each replica scans once");
@@ -109,6 +113,21 @@ fn both_halves_of_a_split_collect_the_garbage_of_their_parent() {
     assert!(world.call(&Command::Admin(split)).is_ok());
     run_until_scans(&mut world, 6);
     assert_eq!(STORES.map(|store| stored(&world, store)), [0; 3]);
+}
+
+#[test]
+fn versions_that_a_scan_has_deleted_before_a_merge_are_compacted() {
+    let mut world = World::build_with(&[1], 1, GC);
+    world.change_settings(|settings| settings.gc_bytes_per_second = 16 << 10);
+    load(&mut world, 0..4000);
+    delete(&mut world, 0..4000);
+    split(&mut world, "c", 101);
+    world.run_until("the scan begins", |world| count(world, SCANNED) > 0);
+    assert_eq!(count(&world, TO_COMPACT), 0);
+    merge_at(&mut world, &user("c"));
+    world.tick();
+    assert!(stored(&world, STORES[0]) > 1000, "no scan has reached the end");
+    assert!(count(&world, TO_COMPACT) > 50_000, "{}", count(&world, TO_COMPACT));
 }
 
 #[test]

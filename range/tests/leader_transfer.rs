@@ -82,7 +82,7 @@ fn transfer_to_non_voter_or_dead_store_is_rejected() {
     world.kill(away);
     // Wait for support for the dead store to expire.
     world.run_for(Duration::from_secs(5));
-    assert!(matches!(transfer(&mut world, away), Err(RangeError::Overloaded { .. })));
+    assert!(matches!(transfer(&mut world, away), Err(RangeError::NotReady { .. })));
     assert_eq!(world.leader(USER), Some(leader));
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
 }

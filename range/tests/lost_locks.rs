@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use flotilla_storage::locks;
 use flotilla_types::{
-    Command, Isolation, KeySpan, LockOp, Outcome, RangeError, RefreshSpan, Seq, SeqRange, Strength, Timestamp,
-    TxnHeader, TxnMeta, TxnOp, TxnRejection,
+    Admin, Command, Isolation, KeySpan, LockOp, Outcome, RangeError, RangeId, RefreshSpan, Seq, SeqRange, SplitExpiry,
+    Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnRejection,
 };
 
+use crate::merges::response;
 use crate::world::txns::{exec, header, lock_timestamp, meta, now, resolve, try_exec, txn, write};
 use crate::world::{USER, World, put, user};
 
@@ -120,4 +122,27 @@ fn lost_lock_fails_the_refresh_and_is_replaced_above_the_holders_in_between() {
     let durable = Box::new(TxnHeader { durable: true, ..header(&loser, read, 0) });
     let replaced = lock_timestamp(&exec(&mut world, Command::Txn { header: durable, op: lock() }));
     assert!(replaced > committed, "the lock is at {replaced}, but another holder committed at {committed}");
+}
+
+/// The locks in the split's entry take effect, so the entry counts as accepted although the split does not.
+#[test]
+fn split_that_is_rejected_at_apply_fails_and_keeps_the_locks_that_it_handed_over() {
+    let mut world = World::new();
+    world.write(1, put("other", "1")).unwrap();
+    let owner = read_committed(&world, 2);
+    let granted_at = lock_timestamp(&exec(&mut world, txn(&owner, owner.min_ts, 1, lock())));
+    let (leader, before) = (world.leader(USER).unwrap(), world.descriptor().unwrap());
+    let is_replicated = |world: &World| !locks::of_key(&world.disk(leader).0, &user("k")).unwrap().is_empty();
+    assert!(!is_replicated(&world));
+
+    // Both are proposed at the same generation, and the first one increments it.
+    let generation = before.generation;
+    world.submit(leader, Command::Admin(Admin::SetSplitExpiry { generation, expiry: SplitExpiry::NEVER }));
+    let split = Admin::Split { generation, key: user("c"), right: RangeId(101), expiry: SplitExpiry::NONE };
+    let caller = world.submit(leader, Command::Admin(split));
+    let result = response(&mut world, caller);
+    assert!(result.is_err(), "{result:?}");
+    assert!(is_replicated(&world), "the split was never proposed: {result:?}");
+    assert_eq!(world.descriptor().unwrap().span, before.span);
+    exec(&mut world, validate(&owner, granted_at, granted_at));
 }

@@ -98,7 +98,7 @@ fn learner_missing_few_large_entries_is_not_promoted() {
     world.cut_ranges.insert((StoreId(2), StoreId(1)));
     write_mebibytes(&mut world, 6, 50);
     let rejected = world.step_towards(&[1, 2]);
-    assert!(matches!(rejected, Some(Err(RangeError::Overloaded { .. }))), "{rejected:?}");
+    assert!(matches!(rejected, Some(Err(RangeError::NotReady { .. }))), "{rejected:?}");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn snapshot_receiver_recovers_from_crash_at_every_step() {
 }
 
 #[test]
-fn only_a_full_store_compacts_the_data_that_a_snapshot_replaces() {
+fn only_a_full_store_compacts_the_span_of_a_new_replica() {
     for full in [false, true] {
         let mut world = World::with(&[1], 2);
         write_some(&mut world, 0, 10);
@@ -271,6 +271,7 @@ fn pinned_log_is_truncated_and_absent_follower_gets_snapshot() {
     world.run_until("the follower catches up", |world| log(world, away.0).1 == log(world, leader.0).1);
     world.run_until("no voter lags", |world| world.nodes[&leader].raftstore.lagging_voters() == 0);
     assert!(world.snapshots > 0);
+    assert!(world.counts.contains_key("reclaimed spans"), "the data that the snapshot replaces is compacted");
     world.kill(leader);
     read_all(&mut world, 40);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_range::event::{CallerId, Event};
+use flotilla_range::event::{CallerId, Event, ShardId};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::message::{MergeBody, MergeMessage, MergeRequest, MergeResponse, PeerMessage};
 use flotilla_range::raftstore::RangeStatus;
@@ -81,7 +81,7 @@ fn try_merge(world: &mut World) -> Result<RangeReply, RangeError> {
 }
 
 /// Repeats the request until no range starts at `key`, as the placement driver does.
-fn merge_at(world: &mut World, key: &Key) {
+pub(crate) fn merge_at(world: &mut World, key: &Key) {
     for _ in 0..50 {
         if owner(world, key).span.start != *key {
             return;
@@ -96,7 +96,7 @@ fn merge_at(world: &mut World, key: &Key) {
 
 #[track_caller]
 fn assert_retry_later<T: std::fmt::Debug>(result: Result<T, RangeError>, expected: &str) {
-    assert!(matches!(&result, Err(RangeError::Overloaded { queue, .. }) if queue.contains(expected)), "{result:?}");
+    assert!(matches!(&result, Err(RangeError::NotReady { reason, .. }) if reason.contains(expected)), "{result:?}");
 }
 
 /// Waits until no attempt is in progress, and the three stores have the same ranges and a log for nothing else.
@@ -204,11 +204,16 @@ fn impossible_merges_are_rejected_without_a_freeze() {
     let system = owner(&mut world, &keys::SYSTEM);
     let meta2 = owner(&mut world, &keys::META2).range;
     assert!(matches!(merge(&mut world, meta2, &system), Err(RangeError::Invalid { .. })), "a fixed boundary");
+    let (generation, key) = (system.generation, keys::range_id_counter());
+    let inside = Admin::Split { generation, key: key.clone(), right: RangeId(103), expiry: SplitExpiry::NONE };
+    world.call_of(system.range, &Command::Admin(inside)).unwrap();
+    let rest = owner(&mut world, &key);
+    assert!(matches!(merge(&mut world, system.range, &rest), Err(RangeError::Invalid { .. })), "system ranges");
 
     let stale = owner(&mut world, &user("m"));
     world.configure(RIGHT, &[1, 2, 3], &[4]);
     assert!(matches!(try_merge(&mut world), Err(RangeError::Invalid { .. })), "other stores");
-    assert_retry_later(merge(&mut world, USER, &stale), "neighbour has changed");
+    assert_retry_later(merge(&mut world, USER, &stale), "has changed");
 
     world.configure(RIGHT, &[1, 2, 3], &[]);
     let span = owner(&mut world, &user("m")).span;
@@ -232,13 +237,13 @@ fn store_that_does_not_flush_aborts_the_merge() {
     let target = ConfTarget { voters, learners: [StoreId(4)].into_iter().collect() };
     let split = Admin::Split { generation, key: user("c"), right: RangeId(102), expiry: SplitExpiry::NONE };
     for admin in [split, Admin::ChangeReplicas { generation, target }] {
-        assert_retry_later(world.request(leader, Command::Admin(admin)), "one is in progress");
+        assert_retry_later(world.request(leader, Command::Admin(admin)), "a merge is in progress");
     }
     for read in STORES.map(|store| world.submit_to(store, RIGHT, world::get("z"))) {
         assert!(response(&mut world, read).is_err(), "a frozen range serves nothing");
     }
 
-    assert_retry_later(response(&mut world, caller), "aborted");
+    assert_retry_later(response(&mut world, caller), &format!("aborted: node {} has yet to flush", slow.0));
     settle(&mut world);
     assert_eq!(owner(&mut world, &user("m")), RangeDescriptor { generation: right.generation.next(), ..right });
     write(&mut world, 4, "y", "the right range serves again");
@@ -246,6 +251,20 @@ fn store_that_does_not_flush_aborts_the_merge() {
     try_merge(&mut world).unwrap();
     assert_merged(&mut world);
     assert_eq!(world.counts["flotilla_range_merges_aborted_total"], 1);
+}
+
+#[test]
+fn every_caller_of_a_blocked_merge_learns_which_node_it_waits_for() {
+    let mut world = split_in_two(World::new());
+    let leaders = [USER, RIGHT].map(|range| world.leader(range));
+    let away = STORES.into_iter().find(|store| !leaders.contains(&Some(*store))).unwrap();
+    world.kill(away);
+    let (_, first) = request_merge(&mut world);
+    world.run_for(Duration::from_millis(200));
+    let (_, second) = request_merge(&mut world);
+    for caller in [second, first] {
+        assert_retry_later(response(&mut world, caller), &format!("on node {} is behind or does not respond", away.0));
+    }
 }
 
 #[test]
@@ -433,6 +452,31 @@ fn damaged_right_replica_quarantines_the_left_one() {
     world.run_until("both quarantines", |world| world.quarantined == [RIGHT, USER]);
     assert_eq!(status(&world, store, USER).unwrap().descriptor.span.end, user("m"));
     assert_eq!(get(&mut world, "z"), Some("right".to_owned()));
+}
+
+#[test]
+fn measurement_of_the_left_half_is_not_taken_for_the_size_of_the_merged_range() {
+    let mut world = World::new();
+    world.hold_measurements = true;
+    let mut world = split_in_two(world);
+    write(&mut world, 3, "y", &"x".repeat(10_000));
+    world.run_for(Duration::from_secs(2));
+
+    // The result must arrive after the step that applies the `Commit`, and before the one that ends the term.
+    let (leader, caller) = request_merge(&mut world);
+    world.shard(leader, ShardId(0)).is_blocked = true;
+    while !world.responses.contains_key(&caller) {
+        world.tick();
+        world.step_once(leader, ShardId(0));
+    }
+    response(&mut world, caller).unwrap();
+    world.hold_measurements = false;
+    world.tick();
+    world.shard(leader, ShardId(0)).is_blocked = false;
+
+    let size = |world: &World| status(world, world.leader(USER)?, USER)?.size_bytes;
+    world.run_until("the size", |world| size(world).is_some());
+    assert!(size(&world) > Some(5_000), "{:?}", size(&world));
 }
 
 #[test]

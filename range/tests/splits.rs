@@ -209,21 +209,36 @@ fn store_that_was_down_learns_of_split() {
 /// A snapshot of a child would skip that child's later splits, and each of their children would need a snapshot too.
 #[test]
 fn lagging_store_creates_children_without_snapshots() {
+    assert_eq!(catch_up_with_chain_of_splits(Duration::from_millis(1500)).snapshots, 0);
+}
+
+/// The leaders have requested snapshots by then, but must not wait for them once the children exist.
+#[test]
+fn store_that_is_far_behind_a_chain_of_splits_catches_up_from_the_logs() {
+    catch_up_with_chain_of_splits(Duration::from_secs(11));
+}
+
+/// Cuts off a store during a chain of splits and for `delay` afterwards. Asserts that it then needs far less than a
+/// heartbeat interval per split.
+fn catch_up_with_chain_of_splits(delay: Duration) -> World {
     let mut world = World::new();
     write(&mut world, 1, "a", "1");
     let behind = world.follower();
     World::isolate(&[1, 2, 3], behind, &mut world.cut_ranges);
-    let children = 30..36;
-    for (range, key) in children.clone().zip(["b", "c", "d", "e", "f", "g"]) {
-        split(&mut world, key, range);
+    let children = 30..54;
+    for range in children.clone() {
+        split(&mut world, &format!("k{range}"), range);
     }
-    world.run_for(Duration::from_millis(1500));
+    world.run_for(delay);
     world.cut_ranges.clear();
+    let healed_at = world.time;
     world.run_until("the lagging store has all children", |world| {
         let status = world.nodes[&behind].raftstore.status();
         children.clone().all(|range| status.iter().any(|status| status.descriptor.range == RangeId(range)))
     });
-    assert_eq!(world.snapshots, 0);
+    let waited = world.time - healed_at;
+    assert!(waited < Duration::from_secs(5), "{waited:?}");
+    world
 }
 
 #[test]

@@ -228,7 +228,7 @@ pub enum LogOp {
         /// The range that the split created.
         range: RangeId,
     },
-    /// Removes a replica's log. Allowed only after the replica's destruction is flushed in the KV engine.
+    /// Removes a replica's log. Allowed only after the replica's tombstone is flushed in the KV engine.
     Remove {
         /// The range whose log is removed.
         range: RangeId,

@@ -6,7 +6,7 @@ use flotilla_types::{
     StoreId, Term, Timestamp,
 };
 
-use crate::log::LogPos;
+use crate::log::{HardState, LogPos};
 
 const VERSION: u8 = 1;
 const APPLIED_BYTES: usize = 49;
@@ -308,8 +308,55 @@ impl Verdict {
 /// The replica tombstone of a range that was merged into its neighbour. It covers every replica id.
 pub const ALL_REPLICAS: ReplicaId = ReplicaId(u64::MAX);
 
-/// Encodes a replica id as a record. This is the format of both the replica id record and the replica tombstone, where
-/// it means that all lower ids are destroyed.
+/// What a store remembers about a range of which it has no replica. The default stands for a missing record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReplicaTombstone {
+    /// The lowest replica id that the store may still create. All lower ones are destroyed.
+    pub next: ReplicaId,
+    /// The term of the replica `next`, if it was unloaded while it was uninitialized, and otherwise 0.
+    pub term: Term,
+    /// The vote of the replica `next` in `term`, or 0.
+    pub vote: ReplicaId,
+}
+
+impl ReplicaTombstone {
+    /// Returns whether `replica` is destroyed.
+    #[must_use]
+    pub fn covers(&self, replica: ReplicaId) -> bool {
+        replica < self.next
+    }
+
+    /// Returns the hard state with which `replica` must start if it has no log.
+    #[must_use]
+    pub fn hard_state(&self, replica: ReplicaId) -> HardState {
+        let empty = HardState::default();
+        if replica == self.next { HardState { term: self.term, vote: self.vote, ..empty } } else { empty }
+    }
+
+    /// Encodes the record.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        RecordWriter::new(VERSION).u64(self.next.0).u64(self.term.0).u64(self.vote.0).finish().into()
+    }
+
+    /// Decodes a record written by [`Self::encode`] or [`encode_replica_id`].
+    ///
+    /// # Errors
+    /// Fails if the record is malformed or has an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        if let Ok(next) = decode_replica_id(bytes) {
+            return Ok(Self { next, ..Self::default() });
+        }
+        let mut record = RecordReader::new("replica tombstone", VERSION, bytes)?;
+        let tombstone =
+            Self { next: ReplicaId(record.u64()?), term: Term(record.u64()?), vote: ReplicaId(record.u64()?) };
+        record.end()?;
+        Ok(tombstone)
+    }
+}
+
+/// Encodes a replica id as a record. This is the format of both the replica id record and a [`ReplicaTombstone`]
+/// without a term.
 #[must_use]
 pub fn encode_replica_id(replica: ReplicaId) -> Bytes {
     RecordWriter::new(VERSION).u64(replica.0).finish().into()

@@ -37,7 +37,8 @@ pub(crate) enum Destination {
     Shard(ShardId),
     /// Every shard. Each ignores the ranges and transfers of the others.
     All,
-    /// The shard to which the I/O layer has addressed the event. Its numbers mean nothing to the others.
+    /// The shard whose log append or flush has completed. Each shard numbers these itself, so the event does not
+    /// identify the shard, and the I/O layer must deliver it directly.
     Addressee,
 }
 

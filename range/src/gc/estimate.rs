@@ -1,13 +1,13 @@
 //! The replicated estimate of a range's MVCC garbage, by age.
 //!
-//! The leader reports the garbage that its writes create in the Raft log, and every replica adds it up in the same way.
+//! The leader adds to its Raft entries how much garbage their writes create, and every replica sums that up alike.
 //! The estimate therefore survives elections, restarts and snapshots, like the `GCBytesAge` of CockroachDB. It only
 //! decides when work is worthwhile, so an error delays the collection or wastes a scan, and never loses data.
 
 use bytes::Bytes;
 use flotilla_types::{RecordError, RecordReader, RecordWriter, Timestamp};
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The maximum number of periods in an estimate. The record is rewritten with every report, so it must stay small.
 const PERIODS_MAX: usize = 8;
 
@@ -63,7 +63,7 @@ impl GarbagePeriod {
         Garbage { bytes: share(self.amount.bytes), tombstones: share(self.amount.tombstones) }
     }
 
-    /// Returns the sum, over all bytes, of the uncertainty about their age.
+    /// Returns the period's bytes times its length, which measures how imprecisely it records their age.
     fn uncertainty(&self) -> u128 {
         u128::from(self.amount.bytes) * u128::from(self.last - self.first)
     }
@@ -94,7 +94,7 @@ impl GarbagePeriod {
 pub(crate) struct GarbageEstimate {
     /// The garbage above the GC threshold, ordered by `last`.
     periods: Vec<GarbagePeriod>,
-    /// The garbage that the threshold has passed since the last GC scan was requested.
+    /// The garbage that has become collectable since the last GC scan was requested.
     unscanned: Garbage,
 }
 
@@ -154,13 +154,13 @@ impl GarbageEstimate {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let record = RecordWriter::new(VERSION).u64(self.unscanned.bytes).u64(self.unscanned.tombstones);
+        let record = RecordWriter::new(FORMAT_VERSION).u64(self.unscanned.bytes).u64(self.unscanned.tombstones);
         let record = record.u8(self.periods.len() as u8);
         self.periods.iter().fold(record, |record, period| period.write(record)).finish().into()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let mut record = RecordReader::new("garbage estimate", VERSION, bytes)?;
+        let mut record = RecordReader::new("garbage estimate", FORMAT_VERSION, bytes)?;
         let unscanned = Garbage { bytes: record.u64()?, tombstones: record.u64()? };
         let periods = (0..record.u8()?).map(|_| GarbagePeriod::read(&mut record)).collect::<Result<Vec<_>, _>>()?;
         if periods.len() > PERIODS_MAX {

@@ -1,13 +1,17 @@
 //! The GC scan: one pass of a replica over the versions of its range (docs/design/durability.md, "The GC scan").
 //!
-//! A compaction may drop an MVCC tombstone only if it includes all SSTs, which rarely happens on a large store. The
-//! scan therefore deletes each tombstone at or below the GC threshold together with all older versions of its key. The
+//! Here a *tombstone* is an MVCC version that marks a key as deleted, and is ordinary data to RocksDB. A *deleted
+//! entry* is what a RocksDB delete leaves behind until it is compacted.
+//!
+//! The compaction filter (`storage/src/gc.rs`) removes most garbage. But it may drop a tombstone only in a compaction
+//! of all SSTs, or an older version in another file would reappear, and that rarely happens on a large store. The scan
+//! therefore deletes each tombstone at or below the GC threshold together with all older versions of its key. The
 //! deletes share one batch, so a crash cannot bring a deleted value back. Overwritten versions of other keys are only
 //! counted, because the compaction that follows the scan drops them without a write.
 //!
-//! RocksDB steps over any number of adjacent deleted entries in one call, which a scan cannot interrupt. One tombstone
-//! is therefore left in place after every [`DELETED_RUN_MAX`] of them. A later scan removes it if compactions have
-//! removed the entries before it by then.
+//! A RocksDB iterator steps over a whole *run* of adjacent deleted entries in one call, so a long run would stall later
+//! reads. After every [`DELETED_RUN_MAX`] of them, the scan therefore keeps one tombstone, at which a read can stop and
+//! return a resume key. A later scan removes it if compactions have removed the entries before it by then.
 //!
 //! The scan changes no data that a read can see or that a consistency check hashes.
 
@@ -19,30 +23,31 @@ use flotilla_types::{KeySpan, RecordError, RecordReader, RecordWriter, Timestamp
 use super::DELETED_RUN_MAX;
 use super::estimate::{Garbage, GarbagePeriod};
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The number of versions per page. The raftstore thread writes a page's deletes, which takes a millisecond or two.
 const PAGE_VERSIONS: u64 = 2048;
-/// Against the rate limit, each version counts as this many bytes more than its size, because the cost of small
-/// versions is that of the steps and the deletes.
+/// The fixed cost of a version, which is charged to the store's GC rate limit in addition to its size. For small
+/// versions, moving the iterator and deleting take longer than reading the bytes.
 const VERSION_COST_BYTES: u64 = 64;
-/// A key is skipped if the versions below its tombstone exceed this number or size. Compactions will remove most of
-/// them first.
+/// A tombstone and the older versions that it shadows must be deleted in one batch. If they exceed this number or size,
+/// the scan leaves the key alone, and compactions remove the shadowed versions first.
 const SHADOWED_VERSIONS_MAX: usize = 4096;
 const SHADOWED_BYTES_MAX: u64 = 32 << 20;
 
 /// How far a pass has got, and what it has found. Sizes are in bytes before compression.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ScanProgress {
-    /// The engine key at which the next page starts. Empty at the start of the range.
+    /// The engine key at which the next page starts. Empty before the first page and after the last one.
     key: Vec<u8>,
-    /// The number of deleted entries before `key`, whether or not this pass deleted them. `run` counts only those since
-    /// the last live entry.
+    /// The number of deleted entries before `key`, whether or not this pass deleted them.
     pub(crate) deleted: u64,
+    /// The number of deleted entries since the last version that remains.
     run: u64,
-    /// The size of all versions, and of those that are collectable.
+    /// The size of all versions before `key`.
     pub(crate) scanned: u64,
+    /// The size of those that became garbage at or below the GC threshold.
     pub(crate) collectable: u64,
-    /// The garbage above the GC threshold.
+    /// The garbage that cannot be collected yet, because it became garbage above the GC threshold.
     pub(crate) recent: Option<GarbagePeriod>,
     /// Whether another pass was requested after this one had begun.
     pub(crate) repeats: bool,
@@ -55,8 +60,9 @@ pub(crate) struct Page {
     /// The tombstones that end a run of deleted entries, with their values.
     kept: Vec<(Vec<u8>, Vec<u8>)>,
     pub(crate) progress: ScanProgress,
-    /// The size of the versions that were read, and the bytes that the page counts against the rate limit.
+    /// The size of the versions that were read.
     pub(crate) bytes: u64,
+    /// The bytes that the page counts against the rate limit.
     pub(crate) cost: u64,
 }
 
@@ -65,8 +71,8 @@ impl Page {
     pub(crate) fn move_changes(&mut self, batch: &mut WriteBatch) -> u64 {
         let deleted = self.deletes.len() as u64;
         self.deletes.drain(..).for_each(|key| batch.delete(key));
-        // They are written again, because a full compaction would drop the old copies while the deletes are still in a
-        // memtable. A tombstone that reappears below a newer version changes no read.
+        // The kept tombstones are written again. A compaction of all SSTs could otherwise drop them while the deletes
+        // around them are still in a memtable, which would join the runs. Rewriting an old tombstone changes no read.
         self.kept.drain(..).for_each(|(key, value)| batch.put(key, value));
         deleted
     }
@@ -82,12 +88,13 @@ impl ScanProgress {
         self.key.is_empty()
     }
 
-    const fn pass_deleted(&mut self, entries: u64) {
+    const fn count_deleted(&mut self, entries: u64) {
         self.deleted += entries;
         self.run += entries;
     }
 
-    /// Counts a version of `bytes` that has been garbage since `since`, if it is garbage.
+    /// Counts a version of `bytes`. `since` is when it became garbage: its own timestamp for a tombstone, that of the
+    /// next newer version for a value, and `None` for a value that is still current.
     fn count(&mut self, bytes: u64, is_tombstone: bool, since: Option<Timestamp>, threshold: Timestamp) {
         self.scanned += bytes;
         match since {
@@ -111,27 +118,28 @@ impl ScanProgress {
         let mut cursor = engine.cursor(&start, &end);
         let from = std::mem::take(&mut self.key).max(start);
         let mut valid = from < end && cursor.seek(&from)?;
-        let (mut deletes, mut kept, mut current) = (Vec::new(), Vec::new(), Vec::new());
-        // For the current key: where its deletion began (index into `deletes`, bytes read), if it is being deleted, and
-        // the timestamp of the previous version, which is the next newer one.
+        let (mut deletes, mut kept, mut current_key) = (Vec::new(), Vec::new(), Vec::new());
+        // The versions of a key come newest first, and `newer` is the timestamp of the one before the cursor. Once the
+        // key is being deleted, `delete_start` holds `deletes.len()` and `bytes` as they were at its tombstone.
         let (mut delete_start, mut newer) = (None, None::<Timestamp>);
+        // The number and size of this page's versions, and the deleted entries that the cursor has stepped over.
         let (mut seen, mut bytes, mut skipped) = (0, 0, 0);
         loop {
             let skipped_before = std::mem::replace(&mut skipped, cursor.deleted_skipped());
-            self.pass_deleted(skipped - skipped_before);
+            self.count_deleted(skipped - skipped_before);
             let Some((prefix, at)) = valid.then(|| keys::split_version(cursor.key())).flatten() else { break };
             let full = seen >= PAGE_VERSIONS
                 || bytes >= mvcc::SCAN_BUDGET_BYTES as u64
                 || (seen > 0 && skipped >= mvcc::SCAN_BUDGET_DELETED);
-            // The page may end in the middle of a key that is not being deleted. Its remaining versions are either
-            // above the threshold or shadowed, so the next page may safely treat a shadowed tombstone as the newest and
-            // delete it.
-            if full && (prefix != current || delete_start.is_none()) {
+            // A page never ends within a key that is being deleted, but may end within another. The next page then does
+            // not know the newer versions, and may delete a tombstone that one of them shadows. That is safe, because
+            // it deletes all older versions too.
+            if full && (prefix != current_key || delete_start.is_none()) {
                 self.key = cursor.key().to_vec();
                 break;
             }
-            if prefix != current {
-                prefix.clone_into(&mut current);
+            if prefix != current_key {
+                prefix.clone_into(&mut current_key);
                 (delete_start, newer) = (None, None);
             }
             let (size, is_tombstone) =
@@ -142,14 +150,16 @@ impl ScanProgress {
                 delete_start = Some((deletes.len(), bytes));
             }
             match delete_start {
+                // Keep this tombstone to end the run. The versions that it shadows are still deleted.
                 Some(_) if is_collectable_tombstone && self.run >= DELETED_RUN_MAX => {
                     kept.push((cursor.key().to_vec(), cursor.value().to_vec()));
                     self.run = 0;
                 }
                 Some((begin, bytes_before)) => {
                     deletes.push(cursor.key().to_vec());
-                    self.pass_deleted(1);
+                    self.count_deleted(1);
                     if deletes.len() - begin > SHADOWED_VERSIONS_MAX || bytes - bytes_before > SHADOWED_BYTES_MAX {
+                        // Too large for one batch: undo the deletes of this key.
                         self.deleted -= deletes.drain(begin..).len() as u64;
                         (self.run, delete_start) = (0, None);
                     }
@@ -163,13 +173,13 @@ impl ScanProgress {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let record = RecordWriter::new(VERSION).bytes(&self.key).u64(self.deleted).u64(self.run).u64(self.scanned);
-        let record = record.u64(self.collectable).u8(u8::from(self.repeats));
+        let record = RecordWriter::new(FORMAT_VERSION).bytes(&self.key).u64(self.deleted).u64(self.run);
+        let record = record.u64(self.scanned).u64(self.collectable).u8(u8::from(self.repeats));
         GarbagePeriod::write_optional(self.recent, record).finish().into()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let mut record = RecordReader::new("GC scan", VERSION, bytes)?;
+        let mut record = RecordReader::new("GC scan", FORMAT_VERSION, bytes)?;
         let progress = Self {
             key: record.bytes()?.to_vec(),
             deleted: record.u64()?,

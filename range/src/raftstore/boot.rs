@@ -19,7 +19,7 @@ use flotilla_types::{
 };
 use thiserror::Error;
 
-use super::destroy::is_tombstoned;
+use super::destroy::{is_tombstoned, read_tombstone};
 use crate::gc::GcState;
 use crate::raft::LogRead;
 use crate::replica::apply::{INITIAL, RangeState};
@@ -170,7 +170,8 @@ fn load(engine: &dyn Reader, log: &dyn LogRead, range: RangeId, head: Option<&Lo
     let me = decode_replica_id(&record(engine, range, RangeRecord::ReplicaId)?);
     let me = me.map_err(|source| BootError::Record { range, source })?;
     if state.applied.pos == INITIAL && head.is_none_or(|head| head.replica == me && head.last == LogPos::default()) {
-        let (head, create) = create_child_log(range, me, head);
+        let unloaded = || read_tombstone(engine, range).unwrap_or_default().hard_state(me);
+        let (head, create) = create_child_log(range, me, head.map_or_else(unloaded, |head| head.hard));
         return Ok(Found { me, state, head: Ok(head), repair: Some(create) });
     }
     let unfinished = head.filter(|head| state.applied.via_snapshot && is_behind(log, range, head, state.applied.pos));
@@ -183,9 +184,9 @@ fn load(engine: &dyn Reader, log: &dyn LogRead, range: RangeId, head: Option<&Lo
 }
 
 /// Creates the log of a split child whose engine state was flushed before its log was synced. Such a child has not
-/// acknowledged anything yet.
-fn create_child_log(range: RangeId, me: ReplicaId, uninit: Option<&LogHead>) -> (LogHead, LogOp) {
-    let voted = uninit.map(|head| head.hard).filter(|hard| hard.term >= INITIAL.term);
+/// acknowledged anything yet. `uninit` is the hard state that it had while it was uninitialized.
+fn create_child_log(range: RangeId, me: ReplicaId, uninit: HardState) -> (LogHead, LogOp) {
+    let voted = Some(uninit).filter(|hard| hard.term >= INITIAL.term);
     let (term, vote) = voted.map_or((INITIAL.term, ReplicaId(0)), |hard| (hard.term, hard.vote));
     let hard = HardState { term, vote, commit: INITIAL.index };
     let (trunc, split_origin) = (INITIAL, None);
@@ -263,6 +264,7 @@ pub(crate) mod tests {
     use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::log::{LogBatch, LogStore};
     use flotilla_storage::memory::MemoryEngine;
+    use flotilla_storage::state::ReplicaTombstone;
     use flotilla_types::{Key, LogIndex, Term};
 
     use super::*;
@@ -333,5 +335,16 @@ pub(crate) mod tests {
     fn log_without_state_stops_the_store() {
         let (_, log) = new_store();
         assert!(matches!(find(&MemoryEngine::new(), &NoLog, &log.heads()), Err(BootError::Contradiction { .. })));
+    }
+
+    #[test]
+    fn split_child_without_a_log_keeps_the_vote_with_which_it_was_unloaded() {
+        let ((engine, _), range) = (new_store(), RangeId(5));
+        let tombstone = ReplicaTombstone { next: ReplicaId(1), term: Term(9), vote: ReplicaId(2) };
+        let mut batch = WriteBatch::default();
+        batch.put(keys::replica_tombstone(range), tombstone.encode());
+        engine.write(&batch).unwrap();
+        let hard = find(&engine, &NoLog, &[]).unwrap()[&range].head.unwrap().hard;
+        assert_eq!((hard.term, hard.vote), (tombstone.term, tombstone.vote));
     }
 }

@@ -13,6 +13,10 @@
 //! ```
 //!
 //! The replica tombstone holds the lowest replica id that may still be created for the range on this store.
+//!
+//! An uninitialized replica has no key to look up, so it may never get a proof. When it is idle, it is *unloaded*
+//! instead: its term and vote, which are all its durable state, move to the replica tombstone, and its log is removed.
+//! A later message or split creates it again from there, which to its peers is the same as a restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +24,7 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::LogOp;
-use flotilla_storage::state::{ALL_REPLICAS, decode_replica_id, encode_replica_id};
+use flotilla_storage::state::{ALL_REPLICAS, ReplicaTombstone, encode_replica_id};
 use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaId};
 
 use super::table::ReplicaTable;
@@ -30,6 +34,10 @@ use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 use crate::replica::{ORPHAN_TIMEOUT, Replica};
 
+/// An uninitialized replica is idle when it has not heard from a leader for this long. It is also the interval between
+/// the searches for such replicas.
+const UNINIT_IDLE_AFTER: Duration = Duration::from_secs(30);
+
 /// Destroys replicas in the engine, and removes their logs once that is durable.
 #[derive(Debug)]
 pub(super) struct Destroyer {
@@ -37,11 +45,13 @@ pub(super) struct Destroyer {
     destroying: BTreeMap<RangeId, Option<KeySpan>>,
     /// When to next look up the descriptors of the unstartable replicas, which have data but no running Raft group.
     next_lookup: Duration,
+    /// When to next search for idle uninitialized replicas.
+    next_unload: Duration,
 }
 
 impl Destroyer {
     pub(super) const fn new(mono: Duration) -> Self {
-        Self { destroying: BTreeMap::new(), next_lookup: mono }
+        Self { destroying: BTreeMap::new(), next_lookup: mono, next_unload: mono }
     }
 
     /// Returns whether the range's previous replica is being destroyed. No new replica may be created until then,
@@ -109,15 +119,38 @@ impl Destroyer {
     /// Periodically looks up the descriptors of unstartable replicas. They take no part in Raft, so they may never be
     /// told that they were replaced.
     pub(super) fn look_up_unstartable(&mut self, mono: Duration, replicas: &ReplicaTable, out: &mut IterationOutput) {
-        if self.next_wake(replicas).is_some_and(|at| at <= mono) {
+        if replicas.unstartable().len() > 0 && self.next_lookup <= mono {
             self.next_lookup = mono + ORPHAN_TIMEOUT;
             out.effects.extend(replicas.unstartable().map(|replica| lookup(&replica.descriptor)));
         }
     }
 
-    pub(super) fn next_wake(&self, replicas: &ReplicaTable) -> Option<Duration> {
-        (replicas.unstartable().len() > 0).then_some(self.next_lookup)
+    /// Periodically writes the tombstones of the idle uninitialized replicas. They are unloaded after the flush.
+    pub(super) fn start_unloading(&mut self, mono: Duration, replicas: &ReplicaTable, out: &mut IterationOutput) {
+        if replicas.uninit_ranges().len() == 0 || mono < self.next_unload {
+            return;
+        }
+        self.next_unload = mono + UNINIT_IDLE_AFTER;
+        for range in replicas.uninit_ranges() {
+            let Some(tombstone) = tombstone_if_idle(replicas, range, mono) else { continue };
+            out.batch.put(keys::replica_tombstone(range), tombstone.encode());
+            out.post_flush.push(PostFlushAction::Unload { range, tombstone });
+            out.effects.push(Effect::Flush);
+        }
     }
+
+    pub(super) fn next_wake(&self, replicas: &ReplicaTable) -> Option<Duration> {
+        let lookup = (replicas.unstartable().len() > 0).then_some(self.next_lookup);
+        let unload = (replicas.uninit_ranges().len() > 0).then_some(self.next_unload);
+        lookup.into_iter().chain(unload).min()
+    }
+}
+
+/// Returns the tombstone that can replace the range's replica, or `None` unless that is uninitialized and idle.
+pub(super) fn tombstone_if_idle(replicas: &ReplicaTable, range: RangeId, mono: Duration) -> Option<ReplicaTombstone> {
+    let group = replicas.uninit(range)?;
+    let (hard, is_idle) = (group.hard(), group.last_leader_contact()? + UNINIT_IDLE_AFTER <= mono);
+    is_idle.then_some(ReplicaTombstone { next: group.me(), term: hard.term, vote: hard.vote })
 }
 
 /// Periodically looks up the descriptor of a replica that has not heard from a leader, in case it missed its removal.
@@ -142,16 +175,16 @@ pub(super) fn delete_spans(descriptor: &RangeDescriptor, out: &mut IterationOutp
     }
 }
 
-/// Returns whether the range's tombstone covers `replica`, or `None` if the tombstone cannot be read.
-pub(super) fn tombstone_covers(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> Option<bool> {
-    let covers = match engine.get(&keys::replica_tombstone(range)) {
-        Ok(Some(next)) => decode_replica_id(&next).map(|next| replica < next).map_err(|error| error.to_string()),
-        Ok(None) => Ok(false),
+/// Returns the range's tombstone, the default if it has none, or `None` if the tombstone cannot be read.
+pub(super) fn read_tombstone(engine: &dyn Reader, range: RangeId) -> Option<ReplicaTombstone> {
+    let tombstone = match engine.get(&keys::replica_tombstone(range)) {
+        Ok(Some(record)) => ReplicaTombstone::decode(&record).map_err(|error| error.to_string()),
+        Ok(None) => Ok(ReplicaTombstone::default()),
         Err(error) => Err(error.to_string()),
     };
     // No replica owns the record, so there is none to quarantine.
     let log = |error: &String| tracing::error!(%range, error, "cannot read a replica tombstone; check the disk");
-    covers.inspect_err(log).ok()
+    tombstone.inspect_err(log).ok()
 }
 
 /// Returns whether `current` may descend from a quorum recovery that this store has yet to apply. It then proves no
@@ -163,5 +196,5 @@ pub(super) fn is_from_pending_recovery(engine: &dyn Reader, current: &RangeDescr
 
 /// Returns whether a readable tombstone proves that `replica` was destroyed on this store.
 pub(super) fn is_tombstoned(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> bool {
-    tombstone_covers(engine, range, replica) == Some(true)
+    read_tombstone(engine, range).is_some_and(|tombstone| tombstone.covers(replica))
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos, SplitOrigin};
-use flotilla_storage::state::ALL_REPLICAS;
+use flotilla_storage::state::{ALL_REPLICAS, ReplicaTombstone};
 use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, Timestamp};
 
 use super::appends::LogAppends;
@@ -44,10 +44,10 @@ use super::{RaftStore, RaftStoreConfig};
 use crate::event::{Effect, Readers};
 use crate::flush::{FlushQueue, PostFlushAction};
 use crate::iteration::IterationOutput;
-use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
+use crate::message::{PeerMessage, RaftHeartbeatResponse, SnapshotHeader, SnapshotId};
 use crate::raft::{Ctx, LogRead, QuarantineReason, Role};
 use crate::replica::Replica;
-use crate::replica::apply::{INITIAL, SplitChild};
+use crate::replica::apply::{INITIAL, RangeState, SplitChild};
 use crate::util::shared_count::SharedCount;
 
 impl RaftStore {
@@ -176,7 +176,7 @@ impl RaftStore {
         });
         match group {
             Ok(group) => {
-                effects.extend(mvcc_gc::publish(&state.descriptor, state.thresholds.gc, 0));
+                effects.extend(mvcc_gc::publish(&state.descriptor, state.thresholds.gc));
                 let mut replica = Replica::new(group, state);
                 replica.set_diverged(verdict.diverged);
                 replica.retention_mut().flushed = replica.state().applied.pos.index;
@@ -211,16 +211,31 @@ impl RaftStore {
             return;
         }
         // An unreadable tombstone also prevents creation. Dropping the message is always safe.
-        if destroy::tombstone_covers(engine, range, to) != Some(false) {
-            return;
-        }
+        let Some(tombstone) = destroy::read_tombstone(engine, range).filter(|it| !it.covers(to)) else { return };
         self.appends.forget_range(range, out);
-        let (trunc, hard) = (LogPos::default(), HardState::default());
+        let (trunc, hard) = (LogPos::default(), tombstone.hard_state(to));
         let head =
             LogHead { replica: to, split_origin: None, hard, hard_last: trunc, lead_support: None, trunc, last: trunc };
         if self.replicas.start_uninit(range, head, ctx.mono) {
             // The replica's first response waits for its first term to be synced, which is logged after this operation.
             out.log_ops.push(LogOp::Create { range, replica: to, split_origin: None, trunc, hard });
+        }
+    }
+
+    /// Removes an uninitialized replica and its log, now that `tombstone` is durable. Does nothing if the replica has
+    /// changed or heard from a leader since the tombstone was written.
+    pub(super) fn unload_uninit(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        tombstone: ReplicaTombstone,
+        out: &mut IterationOutput,
+    ) {
+        let is_unchanged = destroy::tombstone_if_idle(&self.replicas, range, ctx.mono) == Some(tombstone);
+        if is_unchanged && !self.snapshots.is_receiving(range) && self.claim(range, tombstone.next) {
+            self.replicas.remove_uninit(range);
+            self.appends.forget_range(range, out);
+            out.log_ops.push(LogOp::Remove { range });
         }
     }
 
@@ -250,7 +265,8 @@ impl RaftStore {
         // The claim comes first, because another shard may write a tombstone until then.
         let claim = self.registry().claim_child(self.shard.id(), range, me);
         self.replicas.note_change(range);
-        if claim == ChildClaim::Superseded || self.is_superseded(range, me, engine) {
+        let tombstone = destroy::read_tombstone(engine, range).unwrap_or_default();
+        if claim == ChildClaim::Superseded || tombstone.covers(me) || self.is_superseded(range, me) {
             if claim == ChildClaim::Foreign {
                 self.registry().abandon_child(range);
             }
@@ -260,7 +276,8 @@ impl RaftStore {
         }
         state.write_records(me, &mut out.batch);
         self.verdicts.inherit(parent, range, out);
-        let child = NewChild { me, state, origin, inherited, verdict: self.verdicts.detach(range), parent_leads };
+        let (unloaded, verdict) = (tombstone.hard_state(me), self.verdicts.detach(range));
+        let child = NewChild { me, state, origin, unloaded, inherited, verdict, parent_leads };
         if claim == ChildClaim::Foreign {
             return self.shard.send_child(child);
         }
@@ -271,10 +288,12 @@ impl RaftStore {
 
     /// Creates the log and the Raft group of a split child whose records are in the engine or in `out`.
     pub(super) fn start_split_child(&mut self, ctx: &Ctx<'_>, child: NewChild, out: &mut IterationOutput) {
-        let NewChild { me, state, origin, inherited, verdict, parent_leads } = child;
+        let NewChild { me, state, origin, unloaded, inherited, verdict, parent_leads } = child;
         let range = state.descriptor.range;
         self.verdicts.attach(range, verdict);
-        let head = self.pending_splits.take(range, me).unwrap_or_else(|| self.create_child_log(range, me, origin, out));
+        self.announce_split_child(me, &state, out);
+        let pending = self.pending_splits.take(range, me);
+        let head = pending.unwrap_or_else(|| self.create_child_log(range, me, origin, unloaded, out));
         out.post_flush.push(PostFlushAction::ClearSplitOrigin { range });
         match self.replicas.start_group(&state, me, head, self.pending_splits.proven_commit(range, me), ctx.mono) {
             Ok(mut group) => {
@@ -291,25 +310,46 @@ impl RaftStore {
         }
     }
 
-    /// Returns whether the store has already held the split child `me` or a later replica of its range.
-    fn is_superseded(&self, range: RangeId, me: ReplicaId, engine: &dyn Reader) -> bool {
-        destroy::is_tombstoned(engine, range, me)
-            || self.replicas.uninit_id(range).is_some_and(|id| id > me)
-            || self.replicas.with_data(range).is_some()
-            || self.destroyer.is_destroying(range)
+    /// Sends a heartbeat response for the new split child `me` if a leader has reached it while it was uninitialized.
+    ///
+    /// That leader has stopped sending entries until its next heartbeat. The entries may contain the child's own split,
+    /// so a store that is behind a chain of splits would otherwise advance by only one split per heartbeat interval.
+    fn announce_split_child(&mut self, me: ReplicaId, state: &RangeState, out: &mut IterationOutput) {
+        let (range, applied) = (state.descriptor.range, state.applied);
+        let uninit = self.replicas.uninit_mut(range).filter(|group| group.me() == me);
+        let Some(role) = uninit.map(|group| group.role()) else { return };
+        let Some(leader) = role.leader.and_then(|leader| state.descriptor.replica(leader)) else { return };
+        out.heartbeat_responses.entry(leader.store).or_default().push(RaftHeartbeatResponse {
+            range,
+            from: me,
+            to: leader.replica,
+            term: role.term,
+            commit: applied.pos.index,
+            applied: applied.pos.index,
+            checksum: applied.checksum,
+            lead_epoch: 0,
+            asleep: false,
+        });
     }
 
-    /// Creates the log of a split child. If the child already exists uninitialized, its term and vote are preserved.
+    /// Returns whether the shard already holds the split child `me` or a later replica of its range, or is destroying
+    /// one.
+    fn is_superseded(&self, range: RangeId, me: ReplicaId) -> bool {
+        self.replicas.uninit_id(range).is_some_and(|id| id > me) || self.destroyer.is_destroying(range)
+    }
+
+    /// Creates the log of a split child. If the child has existed uninitialized, its term and vote are preserved.
     fn create_child_log(
         &mut self,
         range: RangeId,
         me: ReplicaId,
         origin: SplitOrigin,
+        unloaded: HardState,
         out: &mut IterationOutput,
     ) -> LogHead {
         self.snapshots.cancel(range, out);
         let uninit = self.replicas.remove_uninit(range).filter(|group| group.me() == me);
-        let voted = uninit.map(|group| group.hard()).filter(|hard| hard.term >= INITIAL.term);
+        let voted = Some(uninit.map_or(unloaded, |group| group.hard())).filter(|hard| hard.term >= INITIAL.term);
         let (term, vote) = voted.map_or((INITIAL.term, ReplicaId(0)), |hard| (hard.term, hard.vote));
         let (hard, split_origin) = (HardState { term, vote, commit: INITIAL.index }, Some(origin));
         self.appends.forget_range(range, out);
@@ -406,11 +446,12 @@ impl RaftStore {
         if let Some(right) = self.replicas.absorbed_by(&descriptor).map(|right| right.range) {
             self.remove_absorbed(ctx, right, &descriptor, out);
         }
+        // The replaced data takes space until a compaction, and an idle store starts none by itself. A new replica
+        // replaces at most the remains of a destroyed one, which justify a second compaction only on a full disk.
+        let replaced = self.replicas.get_healthy(range).map(|old| old.descriptor().span.hull(&descriptor.span));
+        let reclaim = replaced.or_else(|| self.health.is_disk_full().then(|| descriptor.span.clone()));
+        out.effects.extend(reclaim.map(|span| Effect::Reclaim { span }));
         out.effects.extend(self.replicas.restore(range, state));
-        if self.health.is_disk_full() {
-            // The replaced data takes space until a compaction, and an idle store starts none by itself.
-            out.effects.push(Effect::Reclaim { span: descriptor.span.clone() });
-        }
         if let Some(group) = self.schedule_group(range) {
             out.append(range, &mut group.restored(ctx, &descriptor, &successors, &lease));
             let announced = group.applied();
@@ -542,12 +583,13 @@ fn last_companion(companions: &BTreeMap<RangeId, RangeId>, range: RangeId) -> Ra
 #[cfg(test)]
 mod tests {
 
+    use flotilla_storage::engine::Engine;
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::StoreId;
+    use flotilla_types::{StoreId, Term};
     use raft::eraftpb::{Message, MessageType};
 
     use super::*;
-    use crate::event::{AppendSeq, Event, Now};
+    use crate::event::{AppendSeq, Event, FlushMark, Now};
     use crate::gc::GcConfig;
     use crate::liveness::SupportView;
     use crate::message::Envelope;
@@ -566,13 +608,17 @@ mod tests {
         Event::Message { from: StoreId(1), message: PeerMessage::Raft(envelope) }
     }
 
-    #[test]
-    fn replacement_replica_votes_only_after_its_own_log_is_durable() {
-        let engine = MemoryEngine::new();
+    fn boot_empty(engine: &MemoryEngine) -> RaftStore {
         let group = Arc::new(GroupConfig::default());
         let config = RaftStoreConfig { store: StoreId(3), boot: 1, shards: 1, group, gc: GcConfig::default() };
         let log: Arc<dyn LogRead> = Arc::new(NoLog);
-        let (mut store, _) = RaftStore::boot(&config, &engine, &log, &[], Duration::ZERO).unwrap().remove(0);
+        RaftStore::boot(&config, engine, &log, &[], Duration::ZERO).unwrap().remove(0).0
+    }
+
+    #[test]
+    fn replacement_replica_votes_only_after_its_own_log_is_durable() {
+        let engine = MemoryEngine::new();
+        let mut store = boot_empty(&engine);
         let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::ZERO };
         let mut step = |event| {
             store.step(vec![event], now, Readers { cached: &engine, blocking: &engine }, &SupportView::default())
@@ -588,5 +634,36 @@ mod tests {
             (logged(vote_request(7, 6)), logged(vote_request(8, 7)));
         assert_eq!(logged(Event::Persisted(older.unwrap())), None);
         assert!(votes(&step(Event::Persisted(newer.unwrap()))));
+    }
+
+    #[test]
+    fn uninitialized_replica_is_unloaded_only_after_its_latest_vote_is_flushed() {
+        let engine = MemoryEngine::new();
+        let mut store = boot_empty(&engine);
+        // Returns the log operations of one step.
+        let mut step = |secs, events: Vec<Event>| {
+            let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::from_secs(secs) };
+            let readers = Readers { cached: &engine, blocking: &engine };
+            let mut logged = Vec::new();
+            for effect in store.step(events, now, readers, &SupportView::default()) {
+                match effect {
+                    Effect::Write(batch) => engine.write(&batch).unwrap(),
+                    Effect::Append { ops, .. } => logged.extend(ops),
+                    _ => {}
+                }
+            }
+            logged
+        };
+        step(0, vec![vote_request(7, 6)]);
+        assert!(step(30, Vec::new()).is_empty());
+        step(31, vec![vote_request(7, 7)]);
+        assert!(step(32, vec![Event::Flushed(FlushMark(1))]).is_empty(), "the tombstone has the earlier vote");
+        assert!(step(60, Vec::new()).is_empty());
+        assert_eq!(step(61, vec![Event::Flushed(FlushMark(2))]), [LogOp::Remove { range: RANGE }]);
+
+        let hard = HardState { term: Term(7), vote: ReplicaId(1), ..HardState::default() };
+        let (replica, trunc) = (ReplicaId(7), LogPos::default());
+        let create = LogOp::Create { range: RANGE, replica, split_origin: None, trunc, hard };
+        assert_eq!(step(62, vec![vote_request(7, 6)]), [create]);
     }
 }

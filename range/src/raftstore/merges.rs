@@ -9,7 +9,7 @@
 //!
 //! | the left replica | the right replica |
 //! |---|---|
-//! | applies the `Commit` | loses its records in the same engine batch, and keeps its keys |
+//! | applies the `Commit` | has its metadata deleted in the same engine batch; its data stays |
 //! | receives a snapshot that overlaps it | stops, and is deleted by the same ingestion |
 //! | is removed, or receives a snapshot without overlap | is destroyed once the addressing records show the merge |
 
@@ -130,6 +130,7 @@ impl RaftStore {
         out: &mut IterationOutput,
     ) {
         let Some(replica) = self.replicas.get_mut(right) else { return };
+        out.effects.extend(replica.collect_scanned_garbage());
         replica.stop_merged(ctx, merged, &mut out.effects);
         // A consistency check may have finished since the barrier.
         if replica.is_diverged()

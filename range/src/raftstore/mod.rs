@@ -91,7 +91,7 @@ pub use shards::{Registry, ShardSet};
 use sleep::SleepTracker;
 use snapshots::Snapshots;
 use splits::PendingSplits;
-pub use status::RangeStatus;
+pub use status::{AppliedStatus, RangeStatus};
 use table::ReplicaTable;
 use truncate::LogTruncator;
 use verdicts::Verdicts;
@@ -377,6 +377,7 @@ impl RaftStore {
         response: &RaftHeartbeatResponse,
         out: &mut IterationOutput,
     ) {
+        self.snapshots.cancel_if_log_suffices(ctx, response, &mut self.replicas);
         self.update_group(response.range, |group| group.receive_heartbeat_response(ctx, from, response));
         let Some(replica) = self.replicas.get_mut(response.range) else { return };
         if response.asleep {
@@ -436,16 +437,17 @@ impl RaftStore {
                     self.destroyer.flushed(range, &self.replicas, out);
                     self.replicas.note_change(range);
                 }
+                PostFlushAction::Unload { range, tombstone } => self.unload_uninit(ctx, range, tombstone, out),
                 PostFlushAction::ClearSplitOrigin { range } => {
                     if self.replicas.get(range).is_some() {
                         out.log_ops.push(LogOp::ClearSplitOrigin { range });
                     }
                 }
-                PostFlushAction::PublishGc { range, threshold, garbage } => {
+                PostFlushAction::PublishGc { range, threshold } => {
                     // A quarantined replica is skipped, because compacting a corrupt SST would stop the whole engine.
                     // Keys that a merge has added since have a flushed threshold that is at least as high.
                     let descriptor = self.replicas.get_healthy(range).map(Replica::descriptor);
-                    out.effects.extend(descriptor.and_then(|it| mvcc_gc::publish(it, threshold, garbage)));
+                    out.effects.extend(descriptor.and_then(|it| mvcc_gc::publish(it, threshold)));
                 }
             }
         }
@@ -472,6 +474,7 @@ impl RaftStore {
             self.sleep.wake_leaders();
         }
         self.destroyer.look_up_unstartable(ctx.mono, &self.replicas, out);
+        self.destroyer.start_unloading(ctx.mono, &self.replicas, out);
         self.sleep.wake_slowly(self.gc.check_sleeping_leaders(ctx, self.health.is_disk_full(), &self.replicas));
         self.sleep.wake_queued(ctx, &mut self.replicas, &mut self.scheduler);
         if let Some(range) = self.gc.scan(ctx, &self.health, &mut self.replicas, &self.snapshots, out) {

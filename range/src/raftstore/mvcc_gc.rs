@@ -231,8 +231,7 @@ impl MvccGc {
     }
 }
 
-/// Returns the effect that publishes a durable GC threshold, or `None` if the range has no threshold yet. `garbage` is
-/// the number of bytes that a scan has found below the threshold, or 0.
-pub(super) fn publish(descriptor: &RangeDescriptor, threshold: Timestamp, garbage: u64) -> Option<Effect> {
-    (threshold > Timestamp::ZERO).then(|| Effect::PublishGc { span: descriptor.span.clone(), threshold, garbage })
+/// Returns the effect that publishes a durable GC threshold, or `None` if the range has no threshold yet.
+pub(super) fn publish(descriptor: &RangeDescriptor, threshold: Timestamp) -> Option<Effect> {
+    (threshold > Timestamp::ZERO).then(|| Effect::PublishGc { span: descriptor.span.clone(), threshold })
 }

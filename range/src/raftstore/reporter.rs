@@ -154,7 +154,9 @@ impl Reporter {
         while let Some(range) = self.to_measure.pop_front() {
             let Some(replica) = replicas.get_mut(range).filter(|replica| replica.group().usable()) else { continue };
             let (limits, span) = (self.limits(replica), replica.descriptor().span.clone());
-            let gc_threshold = replica.state().thresholds.gc;
+            let (gc_threshold, gc) = (replica.state().thresholds.gc, &replica.state().gc);
+            // The garbage below the threshold still takes disk space. Its amount is unknown until a GC scan ends.
+            let garbage = gc.scan().is_none().then(|| gc.estimate().unscanned().bytes);
             let wanted = replica.stats_mut().filter(|(stats, size)| stats.wants_measurement(size, limits, mono));
             let Some((stats, size)) = wanted else { continue };
             if !self.measurements_running.try_increment(MEASUREMENTS_MAX) {
@@ -164,9 +166,9 @@ impl Reporter {
             let number = self.last_measurement;
             stats.start_measurement(number);
             // An approximation is no better than an existing estimate.
-            let unflushed = size.bytes().is_none().then_some(size.unflushed());
+            let slack = garbage.filter(|_| size.bytes().is_none()).map(|bytes| bytes.saturating_add(size.unflushed()));
             let job =
-                MeasureJob { range, replica: replica.id(), number, span, gc_threshold, limit: limits.bytes, unflushed };
+                MeasureJob { range, replica: replica.id(), number, span, gc_threshold, limit: limits.bytes, slack };
             out.push_engine_read(Effect::Measure(Box::new(job)));
         }
     }

@@ -10,7 +10,7 @@ use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 use super::table::ReplicaTable;
 use crate::event::{AppendSeq, Effect, ShardId};
 use crate::iteration::IterationOutput;
-use crate::message::{SnapshotHeader, SnapshotId};
+use crate::message::{RaftHeartbeatResponse, SnapshotHeader, SnapshotId};
 use crate::raft::Ctx;
 use crate::replica::Replica;
 use crate::snapshot::receiver::{cleared, cleared_by_merge};
@@ -46,6 +46,24 @@ impl Snapshots {
     /// Records that the replica `to` needs a snapshot.
     pub(super) fn request(&mut self, range: RangeId, to: ReplicaId, mono: Duration) {
         self.outgoing.request(range, to, mono);
+    }
+
+    /// Cancels the queued snapshot for a follower whose `response` shows that it can catch up from the log, usually
+    /// because a split has initialized it since. raft-rs would send it no entries until the snapshot was reported.
+    pub(super) fn cancel_if_log_suffices(
+        &mut self,
+        ctx: &Ctx<'_>,
+        response: &RaftHeartbeatResponse,
+        replicas: &mut ReplicaTable,
+    ) {
+        let (range, follower) = (response.range, response.from);
+        let log_suffices = || replicas.get(range).is_some_and(|it| response.applied >= it.group().truncated().index);
+        if self.outgoing.cancel_if(range, follower, log_suffices)
+            && let Some(replica) = replicas.get_mut(range)
+        {
+            // As in `send_due`, only a success makes raft-rs probe the follower's log.
+            replica.group_mut().report_snapshot(ctx, follower, true);
+        }
     }
 
     /// Starts the transfers that are due. Call it after the iteration has applied all entries, so that the engine

@@ -71,6 +71,19 @@ impl RangeStatus {
     }
 }
 
+/// The part of a [`RangeStatus`] that is available without a copy.
+#[derive(Debug, Clone, Copy)]
+pub struct AppliedStatus<'a> {
+    /// The applied descriptor.
+    pub descriptor: &'a RangeDescriptor,
+    /// The applied index.
+    pub applied: LogIndex,
+    /// The running checksum of all applied commands.
+    pub checksum: u64,
+    /// Whether the replica is asleep.
+    pub asleep: bool,
+}
+
 /// Status and metrics. They cover the replicas of this shard.
 impl RaftStore {
     /// Returns the status of every initialized replica, ordered by range id.
@@ -79,6 +92,17 @@ impl RaftStore {
         let mut status: Vec<_> = self.replicas.iter().map(RangeStatus::of).chain(self.status_in_transit()).collect();
         status.sort_unstable_by_key(|range| range.descriptor.range);
         status
+    }
+
+    /// Returns what the initialized replicas have applied, in no particular order. It costs much less than
+    /// [`Self::status`], and leaves out the replicas that are moving between shards.
+    pub fn applied_status(&self) -> impl Iterator<Item = AppliedStatus<'_>> {
+        self.replicas.iter().map(|replica| AppliedStatus {
+            descriptor: replica.descriptor(),
+            applied: replica.state().applied.pos.index,
+            checksum: replica.state().applied.checksum,
+            asleep: replica.is_asleep(),
+        })
     }
 
     /// Returns the status of a range, or `None` if the store has no initialized replica of it.

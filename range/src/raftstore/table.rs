@@ -270,6 +270,15 @@ impl ReplicaTable {
         self.uninit.get(&range).map(Group::me)
     }
 
+    /// Returns the ranges that have an uninitialized replica, in order of id.
+    pub(super) fn uninit_ranges(&self) -> impl ExactSizeIterator<Item = RangeId> {
+        self.uninit.keys().copied()
+    }
+
+    pub(super) fn uninit(&self, range: RangeId) -> Option<&Group> {
+        self.uninit.get(&range)
+    }
+
     pub(super) fn uninit_mut(&mut self, range: RangeId) -> Option<&mut Group> {
         self.uninit.get_mut(&range)
     }

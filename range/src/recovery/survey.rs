@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::log::{LogPos, LogStore};
-use flotilla_storage::state::{ALL_REPLICAS, MergeState, decode_replica_id};
+use flotilla_storage::state::{ALL_REPLICAS, MergeState, ReplicaTombstone};
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{Key, KeySpan, RangeDescriptor, RangeId, ReplicaId, Timestamp, keys as logical};
 
@@ -111,7 +111,9 @@ impl StoreSurvey {
     fn add_tombstones(&mut self, engine: &dyn Reader) -> Result<(), RecoveryError> {
         scan(engine, keys::all_replica_tombstones(), |key, value| {
             if let Some(range) = keys::decode_replica_tombstone(key) {
-                self.raise_usable(range, decode_replica_id(value)?);
+                let tombstone = ReplicaTombstone::decode(value)?;
+                self.raise_usable(range, tombstone.next);
+                self.add_numbers([tombstone.term.0]);
             }
             Ok(())
         })

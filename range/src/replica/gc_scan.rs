@@ -59,7 +59,8 @@ impl Replica {
     }
 
     /// Drops the page that is being read, which will be read again. This is essential if a Raft snapshot replaces the
-    /// data: it may hold older versions than the page has seen, and deleting their tombstones would bring them back.
+    /// data. The snapshot may hold older versions that the page has not seen, and the page would delete the tombstones
+    /// that hide them.
     pub(crate) fn cancel_gc_page(&mut self) {
         self.gc_page = None;
     }
@@ -96,11 +97,24 @@ impl Replica {
         Some(PageStatus::Written { cost, is_last })
     }
 
+    /// Returns the request to compact what an unfinished pass has found. No later scan sees the versions that it has
+    /// deleted.
+    pub(crate) fn collect_scanned_garbage(&self) -> Option<Effect> {
+        self.collect_garbage(self.core.state.gc.scan().filter(|_| self.needs_gc_scan())?)
+    }
+
+    fn collect_garbage(&self, found: &ScanProgress) -> Option<Effect> {
+        let (threshold, bytes) = (self.core.state.thresholds.gc, found.collectable);
+        (bytes > 0).then(|| Effect::CollectGarbage { span: self.core.span().clone(), threshold, bytes })
+    }
+
     /// Requests the compaction of what a pass has `found`, and corrects the estimates of the size and the garbage.
     fn finish_gc_pass(&mut self, found: &ScanProgress, out: &mut IterationOutput) {
         let (range, threshold, garbage) = (self.core.range(), self.core.state.thresholds.gc, found.collectable);
         out.effects.push(Effect::Count("flotilla_gc_scans_total", 1));
-        out.post_flush.push(PostFlushAction::PublishGc { range, threshold, garbage });
+        // The threshold has not been published if it came with a snapshot.
+        out.post_flush.push(PostFlushAction::PublishGc { range, threshold });
+        out.effects.extend(self.collect_garbage(found));
         let is_compacted_anyway = garbage >= COMPACT_GARBAGE_MIN && is_dense(garbage, found.scanned, false);
         if found.deleted >= COMPACT_DELETED_MIN && !is_compacted_anyway {
             out.effects.push(Effect::Compact(keys::version_span(self.core.span())));

@@ -563,7 +563,7 @@ impl Replica {
             let AppliedEntry { collected, check, .. } = applied;
             if collected.is_some() {
                 let (range, threshold) = (self.core.range(), self.core.state.thresholds.gc);
-                out.post_flush.push(PostFlushAction::PublishGc { range, threshold, garbage: 0 });
+                out.post_flush.push(PostFlushAction::PublishGc { range, threshold });
             }
             if !applied.cleared.is_empty() {
                 self.cancel_gc_page();

@@ -83,6 +83,12 @@ impl OutgoingSnapshots {
         self.requested.entry((range, to)).or_insert(from);
     }
 
+    /// Removes the queued request for replica `to` if there is one and `is_needless` returns true. Returns whether it
+    /// did.
+    pub(crate) fn cancel_if(&mut self, range: RangeId, to: ReplicaId, is_needless: impl FnOnce() -> bool) -> bool {
+        self.requested.contains_key(&(range, to)) && is_needless() && self.requested.remove(&(range, to)).is_some()
+    }
+
     /// Dequeues the requests that may start now. A range has at most one transfer at a time. The caller must then call
     /// `begin` for those that it starts, and `release_unused`.
     pub(crate) fn due(&mut self, mono: Duration) -> Vec<(RangeId, ReplicaId)> {

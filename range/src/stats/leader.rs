@@ -59,7 +59,7 @@ struct Measuring {
     released: u64,
 }
 
-/// A leader's statistics. A split replaces them, because they describe the former span.
+/// A leader's statistics. A split or a merge replaces them, because they describe the former span.
 #[derive(Debug)]
 pub(crate) struct LeaderStats {
     load: LoadMeter,

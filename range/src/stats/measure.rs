@@ -4,8 +4,9 @@
 //! It stops early in two cases, in which the size of the remaining versions is extrapolated from the engine's
 //! approximate size on disk:
 //!
-//! - After 1 MiB, if the job allows an approximate result, most of the range is flushed, it has few locks, and it is
-//!   within the limit. A store that restarts or takes over a failed store's ranges thus does not read all of its data.
+//! - After 1 MiB, if the job allows an approximate result, most of the range is flushed, it has few locks and little
+//!   garbage, and it is within the limit. A store that restarts or takes over a failed store's ranges thus does not
+//!   read all of its data.
 //! - After eight times the limit, but at least 256 MiB. The split keys then divide only the scanned part.
 
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader};
@@ -38,13 +39,23 @@ pub struct MeasureJob {
     /// Identifies the job. It is echoed in `Event::Measured`.
     pub number: u64,
     pub(crate) replica: ReplicaId,
-    pub(crate) span: KeySpan,
+    /// The keys of the range.
+    pub span: KeySpan,
     /// Versions that this threshold makes unreadable do not count, although compactions may not have removed them yet.
     pub(crate) gc_threshold: Timestamp,
     /// The size above which the range should be split.
     pub(crate) limit: u64,
-    /// If an approximate result is acceptable, the bytes that may be missing from the engine's size on disk.
-    pub(crate) unflushed: Option<u64>,
+    /// If an approximate result is acceptable, the bytes by which the size on disk may be wrong: writes that are not
+    /// flushed, and garbage that is not compacted.
+    pub(crate) slack: Option<u64>,
+}
+
+impl MeasureJob {
+    /// Records that the span's size on disk includes `bytes` of garbage that wait for a compaction. A scan does not see
+    /// deleted versions, so it would take their space for live data, and an emptied range would never be merged.
+    pub fn add_garbage(&mut self, bytes: u64) {
+        self.slack = self.slack.map(|slack| slack.saturating_add(bytes));
+    }
 }
 
 /// The result of a [`MeasureJob`].
@@ -116,13 +127,13 @@ fn run(
     let mut scan = Scan { job, cursor, has_more, locks, bytes_read: 0, bytes_paced: 0, histogram };
 
     // The size of the locks on disk says nothing, because it includes those that were released.
-    if let Some(unflushed) = job.unflushed
+    if let Some(slack) = job.slack
         && locks::walk(snapshot, &job.span, false, SAMPLE_BYTES as usize, |_, _| true)?.is_none()
     {
         scan.read_until(SAMPLE_BYTES, pace)?;
         // Garbage is not spread evenly. In a queue, for example, all of it is at the start.
         let is_representative = scan.histogram.bytes >= scan.bytes_read - scan.bytes_read / 8;
-        let is_good_enough = |bytes: &u64| is_representative && *bytes <= job.limit && unflushed <= bytes / 4;
+        let is_good_enough = |bytes: &u64| is_representative && *bytes <= job.limit && slack <= bytes / 4;
         if let Some(bytes) = scan.extrapolate(engine).filter(is_good_enough) {
             return Ok(Measurement { bytes, locks: scan.locks.read, bytes_read: scan.bytes_read, advice: None });
         }
@@ -335,15 +346,7 @@ mod tests {
 
     fn job(limit: u64) -> MeasureJob {
         let (range, span) = (RangeId(5), user_span());
-        MeasureJob {
-            range,
-            replica: ReplicaId(1),
-            number: 1,
-            span,
-            gc_threshold: Timestamp::ZERO,
-            limit,
-            unflushed: None,
-        }
+        MeasureJob { range, replica: ReplicaId(1), number: 1, span, gc_threshold: Timestamp::ZERO, limit, slack: None }
     }
 
     fn measured(engine: &dyn Engine, job: &MeasureJob) -> Measurement {
@@ -408,7 +411,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap();
         let bytes = write(&engine, (0..8000).map(|number| (number, 1, 1000)));
-        let first = |limit, unflushed| measured(&engine, &MeasureJob { unflushed: Some(unflushed), ..job(limit) });
+        let first = |limit, slack| measured(&engine, &MeasureJob { slack: Some(slack), ..job(limit) });
         assert_eq!(first(u64::MAX, bytes), complete(bytes));
         engine.flush().unwrap();
         // The compaction compresses the values to a fraction of their size.
@@ -427,7 +430,23 @@ mod tests {
         write(&engine, (0..2000).flat_map(|number| [(number, 1, 1000), (number, 2, 0)]));
         let bytes = write(&engine, (2000..6000).map(|number| (number, 1, 1000)));
         engine.flush().unwrap();
-        let job = MeasureJob { gc_threshold: Timestamp::from_wall(3), unflushed: Some(0), ..job(u64::MAX) };
+        let job = MeasureJob { gc_threshold: Timestamp::from_wall(3), slack: Some(0), ..job(u64::MAX) };
+        assert_eq!(measured(&engine, &job).bytes, bytes);
+    }
+
+    #[test]
+    fn range_whose_deleted_versions_are_not_compacted_is_not_extrapolated() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap();
+        let bytes = write(&engine, (0..1500).map(|number| (number, 1, 1000)));
+        let garbage = write(&engine, (1500..6000).map(|number| (number, 1, 1000)));
+        engine.flush().unwrap();
+        let mut batch = WriteBatch::default();
+        (1500..6000).for_each(|number| batch.delete(keys::version(&key(number), Timestamp::from_wall(1))));
+        engine.write(&batch).unwrap();
+        let mut job = MeasureJob { slack: Some(0), ..job(u64::MAX) };
+        assert!(measured(&engine, &job).bytes > 2 * bytes, "the sample does not show the garbage");
+        job.add_garbage(garbage);
         assert_eq!(measured(&engine, &job).bytes, bytes);
     }
 }

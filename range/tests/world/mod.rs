@@ -355,7 +355,7 @@ impl World {
                     self.nodes.get_mut(&store).unwrap().push_to(shard, Event::Persisted(seq));
                 }
                 Effect::Quarantined { range, .. } if self.may_quarantine == Some(store) => self.quarantined.push(range),
-                Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
+                Effect::PublishGc { span, threshold } => engine.gc().publish(&span, threshold),
                 Effect::Quarantined { range, reason } => panic!("{range} is quarantined at boot: {reason}"),
                 other => panic!("not expected at boot: {other:?}"),
             }
@@ -510,9 +510,12 @@ impl World {
                         node.events.extend(self.during_ingest.take());
                         node.events.push(Event::Ingested(id));
                     }
-                    Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
+                    Effect::PublishGc { span, threshold } => engine.gc().publish(&span, threshold),
                     Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
                     Effect::Reclaim { .. } => *self.counts.entry("reclaimed spans").or_default() += 1,
+                    Effect::CollectGarbage { bytes, .. } => {
+                        *self.counts.entry("garbage to compact").or_default() += bytes
+                    }
                     Effect::Compact(span) => self.compactions.push(span),
                     Effect::Peers(stores) => peers = Some(stores),
                     Effect::ReadProtections => {

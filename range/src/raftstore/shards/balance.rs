@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::event::ShardId;
 use crate::util::hash::RangeMap;
 
-/// The time from the end of an interval, which is a second, until the decisions.
+/// How long a shard waits after reporting its load before it plans moves, so that the others have reported too.
 const DECISION_DELAY: Duration = Duration::from_millis(500);
 /// A shard keeps its replicas unless its load exceeds the mean by this share, so that noise moves none.
 const TOLERANCE: f64 = 0.125;
@@ -92,7 +92,7 @@ impl Balancer {
             if own as f64 <= mean * (1.0 + TOLERANCE) || gap < GAP_MIN || load == 0 || moves.len() == MOVES_MAX {
                 break;
             }
-            // A replica that makes up most of the gap would only turn it around, and move back a second later.
+            // A replica that makes up most of the gap would only reverse the imbalance, and move back a second later.
             if load * 3 <= gap * 2 && can_move(range) {
                 reports[shard.index()].load -= load;
                 reports[to].load += load;

@@ -9,12 +9,12 @@
 //! | a flush | The new shard takes a flush mark, and any flush that covers it covers the earlier writes too. |
 //! | a read, a push or a measurement | The event is routed by range, or forwarded by the old shard. |
 //! | a timer | The range is processed at once, and sets its timer again. |
-//! | a change in support, which it may have missed | The new shard compares it with the current view. |
+//! | a change in store liveness, which it may have missed | The new shard compares it with the current view. |
 //!
 //! A replica stays where it is while it sends or installs a snapshot. The two replicas of a merge stay on the shard of
 //! the left-hand one. Watch segments end at a handover, as they do at a split.
 
-use flotilla_storage::log::SplitOrigin;
+use flotilla_storage::log::{HardState, SplitOrigin};
 use flotilla_storage::state::{ALL_REPLICAS, Verdict};
 use flotilla_types::{Command, RangeDescriptor, RangeId, ReplicaId, Timestamp};
 
@@ -41,6 +41,7 @@ pub(super) struct Moved {
     /// The latest Raft ready that is submitted to the log writer, but not known to be durable.
     ready_in_flight: Option<u64>,
     post_flush: Vec<PostFlushAction>,
+    /// The result of the consistency checks.
     verdict: Verdict,
     is_suspect: bool,
     /// The size above which the previous shard would advise a split, in bytes.
@@ -54,6 +55,8 @@ pub(crate) struct NewChild {
     pub(crate) me: ReplicaId,
     pub(crate) state: RangeState,
     pub(crate) origin: SplitOrigin,
+    /// The term and vote that the child had when it was last unloaded as an uninitialized replica, or zeros.
+    pub(crate) unloaded: HardState,
     pub(crate) inherited: Inherited,
     pub(crate) verdict: Verdict,
     pub(crate) parent_leads: bool,
@@ -181,10 +184,10 @@ impl RaftStore {
 
     /// Adds the replicas that other shards have handed over.
     pub(in crate::raftstore) fn adopt_replicas(&mut self, ctx: &Ctx<'_>, out: &mut IterationOutput) {
-        if !self.shard.registry.has_mail(self.shard.id) {
+        if !self.shard.registry.has_work(self.shard.id) {
             return;
         }
-        for arrival in self.shard.registry.take_mail(self.shard.id, ctx.now) {
+        for arrival in self.shard.registry.take_arrivals(self.shard.id, ctx.now) {
             let range = arrival.descriptor().range;
             out.has_adopted = true;
             match arrival {
@@ -207,7 +210,8 @@ impl RaftStore {
             out.effects.push(Effect::Flush);
         }
         out.post_flush.extend(post_flush);
-        // An event for all shards misses the replica if this shard has handled it, and the previous one had not.
+        // The replica has missed any event for all shards that this shard handled before the adoption, and the previous
+        // one after the handover. Apply the current state instead.
         self.sleep.adopt(ctx, &mut replica);
         if self.health.is_suspended() {
             replica.reject_waiting(&mut out.effects);
@@ -239,7 +243,7 @@ impl RaftStore {
     pub(in crate::raftstore) fn has_work_for_siblings(&self) -> bool {
         let shard = &self.shard;
         shard.has_siblings()
-            && (self.replicas.has_changes() || !shard.moves.is_empty() || shard.registry.has_mail(shard.id))
+            && (self.replicas.has_changes() || !shard.moves.is_empty() || shard.registry.has_work(shard.id))
     }
 
     /// Returns the status of the replicas that this shard owns, but has not adopted yet.

@@ -2,7 +2,8 @@
 //! (docs/design/architecture.md, "Shards").
 //!
 //! A shard is a [`RaftStore`](super::RaftStore) with its own thread. It owns its replicas, so the path of a request
-//! takes no lock. All shards write to the same engine and the same log writer.
+//! takes no lock. All shards write to the same engine and the same log writer. A *step* is one call of
+//! `RaftStore::step`, and a *handover* moves a replica to another shard between two steps.
 //!
 //! ```text
 //!  event ─► Registry::route ─► shard 0 ── handover ──► shard 1      ...
@@ -12,7 +13,7 @@
 //!
 //! A shard tells the others about a change only at the start of its *next* step. The I/O layer has then written the
 //! change to the engine and submitted it to the log writer, so whatever another shard does in response is ordered after
-//! it in both. Only claims take effect at once: that of a range id, and that of the span of a snapshot.
+//! it in both. Only two things take effect at once: claiming a range id, and reserving the span of a snapshot.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -46,7 +47,7 @@ pub use self::set::ShardSet;
 use crate::event::{Effect, ShardId};
 use crate::iteration::IterationOutput;
 
-/// One shard's part in dividing the store.
+/// The state with which one shard coordinates with the others.
 pub(super) struct Shard {
     id: ShardId,
     registry: Arc<Registry>,
@@ -149,7 +150,7 @@ impl Shard {
         }
     }
 
-    /// Makes all other shards step.
+    /// Wakes all other shards.
     pub(super) fn notify_siblings(&self, out: &mut IterationOutput) {
         out.effects.extend(self.registry.shards().filter(|shard| *shard != self.id).map(Effect::Notify));
     }

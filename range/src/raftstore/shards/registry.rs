@@ -1,13 +1,18 @@
-//! The state that decides which shard may act on a range.
+//! Records which shard of a store owns each range. A *shard* is one raftstore thread with the replicas that it drives,
+//! and a *step* is one iteration of that thread's loop.
 //!
-//! A range id has one owner, from the moment that a shard creates a replica of it in any form until the replica's log
-//! is removed. A message and a split therefore cannot create the same replica on two shards. An id without an owner is
-//! routed to its *home* shard, which depends only on the id.
+//! **Range ids.** A shard owns a range id from the moment that it creates a replica, even an uninitialized one, until
+//! that replica's log is removed. The child of a split can be created both by applying the split and by an early Raft
+//! message, and ownership keeps two shards from doing one each. Events for an id without an owner go to its *home*
+//! shard, which depends only on the id.
 //!
-//! Each shard checks for itself that the spans of its own replicas do not overlap. The registry checks them against
-//! those of the other shards. Only a snapshot can take keys that no replica of its shard has held, so only a snapshot
-//! must reserve a span. Splits, merges and destructions are published after their engine write, and the previous spans
-//! stay registered until then.
+//! **Spans.** The replicas of a store must not overlap. Each shard checks its own, and the registry checks across
+//! shards. Splits and merges only redistribute keys that the shard already has, so only an incoming snapshot must
+//! reserve its span in advance. A shard *publishes* every other change here after its engine write, and the previous
+//! spans stay registered until then.
+//!
+//! **Handovers.** A replica that moves to another shard waits here, *in transit*, until that shard adopts it. Replicas
+//! move to balance the load, and because a merge needs both of its replicas on the shard of the left one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,10 +32,12 @@ pub struct Registry {
     /// wait for a search in `state`. It changes only while `state` is locked.
     routes: RwLock<RangeMap<ShardId>>,
     state: Mutex<State>,
-    /// For each shard, whether it has arrivals or a merge needs one of its replicas. It saves a lock in every step.
-    has_mail: Box<[AtomicBool]>,
+    /// For each shard, whether it must adopt a replica, or give one up for a merge. The shard checks this in every step
+    /// without locking `state`.
+    has_work: Box<[AtomicBool]>,
+    /// The number of replicas that have been put in transit.
     handovers: AtomicU64,
-    /// The reports of the leaders on all shards, under one cursor.
+    /// The leaders' reports to the placement driver. All shards share one log, so the driver polls the store once.
     reports: Mutex<ChangeLog>,
 }
 
@@ -45,15 +52,15 @@ struct State {
 /// A replica that its new owner has not adopted yet.
 struct Transit {
     to: ShardId,
-    /// The clock reading of the step in which it left.
+    /// The sender's clock in the step that gave the replica up. See [`Registry::take_arrivals`].
     sent_at: Timestamp,
     arrival: Arrival,
 }
 
-/// What the other shards know about the store's replica of a range.
+/// The registry's entry for a range id: its owner, and what the owner has claimed or last published.
 struct Claim {
     owner: ShardId,
-    /// The store will hold no replica of the range with a lower id.
+    /// The lowest replica id that the store may still create for the range.
     lowest: ReplicaId,
     /// The span of the replica's data, if it has any.
     data: Option<KeySpan>,
@@ -69,7 +76,8 @@ impl Claim {
     }
 }
 
-/// A shard's replica of a range, in any form.
+/// The current state of a replica, as its shard passes it to [`Registry::publish`]. The replica may be initialized,
+/// uninitialized, waiting for its parent's split, or being destroyed.
 pub(super) struct Holding {
     /// The id of the replica, or the highest possible id while it is being destroyed.
     pub(super) lowest: ReplicaId,
@@ -79,7 +87,7 @@ pub(super) struct Holding {
     pub(super) merge_partner: Option<RangeId>,
 }
 
-/// Who must create the child of a split.
+/// Which shard starts the child of a split. The parent's shard writes its records, unless it is superseded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChildClaim {
     /// The parent's shard, which now owns the child's range id.
@@ -99,7 +107,7 @@ impl Registry {
         Self {
             routes: RwLock::default(),
             state: Mutex::default(),
-            has_mail: (0..shards).map(|_| AtomicBool::new(false)).collect(),
+            has_work: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             handovers: AtomicU64::new(0),
             reports: Mutex::new(ChangeLog::new(boot)),
         }
@@ -108,7 +116,7 @@ impl Registry {
     /// Returns the number of shards.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.has_mail.len()
+        self.has_work.len()
     }
 
     /// Returns the ids of all shards, in ascending order.
@@ -172,14 +180,16 @@ impl Registry {
     }
 
     /// Returns the number of handovers so far. A caller that queries the shards one after the other has seen every
-    /// replica exactly once if this number has not changed in the meantime.
+    /// replica exactly once if this number has not changed in the meantime, provided that each shard includes the
+    /// replicas in transit to it.
     #[must_use]
     pub fn handovers(&self) -> u64 {
         self.handovers.load(Ordering::SeqCst)
     }
 
     /// Answers a poll of the placement driver: returns one page of the ranges that this store leads and that changed
-    /// after `cursor`. First call `RaftStore::refresh_reports` on every shard, and pass the results as `unhealthy`.
+    /// after `cursor`. First call `RaftStore::refresh_reports` on every shard. Those calls also return the replicas
+    /// that must be replaced, which the caller passes as `unhealthy`.
     #[must_use]
     pub fn range_changes(&self, cursor: ReportCursor, unhealthy: Vec<(RangeId, ReplicaId)>) -> RangeChanges {
         RangeChanges { unhealthy, ..self.reports.lock().after(cursor) }
@@ -214,7 +224,8 @@ impl Registry {
         })
     }
 
-    /// See `Shard::claim`.
+    /// Makes `shard` the owner of `range` if it has none, and rules out the replica ids below `lowest`. Returns
+    /// `false`, and changes nothing, if another shard owns the range or a replica of it is in transit.
     pub(super) fn claim(&self, shard: ShardId, range: RangeId, lowest: ReplicaId) -> bool {
         let mut state = self.state.lock();
         let claim = self.claim_of(&mut state, shard, range);
@@ -229,9 +240,16 @@ impl Registry {
     pub(crate) fn claim_child(&self, shard: ShardId, range: RangeId, me: ReplicaId) -> ChildClaim {
         let mut state = self.state.lock();
         let claim = self.claim_of(&mut state, shard, range);
-        if claim.owner == shard && !claim.awaits_arrival {
+        // A range never changes its start key, so a replica with data would have overlapped the parent.
+        assert!(
+            claim.data.is_none() && !claim.awaits_arrival,
+            "a split creates {me} of {range}, which shard {} already holds with the span {:?}",
+            claim.owner,
+            claim.data
+        );
+        if claim.owner == shard {
             ChildClaim::Local
-        } else if claim.awaits_arrival || claim.data.is_some() || claim.lowest > me {
+        } else if claim.lowest > me {
             ChildClaim::Superseded
         } else {
             claim.awaits_arrival = true;
@@ -239,12 +257,15 @@ impl Registry {
         }
     }
 
-    /// Takes back a [`ChildClaim::Foreign`].
+    /// Cancels a [`ChildClaim::Foreign`] when the child will not be sent, because this replica of it was removed.
     pub(crate) fn abandon_child(&self, range: RangeId) {
         self.state.lock().claims.get_mut(&range).expect("an awaited range keeps its claim").awaits_arrival = false;
     }
 
-    /// See `Shard::reserve`.
+    /// Reserves `span` for a snapshot of `range`, until `shard` publishes that it is no longer installing one.
+    ///
+    /// # Errors
+    /// Returns a range on another shard or in transit that overlaps `span`, or `range` itself if it is there.
     pub(super) fn reserve(&self, shard: ShardId, range: RangeId, span: &KeySpan) -> Result<(), RangeId> {
         let mut state = self.state.lock();
         // A replica in transit is not in its owner's table yet, so the owner has not checked it.
@@ -264,10 +285,12 @@ impl Registry {
         self.state.lock().claims.get(&range)?.data.clone()
     }
 
-    /// Replaces what is known about ranges of `shard`, and releases those of which it holds nothing. In the same atomic
-    /// change, passes `children` to their owners, so that their keys are always covered by some span.
+    /// Records the current state of the replicas of `shard` that have changed. `None` means that the replica is gone,
+    /// and releases its range id. Also puts the split `children` that other shards own in transit. That is atomic with
+    /// the shrinking of their parents, so no snapshot can reserve their keys in between.
     ///
-    /// Returns the ranges to publish again later, and the shards to notify.
+    /// Returns the ranges that were skipped because a replica is on its way, which the shard must publish again, and
+    /// the shards to wake because they must adopt a child or give up the right replica of a merge.
     pub(super) fn publish(
         &self,
         shard: ShardId,
@@ -311,7 +334,7 @@ impl Registry {
             self.handovers.fetch_add(1, Ordering::SeqCst);
         }
         notified.retain(|other| *other != shard);
-        notified.iter().for_each(|other| self.has_mail[other.index()].store(true, Ordering::SeqCst));
+        notified.iter().for_each(|other| self.has_work[other.index()].store(true, Ordering::SeqCst));
         (postponed, notified)
     }
 }
@@ -325,25 +348,25 @@ impl Registry {
         let claim = state.claims.get_mut(&range).expect("a replica has a claim");
         (claim.owner, claim.awaits_arrival) = (to, true);
         state.in_transit.push(Transit { to, sent_at: now, arrival });
-        self.has_mail[to.index()].store(true, Ordering::SeqCst);
+        self.has_work[to.index()].store(true, Ordering::SeqCst);
         self.set_route(range, to);
         // A thread that has seen the new count must also see the new route.
         self.handovers.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(super) fn has_mail(&self, shard: ShardId) -> bool {
-        self.has_mail[shard.index()].load(Ordering::SeqCst)
+    pub(super) fn has_work(&self, shard: ShardId) -> bool {
+        self.has_work[shard.index()].load(Ordering::SeqCst)
     }
 
     /// Removes and returns the replicas that `shard` must adopt in a step with the clock reading `now`.
     ///
     /// A thread may be descheduled between reading the clock and stepping. A replica that left later waits for the next
-    /// step, because it must never see an older clock reading or support view than it has already acted on.
-    pub(super) fn take_mail(&self, shard: ShardId, now: Timestamp) -> Vec<Arrival> {
+    /// step, because it must never see an older clock or older store liveness than it has already acted on.
+    pub(super) fn take_arrivals(&self, shard: ShardId, now: Timestamp) -> Vec<Arrival> {
         let mut state = self.state.lock();
         let due = state.in_transit.extract_if(.., |transit| transit.to == shard && transit.sent_at <= now);
         let arrivals: Vec<_> = due.map(|transit| transit.arrival).collect();
-        self.has_mail[shard.index()]
+        self.has_work[shard.index()]
             .store(state.in_transit.iter().any(|transit| transit.to == shard), Ordering::SeqCst);
         for arrival in &arrivals {
             let claim = state.claims.get_mut(&arrival.descriptor().range).expect("an awaited range keeps its claim");
@@ -352,8 +375,7 @@ impl Registry {
         arrivals
     }
 
-    /// Returns whether `shard` must handle the range's events now: it is their destination, and has no replica to adopt
-    /// first.
+    /// Returns whether the range's events are routed to `shard`, and its replica is not in transit.
     pub(super) fn is_settled_on(&self, shard: ShardId, range: RangeId) -> bool {
         let state = self.state.lock();
         self.owner(range) == shard && state.in_transit.iter().all(|transit| transit.arrival.descriptor().range != range)
@@ -370,12 +392,12 @@ impl Registry {
         self.state.lock().merges.iter().find(|(_, other)| **other == right).map(|(left, _)| *left)
     }
 
-    /// Returns the replicas of `shard` that merges on other shards need, with those shards.
+    /// Returns the right replicas of merges that `shard` must hand over, each with the shard of its left replica.
     pub(super) fn needed_elsewhere(&self, shard: ShardId) -> Vec<(RangeId, ShardId)> {
         let state = self.state.lock();
         let is_here = |range: &RangeId| state.claims.get(range).is_some_and(|claim| claim.owner == shard);
-        let split_up = state.merges.iter().filter(|(left, right)| is_here(right) && !is_here(left));
-        split_up.map(|(left, right)| (*right, self.owner(*left))).collect()
+        let separated = state.merges.iter().filter(|(left, right)| is_here(right) && !is_here(left));
+        separated.map(|(left, right)| (*right, self.owner(*left))).collect()
     }
 }
 

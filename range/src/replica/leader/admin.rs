@@ -5,6 +5,7 @@
 //! leader serves no requests in this term. The command carries the highest timestamp that was served, so the next
 //! leader can write above it without waiting for the lease to expire.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use flotilla_types::{
 };
 use raft::eraftpb::ConfChangeV2;
 
-use super::merge::MERGE_QUEUE;
+use super::merge::MERGE_IN_PROGRESS;
 use super::sequencer::Sequencer;
 use super::txn_state::TxnState;
 use crate::codec::command::Command;
@@ -27,20 +28,23 @@ use crate::replica::membership::{self, Step};
 use crate::replica::sleep::is_live;
 use crate::util::max_by_replica::MaxByReplica;
 
-/// Backoff suggested to the caller of an admin command that cannot proceed yet.
+/// Backoff suggested to the caller of an admin command whose proposal was dropped.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// The queue names in the `Overloaded` errors of admin commands that cannot proceed yet.
-pub(super) const MEMBERSHIP_QUEUE: &str = "the range's membership changes (another one is in progress)";
-const TRANSFER_QUEUE: &str = "the range's membership changes (leadership must move first)";
-const PROPOSAL_QUEUE: &str = "the range's queue of uncommitted proposals";
+/// The reasons of `NotReady` errors that several commands share.
+pub(super) const MEMBERSHIP_CHANGING: &str = "a membership change is in progress";
+const LEADER_MUST_MOVE: &str = "its leadership must move before its replicas can change";
 
 /// What the end of a lease passes on to the next leader: the unproposed requests and the unreplicated locks.
 type Handover<'a> = (&'a mut Sequencer, &'a TxnState);
 
 /// Returns the error for an admin command that should be sent again shortly.
-pub(super) fn retry_later(queue: &'static str) -> RangeError {
-    RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
+pub(super) fn not_ready(core: &ReplicaCore, reason: impl Into<Cow<'static, str>>) -> RangeError {
+    RangeError::NotReady { range: core.range(), reason: reason.into() }
+}
+
+fn proposals_full() -> RangeError {
+    RangeError::Overloaded { queue: "the range's queue of uncommitted proposals".into(), retry_after: RETRY_AFTER }
 }
 
 /// Encodes an entry that replicates the unreplicated locks in `span` and then runs `commands`, which take the span
@@ -59,7 +63,7 @@ pub(super) fn propose(core: &mut ReplicaCore, ctx: &Ctx<'_>, command: &Command) 
 /// Proposes an encoded entry.
 pub(super) fn propose_entry(core: &mut ReplicaCore, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, RangeError> {
     core.group.propose(ctx, data).map_err(|rejection| match rejection {
-        ProposeError::Full => retry_later(PROPOSAL_QUEUE),
+        ProposeError::Full => proposals_full(),
         _ => core.not_leaseholder(),
     })
 }
@@ -196,32 +200,32 @@ impl RangeAdmin {
             return Err(RangeError::GenerationMismatch { current: Box::new(current.clone()) });
         }
         if core.state.preparing().is_some() {
-            return Err(retry_later(MERGE_QUEUE));
+            return Err(not_ready(core, MERGE_IN_PROGRESS));
         }
         // This replica was elected in a joint configuration that demotes it. Only a voter of the new configuration can
         // finish the change (docs/design/leases.md, 5.6).
         if current.is_joint() && !current.voters_incoming().any(|voter| voter.replica == me) {
             self.transfer_away(core, handover, ctx);
-            return Err(retry_later(TRANSFER_QUEUE));
+            return Err(not_ready(core, LEADER_MUST_MOVE));
         }
         let can_promote =
             |replica: &ReplicaDescriptor| core.has_caught_up(replica.replica) && ctx.support.supports(replica.store);
         let is_available = |replica: &ReplicaDescriptor| replica.replica == me || is_live(ctx, replica.store);
         match membership::next_step(current, target, me, can_promote) {
             Step::Done => Ok(None),
-            Step::Wait => Err(retry_later("the range's membership changes (a new replica is still catching up)")),
+            Step::Wait => Err(not_ready(core, "a new replica is still catching up")),
             Step::TransferLeader(candidates) => {
                 self.transfer_to_any(core, handover, ctx, &candidates);
-                Err(retry_later(TRANSFER_QUEUE))
+                Err(not_ready(core, LEADER_MUST_MOVE))
             }
             Step::Invalid(message) => Err(RangeError::Invalid { message: message.to_owned() }),
             Step::Change(_, next) if !next.is_quorum(is_available) => {
-                Err(retry_later("the range's membership changes (the new configuration has no live majority)"))
+                Err(not_ready(core, "the new configuration would have no live majority"))
             }
             Step::Change(change, next) => match propose_conf_change(core, ctx, &change, *next) {
                 Ok(pos) => Ok(Some(pos)),
-                Err(ProposeError::PendingConf) => Err(retry_later(MEMBERSHIP_QUEUE)),
-                Err(ProposeError::Full | ProposeError::Unsupported) => Err(retry_later(PROPOSAL_QUEUE)),
+                Err(ProposeError::PendingConf) => Err(not_ready(core, MEMBERSHIP_CHANGING)),
+                Err(ProposeError::Full | ProposeError::Unsupported) => Err(proposals_full()),
                 Err(error @ ProposeError::BadConf) => {
                     Err(RangeError::Invalid { message: format!("the membership change is not possible: {error}") })
                 }
@@ -269,7 +273,7 @@ impl RangeAdmin {
             Err(ProposeError::NotLeader | ProposeError::NotUsable | ProposeError::Quarantined) => {
                 Err(self.not_leaseholder(core))
             }
-            Err(_) => Err(retry_later("the range's leadership transfers (the target is not ready to lead)")),
+            Err(_) => Err(not_ready(core, format!("its replica on node {} cannot take over the leadership yet", to.0))),
         }
     }
 
@@ -394,10 +398,10 @@ fn set_split_expiry(
         return Ok(None);
     }
     if core.state.merge.is_some() {
-        return Err(retry_later(MERGE_QUEUE));
+        return Err(not_ready(core, MERGE_IN_PROGRESS));
     }
     if current.is_joint() || core.group.has_pending_conf() {
-        return Err(retry_later(MEMBERSHIP_QUEUE));
+        return Err(not_ready(core, MEMBERSHIP_CHANGING));
     }
     propose(core, ctx, &Command::SetSplitExpiry { generation, expiry }).map(Some)
 }

@@ -635,8 +635,11 @@ impl Leader {
         self.finish_proposals(core, ctx, pos, applied.accepted && !applied.split_rejected, replies);
         self.admin.on_applied(core, ctx, pos, applied.accepted, replies);
         self.merge_applied(core, ctx, pos.index, applied, replies);
-        if applied.split.is_some() {
+        if applied.split.is_some() || applied.absorbed.is_some() {
+            // A measurement of the former span may still be running.
             self.stats = LeaderStats::new(ctx.mono);
+        }
+        if applied.split.is_some() {
             self.changes = None;
             // Some waiters now belong to the right-hand side, and admission redirects them.
             let waiting = self.sequencer.lock_waits.take_all();

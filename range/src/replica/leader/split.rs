@@ -7,8 +7,8 @@
 use flotilla_storage::log::LogPos;
 use flotilla_types::{Admin, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply, Reply, keys};
 
-use super::admin::{self, retry_later};
-use super::merge::MERGE_QUEUE;
+use super::admin::{self, not_ready};
+use super::merge::MERGE_IN_PROGRESS;
 use super::txn_state::TxnState;
 use crate::codec::command::Command;
 use crate::raft::Ctx;
@@ -38,10 +38,10 @@ pub(super) fn plan(core: &ReplicaCore, admin: &Admin) -> Result<(RangeDescriptor
         return Err(invalid(format!("{right} is not a new range id")));
     }
     if core.state.merge.is_some() {
-        return Err(retry_later(MERGE_QUEUE));
+        return Err(not_ready(core, MERGE_IN_PROGRESS));
     }
     if current.is_joint() || core.group.has_pending_conf() {
-        return Err(retry_later(admin::MEMBERSHIP_QUEUE));
+        return Err(not_ready(core, admin::MEMBERSHIP_CHANGING));
     }
     let (left, right) = current.split(key, *right).ok_or_else(|| match current.span.contains(key) {
         true => invalid(format!("{} already starts at the split key", current.range)),

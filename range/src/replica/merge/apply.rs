@@ -8,12 +8,13 @@ use flotilla_types::{LogIndex, RangeDescriptor, RangeId, Timestamp};
 use crate::codec::merge::{FrozenState, MergeCommand};
 use crate::replica::apply::RangeState;
 
-/// Returns the lowest GC threshold at which two ranges can merge, given the GC threshold and the start of the history
-/// of each.
+/// Returns the lowest GC threshold at which two ranges can merge, given the GC threshold and the `history_start` of
+/// each: the time at which a restore or a recovery last replaced its data.
 ///
 /// Both ranges must reach it by their own rules. The lower threshold would allow reads of versions that are gone, and
-/// the higher one could pass the protected timestamps or the locks of the other range. Different histories must start
-/// below it, or watches and backups of the one range would fail because of a restore in the other.
+/// the higher one could pass the protected timestamps or the locks of the other range. If the ranges differ in
+/// `history_start`, the threshold must also reach the later one. The merged range keeps that, and would otherwise
+/// reject watches and backups of one half because of a restore in the other.
 pub(in crate::replica) fn common_gc_threshold(
     (left_gc, left_history): (Timestamp, Timestamp),
     (right_gc, right_history): (Timestamp, Timestamp),

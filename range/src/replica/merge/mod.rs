@@ -7,8 +7,8 @@
 //! | this module | the replicas of the right range, which respond to that leader |
 //! | `raftstore::merges` | everything that involves both replicas of a store |
 //!
-//! A frozen range elects leaders but starts no lease. Every way of serving needs a usable lease, so the range reads,
-//! writes, closes and resolves nothing. Only follower reads below its closed timestamp continue.
+//! A frozen range elects leaders but starts no lease. Every way of serving needs a usable lease, so the range serves
+//! no request and advances neither its closed nor its resolved timestamp. Only follower reads continue.
 
 pub(super) mod apply;
 
