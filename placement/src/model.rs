@@ -19,6 +19,8 @@ use crate::{Action, ClusterSnapshot, Command, CommandError, Config, Driver, Even
 pub const TICK: Duration = Duration::from_millis(100);
 /// The time from the failure of a leader's store to the election of its successor.
 const ELECTION_DELAY: Duration = Duration::from_secs(3);
+/// The time for which the leader of a merged range reports its size, but not yet its load.
+const LOAD_DELAY: Duration = Duration::from_secs(5);
 /// The id of the first range. It leaves out the ids of the system ranges, which the model does not have.
 const FIRST_RANGE: u64 = 10;
 /// The virtual time after which [`settle`] returns the layout even if the driver is still at work.
@@ -77,6 +79,8 @@ pub struct Range {
     pub is_diverged: bool,
     /// Whether the leader reports that the range is offline for a restore.
     pub is_offline: bool,
+    /// Whether the range cannot have the GC threshold of a neighbour, as after a restore. This is not reported.
+    pub holds_gc_threshold: bool,
     /// The learners that are receiving a snapshot, each with the time at which it will have caught up.
     pub snapshots: BTreeMap<StoreId, Duration>,
     term: Term,
@@ -108,6 +112,8 @@ pub struct Cluster {
     ranges: BTreeMap<RangeId, Range>,
     /// The ranges that have a snapshot in flight.
     catching_up: BTreeSet<RangeId>,
+    /// The ranges that have just merged, each with the time from which its load is known.
+    load_known_at: BTreeMap<RangeId, Duration>,
     next_range: RangeId,
     inbox: VecDeque<Event>,
     now: Duration,
@@ -126,6 +132,7 @@ impl Cluster {
             stores: BTreeMap::new(),
             ranges: BTreeMap::new(),
             catching_up: BTreeSet::new(),
+            load_known_at: BTreeMap::new(),
             next_range: RangeId(FIRST_RANGE),
             inbox: VecDeque::new(),
             now: Duration::ZERO,
@@ -215,6 +222,7 @@ impl Cluster {
                 unhealthy: Vec::new(),
                 is_diverged: false,
                 is_offline: false,
+                holds_gc_threshold: false,
                 snapshots: BTreeMap::new(),
                 term: Term(1),
             });
@@ -260,6 +268,7 @@ impl Cluster {
     pub fn tick(&mut self) -> Vec<Action> {
         self.now += TICK;
         self.finish_snapshots();
+        self.measure_loads();
         self.hold_elections();
         if self.inbox.is_empty() && self.now < self.driver.next_wake() {
             return Vec::new();
@@ -288,6 +297,16 @@ impl Cluster {
             let snapshots = self.ranges[&id].snapshots.clone().into_iter();
             let remaining = snapshots.filter(|(store, done_at)| now < *done_at || !self.is_up(*store)).collect();
             self.edit_range(id, |range| range.snapshots = remaining);
+        }
+    }
+
+    fn measure_loads(&mut self) {
+        for (id, known_at) in std::mem::take(&mut self.load_known_at) {
+            if self.now < known_at {
+                self.load_known_at.insert(id, known_at);
+            } else {
+                self.edit_range(id, |_| {});
+            }
         }
     }
 
@@ -329,7 +348,8 @@ impl Cluster {
         let unhealthy: Vec<_> = unhealthy.collect();
         // The list of unhealthy replicas must be complete in every report.
         store.changed.extend(unhealthy.iter().map(|(range, _)| *range));
-        store.delayed.extend(led.map(|range| (self.now + self.report_delay, range.report())));
+        let report = |range: &Range| range.report(!self.load_known_at.contains_key(&range.descriptor.range));
+        store.delayed.extend(led.map(|range| (self.now + self.report_delay, report(range))));
         let due = store.delayed.partition_point(|(release_at, _)| *release_at <= self.now);
         let ranges = store.delayed.drain(..due).map(|(_, report)| report).collect();
         let cursor = ReportCursor { run: 1, sequence: cursor.sequence + 1 };
@@ -379,12 +399,16 @@ impl Cluster {
         let Some(absorbed) = absorbed.filter(|absorbed| is_complete(range) && is_complete(absorbed)) else {
             return Err(CommandError::Retry("the merge was aborted".to_owned()));
         };
+        if range.holds_gc_threshold || absorbed.holds_gc_threshold {
+            return Err(CommandError::Postponed("the GC thresholds differ".to_owned()));
+        }
         range.descriptor = merged;
         range.size_bytes += absorbed.size_bytes;
         range.load.requests += absorbed.load.requests;
         range.load.written_bytes += absorbed.load.written_bytes;
         range.elect(range.leader);
         self.ranges.remove(&right.range);
+        self.load_known_at.insert(range.descriptor.range, self.now + LOAD_DELAY);
         Ok(())
     }
 
@@ -449,12 +473,12 @@ impl Range {
         Some(Self { descriptor: RangeDescriptor { split_expiry, ..right }, ..self.clone() })
     }
 
-    fn report(&self) -> RangeReport {
+    fn report(&self, is_load_known: bool) -> RangeReport {
         RangeReport {
             descriptor: self.descriptor.clone(),
             term: self.term,
             size_bytes: Some(self.size_bytes),
-            load: Some(self.load),
+            load: is_load_known.then_some(self.load),
             gateways: self.gateways.clone(),
             successors: self.successors.clone(),
             lagging: self.snapshots.keys().copied().collect(),

@@ -106,6 +106,9 @@ pub enum CommandError {
     Stale(Box<RangeDescriptor>),
     /// The command may succeed later, or its outcome is unknown. For example, a learner is still catching up.
     Retry(String),
+    /// The command cannot succeed for minutes or hours, although nothing is wrong. For example, a restored range cannot
+    /// be merged until `gc.ttl` has passed. The operator ends at once, without a notice, and the range backs off.
+    Postponed(String),
     /// The command can never succeed.
     Rejected(String),
 }

@@ -1,7 +1,7 @@
 //! The arithmetic of balance: how far a store or a datacenter is from its share, and whether a move helps.
 
 /// Absorbs rounding errors in comparisons of counts with fractional targets.
-const EPSILON: f64 = 1e-6;
+pub(super) const EPSILON: f64 = 1e-6;
 
 /// How much of something a store or a datacenter has, and how much it would have in a balanced cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use flotilla_types::{RangeId, StoreId, stable_hash};
 
-use super::level::{Band, Level, Pool};
+use super::level::{Band, EPSILON, Level, Pool};
 use crate::Reason;
 use crate::plan::{Budget, Context, Plan, Priority, Step, fit_after_swap, swapped};
 use crate::topology::Domain;
@@ -100,18 +100,31 @@ fn sources(view: &View, quantity: Quantity) -> Vec<&Store> {
 /// Chooses the peer to which the range's replica on `from` should move, if any.
 fn receiver(cx: &Context<'_>, quantity: Quantity, slot: Slot, from: &Store) -> Option<StoreId> {
     let (view, range) = (cx.view, cx.view.range(slot));
+    // A move needs two surpluses that differ by more than the range. Whatever the peers' mean is, they differ by at
+    // most the gap in fullness times the larger weight. In a balanced cluster, this rules out most stores cheaply.
+    let fullness = |store: &Store| quantity.on_store(view, store.id) / store.replica_weight();
+    let from_fullness = fullness(from);
+    let is_far_emptier = |to: &&Store| {
+        let gap = (from_fullness - fullness(to)) * from.replica_weight().max(to.replica_weight());
+        gap > quantity.of_range(range) + EPSILON / 2.0 && !range.is_on(to.id)
+    };
+    let mut emptier = view.stores.iter().filter(is_far_emptier).peekable();
+    emptier.peek()?;
     let fit = fit_after_swap(view, range, from.id, from.id);
     // Rating a layout is the main cost of balancing, and a large cluster has far fewer localities than stores.
     let mut fits: BTreeMap<Domain, bool> = BTreeMap::new();
-    let peers = view.stores.iter().filter(|store| {
+    let mut is_peer = |store: &Store| {
         store.is_balance_target()
             && (range.is_on(store.id) || view.has_room(range, store.id))
             && *fits.entry(store.location.domain()).or_insert_with(|| {
                 view.rules(range).policy.admits(&store.location.locality)
                     && fit_after_swap(view, range, from.id, store.id) <= fit
             })
-    });
-    let peers: Vec<_> = peers.collect();
+    };
+    if !emptier.any(&mut is_peer) {
+        return None;
+    }
+    let peers: Vec<_> = view.stores.iter().filter(|store| is_peer(store)).collect();
     let levels = |quantity: Quantity| {
         let mut pool = Pool::default();
         peers.iter().for_each(|store| pool.add(quantity.on_store(view, store.id), store.replica_weight()));

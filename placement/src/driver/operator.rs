@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_types::{ConfTarget, Key, SplitExpiry, StoreId, Term};
 
-use crate::plan::{Plan, Step};
+use crate::plan::{Plan, Step, should_merge};
 use crate::view::{Intent, Range, Slot, StoreList, View};
 use crate::{Command, NoticeKind, OperatorStatus, Reason, Settings};
 
@@ -29,6 +29,8 @@ pub(super) enum Progress {
     Succeeded,
     /// The operator gives up, and the range backs off.
     Failed(String),
+    /// The range backs off as after a failure, but nothing is reported.
+    Postponed,
     /// The operator's premises no longer hold. The range is planned again at once.
     Obsolete,
 }
@@ -58,6 +60,7 @@ pub(super) struct Operator {
     retry_pause: Duration,
     last_error: Option<String>,
     is_rejected: bool,
+    is_postponed: bool,
 }
 
 impl Operator {
@@ -101,6 +104,7 @@ impl Operator {
             retry_pause: RETRY_FIRST,
             last_error: None,
             is_rejected: false,
+            is_postponed: false,
         };
         operator.begin_step(now);
         (operator, intent)
@@ -132,6 +136,19 @@ impl Operator {
         (self.last_error, self.is_rejected) = (error, is_final);
     }
 
+    /// Records that the last command cannot succeed for a long time.
+    pub(super) fn postpone(&mut self, now: Duration) {
+        (self.send_at, self.is_postponed) = (Some(now), true);
+    }
+
+    /// Returns the description, and the reason unless that would only repeat it.
+    pub(super) fn summary(&self) -> String {
+        if self.notice == NoticeKind::Merged {
+            return self.description.clone();
+        }
+        format!("{} ({})", self.description, self.reason)
+    }
+
     /// Compares the operator with the view, and returns what it wants next. While a command is in flight it only waits,
     /// so that a range never has commands of two operators in flight.
     pub(super) fn advance(&mut self, view: &View, settings: &Settings, now: Duration) -> Progress {
@@ -142,8 +159,11 @@ impl Operator {
             self.begin_step(now);
         }
         let Some(step) = self.steps.front() else { return Progress::Succeeded };
-        if !self.is_still_wanted(step, view, range) {
+        if !self.is_still_wanted(step, view, settings, now) {
             return Progress::Obsolete;
+        }
+        if self.is_postponed {
+            return Progress::Postponed;
         }
         if self.is_rejected || now >= self.deadline {
             let verdict = if self.is_rejected { "rejected" } else { "timed out" };
@@ -176,24 +196,19 @@ impl Operator {
         self.base_voters.clear();
     }
 
-    fn is_still_wanted(&self, step: &Step, view: &View, range: &Range) -> bool {
+    fn is_still_wanted(&self, step: &Step, view: &View, settings: &Settings, now: Duration) -> bool {
+        let range = view.range(self.slot);
         if self.base_voters.is_empty() || !view.has_quorum(range) {
             return false;
         }
         match step {
             Step::ChangeReplicas(target) => self.is_on_course(target, range) && self.is_still_safe(target, view, range),
             Step::TransferLeader(store) => view.is_live(*store) && range.voters().contains(store),
-            // An aborted attempt changes a generation, so the command is built from the current descriptors.
-            Step::Merge(key) => {
-                let may_go = |right: &Range| right.descriptor.split_expiry.has_passed(view.wall);
-                let right = view.starting_at(key).filter(|_| range.descriptor.span.end == *key);
-                let is_apart = |right: &Range| {
-                    view.policies.boundary_in(&range.descriptor.span.hull(&right.descriptor.span)).is_some()
-                };
-                right.is_some_and(|right| {
-                    may_go(right) && range.descriptor.is_colocated_with(&right.descriptor) && !is_apart(right)
-                })
-            }
+            // An aborted attempt changes a generation, so the command is built from the current descriptors. Either
+            // range may have changed in other ways as well.
+            Step::Merge(key) => view.starting_at(key).is_some_and(|right| {
+                should_merge(view, settings, now, range, right) && range.descriptor.is_colocated_with(&right.descriptor)
+            }),
             Step::Split(_) | Step::SetSuccessors(_) => true,
         }
     }

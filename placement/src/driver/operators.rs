@@ -87,6 +87,7 @@ impl Operators {
                 return operator.on_setback(None, false, now);
             }
             Err(CommandError::Retry(error)) => return operator.on_setback(Some(error), false, now),
+            Err(CommandError::Postponed(_)) => return operator.postpone(now),
             Err(CommandError::Rejected(error)) => return operator.on_setback(Some(error), true, now),
         };
         match <[RangeDescriptor; 2]>::try_from(descriptors) {
@@ -134,14 +135,14 @@ impl Operators {
                     for store in operator.affected_stores.iter().filter(|_| has_cooldown) {
                         history.record_replica_move(slot, *store, now + settings.move_cooldown);
                     }
-                    let message = format!("{} ({})", operator.description, operator.reason);
-                    actions.push(notice(operator.notice, range, message));
+                    actions.push(notice(operator.notice, range, operator.summary()));
                 }
                 Progress::Failed(error) => {
                     history.record_outcome(slot, Aspect::of(operator.reason), false, now);
-                    let message = format!("could not {} ({}): {error}", operator.description, operator.reason);
+                    let message = format!("could not {}: {error}", operator.summary());
                     actions.push(notice(NoticeKind::OperatorFailed(operator.reason), range, message));
                 }
+                Progress::Postponed => history.record_outcome(slot, Aspect::of(operator.reason), false, now),
                 Progress::Obsolete => {}
             }
             view.update(slot, |range| range.edit_details(|details| details.intent = None));

@@ -18,6 +18,9 @@ use crate::{Reason, Settings};
 /// The maximum number of ranges that one round diagnoses, and the number per queue that it tries to plan.
 const DIAGNOSES_MAX: usize = 100_000;
 const ATTEMPTS_MAX: usize = 256;
+/// One round starts at most one part in this many of `operators_per_second` for merges. That is half of the rate at ten
+/// rounds per second, so that merging a large dropped table does not keep balancing from relieving a busy store.
+const MERGE_STARTS_DIVISOR: u32 = 20;
 /// The interval at which ranges that wait for something to change are tried anyway, and the history is pruned.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which a cluster that was balanced is examined again.
@@ -156,8 +159,9 @@ impl Scheduler {
             self.merges.reserve(pair, view);
         }
         let may_send_snapshots = !self.backlog.repair_awaits_snapshots();
+        let mut starts_left = (settings.operators_per_second / MERGE_STARTS_DIVISOR).max(1);
         for pair in self.merges.pairs() {
-            if !self.operators.has_room(Reason::Merge, settings) {
+            if starts_left == 0 || !self.operators.has_room(Reason::Merge, settings) {
                 break;
             }
             if pair.iter().any(|slot| view.range(*slot).has_operator()) {
@@ -166,6 +170,7 @@ impl Scheduler {
             let cx = Context { view, history: &self.history, settings, now, seed: self.seed };
             match plan_merge(&cx, &self.scatter, pair) {
                 Some(Ok(plan)) if may_send_snapshots || matches!(plan.steps[..], [Step::Merge(_)]) => {
+                    starts_left -= 1;
                     self.start(plan, view, now);
                 }
                 Some(_) => {}

@@ -1,12 +1,13 @@
 //! Chooses the neighbours to merge, and brings their replicas to the same stores.
 //!
-//! Two ranges are merged if both have been cold for `merge_delay`, they are small together, and nothing asks for the
-//! boundary between them. The result is far below the size and the load at which a range is split, and the delay starts
-//! again with every split, so splits and merges do not alternate.
+//! Two ranges are merged if they are small together, and neither has been busy or split for `merge_delay`. A boundary
+//! stays if it belongs to the system keyspace, separates two placement policies, or comes from a split that has not
+//! expired (CockroachDB's sticky bit). The merged range is far below the size and the load at which a range is split,
+//! and the delay starts again with every split, so splits and merges do not alternate.
 //!
-//! Whether a pair qualifies depends on the time and on two ranges, so it is not part of a range's diagnosis. A cursor
-//! sweeps the keyspace instead. The pairs that it finds are disjoint and proceed in parallel: a run of n empty ranges
-//! becomes one in about log2(n) passes.
+//! The driver finds most of its work by examining a range when that range changes. A pair can qualify merely because
+//! time has passed, so a cursor sweeps the keyspace instead. The pairs that it finds are disjoint and proceed in
+//! parallel: a run of n empty ranges becomes one in about log2(n) passes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,18 +17,19 @@ use flotilla_types::{ConfTarget, Key, StoreId, keys};
 use super::replicas::{replaced, target};
 use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle, Plan, Scatter, Step};
-use crate::Reason;
 use crate::history::Aspect;
 use crate::view::{Range, Slot, View};
+use crate::{Reason, Settings};
 
-/// The maximum number of pairs in progress. It leaves half of the optional operators to balancing.
+/// The maximum number of pairs in progress. Merges and balancing share one limit on concurrent operators, and merges
+/// may use half of it.
 const PAIRS_MAX: usize = 128;
 /// The number of ranges that one search examines.
 const RANGES_EXAMINED: usize = 10_000;
 /// The pause after a search that has found nothing.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A range and its right neighbour.
+/// A range and its right neighbour, by their positions in the driver's [`View`].
 pub(crate) type Pair = [Slot; 2];
 
 /// The pairs that are on their way to a merge. A pair may need several operators, and stays reserved between them, so
@@ -65,7 +67,7 @@ impl Merges {
         }
     }
 
-    /// Continues the sweep, and returns new pairs.
+    /// Continues the sweep, and returns new pairs for the caller to reserve. Skips the ranges that are being scattered.
     pub(crate) fn search(&mut self, cx: &Context<'_>, scatter: &Scatter) -> Vec<Pair> {
         let room = PAIRS_MAX - self.reserved.len() / 2;
         if !cx.settings.merge_ranges || cx.now < self.search_at || room == 0 {
@@ -73,6 +75,7 @@ impl Merges {
         }
         let (mut found, mut left, start) = (Vec::new(), None, self.cursor.take().unwrap_or(Key::MIN));
         for (examined, slot) in cx.view.ranges_from(&start).enumerate() {
+            // `left` is the previous range, unless that is reserved or has just been paired.
             let pair = left.map(|left| [left, slot]).filter(|_| !self.reserved.contains_key(&slot));
             let pair = pair.filter(|pair| plan_merge(cx, scatter, *pair).is_some());
             left = Some(slot).filter(|slot| pair.is_none() && !self.reserved.contains_key(slot));
@@ -90,11 +93,11 @@ impl Merges {
 }
 
 /// Plans the next operator of a pair: a replica move, or the merge itself. Returns `None` if the pair must not be
-/// merged, or cannot be brought to the same stores.
+/// merged, or cannot be brought to the same stores, and an obstacle if a move has to wait for other snapshots.
 pub(crate) fn plan_merge(cx: &Context<'_>, scatter: &Scatter, pair: Pair) -> Option<Result<Plan, Obstacle>> {
     let [left, right] = pair.map(|slot| cx.view.range(slot));
     let is_ready = |slot: Slot| !scatter.contains(slot) && is_ready(cx, slot);
-    if !should_merge(cx, left, right) || !pair.into_iter().all(is_ready) {
+    if !should_merge(cx.view, cx.settings, cx.now, left, right) || !pair.into_iter().all(is_ready) {
         return None;
     }
     let plan = |slot, step| Plan { slot, reason: Reason::Merge, steps: vec![step] };
@@ -104,20 +107,21 @@ pub(crate) fn plan_merge(cx: &Context<'_>, scatter: &Scatter, pair: Pair) -> Opt
         let step = Step::Merge(right.descriptor.span.start.clone());
         return (!is_behind(left) && !is_behind(right)).then(|| Ok(plan(pair[0], step)));
     }
+    // Each range with the neighbour whose stores it would move to. Try the smaller first, or the right one if equal.
     let mut movers = [(pair[1], left), (pair[0], right)];
     movers.sort_by_key(|(slot, _)| cx.view.range(*slot).size_bytes);
     let mut result = None;
     for (slot, partner) in movers {
         let range = cx.view.range(slot);
         for (from, to) in moves_towards(cx.view, range, partner) {
-            // The budget comes first, because most pairs wait for it and rating a layout is far more expensive.
+            // Check the limit on snapshots first: most pairs wait for it, and checking the policy costs far more.
             if !range.is_on(to) && !Budget::new(cx, range, Some(from), Priority::Balance).admits(to, &[]) {
                 result = Some(Err(Obstacle::SnapshotBudget));
-            } else if let Some(next) = exchanged(cx.view, range, from, to) {
+            } else if let Some(next) = after_move(cx.view, range, from, to) {
                 return Some(Ok(plan(slot, Step::ChangeReplicas(next))));
             }
         }
-        // Waiting is cheaper than moving the larger range.
+        // Waiting until the smaller range may send its snapshot is cheaper than moving the larger one.
         if result.is_some() && range.size_bytes < partner.size_bytes {
             break;
         }
@@ -126,8 +130,7 @@ pub(crate) fn plan_merge(cx: &Context<'_>, scatter: &Scatter, pair: Pair) -> Opt
 }
 
 /// Returns whether the two ranges would be better off as one.
-fn should_merge(cx: &Context<'_>, left: &Range, right: &Range) -> bool {
-    let Context { view, settings, now, .. } = *cx;
+pub(crate) fn should_merge(view: &View, settings: &Settings, now: Duration, left: &Range, right: &Range) -> bool {
     let is_cold = |range: &Range| {
         range.quiet_since.is_some_and(|since| now - since >= settings.merge_delay)
             && range.load.requests < settings.busy_requests()
@@ -155,8 +158,8 @@ fn is_ready(cx: &Context<'_>, slot: Slot) -> bool {
         && range.stores().all(stays)
 }
 
-/// Returns the exchanges of one replica that make `range` more like `partner`, the voters first. Each is the store that
-/// loses its role and the store that takes it.
+/// Returns the alternative moves `(from, to)` of one replica of `range` to a store of `partner`. Learners move only
+/// once the voters match. There are none if the ranges have different numbers of voters or learners.
 fn moves_towards(view: &View, range: &Range, partner: &Range) -> Vec<(StoreId, StoreId)> {
     let (voters, learners) = ((range.voters(), partner.voters()), (range.learners(), partner.learners()));
     if voters.0.len() != voters.1.len() || learners.0.len() != learners.1.len() {
@@ -171,8 +174,8 @@ fn moves_towards(view: &View, range: &Range, partner: &Range) -> Vec<(StoreId, S
     moves.filter(|(_, to)| can_receive(*to)).collect()
 }
 
-/// Returns the replica set in which `to` has the role of `from`, unless it fits the policy worse than the present one.
-fn exchanged(view: &View, range: &Range, from: StoreId, to: StoreId) -> Option<ConfTarget> {
+/// Returns the replica set after a move from `from` to `to`, unless it fits the policy worse than the present one.
+fn after_move(view: &View, range: &Range, from: StoreId, to: StoreId) -> Option<ConfTarget> {
     let (voters, learners, rules) = (range.voters(), range.learners(), view.rules(range));
     let fit = |voters: &[StoreId], learners: &[StoreId]| {
         let voters = view.locate(voters);
@@ -181,5 +184,6 @@ fn exchanged(view: &View, range: &Range, from: StoreId, to: StoreId) -> Option<C
     // A voter that moves to the store of a learner exchanges roles with it.
     let next_learners = if range.is_on(to) { replaced(&learners, to, from) } else { replaced(&learners, from, to) };
     let next_voters = replaced(&voters, from, to);
+    // A lower fit is better.
     (fit(&next_voters, &next_learners) <= fit(&voters, &learners)).then(|| target(next_voters, next_learners))
 }

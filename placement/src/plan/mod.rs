@@ -18,7 +18,7 @@ use flotilla_types::{ConfTarget, Key, StoreId, stable_hash};
 pub use self::diagnose::Problems;
 pub(crate) use self::diagnose::diagnose;
 pub(crate) use self::leader::{may_move_leader, successors_with};
-pub(crate) use self::merge::{Merges, plan_merge};
+pub(crate) use self::merge::{Merges, plan_merge, should_merge};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
 pub(crate) use self::scatter::Scatter;
 pub(crate) use self::snapshots::{Budget, Priority};

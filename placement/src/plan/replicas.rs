@@ -343,6 +343,13 @@ impl Planner<'_> {
         rate: impl Fn(StoreId) -> R,
     ) -> Result<StoreId, Obstacle> {
         let all = self.candidates(excluded);
+        let receivers: StoreList = added.iter().copied().filter(|store| !self.range.is_on(*store)).collect();
+        let budget = Budget::new(self.cx, self.range, leaving, self.priority);
+        // In a large repair, most ranges wait for their leader's budget, and are planned again in every round.
+        let needs_snapshot = self.range.stores().all(|store| excluded.contains(&store));
+        if needs_snapshot && !budget.can_send(receivers.len() + 1) {
+            return Err(if all.clone().next().is_some() { Obstacle::SnapshotBudget } else { Obstacle::NoStore });
+        }
         let best_of_all = all.clone().map(|store| rate(store.id)).min();
         let best_of_new = all.clone().filter(|store| !self.range.is_on(store.id)).map(|store| rate(store.id)).min();
         // An existing learner needs no snapshot. But after an odd number of failed operators an equally good store is
@@ -354,8 +361,6 @@ impl Planner<'_> {
             failures % 2 == 1 && best_of_new.is_some() && (best_of_new == best_of_all || accepts_worse);
         let best = if avoids_learners { best_of_new } else { best_of_all }.ok_or(Obstacle::NoStore)?;
         let candidates = all.filter(|store| !(avoids_learners && self.range.is_on(store.id)));
-        let receivers: StoreList = added.iter().copied().filter(|store| !self.range.is_on(*store)).collect();
-        let budget = Budget::new(self.cx, self.range, leaving, self.priority);
         let affordable = candidates.filter(|store| self.range.is_on(store.id) || budget.admits(store.id, &receivers));
         // Waiting for budget beats settling for a worse store, from which the replica would have to move again.
         let choice = affordable.filter(|store| rate(store.id) == best).min_by_key(|store| {

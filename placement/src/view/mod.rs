@@ -195,8 +195,14 @@ impl View {
     pub(crate) fn learn(&mut self, descriptor: RangeDescriptor, now: Duration) -> Option<Slot> {
         if let Some(slot) = self.slot(descriptor.range) {
             if descriptor.generation > self.range(slot).descriptor.generation {
-                self.remove_absorbed(&descriptor);
-                self.update(slot, |range| range.learn(descriptor, now));
+                let absorbed = self.remove_absorbed(&descriptor);
+                self.update(slot, |range| {
+                    range.learn(descriptor, now);
+                    // The new leader reports the size seconds before the load. With only the load of its left half, the
+                    // range would keep absorbing neighbours meanwhile, until it had to be split again.
+                    range.load.requests += absorbed.requests;
+                    range.load.written_bytes += absorbed.written_bytes;
+                });
             }
             return Some(slot);
         }
@@ -221,13 +227,16 @@ impl View {
         Some(slot)
     }
 
-    /// Removes the other ranges whose start key `owner` holds at a higher generation.
-    fn remove_absorbed(&mut self, owner: &RangeDescriptor) {
+    /// Removes the other ranges whose start key `owner` holds at a higher generation. Returns their total load.
+    fn remove_absorbed(&mut self, owner: &RangeDescriptor) -> RangeLoad {
         let inside = self.by_start.range::<Key, _>(&owner.span.start..&owner.span.end).map(|(_, slot)| *slot);
         let is_absorbed = |other: &RangeDescriptor| other.range != owner.range && other.generation < owner.generation;
         let absorbed: Vec<_> = inside.filter(|slot| is_absorbed(&self.range(*slot).descriptor)).collect();
+        let mut load = RangeLoad::default();
         for slot in absorbed {
             let range = &mut self.ranges[slot.0 as usize];
+            load.requests += range.load.requests;
+            load.written_bytes += range.load.written_bytes;
             self.tallies.count(&self.stores, range, -1);
             self.tallies.unlist(slot, &Listing::of(range));
             self.slots.remove(&range.descriptor.range);
@@ -236,6 +245,7 @@ impl View {
             self.gone.push(slot);
             range.is_gone = true;
         }
+        load
     }
 
     /// Records a split. Until the halves report, each is assumed to have the leader and half of the size and load.

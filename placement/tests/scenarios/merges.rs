@@ -52,6 +52,17 @@ fn thousand_emptied_ranges_become_one() {
 }
 
 #[test]
+fn merges_leave_operators_for_balancing() {
+    let mut scenario = Scenario::new(&three_datacenters(1), 0, 1);
+    scenario.cluster.create_ranges(1000, |_| [1, 2, 3].map(StoreId).to_vec());
+    scenario.cluster.configure(|config| config.settings.merge_delay = Duration::ZERO);
+    release(&mut scenario, 0, |_| SplitExpiry::NONE);
+    scenario.run(Duration::from_secs(3));
+    let (merges, transfers) = (scenario.figures.count(NoticeKind::Merged), scenario.figures.transfers);
+    assert!(merges >= 50 && transfers >= 50, "{merges} merges, {transfers} transfers");
+}
+
+#[test]
 fn merged_ranges_stay_below_a_quarter_of_the_size_limit() {
     let mut scenario = Scenario::balanced(&three_datacenters(3), 32);
     release(&mut scenario, 10 * MIB, |_| SplitExpiry::NONE);
@@ -147,6 +158,53 @@ fn periodic_load_does_not_alternate_splits_and_merges() {
     assert_eq!((figures.count(NoticeKind::Split(Reason::SplitByLoad)), figures.count(NoticeKind::Merged)), (1, 0));
     scenario.run(minutes(15));
     assert_starts(&scenario, &[0]);
+}
+
+#[test]
+fn lightly_loaded_ranges_stop_merging_before_their_total_load_is_reported() {
+    let mut scenario = emptied(1, 16);
+    scenario.set_load(0.0, |_, _| 300.0);
+    scenario.run(minutes(2));
+    let loads: Vec<_> = scenario.ranges().map(|range| range.load.requests).collect();
+    assert!(loads.len() < 16 && loads.iter().all(|load| *load <= 600.0), "{loads:?}");
+}
+
+#[test]
+fn merge_is_not_retried_with_a_range_that_has_grown() {
+    let mut scenario = emptied(1, 2);
+    scenario.cluster.configure(|config| config.settings.merge_ranges = false);
+    scenario.run(minutes(1));
+    // The driver's attempts fail until it learns the new generation, together with the size.
+    scenario.cluster.report_delay = Duration::from_secs(7);
+    scenario.edit_ranges(|position, range| {
+        if position == 1 {
+            (range.size_bytes, range.descriptor.generation) = (100 * MIB, range.descriptor.generation.next());
+        }
+    });
+    scenario.cluster.configure(|config| config.settings.merge_ranges = true);
+    scenario.run(Duration::from_secs(3));
+    assert!(scenario.status().operators.iter().any(|operator| operator.reason == Reason::Merge));
+    scenario.run(minutes(1));
+    assert_starts(&scenario, &[0, 1]);
+}
+
+#[test]
+fn merge_that_waits_for_garbage_collection_is_postponed_quietly() {
+    let mut scenario = emptied(1, 2);
+    scenario.edit_ranges(|position, range| range.holds_gc_threshold = position == 1);
+    let mut unsettled = 0;
+    for _ in 0..120 {
+        scenario.run(Duration::from_secs(1));
+        unsettled += u32::from(!scenario.status().settled);
+    }
+    assert!(unsettled <= 15, "the driver was at work for {unsettled} of 120 s");
+    assert_eq!(scenario.figures.count(NoticeKind::OperatorFailed(Reason::Merge)), 0);
+    assert_starts(&scenario, &[0, 1]);
+
+    scenario.edit_ranges(|_, range| range.holds_gc_threshold = false);
+    scenario.run(minutes(3));
+    assert_starts(&scenario, &[0]);
+    assert!(!scenario.figures.has_notice(NoticeKind::Merged, "(merge)"));
 }
 
 #[test]

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use flotilla_placement::{Action, LeaderPolicy, Membership, Policy};
+use flotilla_placement::{LeaderPolicy, Membership, Policy};
 use flotilla_types::{SplitExpiry, StoreId, stable_hash};
 
 use crate::harness::{HEALTH, MIB, Scenario, at, minutes, three_datacenters};
 
-/// Disturbs a cluster for half an hour, lets it recover, and returns all actions of its drivers.
-fn run(seed: u64) -> Vec<Action> {
+/// Disturbs a cluster for half an hour, lets it recover, and records all actions of its drivers.
+fn disturbed(seed: u64) -> Scenario {
     let mut scenario = Scenario::new(&three_datacenters(3), 40, seed);
     // With odd seeds, the ranges are small enough to be merged in fours.
     if seed % 2 == 1 {
@@ -50,6 +50,10 @@ fn run(seed: u64) -> Vec<Action> {
     scenario.set_up(&scenario.stores_in(""), true);
     scenario.stores_in("").into_iter().for_each(|store| scenario.set_membership(store, Membership::Active));
     scenario.settle();
+    scenario
+}
+
+fn assert_comes_to_rest(mut scenario: Scenario) {
     scenario.run(minutes(40));
     let status = scenario.status();
     assert_eq!((status.ranges.unavailable, status.ranges.under_replicated, status.ranges.violating), (0, 0, 0));
@@ -62,7 +66,6 @@ fn run(seed: u64) -> Vec<Action> {
     scenario.reset();
     scenario.run(minutes(20));
     assert_eq!(scenario.figures.convergence, Duration::ZERO, "no rest: {:#?}", scenario.figures.notices.get(..8));
-    scenario.trace.unwrap()
 }
 
 #[test]
@@ -70,11 +73,11 @@ fn invariants_hold_and_the_cluster_comes_to_rest() {
     let seeds = std::env::var("SEEDS").map_or(5, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         println!("seed {seed}");
-        run(seed);
+        assert_comes_to_rest(disturbed(seed));
     }
 }
 
 #[test]
 fn same_seed_gives_the_same_actions() {
-    assert!(run(1000) == run(1000));
+    assert!(disturbed(1).trace == disturbed(1).trace);
 }

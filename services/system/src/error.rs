@@ -76,6 +76,7 @@ impl SystemError {
                     | KvError::Unavailable { .. }
                     | KvError::DeadlineExceeded { .. }
                     | KvError::Overloaded { .. }
+                    | KvError::NotReady { .. }
                     | KvError::DiskFull { .. }
                     | KvError::Offline { .. }
                     | KvError::FutureTimestamp { .. }

@@ -4,15 +4,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
-use flotilla_types::{Key, RangeId, Write, WriteResult, keys};
+use flotilla_types::{Key, RangeId, keys};
 use futures::lock::Mutex;
 
 /// Number of range IDs reserved at a time: few splits wait for the system range, and a restart wastes few IDs.
 const RANGE_ID_BLOCK: u64 = 64;
-/// The first range ID to allocate. Lower IDs are reserved for the ranges created at bootstrap.
-const FIRST_RANGE_ID: u64 = 16;
 
 /// The IDs that this node has reserved from one counter and not used yet.
 pub struct IdAllocator {
@@ -45,25 +42,8 @@ impl IdAllocator {
         Ok(block.start - count..block.start)
     }
 
-    /// Reserves the next `size` IDs by compare-and-swap on the counter.
     async fn reserve_block(&self, router: &Router, size: u64, deadline: Duration) -> Result<Range<u64>, KvError> {
-        let corrupt = || KvError::Invalid { message: format!("the ID counter {} is corrupt", self.key) };
-        loop {
-            let expected = router.get(self.key.clone(), deadline).await?.row.map(|row| row.value);
-            let start = match &expected {
-                Some(bytes) => u64::from_be_bytes(bytes[..].try_into().map_err(|_| corrupt())?),
-                None => self.first,
-            };
-            let end = start.checked_add(size).ok_or_else(corrupt)?;
-            let new = Some(Bytes::copy_from_slice(&end.to_be_bytes()));
-            let write = Write::CompareAndSwap { key: self.key.clone(), expected, new };
-            match router.write(router.request_id()?, write, deadline).await {
-                Ok((WriteResult::Done, _)) => return Ok(start..end),
-                // Another node won the race, or the result is ambiguous. The block may not be ours, so reserve another.
-                Ok(_) | Err(KvError::Ambiguous { .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
+        router.reserve_ids(&self.key, self.first, size, deadline).await
     }
 }
 
@@ -72,7 +52,7 @@ pub struct RangeIds(IdAllocator);
 
 impl Default for RangeIds {
     fn default() -> Self {
-        Self(IdAllocator::new(keys::range_id_counter(), FIRST_RANGE_ID, RANGE_ID_BLOCK))
+        Self(IdAllocator::new(keys::range_id_counter(), Router::FIRST_RANGE_ID, RANGE_ID_BLOCK))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::{Command, CommandError, Event, OperatorId};
-use flotilla_types::{Admin, Key, KeySpan, RangeDescriptor, RangeId, ReportCursor, StoreId};
+use flotilla_types::{Admin, Key, KeySpan, RangeDescriptor, RangeError, RangeId, ReportCursor, StoreId};
 
 use super::{Host, until};
 use crate::RangeIds;
@@ -116,8 +116,11 @@ fn command_error(error: KvError) -> CommandError {
         KvError::Invalid { .. } | KvError::Diverged { .. } | KvError::NoSuchRange { .. } => {
             CommandError::Rejected(error.to_string())
         }
-        // The name of the queue says what the range waits for, and appears in `flotilla placement status`.
-        KvError::Overloaded { queue, .. } => CommandError::Retry(queue.into_owned()),
+        KvError::NotReady { reason, .. } if reason == RangeError::THRESHOLDS_DIFFER => {
+            CommandError::Postponed(reason.into_owned())
+        }
+        // The reason appears in `flotilla placement status`, which already names the range.
+        KvError::NotReady { reason, .. } => CommandError::Retry(reason.into_owned()),
         _ => CommandError::Retry(error.to_string()),
     }
 }
@@ -134,5 +137,12 @@ mod tests {
         assert!(is_retried(KvError::Overloaded { queue: "q".into(), retry_after: Duration::ZERO }));
         assert!(!is_retried(KvError::Invalid { message: String::new() }));
         assert!(!is_retried(KvError::Diverged { range: RangeId(7) }));
+    }
+
+    #[test]
+    fn only_different_gc_thresholds_postpone_a_command() {
+        let not_ready = |reason: &'static str| KvError::NotReady { range: RangeId(7), reason: reason.into() };
+        assert!(matches!(command_error(not_ready(RangeError::THRESHOLDS_DIFFER)), CommandError::Postponed(_)));
+        assert!(matches!(command_error(not_ready("a replica is behind")), CommandError::Retry(_)));
     }
 }

@@ -142,6 +142,32 @@ struct ConfigReads {
     failing: bool,
 }
 
+/// When to prune the addressing records. An attempt times out long before the next one is due.
+struct PruneSchedule {
+    due: Duration,
+}
+
+impl PruneSchedule {
+    /// Creates the schedule of a new driver, whose predecessor may have left markers.
+    fn new(now: Duration) -> Self {
+        Self { due: now + MARKER_RETENTION }
+    }
+
+    /// Schedules an attempt for when the present markers are old enough, unless one is due earlier.
+    fn expect_markers(&mut self, now: Duration) {
+        self.due = self.due.min(now + MARKER_RETENTION);
+    }
+
+    /// Returns whether an attempt is due, and if so, schedules the next one.
+    fn take_due(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.due;
+        if is_due {
+            self.due = now + PRUNE_INTERVAL;
+        }
+        is_due
+    }
+}
+
 /// A driver and everything that ends with it.
 struct Session {
     driver: Driver,
@@ -157,15 +183,14 @@ struct Session {
     queries: Vec<Query>,
     /// The span of the latest scatter.
     scattered: Option<KeySpan>,
-    /// When to prune the addressing records. An attempt times out long before the next one is due.
-    prune_at: Duration,
+    pruning: PruneSchedule,
 }
 
 impl Session {
     fn new(executor: Executor, log: EventLog, seed: u64) -> Self {
         Self {
             driver: Driver::new(seed, executor.now()),
-            prune_at: executor.now() + MARKER_RETENTION,
+            pruning: PruneSchedule::new(executor.now()),
             executor,
             log,
             gauges: Gauges::new(),
@@ -194,7 +219,7 @@ impl Session {
             }
             Action::Record(notice) => {
                 if notice.kind == NoticeKind::Merged {
-                    self.prune_soon();
+                    self.pruning.expect_markers(executor.now());
                 }
                 telemetry::record(&notice, &self.log);
                 return executor.host.observe(&notice);
@@ -212,14 +237,9 @@ impl Session {
         self.gauges.update(&self.driver.status(self.executor.now()));
         self.config.wanted.get_or_insert_default();
         self.events.extend(self.executor.router.clock().now().ok().map(Event::WallClock));
-        if self.executor.now() >= self.prune_at {
-            self.prune_at = self.executor.now() + PRUNE_INTERVAL;
+        if self.pruning.take_due(self.executor.now()) {
             self.in_flight.push(self.executor.clone().prune_markers().map(Completion::Pruned).boxed());
         }
-    }
-
-    fn prune_soon(&mut self) {
-        self.prune_at = self.prune_at.min(self.executor.now() + MARKER_RETENTION);
     }
 
     fn read_config_if_wanted(&mut self) {
@@ -244,7 +264,7 @@ impl Session {
                 match completion {
                     Completion::Event(event) => self.events.push(event),
                     Completion::Config(result) => self.config_read(*result),
-                    Completion::Pruned(true) => self.prune_soon(),
+                    Completion::Pruned(true) => self.pruning.expect_markers(self.executor.now()),
                     Completion::Pruned(false) => {}
                 }
             }
@@ -295,5 +315,35 @@ impl Session {
         for caller in self.config.in_flight.take().into_iter().flatten() {
             let _ = caller.send(result.clone());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the minutes at which a driver prunes in its first two hours, if it learns of markers in the given ones.
+    fn pruned_at(has_markers: impl Fn(u64) -> bool) -> Vec<u64> {
+        let mut schedule = PruneSchedule::new(Duration::ZERO);
+        let prunes = |minute: &u64| {
+            let now = Duration::from_secs(60 * minute);
+            let is_due = schedule.take_due(now);
+            if has_markers(*minute) {
+                schedule.expect_markers(now);
+            }
+            is_due
+        };
+        (0..120).filter(prunes).collect()
+    }
+
+    #[test]
+    fn records_are_pruned_hourly_and_soon_after_a_merge() {
+        assert_eq!(pruned_at(|_| false), [10, 70]);
+        assert_eq!(pruned_at(|minute| minute == 25), [10, 35, 95]);
+    }
+
+    #[test]
+    fn continuous_merges_do_not_postpone_pruning() {
+        assert_eq!(pruned_at(|minute| minute <= 30), [10, 20, 30, 40, 100]);
     }
 }
