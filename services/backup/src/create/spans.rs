@@ -47,7 +47,7 @@ pub(super) async fn remaining(
 /// Waits until no transaction can commit in `span` at or below the `end` of the backup. A scan of changes ignores
 /// intents, and would otherwise miss the writes of such a transaction.
 async fn wait_until_resolved(env: &Environment, span: KeySpan, end: BackupId) -> Result<()> {
-    // A watch without a cursor opens when the present is resolved.
+    // Opening a watch without a cursor waits until the span's resolved timestamp has reached the current time.
     let request = WatchRequest { span, after: None, previous_values: false };
     let resolved = env.router.watch(request, env.deadline()).await?.cursor().resolved();
     assert!(resolved >= end.timestamp(), "the present, {resolved}, is before the end of backup {end}");

@@ -21,8 +21,6 @@ use crate::{BackupPeers, Result, SqlCatalog, StorageProvider};
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// An estimate of a worker's memory: a file in its several encodings, or the files and rows that a restore merges.
 const WORKER_BYTES: usize = 32 << 20;
-/// How long a restore's splits are kept from merges. It need only last until the ranges are offline, which also does.
-const SPLIT_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The sizes and intervals of jobs. Operators use the cluster settings `backup.*` instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +31,8 @@ pub struct BackupConfig {
     pub batch_bytes: usize,
     /// How often a job stores its progress and rereads the settings.
     pub checkpoint_interval: Duration,
+    /// How long a restore's splits are kept from merges. They need it only until their ranges are offline.
+    pub split_lifetime: Duration,
     /// The number of files or spans that all jobs of the node work on at a time. Must not be zero.
     pub workers: usize,
     /// The memory for the file indexes, SQL catalogs and session keys of all restores of the node, in bytes.
@@ -44,9 +44,14 @@ impl BackupConfig {
     /// again. They get at least one worker.
     #[must_use]
     pub fn within_memory(bytes: usize) -> Self {
-        let workers = (bytes / WORKER_BYTES).max(1);
-        let checkpoint_interval = Duration::from_secs(2);
-        Self { file_bytes: 4 << 20, batch_bytes: 256 << 10, checkpoint_interval, workers, metadata_bytes: bytes }
+        Self {
+            file_bytes: 4 << 20,
+            batch_bytes: 256 << 10,
+            checkpoint_interval: Duration::from_secs(2),
+            split_lifetime: Duration::from_secs(600),
+            workers: (bytes / WORKER_BYTES).max(1),
+            metadata_bytes: bytes,
+        }
     }
 }
 
@@ -108,7 +113,7 @@ impl Environment {
     /// Makes a range start at `key`, for a restore.
     pub(crate) async fn split(&self, key: &Key) -> Result<()> {
         let right = self.range_ids.next(&self.router, self.deadline()).await?;
-        let expiry = SplitExpiry::after(Timestamp::from_wall(records::now(&self.router)), SPLIT_LIFETIME);
+        let expiry = SplitExpiry::after(Timestamp::from_wall(records::now(&self.router)), self.config.split_lifetime);
         Ok(self.router.split_until(&key.detached(), right, expiry, self.deadline()).await.map(drop)?)
     }
 

@@ -19,7 +19,7 @@ pub(super) struct Throttle(Mutex<Limits>);
 #[derive(Default)]
 struct Limits {
     settings: ClusterSettings,
-    /// The time by which `backup.max_rate` allows all bytes so far.
+    /// The time at which all bytes so far would have been transferred at `backup.max_rate`.
     rate_allows_at: Duration,
 }
 

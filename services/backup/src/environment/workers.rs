@@ -38,7 +38,7 @@ impl WorkerPool {
     /// Takes up to `wanted` workers for `job`, or returns `None` if it can have none now.
     pub(crate) fn try_take(&self, job: JobId, wanted: usize) -> Option<Workers> {
         let mut held = self.held.lock();
-        // One worker is left to a second job, so that a long restore does not hold up a schedule.
+        // One worker is left to a second job, so that a long restore does not hold up a scheduled backup.
         let allowed = (self.size - 1).max(1) - held.get(&job).unwrap_or(&0);
         let count = wanted.max(1).min(allowed).min(self.size - held.values().sum::<usize>());
         (count > 0).then(|| {

@@ -325,10 +325,11 @@ impl<'a> Restore<'a> {
         let destination = self.checkpoint.destination(self.env, self.context);
         match destination.take_offline().await {
             // The splits at the ends of the destination expire, so a long pause can have let its ranges merge with
-            // their neighbours. A former owner must not split again, because the rollback has not fenced those ranges.
+            // their neighbours.
             Err(SystemError::Kv(KvError::Invalid { .. })) => {
-                self.context.stored_checkpoint::<Checkpoint>().await?;
                 destination.split_off().await?;
+                // A rollback fences the new ranges only if it begins after the split, so the job must still be running.
+                self.context.stored_checkpoint::<Checkpoint>().await?;
                 destination.take_offline().await?;
             }
             result => result?,

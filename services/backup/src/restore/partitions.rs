@@ -5,7 +5,7 @@ use flotilla_types::{Key, KeySpan};
 use crate::collection::DataFile;
 
 const FILES_PER_PARTITION_MIN: usize = 4;
-/// The size of the keys between all partitions, in bytes. They are part of the checkpoint, which every node polls.
+/// The maximum total size of the partitions' boundary keys. They are part of the checkpoint, which every node polls.
 const BOUNDARY_BYTES_MAX: usize = 16 << 10;
 /// What a key adds to that size besides its own length.
 const BOUNDARY_OVERHEAD: usize = 16;

@@ -1,10 +1,14 @@
-//! Distributes the spans of a job over the nodes, and tracks which keys remain.
+//! Distributes the spans of a backup or restore job over the nodes, and tracks which keys remain. This runs on the
+//! job's *owner*, the node that runs the job and writes its checkpoints.
 //!
-//! The work proceeds in *rounds*. A round gives each remaining span to the leaseholder of its first key. That is only a
-//! hint: a node reaches all ranges through its router, so splits, merges and elections cost at most network traffic.
+//! The work proceeds in *rounds*. A round gives each remaining span to the leaseholder of its first key, or to the
+//! owner if that node is unknown or unreachable. Work that touches no range is assigned round-robin. The choice affects
+//! only speed: a node reaches all ranges through its router, so splits, merges and elections cost at most network
+//! traffic. A round ends when every node has finished or failed, so a job without failures has only one.
 //!
-//! A node whose task fails gets no more work in that round, and the next round distributes what it has left. After
-//! [`FAILED_ROUNDS_MAX`] without progress, the owner does that node's work. Only its own errors therefore fail a job.
+//! When a task fails, the other tasks of its node are cancelled, and the next round distributes the keys that remain.
+//! After a node has failed [`FAILED_ROUNDS_MAX`] rounds without progress, the owner does its work. A job therefore
+//! fails only if a task fails on the owner, or if a node reports keys that it was not given.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,12 +28,12 @@ use crate::environment::Environment;
 const FAILED_ROUNDS_MAX: u32 = 3;
 /// The pause after a round in which a node has failed. A node that has just restarted needs a moment before it serves.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A task fails if its node reports nothing for this long. One request to a storage may take two minutes.
+/// A task fails if its node reports nothing for this long. One object store request may take two minutes.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of leaseholders that are looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 64;
-/// Each task opens its own connection, so many spans are grouped into tasks. A worker still gets this many tasks,
-/// so that all workers finish at about the same time.
+/// A task opens its own connections, so one task covers several spans. A node runs one task per *worker* at a time.
+/// Tasks stay small enough for each worker to get this many, so that all workers finish at about the same time.
 const TASKS_PER_WORKER: usize = 16;
 const SPANS_PER_TASK_MAX: usize = 64;
 
@@ -47,18 +51,18 @@ pub(crate) struct Dispatcher<'a> {
 /// The state of [`Dispatcher::run`].
 struct Rounds<'a> {
     dispatcher: Dispatcher<'a>,
-    /// The rest of each unfinished span, by its number.
+    /// The keys that remain of each unfinished span, by the span's index in the argument of `run`.
     remaining: BTreeMap<usize, KeySpan>,
     /// The node that has each unfinished span in the current round.
     assigned: BTreeMap<usize, NodeId>,
-    /// The number of rounds that each node has failed since it last completed a key.
+    /// The number of rounds that each node has failed since it last made progress.
     failed_rounds: BTreeMap<NodeId, u32>,
     reports: SelectAll<BoxStream<'a, (NodeId, Result<Report>)>>,
 }
 
 impl<'a> Dispatcher<'a> {
-    /// Does the work on `spans`, which must not be empty spans. The stream ends once every key of them has been
-    /// reported, each exactly once, or with an error of this node. Dropping it cancels all tasks.
+    /// Does the work on `spans`, none of which may be empty, and returns the progress reports. Together they cover each
+    /// key exactly once, unless the stream ends with an error. Dropping it cancels all tasks.
     pub(crate) fn run(self, spans: Vec<KeySpan>) -> BoxStream<'a, Result<Progress>> {
         let rounds = Rounds {
             dispatcher: self,
@@ -96,6 +100,7 @@ impl<'a> Dispatcher<'a> {
         let next = move |reports: Option<BoxStream<'a, Result<Report>>>| async move {
             let mut reports = reports?;
             let report = reports.next().await?;
+            // Dropping the stream after the first error cancels the node's other tasks.
             let rest = report.is_ok().then_some(reports);
             Some(((node, report), rest))
         };
@@ -126,6 +131,7 @@ impl Rounds<'_> {
     async fn next(&mut self) -> Result<Option<Progress>> {
         loop {
             match self.reports.next().await {
+                // A keepalive from a task that has no worker yet.
                 Some((_, Ok(Report::Waiting))) => {}
                 Some((node, Ok(Report::Progress(progress)))) => {
                     self.record(node, &progress)?;
@@ -160,8 +166,10 @@ impl Rounds<'_> {
         Ok(())
     }
 
+    /// Counts the failures of the previous round, and distributes the remaining spans.
     async fn start_round(&mut self) -> Result<()> {
         let (dispatcher, env) = (self.dispatcher, self.dispatcher.env);
+        // All tasks have ended, so a node that still has a span has failed.
         if !self.assigned.is_empty() {
             env.router.clock().sleep(RETRY_DELAY).await;
         }

@@ -25,11 +25,11 @@ pub(super) enum Request {
 /// Spans of the backup, each with the number by which the owner knows it.
 pub(super) type Spans = Vec<(usize, KeySpan)>;
 
-/// Work on some spans, which one node does one after the other.
+/// Work for one node, which processes the spans one after the other.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Task {
     pub(super) job: JobId,
-    /// Holds neither credentials nor the encryption key, only the path of its file.
+    /// Holds neither credentials nor the encryption key, only the path of the key file.
     pub(super) location: BackupLocation,
     pub(super) work: Work,
     pub(super) spans: Spans,
@@ -66,7 +66,7 @@ pub(crate) struct Load {
     pub(crate) began: Timestamp,
     /// The number of backups in the chain.
     pub(crate) backups: usize,
-    /// Whether the backup may have keys that sessions owned, which are left out.
+    /// Whether the backup may have ephemeral keys of coordination sessions, which are not restored.
     pub(crate) has_session_keys: bool,
 }
 
@@ -119,12 +119,12 @@ pub(super) enum Report {
     Progress(Box<Progress>),
 }
 
-/// Work on a span that is durable. The reports of one span are in key order.
+/// Reports that the work on a prefix of a span is durable. The reports of one span are in key order.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Progress {
     /// The position of the span among those that were given to the [`Dispatcher`](super::Dispatcher).
     pub(crate) number: usize,
-    /// The keys that remain. In the last report, this starts at its end.
+    /// The keys that remain. Empty in the last report.
     pub(crate) rest: KeySpan,
     /// What an export has written since the previous report.
     pub(crate) entry: Option<IndexEntry>,

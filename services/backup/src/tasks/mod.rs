@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A task holds all that its node needs, except for the credentials and the encryption key, which every node has
-//! itself. The node stores nothing about it. Running a task twice is harmless: data files have unique names, and count
-//! only once the owner has indexed them, and the ranges fence the writes of a restore.
+//! itself. The node stores nothing about it. Running a task twice is harmless: data files have unique names, and
+//! belong to the backup only once the owner has indexed them. The ranges reject writes from a restore's earlier stages.
 
 mod dispatch;
 mod export;
@@ -39,7 +39,7 @@ use crate::environment::{Environment, WorkerPool};
 
 /// The memory that is assumed for a decoded request and its copies, as a multiple of its size.
 const DECODED_FACTOR: usize = 2;
-/// A restore merges about one file of each backup in its chain, and takes one worker for each this many.
+/// A restore holds about one file of each backup of its chain in memory. It takes one worker per this many backups.
 const BACKUPS_PER_WORKER: usize = 16;
 
 /// Runs `work`, and returns what it reports, followed by its error if it fails.
