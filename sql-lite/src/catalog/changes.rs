@@ -32,6 +32,11 @@ pub(super) struct Changes {
     /// The tables whose rows a schema change has scanned, for example to validate a constraint, each with the span of
     /// its committed rows. A concurrent write to that span would invalidate the scan.
     pub(super) scanned: BTreeMap<Oid, KeySpan>,
+    /// The descriptors whose latest versions are not charged to a memory budget yet.
+    pub(super) uncharged: BTreeSet<Oid>,
+    /// The foreign keys that were added or removed, each after the table that it refers to. Comparing all keys to a
+    /// table instead would be slow if thousands of others refer to it.
+    changed_keys: BTreeSet<(Oid, Oid)>,
 }
 
 /// The transactions that can no longer use the old version of a descriptor. Each value includes the earlier ones.
@@ -49,16 +54,33 @@ enum Impact {
 
 impl Changes {
     pub(super) fn new(base: Version) -> Self {
-        let (snapshot, scanned) = (base.snapshot.clone(), BTreeMap::new());
-        Self { base, snapshot, ids: BTreeSet::new(), touched: BTreeSet::new(), unlocked: BTreeSet::new(), scanned }
+        let snapshot = base.snapshot.clone();
+        let (ids, touched, unlocked, scanned, uncharged, changed_keys) = Default::default();
+        Self { base, snapshot, ids, touched, unlocked, scanned, uncharged, changed_keys }
+    }
+
+    /// Adds or replaces the descriptor `id`, or removes it if `new` is `None`.
+    pub(super) fn replace(&mut self, id: Oid, new: Option<Descriptor>) {
+        let (before, after) = (foreign_keys(self.snapshot.get(id)), foreign_keys(new.as_ref()));
+        for key in before.symmetric_difference(&after) {
+            // Removing a key that the transaction has added leaves no change.
+            if !self.changed_keys.remove(key) {
+                self.changed_keys.insert(*key);
+            }
+        }
+        self.uncharged.insert(id);
+        match new {
+            Some(descriptor) => self.snapshot.insert(descriptor),
+            None => self.snapshot.remove(id),
+        }
     }
 
     /// Returns the impact of the changes on the users of `old`, which is a descriptor of the base.
     fn impact(&self, old: &Descriptor) -> Impact {
         let id = old.header().id;
-        let keys_to = |snapshot: &Snapshot| snapshot.foreign_keys_to(id).map(|(_, key)| key.id).collect::<Vec<_>>();
+        let has_changed_keys = self.changed_keys.range((id, Oid::NONE)..=(id, Oid(u32::MAX))).next().is_some();
         // The writers of a table also enforce the foreign keys that refer to it.
-        let min_impact = if self.scanned.contains_key(&id) || keys_to(&self.base.snapshot) != keys_to(&self.snapshot) {
+        let min_impact = if self.scanned.contains_key(&id) || has_changed_keys {
             Impact::Writers
         } else if self.touched.contains(&id) {
             Impact::SchemaChanges
@@ -234,6 +256,12 @@ fn added_indexes(old: &Descriptor, new: &Descriptor) -> Option<Vec<Index>> {
     (rest.indexes, rest.header.version, rest.header.epochs) = (kept, old.header.version, old.header.epochs);
     rest.header.grants.clone_from(&old.header.grants);
     (rest == **old && added.iter().all(|index| index.state == IndexState::Public)).then_some(added)
+}
+
+/// Returns the referenced table and the id of each foreign key of `descriptor`.
+fn foreign_keys(descriptor: Option<&Descriptor>) -> BTreeSet<(Oid, Oid)> {
+    let Some(Descriptor::Table(table)) = descriptor else { return BTreeSet::new() };
+    table.foreign_keys.iter().map(|key| (key.referenced_table, key.id)).collect()
 }
 
 fn version_of(descriptor: &Descriptor) -> u64 {

@@ -468,11 +468,12 @@ impl TxnCatalog {
 
     /// Adds or replaces a descriptor. The change is kept in memory until the commit.
     pub(crate) fn put(&self, descriptor: Descriptor) {
-        self.change(descriptor.header().id, |changes| changes.snapshot.insert(descriptor));
+        let id = descriptor.header().id;
+        self.change(id, |changes| changes.replace(id, Some(descriptor)));
     }
 
     pub(crate) fn remove(&self, id: Oid) {
-        self.change(id, |changes| changes.snapshot.remove(id));
+        self.change(id, |changes| changes.replace(id, None));
     }
 
     /// Counts the definition of an object as changed, so that this transaction conflicts with other changes to it.
@@ -587,8 +588,12 @@ impl TxnCatalog {
     /// Charges the descriptors that the transaction has changed to `budget`, for as long as they are kept.
     pub(crate) fn charge_changes(&self, budget: &MemoryBudget) -> Result<()> {
         let mut view = self.0.view.lock();
-        let Some(Changes { snapshot, ids, .. }) = &mut view.changes else { return Ok(()) };
-        ids.iter().try_for_each(|id| snapshot.charge(*id, |descriptor| budget.reserve_bytes(descriptor.size_bytes())))
+        let Some(Changes { snapshot, uncharged, .. }) = &mut view.changes else { return Ok(()) };
+        for id in uncharged.iter() {
+            snapshot.charge(*id, |descriptor| budget.reserve_bytes(descriptor.size_bytes()))?;
+        }
+        uncharged.clear();
+        Ok(())
     }
 
     /// Estimates the memory of the result of [`Self::savepoint`], in bytes.

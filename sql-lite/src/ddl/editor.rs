@@ -27,6 +27,8 @@ pub(super) struct Editor<'a> {
     pub(super) position: TxnPosition,
     /// The table that the statement is creating. It has no rows, so nothing needs to scan it.
     pub(super) new_table: Option<Oid>,
+    /// The descriptors that the statement has added or replaced.
+    pub(super) edited: BTreeSet<Oid>,
     pub(super) result: DdlResult,
     /// Takes the descriptions of the changes that the statement makes outside its transaction.
     pub(super) audit: Details,
@@ -52,6 +54,7 @@ impl<'a> Editor<'a> {
             allocations,
             position,
             new_table: None,
+            edited: BTreeSet::new(),
             result,
             audit,
             password_generation: None,
@@ -125,6 +128,7 @@ impl<'a> Editor<'a> {
     /// Adds or replaces a descriptor.
     pub(super) fn put(&mut self, descriptor: Descriptor) {
         self.touch_dependencies(descriptor.header().id, Some(&descriptor));
+        self.edited.insert(descriptor.header().id);
         self.context.catalog.put(descriptor);
         self.context.env.snapshot = self.context.catalog.snapshot();
     }

@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use super::editor::Editor;
 use super::jobs::garbage;
 use super::{analyze, scan, table};
-use crate::bind::bind_table;
+use crate::bind::{bind_standalone, bind_table};
 use crate::codec::{IndexCodec, display_key, relation_span, storage_span};
 use crate::error::{Notice, Result, Severity, SqlError, error};
 use crate::exec::Execution;
@@ -72,10 +72,10 @@ pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
 pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> Result<&'static str> {
     match statement {
         Extension::ShowRanges(name) => show_ranges(editor, name).await.map(|()| "SHOW"),
-        Extension::Split { relation, rows, expiration } => {
-            split(editor, relation, rows, expiration.as_deref()).await.map(|()| "ALTER TABLE")
+        Extension::Split { relation, rows, expiration, tag } => {
+            split(editor, relation, rows, expiration.as_deref()).await.map(|()| *tag)
         }
-        Extension::Unsplit { relation, rows } => unsplit(editor, relation, rows.as_ref()).await.map(|()| "ALTER TABLE"),
+        Extension::Unsplit { relation, rows, tag } => unsplit(editor, relation, rows.as_ref()).await.map(|()| *tag),
         Extension::SetPolicy { table, policy } => {
             if let Err(error) = set_policy(editor, table, policy.as_deref()).await {
                 return Err(editor.txn().convert(error).await);
@@ -142,11 +142,15 @@ async fn leaseholder(router: &Router, range: &RangeDescriptor) -> Option<StoreId
 }
 
 /// Starts a range at each row of `query`, which is not merged away before `expiration`. A rollback does not undo this.
-async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum, expiration: Option<&str>) -> Result<()> {
+async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum, expiration: Option<&NodeEnum>) -> Result<()> {
     let (table, position) = table_and_index(editor, name)?;
     // Every range has a cost for the whole cluster.
     editor.check_admin("split a range")?;
-    let expiry = expiration.map_or(Ok(SplitExpiry::NEVER), |text| parse_expiry(editor, text))?;
+    let expiry = match expiration {
+        // An offset would not point into the client's text.
+        Some(time) => evaluate_expiry(editor, time).await.map_err(|error| error.with(|fields| fields.offset = None))?,
+        None => SplitExpiry::NEVER,
+    };
     let (router, storage) = (editor.txn().router(), table.indexes[position].storage);
     if editor.has_allocated(table.header.id, storage) {
         garbage::unsplit_on_rollback(editor.services, &editor.context, &table, storage).await?;
@@ -175,17 +179,30 @@ async fn unsplit(editor: &Editor<'_>, name: &RangeVar, query: Option<&NodeEnum>)
     Ok(())
 }
 
-/// Parses the argument of `WITH EXPIRATION`, which is a timestamp or an interval from now.
-fn parse_expiry(editor: &Editor<'_>, text: &str) -> Result<SplitExpiry> {
-    let now = i128::from(editor.txn().router().clock().now().map_err(KvError::from)?.wall / 1000);
-    let micros = match from_text(text, Type::TIMESTAMPTZ, editor.env()) {
-        Ok(timestamp) => i128::from(timestamp.as_timestamp()?),
-        Err(error) => now + from_text(text, Type::INTERVAL, editor.env()).or(Err(error))?.as_interval()?.total_micros(),
+/// Evaluates the argument of `WITH EXPIRATION`, which is a timestamp, an interval from now, or the text of either.
+async fn evaluate_expiry(editor: &Editor<'_>, time: &NodeEnum) -> Result<SplitExpiry> {
+    let env = editor.env();
+    let expr = bind_standalone(time, None, None, "WITH EXPIRATION", env)?;
+    let value = match editor.context.evaluate_on_row(&expr, &[]).await? {
+        Datum::Null => return Err(error!(INVALID_PARAMETER_VALUE, "the argument of WITH EXPIRATION must not be NULL")),
+        Datum::Text(text) => from_text(&text, Type::TIMESTAMPTZ, env)
+            .or_else(|error| from_text(&text, Type::INTERVAL, env).or(Err(error)))?,
+        point @ (Datum::Date(_) | Datum::Timestamp(_)) => cast(point, expr.ty, Type::TIMESTAMPTZ, true, env)?,
+        interval @ Datum::Interval(_) => interval,
+        _ => {
+            let ty = expr.ty;
+            return Err(error!(DATATYPE_MISMATCH, "WITH EXPIRATION takes a timestamp or an interval, not type {ty}"));
+        }
+    };
+    let now = (editor.txn().router().clock().now().map_err(KvError::from)?.wall / 1000).cast_signed();
+    let micros = match value {
+        Datum::Interval(interval) => interval.add_to(now, &env.settings.time_zone)?,
+        point => point.as_timestamp()?,
     };
     if micros <= now {
-        return Err(error!(INVALID_PARAMETER_VALUE, "WITH EXPIRATION '{text}' is not in the future"));
+        return Err(error!(INVALID_PARAMETER_VALUE, "the time of WITH EXPIRATION is not in the future"));
     }
-    Ok(u64::try_from(micros * 1000).map_or(SplitExpiry::NEVER, SplitExpiry))
+    Ok(u64::try_from(i128::from(micros) * 1000).map_or(SplitExpiry::NEVER, SplitExpiry))
 }
 
 /// The keys that the rows of a query name. The values of each row are a prefix of an index key.
@@ -202,7 +219,8 @@ impl<'a> SplitPoints<'a> {
         let keys = bind_table(table, editor.env())?.indexes.swap_remove(position).keys;
         let (query, columns) = table::bind_query(editor, query)?;
         if columns.len() > keys.len() {
-            return Err(error!(SYNTAX_ERROR, "SPLIT AT has more values than the index has key columns"));
+            let (values, keys) = (columns.len(), keys.len());
+            return Err(error!(SYNTAX_ERROR, "a split point has {values} values, but the index key has only {keys}"));
         }
         let types = columns.iter().zip(&keys).map(|(column, key)| (column.ty, key.ty)).collect();
         let execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;

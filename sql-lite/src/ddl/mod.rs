@@ -171,7 +171,7 @@ impl SchemaChanges {
         }
         let tag = tag?;
         if matches!(ast, Ast::Postgres(NodeEnum::AlterTableStmt(_))) {
-            analyze::keep_after_rewrite(context)?;
+            analyze::keep_after_rewrite(&editor, context)?;
         }
         context.catalog.charge_changes(&context.env.memory)?;
         Box::pin(context.catalog.lock_changes()).await?;

@@ -369,7 +369,7 @@ impl From<KvError> for SqlError {
                 return error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "FENCED: {error}")
                     .with_hint("Set flotilla.fence to a new token, or reset it.");
             }
-            KvError::Overloaded { .. } => SqlState::INSUFFICIENT_RESOURCES,
+            KvError::Overloaded { .. } | KvError::NotReady { .. } => SqlState::INSUFFICIENT_RESOURCES,
             KvError::OutOfMemory { .. } => SqlState::OUT_OF_MEMORY,
             KvError::DiskFull { .. } => SqlState::DISK_FULL,
             KvError::FutureTimestamp { .. } => SqlState::INVALID_PARAMETER_VALUE,

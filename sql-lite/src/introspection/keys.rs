@@ -1,18 +1,19 @@
 //! Finds the relations whose rows in a virtual table can have a given value in a key column.
 //!
-//! The result may have further relations, because the condition on the column remains in the plan.
+//! The result may include relations that do not match, because the plan still evaluates the condition on each row.
 
 use std::collections::BTreeSet;
 
 use super::information_schema::table_of_not_null;
+use super::objects::Class;
 use super::{VirtualTable, tables};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions::PG_NAMESPACE;
 use crate::schema::Oid;
-use crate::value::Datum;
+use crate::value::{Datum, Type};
 
-/// The work of a lookup in one schema.
+/// The work that a lookup in one schema is charged (`Environment::add_work`).
 const LOOKUP_STEPS: usize = 1 << 10;
 
 /// A column of a virtual table by whose value the rows can be found.
@@ -23,18 +24,18 @@ pub(crate) struct Key {
     pub(crate) schema_columns: &'static [&'static str],
 }
 
-/// What the value of a key says about the relation that a row is about.
+/// How the value of a key column identifies the relation that a row describes. "It" below is that relation.
 #[derive(Clone, Copy)]
 pub(super) enum Lookup {
     /// The value is its OID.
     Id,
-    /// The value is its OID, or that of a schema if it is `pg_namespace`.
+    /// The value is the OID of an object with a comment: the relation, or a schema, which counts as `pg_namespace`.
     Commented,
     /// It has the index or the constraint with this OID.
     Part,
     /// It has a foreign key to the table with this OID. Other constraints have 0.
     Referenced,
-    /// It has the index with this OID, or a foreign key to it. Other constraints have 0.
+    /// It has the index with this OID or name, or a foreign key to it. Other constraints have 0 or NULL.
     UsedIndex,
     /// It is a sequence of the table with this OID.
     SequenceOwner,
@@ -48,31 +49,91 @@ pub(super) enum Lookup {
     ConstraintName,
 }
 
+/// A value that all rows about one relation share, and that is known without building them.
+#[derive(Clone, Copy)]
+pub(crate) enum RelationProperty {
+    Id,
+    Name,
+    SchemaId,
+    SchemaName,
+}
+
+impl RelationProperty {
+    /// Returns NULL if the current database has no such relation.
+    pub(crate) fn of(self, relation: Oid, env: &Environment) -> Datum {
+        let Some(class) = Class::by_id(relation, env) else { return Datum::Null };
+        match self {
+            Self::Id => relation.into(),
+            Self::Name => class.name().into(),
+            Self::SchemaId => class.schema().into(),
+            Self::SchemaName => env.schema_name(class.schema()).into(),
+        }
+    }
+}
+
+impl VirtualTable {
+    /// Returns the property that the column at `position` shows, if any.
+    pub(crate) fn property_at(&self, position: usize) -> Option<RelationProperty> {
+        let (column, ty) = self.columns[position];
+        self.keys().iter().find_map(|key| match key.lookup {
+            Lookup::Id if key.column == column => Some(RelationProperty::Id),
+            Lookup::Name if key.column == column => Some(RelationProperty::Name),
+            Lookup::Name if key.schema_columns.contains(&column) => {
+                Some(if ty == Type::OID { RelationProperty::SchemaId } else { RelationProperty::SchemaName })
+            }
+            _ => None,
+        })
+    }
+}
+
 /// Returns the OIDs of all relations of the current database, and then those of the virtual tables.
 pub(crate) fn all_relations(env: &Environment) -> Vec<Oid> {
     let stored = env.snapshot.children(env.database).flat_map(|schema| env.snapshot.children(schema));
     stored.chain(tables::all().map(|table| table.id)).collect()
 }
 
-/// Returns the only text that the regular expression `pattern` matches, if it has the form `^name$` or `^(name)$`, as
-/// in the queries of psql.
-pub(crate) fn matched_name(pattern: &str) -> Option<&str> {
-    let inner = pattern.strip_prefix('^')?.strip_suffix('$')?;
-    let name = inner.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')).unwrap_or(inner);
-    name.chars().all(|character| character.is_alphanumeric() || "_- ".contains(character)).then_some(name)
+/// The text with which all names that match a pattern start.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct NamePrefix {
+    pub(super) text: String,
+    /// Whether no longer name matches.
+    pub(super) is_whole: bool,
+}
+
+impl NamePrefix {
+    pub(crate) fn of_like(pattern: &str) -> Self {
+        let (mut text, mut characters) = (String::new(), pattern.chars());
+        while let Some(character) = characters.next() {
+            match character {
+                '%' | '_' => return Self { text, is_whole: false },
+                '\\' => text.extend(characters.next()),
+                _ => text.push(character),
+            }
+        }
+        Self { text, is_whole: true }
+    }
+
+    /// Understands the regular expressions `^text...` and, as psql writes them, `^(text...)$`.
+    pub(crate) fn of_regex(pattern: &str) -> Self {
+        let Some(rest) = pattern.strip_prefix('^').filter(|rest| !rest.contains('|')) else { return Self::default() };
+        let group = rest.strip_prefix('(').and_then(|rest| rest.strip_suffix(")$"));
+        let anchored = group.filter(|group| !group.contains(['(', ')'])).or(rest.strip_suffix('$'));
+        let body = anchored.unwrap_or(rest);
+        let end = body.find(|it: char| !it.is_alphanumeric() && !"_- ".contains(it)).unwrap_or(body.len());
+        let mut text = body[..end].to_owned();
+        // A quantifier makes the last character optional, even after a comment in parentheses.
+        if body[end..].starts_with(['*', '?', '{', '(']) {
+            text.pop();
+        }
+        Self { text, is_whole: anchored.is_some() && end == body.len() }
+    }
 }
 
 impl Key {
     /// Returns the OIDs of the relations whose rows can have one of `values`, and `schema` in a schema column. Some may
     /// not exist, or belong to another database.
     pub(crate) fn relations(&self, values: &[Datum], schema: Option<&Datum>, env: &Environment) -> Result<Vec<Oid>> {
-        let schemas: Vec<Oid> = match schema {
-            _ if self.schema_columns.is_empty() => Vec::new(),
-            None => env.snapshot.children(env.database).chain([Oid::PG_CATALOG, Oid::INFORMATION_SCHEMA]).collect(),
-            Some(Datum::Null) => Vec::new(),
-            Some(Datum::Int(id)) => u32::try_from(*id).map(Oid).into_iter().collect(),
-            Some(name) => env.schema_id(name.as_str()?).into_iter().collect(),
-        };
+        let schemas = self.schemas(schema, env)?;
         let mut found = BTreeSet::new();
         for value in values {
             env.add_work(LOOKUP_STEPS * schemas.len().max(1))?;
@@ -91,7 +152,40 @@ impl Key {
         Ok(found.into_iter().collect())
     }
 
-    /// `id` is the value of the key, or the relation that it names.
+    /// Like [`Self::relations`], for the names that start with `prefix`. The result may have duplicates.
+    pub(crate) fn relations_with(
+        &self,
+        prefix: &NamePrefix,
+        schema: Option<&Datum>,
+        env: &Environment,
+    ) -> Result<Vec<Oid>> {
+        if prefix.is_whole {
+            return self.relations(&[Datum::from(prefix.text.as_str())], schema, env);
+        }
+        if matches!(self.lookup, Lookup::ConstraintName) {
+            return Ok(all_relations(env));
+        }
+        let (schemas, text) = (self.schemas(schema, env)?, prefix.text.as_str());
+        let stored = schemas.iter().flat_map(|schema| env.snapshot.children_with_prefix(*schema, text));
+        let built_in = tables::all().filter(|table| table.name.starts_with(text) && schemas.contains(&table.schema));
+        let named = stored.chain(built_in.map(|table| table.id));
+        let found: Vec<Oid> = named.flat_map(|id| self.by_id(id, env)).collect();
+        env.add_work(LOOKUP_STEPS * schemas.len() + found.len())?;
+        Ok(found)
+    }
+
+    /// Returns the schemas in which to look for a name, given the value of a schema column.
+    fn schemas(&self, schema: Option<&Datum>, env: &Environment) -> Result<Vec<Oid>> {
+        Ok(match schema {
+            _ if self.schema_columns.is_empty() => Vec::new(),
+            None => env.snapshot.children(env.database).chain([Oid::PG_CATALOG, Oid::INFORMATION_SCHEMA]).collect(),
+            Some(Datum::Null) => Vec::new(),
+            Some(Datum::Int(id)) => u32::try_from(*id).map(Oid).into_iter().collect(),
+            Some(name) => env.schema_id(name.as_str()?).into_iter().collect(),
+        })
+    }
+
+    /// Returns the relations for `id`, which is the value of the key or, for a name, the OID that it resolves to.
     fn by_id(&self, id: Oid, env: &Environment) -> Vec<Oid> {
         let snapshot = &env.snapshot;
         let table_of_part = || snapshot.table_of_part(id).map(|table| table.header.id).into_iter();

@@ -28,7 +28,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::keys::{Key, all_relations, matched_name};
+pub(crate) use self::keys::{Key, NamePrefix, RelationProperty, all_relations};
 pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type};
 use self::objects::Class;
 pub(crate) use self::oid_aliases::{object_name, object_oid};

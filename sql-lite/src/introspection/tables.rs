@@ -344,6 +344,7 @@ const INFORMATION_SCHEMA: &[VirtualTable] = tables! {
     }
     13339 referential_constraints = information_schema::referential_constraints [
         constraint_name: ConstraintName in constraint_schema,
+        unique_constraint_name: UsedIndex in unique_constraint_schema,
     ] {
         constraint_catalog: NAME, constraint_schema: NAME, constraint_name: NAME, unique_constraint_catalog: NAME,
         unique_constraint_schema: NAME, unique_constraint_name: NAME, match_option: VARCHAR, update_rule: VARCHAR,

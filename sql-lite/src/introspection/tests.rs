@@ -36,6 +36,27 @@ fn keys_name_columns_of_their_tables() {
 }
 
 #[test]
+fn a_pattern_has_the_prefix_that_all_of_its_matches_share() {
+    let (like, regex) = (NamePrefix::of_like, NamePrefix::of_regex);
+    for (found, text, is_whole) in [
+        (like("a"), "a", true),
+        (like(r"a\_b%c"), "a_b", false),
+        (like("a_b"), "a", false),
+        (regex("^(a_b)$"), "a_b", true),
+        (regex("^ab$"), "ab", true),
+        (regex("^(ab.*)$"), "ab", false),
+        (regex("^ab"), "ab", false),
+        (regex("^ab?$"), "a", false),
+        (regex(r"^ab\$"), "ab", false),
+        (regex("^(ab)?(c)$"), "", false),
+        (regex("^ab|c"), "", false),
+        (regex("ab$"), "", false),
+    ] {
+        assert_eq!(found, NamePrefix { text: text.to_owned(), is_whole });
+    }
+}
+
+#[test]
 fn names_are_read_and_written() {
     let env = Environment::for_test();
     for (kind, input, expected) in [

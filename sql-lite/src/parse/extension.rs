@@ -146,14 +146,14 @@ impl<'a> Parser<'a> {
         if !is_table && !self.accept(&["alter", "index"]) {
             return Ok(None);
         }
-        let name = self.name();
+        let (name, tag) = (self.name(), if is_table { "ALTER TABLE" } else { "ALTER INDEX" });
         let rows = || NodeEnum::SelectStmt(Box::default());
         Ok(Some(if self.accept(&["split", "at"]) {
-            Extension::Split { relation: self.relation(name)?, rows: rows(), expiration: self.expiration()? }
+            Extension::Split { relation: self.relation(name)?, rows: rows(), expiration: self.expiration()?, tag }
         } else if self.accept(&["unsplit", "at"]) {
-            Extension::Unsplit { relation: self.relation(name)?, rows: Some(rows()) }
+            Extension::Unsplit { relation: self.relation(name)?, rows: Some(rows()), tag }
         } else if self.accept(&["unsplit", "all"]) {
-            Extension::Unsplit { relation: self.relation(name)?, rows: None }
+            Extension::Unsplit { relation: self.relation(name)?, rows: None, tag }
         } else if is_table && self.accept(&["set", "placement", "policy"]) {
             Extension::SetPolicy { table: self.relation(name)?, policy: Some(self.string()?) }
         } else if is_table && self.accept(&["reset", "placement", "policy"]) {
@@ -165,15 +165,25 @@ impl<'a> Parser<'a> {
         }))
     }
 
-    /// Consumes `WITH EXPIRATION 'time'` if the statement ends with it, and returns the time.
-    fn expiration(&mut self) -> Result<Option<String>> {
-        let (query, clause) = self.tokens.split_at(self.tokens.len().saturating_sub(3));
-        let mut clause = Parser { sql: self.sql, tokens: clause };
-        if !clause.accept(&["with", "expiration"]) {
-            return Ok(None);
-        }
-        self.tokens = query;
-        clause.string().map(Some).map_err(|error| error.with_hint("WITH EXPIRATION takes a string constant."))
+    /// Consumes `WITH EXPIRATION time` if the statement ends with it, and returns the expression.
+    fn expiration(&mut self) -> Result<Option<Box<NodeEnum>>> {
+        const WORDS: [&str; 2] = ["with", "expiration"];
+        let (tokens, mut depth) = (self.tokens, 0);
+        // At the start of the query or in parentheses, these words begin a CTE.
+        let position = (0..tokens.len()).find(|at| {
+            depth += i32::from(tokens[*at].is("(")) - i32::from(tokens[*at].is(")"));
+            *at > 0 && depth == 0 && starts_with(&tokens[*at..], &WORDS)
+        });
+        let Some(position) = position else { return Ok(None) };
+        self.tokens = &tokens[..position];
+        let invalid = || {
+            error!(SYNTAX_ERROR, "WITH EXPIRATION must be followed by one expression")
+                .with_hint("Give a timestamp or an interval, such as '1 day'.")
+                .with(|fields| fields.offset = Some(tokens[position].start))
+        };
+        let (start, end) = extent(&tokens[position + WORDS.len()..]).ok_or_else(invalid)?;
+        let time = parse_expr(&format!("({})", &self.sql[start..end])).map_err(|_| invalid())?;
+        Ok(Some(Box::new(time)))
     }
 
     /// Consumes `words` if they come next.

@@ -57,11 +57,11 @@ pub(crate) enum Ast {
 pub(crate) enum Extension {
     /// `SHOW RANGES FROM TABLE t` or `SHOW RANGES FROM INDEX i`.
     ShowRanges(RangeVar),
-    /// `ALTER TABLE t SPLIT AT VALUES (1), (2) [WITH EXPIRATION 'time']` or the same for an index. `rows` is a
-    /// `SelectStmt`.
-    Split { relation: RangeVar, rows: NodeEnum, expiration: Option<String> },
+    /// `ALTER TABLE t SPLIT AT VALUES (1), (2) [WITH EXPIRATION time]` or the same for an index. `rows` is a
+    /// `SelectStmt`, and `tag` is `ALTER TABLE` or `ALTER INDEX`. The locations in `expiration` are not meaningful.
+    Split { relation: RangeVar, rows: NodeEnum, expiration: Option<Box<NodeEnum>>, tag: &'static str },
     /// `ALTER TABLE t UNSPLIT AT VALUES (1), (2)`, or `ALTER TABLE t UNSPLIT ALL` for `None`, or the same for an index.
-    Unsplit { relation: RangeVar, rows: Option<NodeEnum> },
+    Unsplit { relation: RangeVar, rows: Option<NodeEnum>, tag: &'static str },
     /// `ALTER TABLE t SET PLACEMENT POLICY 'text'`, or `ALTER TABLE t RESET PLACEMENT POLICY` for `None`.
     SetPolicy { table: RangeVar, policy: Option<String> },
     /// `ALTER TABLE t INJECT STATISTICS 'json'`.

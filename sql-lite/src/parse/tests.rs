@@ -60,14 +60,17 @@ fn expiration_follows_the_query_of_a_split() {
     assert!(matches!(
         &statements[..],
         [
-            Ast::Extension(Extension::Split { expiration: Some(time), .. }),
-            Ast::Extension(Extension::Unsplit { rows: Some(_), .. }),
+            Ast::Extension(Extension::Split { expiration: Some(_), tag: "ALTER TABLE", .. }),
+            Ast::Extension(Extension::Unsplit { rows: Some(_), tag: "ALTER INDEX", .. }),
             Ast::Extension(Extension::Unsplit { rows: None, .. }),
             Ast::Postgres(_),
-        ] if time == "1 day"
+        ]
     ));
     assert_eq!(failure("ALTER TABLE t SPLIT AT WITH EXPIRATION '1 day'").0, "42601");
-    assert_eq!(failure("ALTER TABLE t SPLIT AT VALUES (1) WITH EXPIRATION 1").0, "42601");
+    assert_eq!(failure("ALTER TABLE t SPLIT AT VALUES (1) WITH EXPIRATION 1 2").0, "42601");
+    assert_eq!(failure("ALTER TABLE t SPLIT AT VALUES (1) WITH EXPIRATION").2, Some(34));
+    let with_cte = parse("ALTER TABLE t SPLIT AT WITH expiration AS (SELECT 1) TABLE expiration").unwrap();
+    assert!(matches!(with_cte[0].ast, Ast::Extension(Extension::Split { expiration: None, .. })));
     assert_eq!(failure("ALTER TABLE t UNSPLIT ALL VALUES (1)").0, "42601");
 }
 

@@ -22,7 +22,11 @@ pub(crate) enum Plan {
         table: Oid,
         alias: String,
         columns: Vec<(usize, Var)>,
-        key: Option<Box<VirtualKey>>,
+        /// The scan visits the relations that any of these finds, or all relations if there are none.
+        keys: Vec<VirtualKey>,
+        /// A condition on the OID, the name and the schema of a relation. The rows of a relation that fails it are not
+        /// built. The conditions from which it was derived remain in a filter.
+        relation_filter: Option<Expr>,
     },
     Filter {
         input: Box<Plan>,
@@ -152,6 +156,8 @@ pub(crate) struct VirtualKey {
     pub(crate) value: Expr,
     /// The name or the OID of the schema, if the key is a name and a condition gives it.
     pub(crate) schema: Option<Expr>,
+    /// Whether the key is a name and `schema` is `None`.
+    pub(crate) searches_all_schemas: bool,
 }
 
 /// How a column is compared with [`VirtualKey::value`], from the most to the least selective.
@@ -161,8 +167,16 @@ pub(crate) enum KeyTest {
     Equal,
     /// `column = ANY (value)`.
     AnyOf,
-    /// `column ~ value`, which helps only if the pattern spells out a whole name.
+    /// `column LIKE value`. Only the text at the start of the pattern narrows the search.
+    Like,
+    /// `column ~ value`, likewise.
     Matches,
+}
+
+impl KeyTest {
+    pub(crate) const fn is_pattern(self) -> bool {
+        matches!(self, Self::Like | Self::Matches)
+    }
 }
 
 /// Reads a table through one of its indexes, in the order of that index. If the index does not cover `columns`, the

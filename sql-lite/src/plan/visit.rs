@@ -143,12 +143,14 @@ macro_rules! children {
                     Self::Lock { targets, .. } => {
                         exprs.extend(targets.$iter().flat_map(|target| &$($mut)? target.changes_key));
                     }
-                    Self::VirtualScan { key: Some(key), .. } => {
-                        exprs.push(&$($mut)? key.value);
-                        exprs.extend(&$($mut)? key.schema);
+                    Self::VirtualScan { keys, relation_filter, .. } => {
+                        for key in keys {
+                            exprs.push(&$($mut)? key.value);
+                            exprs.extend(&$($mut)? key.schema);
+                        }
+                        exprs.extend(relation_filter);
                     }
-                    Self::VirtualScan { key: None, .. }
-                    | Self::Distinct { .. }
+                    Self::Distinct { .. }
                     | Self::Sort { .. }
                     | Self::SetOperation { .. }
                     | Self::With { .. }

@@ -1,4 +1,5 @@
-//! What a computation has read from a snapshot. A plan stays valid in each catalog version that gives the same results.
+//! Records the catalog lookups that planning makes. A cached plan stays valid in every catalog version in which they
+//! have the same results.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,11 +17,11 @@ pub(super) enum Read {
     Name(Oid, String, Option<Oid>),
     /// The table of an index or a constraint.
     Part(Oid, Option<Oid>),
-    /// A list of objects. Binding needs none, so the result is not recorded, and no other version counts as the same.
+    /// An enumeration of objects. Binding makes none, so the result is not recorded, and never counts as unchanged.
     Listing,
 }
 
-/// Collects the lookups in the result of [`Snapshot::recording`] and in its clones.
+/// Collects the lookups that are made through the snapshot that [`Snapshot::recording`] returns, or through its clones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReadLog(Arc<Mutex<BTreeSet<Read>>>);
 

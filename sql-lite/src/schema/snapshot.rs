@@ -316,9 +316,14 @@ impl Snapshot {
 
     /// Returns the ids of the databases, schemas or relations in `parent`, in the order of their names.
     pub(crate) fn children(&self, parent: Oid) -> impl Iterator<Item = Oid> {
+        self.children_with_prefix(parent, "")
+    }
+
+    /// Like [`Self::children`], for those whose names start with `prefix`.
+    pub(crate) fn children_with_prefix<'a>(&'a self, parent: Oid, prefix: &'a str) -> impl Iterator<Item = Oid> {
         self.record(|| Read::Listing);
-        let from = self.0.names.range((parent, String::new())..);
-        from.take_while(move |((other, _), _)| *other == parent).map(|(_, id)| *id)
+        let from = self.0.names.range((parent, prefix.to_owned())..);
+        from.take_while(move |((other, name), _)| *other == parent && name.starts_with(prefix)).map(|(_, id)| *id)
     }
 
     /// Returns the qualified and quoted name of a descriptor, or its OID if there is no such descriptor.

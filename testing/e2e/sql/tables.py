@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Checks that the work for one table does not depend on the number of the others.
 
-The same schema changes and the same introspection by psql, Django and SQLAlchemy run with 50 tables and with 5,000.
-The nodes' metrics count the descriptors that they decode, the statements that they plan and the catalog rows that they
-build. Finally, the tools list all tables, and a restarted node loads the whole catalog.
+The same schema changes, the same introspection by psql, Django and SQLAlchemy, and the queries of one_table.sql run
+with 50 tables and with 5,000. The nodes' metrics count the descriptors that they decode, the statements that they plan
+and the catalog rows that they build. Finally, the tools list all tables, and a restarted node loads the whole catalog.
 """
 
 import argparse
@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 import urllib.request
+from pathlib import Path
 
 import django
 import sqlalchemy as sa
@@ -29,11 +30,17 @@ FEW_TABLES, COLUMNS, ROUNDS = 50, 10, 40
 SLOWDOWN_MAX = 3
 DECODED, PLANS, ROWS = (f"flotilla_sql_{name}_total" for name in ("descriptors_decoded", "plans", "catalog_rows"))
 CHANGES = {
-    "create": "CREATE TABLE probe (id serial PRIMARY KEY, parent int REFERENCES t3, v int CHECK (v > 0))",
+    "create": "CREATE TABLE probe (id serial PRIMARY KEY, parent int REFERENCES t0, v int CHECK (v > 0))",
     "alter": "ALTER TABLE probe ADD extra int",
+    "index": "CREATE INDEX ON probe (v)",
+    "view": "CREATE VIEW probe_view AS SELECT v FROM probe",
+    "truncate": "TRUNCATE probe",
+    "rename": "ALTER TABLE probe RENAME extra TO renamed",
+    "rollback": "BEGIN; ALTER TABLE probe DROP renamed; ROLLBACK",
     "grant": "GRANT SELECT ON probe TO PUBLIC",
-    "drop": "DROP TABLE probe",
+    "drop": "DROP TABLE probe CASCADE",
 }
+SCHEMA, *QUERIES = Path(__file__).with_name("one_table.sql").read_text().split("\n\n")
 UNRELATED = ["SELECT * FROM t1 WHERE id = 1", "UPDATE t2 SET c1 = 1 WHERE id = 1"]
 
 
@@ -44,11 +51,11 @@ def counter(node, name):
 
 
 def create_tables(connection, numbers):
-    """Creates each table in a transaction of its own, with a foreign key to the one before."""
-    columns = ", ".join(f"c{column} int DEFAULT 0" for column in range(1, COLUMNS - 2))
+    """Creates each table in a transaction of its own, with foreign keys to the one before and to the first."""
+    columns = ", ".join(f"c{column} int DEFAULT 0" for column in range(1, COLUMNS - 3))
     for n in numbers:
-        key = f"parent int REFERENCES t{max(n - 1, 0)}"
-        connection.execute(f"CREATE TABLE t{n} (id serial PRIMARY KEY, name text UNIQUE, {key}, {columns})")
+        keys = f"parent int REFERENCES t{max(n - 1, 0)}, tenant int REFERENCES t0"
+        connection.execute(f"CREATE TABLE t{n} (id serial PRIMARY KEY, name text UNIQUE, {keys}, {columns})")
 
 
 def time_changes(connection):
@@ -81,7 +88,7 @@ def describe_with_sqlalchemy(engine, table):
     return [getattr(inspector, f"get_{part}")(table) for part in (*parts, "table_comment")]
 
 
-def describe(cluster, engine):
+def describe(cluster, connection, engine):
     """Describes one table with each tool. Returns the tool's result, and the number of catalog rows that it took."""
     node, results = cluster.nodes[0], {}
     tools = {
@@ -89,6 +96,9 @@ def describe(cluster, engine):
         "django": lambda: describe_with_django("t7"),
         "sqlalchemy": lambda: describe_with_sqlalchemy(engine, "t7"),
     }
+    for query in QUERIES:
+        title = query.splitlines()[0].removeprefix("-- ")
+        tools[title] = lambda query=query: sorted(map(repr, rows(connection, query)))
     for name, tool in tools.items():
         before = counter(node, ROWS)
         results[name] = (repr(tool()), counter(node, ROWS) - before)
@@ -141,21 +151,27 @@ def run(arguments, stores):
         django.setup()
 
         create_tables(connection, range(FEW_TABLES))
+        connection.execute(SCHEMA)
         # A tool's first use has further queries.
-        describe(cluster, engine)
-        few_ms, few = time_changes(connection), describe(cluster, engine)
+        describe(cluster, connection, engine)
+        few_ms, few = time_changes(connection), describe(cluster, connection, engine)
         began = time.monotonic()
         create_tables(connection, range(FEW_TABLES, arguments.tables))
         say(f"created {arguments.tables - FEW_TABLES} tables in {time.monotonic() - began:.0f} s")
-        many_ms, many = time_changes(connection), describe(cluster, engine)
+        many_ms, many = time_changes(connection), describe(cluster, connection, engine)
+        # The remaining checks run even if some of these comparisons fail.
+        failures = []
         for name in CHANGES:
             say(f"{name}: {few_ms[name]:.1f} ms with {FEW_TABLES} tables, and {many_ms[name]:.1f} ms with all")
-            require(many_ms[name] < SLOWDOWN_MAX * few_ms[name], f"`{CHANGES[name]}` has become slow")
+            if many_ms[name] >= SLOWDOWN_MAX * few_ms[name]:
+                failures.append(f"`{CHANGES[name]}` has become slow")
         for name, (result, built) in many.items():
             say(f"{name}: {few[name][1]} catalog rows with {FEW_TABLES} tables, and {built} with all")
             require(result == few[name][0], f"{name} describes the table differently: {result}")
-            require(0 < built <= few[name][1], f"{name} makes the node build the rows of other tables")
+            if not 0 < built <= few[name][1]:
+                failures.append(f"'{name}' makes the node build the rows of other tables")
         decoded = check_alter(cluster)
+        connection.execute("DROP TABLE parent, subject, child CASCADE")
 
         began = time.monotonic()
         check_listings(cluster, connection, engine, arguments.tables)
@@ -166,6 +182,7 @@ def run(arguments, stores):
             lost = arguments.tables - value(restarted, "SELECT count(*) FROM pg_tables WHERE schemaname = 'public'")
         require(lost == 0, f"a restarted node lacks {lost} tables")
         cluster.check_alive()
+        require(not failures, "\n".join(failures))
     times = " ".join(f"{name}_ms={few_ms[name]:.1f}/{many_ms[name]:.1f}" for name in CHANGES)
     print(f"result tables={arguments.tables} {times} decoded={decoded} replanned=0 lost={lost}")
     return 0

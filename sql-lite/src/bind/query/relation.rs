@@ -169,7 +169,13 @@ impl Binder<'_> {
         let columns: Vec<_> = columns.iter().map(|(name, ty)| self.vars.add_column(name, *ty)).collect();
         self.number_columns(id, &columns);
         let positions = columns.iter().map(|column| column.var).enumerate().collect();
-        let plan = Plan::VirtualScan { table: id, alias: alias.to_owned(), columns: positions, key: None };
+        let plan = Plan::VirtualScan {
+            table: id,
+            alias: alias.to_owned(),
+            columns: positions,
+            keys: Vec::new(),
+            relation_filter: None,
+        };
         let lockable = Lockable::Blocked("is not supported for sequences and system catalogs".to_owned());
         (plan, Item { schema: Some(schema), columns, lockable, ..Item::default() })
     }

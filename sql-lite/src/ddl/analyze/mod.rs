@@ -23,7 +23,7 @@ use super::tree::{self, nodes, required};
 use crate::error::{Notice, Result, Severity, error};
 use crate::exec::ExecContext;
 use crate::introspection::resolve_relation;
-use crate::schema::{ColumnId, Descriptor, Oid, Origin, Privilege, Relation, Table, TableStatistics};
+use crate::schema::{ColumnId, Oid, Origin, Privilege, Relation, Table, TableStatistics};
 use crate::value::parse_bool;
 
 /// The options of `VACUUM` that only concern PostgreSQL's storage.
@@ -154,9 +154,8 @@ async fn store(editor: &Editor<'_>, table: Oid, statistics: TableStatistics) -> 
 
 /// Gives the tables that `ALTER TABLE` has rewritten the statistics of their old columns. `context` is from before the
 /// statement. An automatic run follows, because the indexes have none.
-pub(super) fn keep_after_rewrite(context: &ExecContext) -> Result<()> {
-    for (_, after) in context.catalog.changes() {
-        let Some(Descriptor::Table(new)) = after else { continue };
+pub(super) fn keep_after_rewrite(editor: &Editor<'_>, context: &ExecContext) -> Result<()> {
+    for new in editor.edited.iter().filter_map(|id| editor.snapshot().table(*id)) {
         let (id, storage) = (new.header.id, new.primary_index().storage);
         let known = context.env.snapshot.table(id).and_then(|old| context.env.statistics.of(old));
         if let Some(known) = known.filter(|known| known.storage != storage) {

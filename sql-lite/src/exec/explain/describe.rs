@@ -1,7 +1,7 @@
 //! Describes each plan node by a title and properties, independently of the output format.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use flotilla_types::{Strength, Wait};
@@ -142,11 +142,13 @@ impl<'a> Describer<'a> {
                 let spans = statistics.and_then(|statistics| statistics.spans.clone());
                 self.scan(scan).with("Spans", spans).with_requests(measured)
             }
-            Plan::VirtualScan { table, alias, key, .. } => {
+            Plan::VirtualScan { table, alias, keys, relation_filter, .. } => {
                 let table = VirtualTable::by_id(*table);
-                let column = table.zip(key.as_ref()).map(|(table, key)| table.keys()[key.position].column.to_owned());
+                let positions: BTreeSet<usize> = keys.iter().map(|key| key.position).collect();
+                let columns: Vec<_> = positions.iter().filter_map(|at| Some(table?.keys()[*at].column)).collect();
                 let name = table.map_or(alias.as_str(), |table| table.name);
-                Item::new("Virtual Scan").on(name, alias).with("Key", column)
+                let item = Item::new("Virtual Scan").on(name, alias).with("Key", columns.join(", "));
+                item.with("Relation Filter", relation_filter.as_ref().map(|filter| self.expr(filter)))
             }
             Plan::ProjectSet { calls, .. } => {
                 Item::new("ProjectSet").with("Functions", list(calls, |(_, call)| self.call(call, false)))

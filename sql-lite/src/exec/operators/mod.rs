@@ -144,8 +144,8 @@ impl<'p> Node<'p> {
         let operator: BoxedOperator<'p> = match plan {
             Plan::Values { vars, rows } => Box::new(simple::Values::new(vars, rows, runtime)),
             Plan::Scan(scan) => Box::new(scan::IndexScan::new(plan, scan, runtime)?),
-            Plan::VirtualScan { table, columns, key, .. } => {
-                virtual_scan::build(*table, columns, key.as_deref(), runtime)
+            Plan::VirtualScan { table, columns, keys, relation_filter, .. } => {
+                virtual_scan::build(*table, columns, keys, relation_filter.as_ref(), runtime)
             }
             Plan::Filter { input, predicate } => {
                 let is_implied = matches!(&**input, Plan::Scan(scan) if scan.implies(predicate));

@@ -1,29 +1,34 @@
 //! Reads the tables of `pg_catalog` and `information_schema`, and the states of sequences.
 
+use std::collections::BTreeSet;
+
 use super::{BoxedOperator, Demand, Operator, Rows, Runtime};
 use crate::catalog::sequence_state;
 use crate::context::Reservation;
 use crate::error::{Result, SqlError};
-use crate::introspection::{VirtualTable, all_relations, matched_name};
-use crate::plan::{KeyTest, Var, VirtualKey};
+use crate::introspection::{NamePrefix, RelationProperty, VirtualTable, all_relations};
+use crate::plan::{Expr, KeyTest, Var, VirtualKey};
 use crate::schema::{Descriptor, Oid};
 use crate::value::Datum;
 
-/// The size up to which a scan that is started again keeps all of its rows, in bytes.
+/// The size up to which a scan caches its rows for the next rescan, in bytes.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 
 /// Returns the operator for a `Plan::VirtualScan`.
 pub(super) fn build<'p>(
     table: Oid,
     columns: &'p [(usize, Var)],
-    key: Option<&'p VirtualKey>,
+    keys: &'p [VirtualKey],
+    filter: Option<&'p Expr>,
     runtime: &Runtime<'p>,
 ) -> BoxedOperator<'p> {
     match VirtualTable::by_id(table).filter(|table| !table.keys().is_empty()) {
         Some(table) => Box::new(RelationScan {
             table,
             columns,
-            key,
+            keys,
+            filter,
+            properties: columns.iter().filter_map(|(at, var)| Some((table.property_at(*at)?, *var))).collect(),
             relations: Vec::new(),
             memory: runtime.memory().reserve(),
             is_started: false,
@@ -83,33 +88,42 @@ impl<'p> Operator<'p> for WholeScan<'p> {
 
 /// Reads a table whose rows are about relations, and builds the rows of one relation at a time.
 ///
-/// A join or a subquery often starts the scan many times for the same relations. It then keeps their rows.
+/// A join or a subquery often rescans the same relations many times. From the second time on, their rows are cached.
 struct RelationScan<'p> {
     table: &'static VirtualTable,
     columns: &'p [(usize, Var)],
-    key: Option<&'p VirtualKey>,
-    /// The relations of the last start, and the memory of this list.
+    keys: &'p [VirtualKey],
+    filter: Option<&'p Expr>,
+    /// The variables that `filter` may use.
+    properties: Vec<(RelationProperty, Var)>,
+    /// The relations that the latest scan visits. `memory` accounts for this list.
     relations: Vec<Oid>,
     memory: Reservation,
-    /// Whether `relations` belongs to the current start.
+    /// Whether `relations` has been determined since the last `open`.
     is_started: bool,
-    /// Whether the start before that had the same relations.
+    /// Whether the previous scan visited the same relations.
     is_repeated: bool,
-    /// The number of `relations` whose rows have been built.
+    /// The number of `relations` whose rows have been built or skipped.
     read: usize,
-    /// The values of `columns` in the last of those rows.
+    /// The most recently built rows, reduced to `columns`.
     rows: Rows,
     /// Whether no row has been removed from `rows`.
     has_all_rows: bool,
-    /// The next of `rows`.
+    /// The index in `rows` of the next row to return.
     position: usize,
 }
 
 impl<'p> RelationScan<'p> {
     async fn start(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
-        let relations = match self.key {
-            Some(key) => Some(self.find(key, runtime).await?),
-            None => self.relations.is_empty().then(|| all_relations(runtime.env())),
+        let relations = if self.keys.is_empty() {
+            self.relations.is_empty().then(|| all_relations(runtime.env()))
+        } else {
+            let (keys, mut found, mut seen) = (self.keys, Vec::new(), BTreeSet::new());
+            for key in keys {
+                let relations = self.find(key, runtime).await?;
+                found.extend(relations.into_iter().filter(|relation| seen.insert(*relation)));
+            }
+            Some(found)
         };
         let changed = relations.filter(|relations| *relations != self.relations);
         (self.is_started, self.is_repeated, self.position) = (true, changed.is_none(), 0);
@@ -130,15 +144,29 @@ impl<'p> RelationScan<'p> {
             Some(schema) => Some(runtime.eval(schema).await?),
             None => None,
         };
-        let find = |values: &[Datum]| self.table.keys()[key.position].relations(values, schema.as_ref(), env);
+        let (column, schema) = (&self.table.keys()[key.position], schema.as_ref());
         match (key.test, &value) {
-            (KeyTest::AnyOf, Datum::Array(array)) => find(&array.elements),
-            (KeyTest::Matches, Datum::Text(pattern)) => match matched_name(pattern) {
-                Some(name) => find(&[name.into()]),
-                None => Ok(all_relations(env)),
-            },
-            _ => find(std::slice::from_ref(&value)),
+            (KeyTest::AnyOf, Datum::Array(array)) => column.relations(&array.elements, schema, env),
+            (KeyTest::Like, Datum::Text(pattern)) => column.relations_with(&NamePrefix::of_like(pattern), schema, env),
+            (KeyTest::Matches, Datum::Text(pattern)) => {
+                column.relations_with(&NamePrefix::of_regex(pattern), schema, env)
+            }
+            _ => column.relations(std::slice::from_ref(&value), schema, env),
         }
+    }
+
+    /// Returns whether the rows about `relation` may satisfy the filter.
+    async fn passes_filter(&mut self, relation: Oid, runtime: &mut Runtime<'p>) -> bool {
+        if self.filter.is_none() {
+            return true;
+        }
+        for (property, var) in &self.properties {
+            runtime.set(*var, property.of(relation, runtime.env()));
+        }
+        runtime.tick().await;
+        // The relation may have no rows, or another condition may keep this one from failing. If not, the filter above
+        // the scan reports the error.
+        runtime.holds(self.filter).await.unwrap_or(true)
     }
 
     /// Builds the rows of the next relations.
@@ -147,9 +175,15 @@ impl<'p> RelationScan<'p> {
             (self.position, self.has_all_rows) = (0, false);
             self.rows.clear();
         }
-        let end = self.relations.len().min(self.read + self.table.batch_size());
-        let built = self.table.read(&self.relations[self.read..end], runtime.env(), runtime.context.txn()).await?;
-        self.read = end;
+        let mut batch = Vec::new();
+        while batch.len() < self.table.batch_size() && self.read < self.relations.len() {
+            let relation = self.relations[self.read];
+            self.read += 1;
+            if self.passes_filter(relation, runtime).await {
+                batch.push(relation);
+            }
+        }
+        let built = self.table.read(&batch, runtime.env(), runtime.context.txn()).await?;
         runtime.context.catalog.catalog().count_built_rows(built.len());
         for row in built {
             runtime.env().work.add(row.iter().map(Datum::size_bytes).sum());

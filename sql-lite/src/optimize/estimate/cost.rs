@@ -2,7 +2,7 @@
 //!
 //! The constants are rough ratios. They only have to rank plans whose costs differ by a large factor.
 
-use crate::plan::JoinKind;
+use crate::plan::{JoinKind, VirtualKey};
 
 /// A request to another node and its response.
 const ROUND_TRIP: f64 = 300.0;
@@ -35,6 +35,12 @@ pub(super) const REPEAT_CAUTION: f64 = 3.0;
 /// must not depend on the number of relations, and one that uses keys is never much slower.
 const RELATION_ROWS: f64 = 20.0;
 const ALL_RELATIONS_ROWS: f64 = 1e6;
+/// The same for the relations whose names start like a pattern, and for those that pass a filter. Either may be all of
+/// them, so a lookup by the columns of another table is preferred.
+const MATCHING_RELATIONS_ROWS: f64 = 4e3;
+const FILTERED_RELATIONS_ROWS: f64 = 2e5;
+/// The assumed number of schemas that have a relation of the same name, as with a schema for each tenant.
+const SCHEMAS_WITH_NAME: f64 = 30.0;
 /// The penalty for reading the rows about the same relations again for each row of a join.
 pub(super) const REPEATED_RELATIONS: f64 = 1e4;
 /// The rows that a `LIMIT` needs are assumed to be this many times as hard to find as the average row.
@@ -102,8 +108,17 @@ impl Estimate {
     }
 
     /// Returns the estimate for a scan of a virtual table whose rows are about relations.
-    pub(crate) fn of_relations(rows: f64, has_key: bool) -> Self {
-        Self::new(rows, 0.0, if has_key { RELATION_ROWS } else { ALL_RELATIONS_ROWS })
+    pub(crate) fn of_relations(rows: f64, keys: &[VirtualKey], has_filter: bool) -> Self {
+        let cost_of = |key: &VirtualKey| {
+            let in_one_schema = if key.test.is_pattern() { MATCHING_RELATIONS_ROWS } else { RELATION_ROWS };
+            if key.searches_all_schemas { in_one_schema * SCHEMAS_WITH_NAME } else { in_one_schema }
+        };
+        let cost = match keys {
+            [] if has_filter => FILTERED_RELATIONS_ROWS,
+            [] => ALL_RELATIONS_ROWS,
+            _ => keys.iter().map(cost_of).sum::<f64>().min(FILTERED_RELATIONS_ROWS),
+        };
+        Self::new(rows, 0.0, cost)
     }
 
     pub(crate) fn running(self) -> f64 {

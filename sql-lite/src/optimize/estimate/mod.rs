@@ -231,9 +231,11 @@ impl<'a> Estimator<'a> {
             Plan::Scan(scan) => Some(self.read_of(scan)),
             _ => None,
         });
-        // The estimate of a virtual table ignores how many relations a list or a pattern selects.
-        let is_unrelated =
-            |plan: &&Plan| matches!(plan, Plan::VirtualScan { key: Some(key), .. } if is_invariant(&key.value));
+        // Without a key that depends on the row, each run reads the same relations, which may be all of them.
+        let is_unrelated = |plan: &&Plan| match plan {
+            Plan::VirtualScan { keys, .. } => has_keys(plan) && keys.iter().all(|key| is_invariant(&key.value)),
+            _ => false,
+        };
         let virtual_risk = plans_in(plan).filter(is_unrelated).count() as f64 * REPEATED_RELATIONS;
         reads.filter(|read| read.is_full).map(|read| REPEAT_CAUTION * read.work()).sum::<f64>() + virtual_risk
     }
@@ -255,7 +257,9 @@ impl<'a> Estimator<'a> {
         let estimate = match plan {
             Plan::Scan(scan) => return self.read_of(scan).estimate(),
             Plan::Values { rows, .. } => Estimate::of_rows(rows.len() as f64),
-            Plan::VirtualScan { key, .. } if has_keys(plan) => Estimate::of_relations(UNKNOWN_ROWS, key.is_some()),
+            Plan::VirtualScan { keys, relation_filter, .. } if has_keys(plan) => {
+                Estimate::of_relations(UNKNOWN_ROWS, keys, relation_filter.is_some())
+            }
             Plan::VirtualScan { .. } => Estimate::of_rows(UNKNOWN_ROWS),
             Plan::CteScan { cte, vars } => {
                 let (rows, columns) = self.ctes.borrow().get(cte).cloned().unwrap_or((UNKNOWN_ROWS, Vec::new()));

@@ -5,7 +5,7 @@ use super::search::{Method, Shape, Tree};
 use crate::error::{Result, SqlError};
 use crate::optimize::access::Order;
 use crate::optimize::physical::{Needs, Planned, Planner};
-use crate::optimize::{has_effects, is_single_row, outputs, take};
+use crate::optimize::{has_effects, is_single_row, is_volatile, outputs, take};
 use crate::plan::{Expr, Join, JoinKind, JoinMethod, Plan};
 
 /// Returns the finished plan. `is_ordered` says whether `tree` yields its rows in `order`.
@@ -152,16 +152,14 @@ impl Builder<'_> {
         needs: Needs,
     ) -> Result<Join> {
         if let Some(mut keyed) = self.graph.only(table).and_then(|(_, input)| input.keyed.clone()) {
+            let mut conditions = self.exprs(on);
+            let keys = keyed.exact_keys(conditions.iter().filter(|condition| !is_volatile(condition)));
+            let mut scan = keyed.scan_by(keys.unwrap_or_default());
+            let left = self.planner.extract_subqueries(outer, &mut scan, &mut conditions, needs)?;
+            keyed.add_conditions(conditions.iter().filter(|condition| can_repeat(condition)).cloned());
+            let right = self.planner.plan_keyed_table(keyed, Needs::default())?;
             // A virtual table needs no round trips, so the lookups are not batched.
-            keyed.add_conditions(self.exprs(on).into_iter().filter(can_repeat));
-            let (right, condition) = (self.planner.plan_keyed_table(keyed, Needs::default())?, self.exprs(on));
-            return Ok(Join {
-                kind,
-                left: outer,
-                right,
-                condition: Expr::and(condition),
-                method: JoinMethod::NestedLoop,
-            });
+            return Ok(Join { kind, left, right, condition: Expr::and(conditions), method: JoinMethod::NestedLoop });
         }
         let missing = || SqlError::internal("a lookup join has no index");
         let (scan, own) = self.graph.only(table).and_then(|(_, input)| input.table.as_ref()).ok_or_else(missing)?;

@@ -375,6 +375,9 @@ fn is_lookup_key(planner: &Planner<'_>, condition: &Condition, members: &[Member
         {
             return Ok(true);
         }
+        if KeyedTable::of(&member.plan).is_some_and(|table| table.exact_keys([&condition.expr].into_iter()).is_some()) {
+            return Ok(true);
+        }
     }
     Ok(false)
 }

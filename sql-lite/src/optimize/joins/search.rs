@@ -10,13 +10,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::graph::{Graph, Set, can_repeat, positions};
+use super::graph::{Graph, Set, positions};
 use crate::error::{Result, SqlError};
 use crate::optimize::access::Order;
 use crate::optimize::estimate::{Estimate, Read, clamp_rows, join_rows, lateral_cost, share_of};
 use crate::optimize::is_volatile;
 use crate::optimize::physical::Planner;
-use crate::plan::{Expr, JoinKind, KeyTest};
+use crate::plan::{Expr, JoinKind};
 
 /// The work for `n` inputs grows as 3 to the power of `n`.
 const EXHAUSTIVE_INPUTS_MAX: usize = 10;
@@ -288,9 +288,9 @@ impl<'a> Search<'a> {
         let Some(table) = &self.graph.inputs[position].keyed else {
             return Ok(self.lookup(position, left, on)?.map(|read| outer.lookup_join(&read, rows)));
         };
-        let key = table.key(self.exprs(on).into_iter().filter(|condition| can_repeat(condition)));
-        let key = key.filter(|key| key.test != KeyTest::Matches);
-        Ok(key.map(|_| outer.for_each_row(Estimate::of_relations(1.0, true).total, rows)))
+        let conditions: Vec<&Expr> = self.exprs(on).into_iter().filter(|condition| !is_volatile(condition)).collect();
+        let keys = table.lookup_keys(&conditions);
+        Ok(keys.map(|keys| outer.for_each_row(Estimate::of_relations(1.0, &keys, false).total, rows)))
     }
 
     /// Returns what one lookup in the input at `position` reads for a row of `left`, if it is a table with an index.

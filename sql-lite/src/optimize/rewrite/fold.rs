@@ -16,7 +16,8 @@ pub(crate) fn fold_constants(plan: &mut Plan, env: &Environment) -> Result<()> {
 /// `is_repeated` says whether `plan` may be started several times. `slots` counts the marks.
 fn fold_plan(plan: &mut Plan, is_repeated: bool, slots: &mut usize, env: &Environment) -> Result<()> {
     env.check_canceled()?;
-    let has_many_rows = is_repeated || !plan.inputs().into_iter().all(is_single_row);
+    let tests_relations = matches!(plan, Plan::VirtualScan { relation_filter: Some(_), .. });
+    let has_many_rows = is_repeated || tests_relations || !plan.inputs().into_iter().all(is_single_row);
     if has_many_rows && !matches!(plan, Plan::Values { .. } | Plan::Scan(_) | Plan::Limit { .. }) {
         for expr in plan.exprs_mut() {
             if fold_operands(expr, slots) {
