@@ -281,6 +281,13 @@ pub struct Export {
     pub at: Option<Timestamp>,
 }
 
+/// How long a split lasts, or `None` if it never expires. Without the alias, clap would treat the option as absent.
+type SplitLifetime = Option<Duration>;
+
+fn parse_split_lifetime(text: &str) -> Result<SplitLifetime, humantime::DurationError> {
+    (text != "never").then(|| humantime::parse_duration(text)).transpose()
+}
+
 /// The arguments of `flotilla range`.
 #[derive(Debug, Clone, Args)]
 pub struct Range {
@@ -313,7 +320,8 @@ pub enum RangeCommand {
     /// Split a range at a key, or with --count divide a span into ranges, usually before a bulk load.
     ///
     /// Ranges also split by themselves when they grow large or busy, and merge when they are small and cold. The
-    /// ranges of a manual split stay apart until `flotilla range unsplit`, or for the time given with --for.
+    /// ranges of a manual split stay apart until `flotilla range unsplit` or `flotilla range merge`, or for the time
+    /// given with --for.
     Split {
         /// The split key, which becomes the start key of the right-hand range.
         #[arg(required_unless_present = "count", conflicts_with_all = ["count", "from", "to", "prefix", "alphabet"])]
@@ -329,9 +337,9 @@ pub enum RangeCommand {
         /// Then spread the new ranges over the cluster, and wait until that is done.
         #[arg(long)]
         scatter: bool,
-        /// Time after which the ranges may be merged again (for example 1h, 7days). Default: never.
-        #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
-        lifetime: Option<Duration>,
+        /// Time after which the ranges may be merged again (for example 1h, 7days), or never.
+        #[arg(long = "for", value_name = "TIME", default_value = "never", value_parser = parse_split_lifetime)]
+        lifetime: SplitLifetime,
     },
     /// End the manual split at a key, or all in a span, so that the ranges are merged once they are small and cold.
     ///
@@ -343,10 +351,13 @@ pub enum RangeCommand {
         #[command(flatten)]
         span: SpanArgs,
     },
-    /// Merge a range with its right neighbour now, whatever their size, and wait until that is done.
+    /// Merge a range with its right neighbour now, whatever their size and even across a manual split.
     ///
     /// The neighbour's replicas first move to the stores of the range. The placement driver splits the result again if
-    /// it is too large or too busy. The default of --timeout is 10 minutes.
+    /// it is too large or too busy. All replicas of both ranges must be live.
+    ///
+    /// The default of --timeout is 10 minutes. A merge that has timed out may still happen: check with `range ls`
+    /// before you repeat it, or it may merge the next neighbour.
     Merge {
         /// The id of the left range, which the merged range keeps.
         range: u64,

@@ -124,7 +124,7 @@ fn range_object(range: &v1::Range) -> Value {
     object["leader"] = range.leaseholder.into();
     object["applied"] = range.stats.as_ref().map(|stats| stats.applied_index).into();
     object["term"] = range.stats.as_ref().map(|stats| stats.term).into();
-    object["bytes"] = range.stats.as_ref().map(|stats| stats.bytes).into();
+    object["bytes"] = range.stats.as_ref().and_then(|stats| stats.bytes).into();
     object
 }
 

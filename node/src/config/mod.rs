@@ -130,7 +130,7 @@ pub struct StartArgs {
     #[command(flatten)]
     pub requests: RequestArgs,
     /// Number of threads that run Raft, evaluate writes and apply entries, each for a part of the store's ranges.
-    /// Default: a quarter of the CPUs, at least 1 and at most 16.
+    /// From 1 to 32. Default: a quarter of the CPUs, but no more than 16.
     #[arg(long, env = "FLOTILLA_RAFTSTORE_THREADS", value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(ShardId::COUNT_MAX)), help_heading = "Process")]
     pub raftstore_threads: Option<u8>,

@@ -275,7 +275,7 @@ fn replica_to_wire(status: &flotilla_range::raftstore::RangeStatus) -> wire::Rep
         leads: status.leads,
         applied_index: status.applied.0,
         term: status.term.0,
-        bytes: status.size_bytes.unwrap_or(0),
+        bytes: status.size_bytes,
     }
 }
 

@@ -145,6 +145,6 @@ pub struct ReplicaView {
     pub applied: LogIndex,
     /// Current Raft term.
     pub term: Term,
-    /// Approximate size of the replica's data, in bytes.
-    pub bytes: u64,
+    /// Approximate size of the replica's data, in bytes, or `None` if it has not been measured yet.
+    pub bytes: Option<u64>,
 }

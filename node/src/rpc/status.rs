@@ -131,7 +131,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::Ambiguous { .. } => Reason::Ambiguous,
         KvError::Unavailable { .. } => Reason::RangeUnavailable,
         KvError::DeadlineExceeded { .. } => Reason::DeadlineExceeded,
-        KvError::Overloaded { .. } => Reason::Overloaded,
+        KvError::Overloaded { .. } | KvError::NotReady { .. } => Reason::Overloaded,
         KvError::Invalid { .. } => Reason::Invalid,
         // The router runs a batch that spans ranges as a transaction, so this error should never reach a client.
         KvError::CrossesRanges { .. } => Reason::Internal,
@@ -162,7 +162,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
 const fn retry_after(error: &KvError) -> Option<Duration> {
     match error {
         KvError::Overloaded { retry_after, .. } => Some(*retry_after),
-        KvError::Unavailable { .. } | KvError::Clock(_) => Some(UNAVAILABLE_RETRY),
+        KvError::Unavailable { .. } | KvError::NotReady { .. } | KvError::Clock(_) => Some(UNAVAILABLE_RETRY),
         _ => None,
     }
 }

@@ -383,7 +383,7 @@ async fn replicas(components: &Components, store: StoreId, deadline: Duration) -
                 leads: status.leads,
                 applied: status.applied,
                 term: status.term,
-                bytes: status.size_bytes.unwrap_or(0),
+                bytes: status.size_bytes,
             })
             .collect());
     }

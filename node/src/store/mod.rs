@@ -153,13 +153,14 @@ impl Store {
         let reads =
             ReadPool::start(config.read_pool, Arc::clone(&wiring.engine), Arc::clone(&wiring.mailbox), workers)?;
 
-        let flusher = wiring.flusher(flush_requests);
+        let flusher = wiring.flusher(flush_requests, Arc::clone(&reclaim));
         store.flusher = Some(threads::spawn("flusher", &on_failure, move || flusher.run())?);
         let background = Background {
             engine: Arc::clone(&wiring.engine),
             mailbox: Arc::clone(&wiring.mailbox),
             marks: Arc::clone(&wiring.marks),
             io,
+            ingests: Arc::default(),
             outgoing,
             reclaim,
             hashes,

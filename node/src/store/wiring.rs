@@ -35,6 +35,7 @@ use super::workers::flush_marks::FlushMarks;
 use super::workers::flusher::{FlushRequests, Flusher};
 use super::workers::hash_results::HashResults;
 use super::workers::io::IoQueue;
+use super::workers::reclaim::Reclaim;
 use super::workers::throttle::Rates;
 use crate::ports::Ports;
 
@@ -170,7 +171,7 @@ impl Wiring {
         })
     }
 
-    pub(crate) fn flusher(&self, requests: Receiver<()>) -> Flusher {
+    pub(crate) fn flusher(&self, requests: Receiver<()>, reclaim: Arc<Reclaim>) -> Flusher {
         Flusher {
             engine: Arc::clone(&self.engine),
             log: Arc::clone(&self.log),
@@ -181,6 +182,7 @@ impl Wiring {
             boot: self.boot,
             on_failure: self.config.on_failure.clone(),
             metrics: metrics::FlushMetrics::new(),
+            reclaim,
             requests,
         }
     }

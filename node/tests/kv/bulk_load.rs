@@ -28,7 +28,7 @@ async fn sequential_load_sees_no_errors_and_ends_in_ranges_within_the_limit() {
     let split = async {
         loop {
             let ranges = client.ranges(&keys::user_span(), 0).await.unwrap();
-            let sizes: Vec<_> = ranges.iter().filter_map(|range| Some(range.stats.as_ref()?.bytes)).collect();
+            let sizes: Vec<_> = ranges.iter().filter_map(|range| range.stats.as_ref()?.bytes).collect();
             let is_complete = (TOTAL_BYTES..TOTAL_BYTES + MIB).contains(&sizes.iter().sum::<u64>());
             if is_complete && sizes.iter().all(|bytes| *bytes <= MIB) {
                 return sizes;

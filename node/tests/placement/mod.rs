@@ -106,8 +106,8 @@ async fn data_splits_and_leaders_spread_before_and_after_a_driver_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_merge_on_request_and_when_their_splits_end() {
     let cluster = settled_cluster(3, &[("range.merge_delay", "0s")]).await;
-    for key in ["c", "f", "i"] {
-        cluster.rows(&format!("range split {key}")).await;
+    for (key, option) in [("c", ""), ("f", ""), ("i", " --for never")] {
+        cluster.rows(&format!("range split {key}{option}")).await;
         cluster.rows(&format!("kv put {key} value")).await;
     }
     // Returns the user ranges but the first, once there are `count` of them.
@@ -116,10 +116,16 @@ async fn ranges_merge_on_request_and_when_their_splits_end() {
         eventually("the number of ranges", list).await.split_off(1)
     };
     let ranges = split_off(3).await;
-    assert_eq!(ranges[0]["split_expires"], "never");
+    assert!(ranges.iter().all(|range| range["split_expires"] == "never"), "{ranges:?}");
     let merged = cluster.rows(&format!("range merge {}", ranges[0]["range"])).await.remove(0);
     assert_eq!((&merged["range"], &merged["end"]), (&ranges[0]["range"], &ranges[1]["end"]));
-    split_off(2).await;
+    // The leader may not have measured the range yet, but must not claim that it is empty.
+    assert_ne!(split_off(2).await[0]["bytes"], 0);
+    let events = async |count: usize| {
+        let list = async || Some(cluster.rows("events --kind range.merged").await).filter(|rows| rows.len() == count);
+        eventually("the events of the merges", list).await
+    };
+    assert_eq!(events(1).await[0]["range"], ranges[0]["range"]);
     for (range, reason) in [(&ranges[1]["range"], Reason::RangeNotFound), (&ranges[2]["range"], Reason::Invalid)] {
         let failure = cluster.run(&format!("range merge {range}")).await.unwrap_err();
         assert!(matches!(&failure, Failure::Cluster(error) if error.reason() == Some(reason)), "{failure}");
@@ -127,7 +133,7 @@ async fn ranges_merge_on_request_and_when_their_splits_end() {
 
     assert_eq!(cluster.rows("range unsplit i").await, [json!({ "splits": 1 })]);
     assert_eq!(split_off(1).await[0]["start"], ranges[0]["start"]);
-    eventually("the event of a merge", async || cluster.rows("events --kind range.merged").await.pop()).await;
+    events(2).await;
     assert_eq!(cluster.rows("kv scan --limit 0").await.len(), 3);
     cluster.shut_down().await;
 }

@@ -67,7 +67,7 @@ pub(super) fn descriptor(range: &v1::RangeDescriptor, redactor: &Redactor) -> Va
 fn range(range: &v1::Range, redactor: &Redactor) -> Value {
     json!({
         "descriptor": range.descriptor.as_ref().map(|range| descriptor(range, redactor)),
-        "leader": range.leaseholder, "bytes": range.stats.as_ref().map(|stats| stats.bytes),
+        "leader": range.leaseholder, "bytes": range.stats.as_ref().and_then(|stats| stats.bytes),
     })
 }
 

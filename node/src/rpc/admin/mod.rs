@@ -18,6 +18,7 @@ use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, admin_server::Admin};
+use flotilla_system::events::Event;
 use flotilla_system::policies;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ConfTarget, Key, KeySpan, NodeId, RangeDescriptor, RangeId, SplitExpiry, StoreId};
@@ -196,6 +197,10 @@ impl Admin for AdminService {
             self.check_not_leaving(&right, &left.conf_target())?;
         }
         let merged = router.merge(boundary, deadline).await.map_err(|error| kv_status(&error))?;
+        if let Some(system) = self.admission.context.system() {
+            let event = Event::new("range.merged", format!("merge at {boundary} (manual)")).with_range(merged.range);
+            system.events.for_user(admitted.principal.authenticated_user()).record(event);
+        }
         Ok(Response::new(v1::MergeResponse { descriptor: Some((&merged).into()) }))
     }
 

@@ -252,7 +252,7 @@ impl RaftStoreLoop {
         let service_time = self.service_time.of_iteration(requests, &effects);
         self.execute(effects, state)?;
         if !service_time.is_zero() {
-            std::thread::sleep(service_time.saturating_sub(started.elapsed()));
+            self.service_time.occupy(service_time.saturating_sub(started.elapsed()));
         }
         if self.raftstore.verdicts_are_durable() {
             for synced in state.syncing_verdicts.drain(..) {
@@ -365,10 +365,10 @@ impl RaftStoreLoop {
                 Effect::Measure(job) => self.background.measure(job, self.engine.snapshot()),
                 Effect::Reclaim { span } => self.background.reclaim.add_destroyed(span),
                 Effect::Compact(span) => self.background.reclaim.add_deleted(span),
-                Effect::PublishGc { span, threshold, garbage } => {
-                    self.engine.gc().publish(&span, threshold);
-                    self.background.reclaim.add_garbage(span, threshold, garbage);
+                Effect::CollectGarbage { span, threshold, bytes } => {
+                    self.background.reclaim.add_garbage(span, threshold, bytes);
                 }
+                Effect::PublishGc { span, threshold } => self.engine.gc().publish(&span, threshold),
                 Effect::WithdrawGc { span } => {
                     self.engine.gc().withdraw(&span);
                     self.background.reclaim.forget_garbage(&span);

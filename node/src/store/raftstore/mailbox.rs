@@ -18,7 +18,7 @@ pub(crate) struct Mailbox {
 impl Mailbox {
     /// Creates a mailbox for each shard of `registry`. Their queues hold `bytes_max` together.
     pub(crate) fn with_registry(store: StoreId, registry: Arc<Registry>, bytes_max: usize) -> Self {
-        let shards = registry.shards().map(|_| ShardMailbox::new(store, bytes_max / registry.count())).collect();
+        let shards = ShardMailbox::create_all(store, registry.count(), bytes_max);
         Self { registry, shards }
     }
 

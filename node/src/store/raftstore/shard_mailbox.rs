@@ -21,6 +21,7 @@ use flotilla_types::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
+use super::queue_limit::QueueLimit;
 use super::responses::Responder;
 
 /// Maximum number of queued requests.
@@ -110,13 +111,6 @@ impl Batch {
             || !self.events.is_empty()
     }
 
-    /// Resets the wake-up flag and the byte counts, so that the batch can be swapped back in once it is drained.
-    fn reset_counters(&mut self) {
-        self.notified = false;
-        self.message_bytes = 0;
-        self.request_bytes = 0;
-    }
-
     /// Moves the internal events into `events`, and leaves requests, messages and queries in place.
     pub(crate) fn take_internal(&mut self, events: &mut Vec<Event>) {
         events.extend(self.persisted.take().map(Event::Persisted));
@@ -141,9 +135,8 @@ impl Batch {
 /// The raftstore's input queue, with many producers and one consumer.
 pub(crate) struct ShardMailbox {
     store: StoreId,
-    /// Size limits of the two queues. An empty queue accepts an item of any size, which could otherwise never pass.
-    request_bytes_max: usize,
-    message_bytes_max: usize,
+    request_limit: QueueLimit,
+    message_limit: QueueLimit,
     state: Mutex<State>,
     filled: Condvar,
 }
@@ -163,11 +156,19 @@ struct State {
 pub(crate) struct Closed;
 
 impl ShardMailbox {
-    /// Creates a mailbox whose queues hold `bytes_max` together. Messages get the larger part, because they carry the
-    /// writes of all other nodes.
-    pub(crate) fn new(store: StoreId, bytes_max: usize) -> Self {
-        let (request_bytes_max, message_bytes_max) = (bytes_max / 5 * 2, bytes_max / 5 * 3);
-        Self { store, request_bytes_max, message_bytes_max, state: Mutex::default(), filled: Condvar::new() }
+    /// Creates the mailboxes of `shards` shards, whose queues hold `bytes_max` together. Messages get the larger part,
+    /// because they carry the writes of all other nodes.
+    pub(crate) fn create_all(store: StoreId, shards: usize, bytes_max: usize) -> Box<[Self]> {
+        let requests = QueueLimit::new(bytes_max / 5 * 2, shards);
+        let messages = QueueLimit::new(bytes_max / 5 * 3, shards);
+        let create = |_| Self {
+            store,
+            request_limit: requests.clone(),
+            message_limit: messages.clone(),
+            state: Mutex::default(),
+            filled: Condvar::new(),
+        };
+        (0..shards).map(create).collect()
     }
 
     fn put(&self, change: impl FnOnce(&mut Batch)) {
@@ -254,12 +255,10 @@ impl ShardMailbox {
         }
         for message in messages {
             let (batch, bytes) = (&mut state.batch, message_size(&message));
-            let fits = batch.messages.is_empty() || batch.message_bytes + bytes <= self.message_bytes_max;
-            if batch.messages.len() >= MESSAGES_MAX || !fits {
+            if batch.messages.len() >= MESSAGES_MAX || !self.message_limit.try_add(&mut batch.message_bytes, bytes) {
                 dropped += 1;
                 continue;
             }
-            batch.message_bytes += bytes;
             batch.messages.push((from, message));
         }
         self.wake(state);
@@ -274,11 +273,9 @@ impl ShardMailbox {
             return Err(self.stopped());
         }
         let batch = &mut state.batch;
-        let fits = batch.requests.is_empty() || batch.request_bytes + bytes <= self.request_bytes_max;
-        if batch.requests.len() >= REQUESTS_MAX || !fits {
+        if batch.requests.len() >= REQUESTS_MAX || !self.request_limit.try_add(&mut batch.request_bytes, bytes) {
             return Err(RangeError::Overloaded { queue: "the store's request queue".into(), retry_after: RETRY_AFTER });
         }
-        batch.request_bytes += bytes;
         batch.requests.push(queued);
         self.wake(state);
         Ok(())
@@ -324,7 +321,10 @@ impl ShardMailbox {
                 return false;
             }
             std::mem::swap(waiting, batch);
-            batch.reset_counters();
+            // The caller passes the batch in again once it is drained.
+            batch.notified = false;
+            self.request_limit.clear(&mut batch.request_bytes);
+            self.message_limit.clear(&mut batch.message_bytes);
             true
         })
     }
@@ -387,7 +387,13 @@ fn message_size(message: &PeerMessage) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_range::message::Envelope;
+
     use super::*;
+
+    fn only_mailbox() -> ShardMailbox {
+        ShardMailbox::create_all(StoreId(1), 1, 160 << 20).into_vec().remove(0)
+    }
 
     fn soon() -> Instant {
         Instant::now() + Duration::from_millis(20)
@@ -395,7 +401,7 @@ mod tests {
 
     #[test]
     fn internal_events_coalesce() {
-        let mailbox = ShardMailbox::new(StoreId(1), 160 << 20);
+        let mailbox = only_mailbox();
         mailbox.persisted(AppendSeq(4));
         mailbox.persisted(AppendSeq(3));
         mailbox.support(vec![(StoreId(2), 7)], true);
@@ -414,7 +420,7 @@ mod tests {
 
     #[test]
     fn messages_over_the_limit_are_dropped_and_counted() {
-        let mailbox = ShardMailbox::new(StoreId(1), 160 << 20);
+        let mailbox = only_mailbox();
         let many = vec![PeerMessage::RaftHeartbeats(Vec::new()); MESSAGES_MAX + 3];
         assert_eq!(mailbox.messages(StoreId(2), many), 3);
         let mut batch = Batch::default();
@@ -428,8 +434,22 @@ mod tests {
     }
 
     #[test]
+    fn one_shard_may_use_most_of_the_bytes_but_not_the_reserves_of_the_others() {
+        // Messages get 768 KiB: a reserve of 12 KiB for each shard, and a pool of 576 KiB.
+        let shards = ShardMailbox::create_all(StoreId(1), 16, 1280 << 10);
+        let (range, from, to) = (RangeId(1), ReplicaId(1), ReplicaId(2));
+        let envelope = Envelope { range, from, to, lead_epoch: 0, message: vec![0_u8; 960].into() };
+        let message = PeerMessage::Raft(envelope);
+        assert_eq!(message_size(&message), 1 << 10);
+        let accepted = |shard: usize| 1000 - shards[shard].messages(StoreId(2), vec![message.clone(); 1000]);
+        assert_eq!([accepted(0), accepted(1)], [588, 12]);
+        shards[0].take(soon(), true, &mut Batch::default()).unwrap();
+        assert_eq!([accepted(1), accepted(0)], [576, 12], "taking returns the borrowed bytes");
+    }
+
+    #[test]
     fn closed_mailbox_drains_before_reporting_closed() {
-        let mailbox = ShardMailbox::new(StoreId(1), 160 << 20);
+        let mailbox = only_mailbox();
         mailbox.notify();
         mailbox.close();
         let mut batch = Batch::default();
@@ -441,7 +461,7 @@ mod tests {
 
     #[test]
     fn waiting_thread_is_woken() {
-        let mailbox = ShardMailbox::new(StoreId(1), 160 << 20);
+        let mailbox = only_mailbox();
         std::thread::scope(|scope| {
             scope.spawn(|| mailbox.notify());
             let started = Instant::now();

@@ -13,7 +13,7 @@ use crate::store::metrics::RaftStoreMetrics;
 
 /// The latest figures of every shard.
 pub(crate) struct Totals {
-    /// One bit for each shard that has iterated in the current round.
+    /// One bit for each shard that has iterated since `rounds` last rose.
     iterated: AtomicU64,
     all_shards: u64,
     rounds: AtomicU64,

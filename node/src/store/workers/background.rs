@@ -16,7 +16,9 @@ use tokio::sync::Notify;
 
 use super::flush_marks::FlushMarks;
 use super::hasher::{HashJob, HashQueue};
+use super::ingest_gate::IngestGate;
 use super::io::IoQueue;
+use super::is_backlogged;
 use super::measurer::QueuedJob;
 use super::read_pool::ReadPool;
 use super::reclaim::Reclaim;
@@ -31,6 +33,7 @@ pub(crate) struct Background {
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) marks: Arc<FlushMarks>,
     pub(crate) io: IoQueue,
+    pub(crate) ingests: Arc<IngestGate>,
     pub(crate) outgoing: Arc<SendManager>,
     pub(crate) reclaim: Arc<Reclaim>,
     pub(crate) hashes: HashQueue,
@@ -51,13 +54,16 @@ impl Background {
     /// [`FlushMarks::ingest_begins`].
     pub(crate) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
         let (engine, mailbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.mailbox), Arc::clone(&self.marks));
-        let on_failure = self.on_failure.clone();
-        let job = move || match install(engine.as_ref(), id, &files, &cleared) {
-            Ok(()) => {
-                marks.ingest_ended(mark);
-                mailbox.push_event(Event::Ingested(id));
+        let (gate, on_failure) = (Arc::clone(&self.ingests), self.on_failure.clone());
+        let job = move || {
+            let engine = engine.as_ref();
+            match gate.run(|| is_backlogged(engine), || install(engine, id, &files, &cleared)) {
+                Ok(()) => {
+                    marks.ingest_ended(mark);
+                    mailbox.push_event(Event::Ingested(id));
+                }
+                Err(error) => on_failure.report(error),
             }
-            Err(error) => on_failure.report(error),
         };
         if self.io.ingest(job).is_err() {
             // The I/O threads have exited. This is fatal, because the range's Raft group cannot proceed without the
@@ -76,7 +82,9 @@ impl Background {
         }
     }
 
-    pub(crate) fn measure(&self, job: Box<MeasureJob>, snapshot: Box<dyn Reader + Send>) {
+    pub(crate) fn measure(&self, mut job: Box<MeasureJob>, snapshot: Box<dyn Reader + Send>) {
+        let garbage = self.reclaim.garbage_in(&job.span);
+        job.add_garbage(garbage);
         let (range, number) = (job.range, job.number);
         if self.measurements.try_send((job, snapshot)).is_err() {
             self.mailbox.push_event(Event::Measured { range, number, result: Err(MeasureError::Abandoned) });

@@ -18,6 +18,7 @@ use flotilla_storage::flush_mark;
 use flotilla_storage::log::LogStore;
 
 use super::flush_marks::FlushMarks;
+use super::reclaim::Reclaim;
 use crate::store::disk::LowSpace;
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::log::WriteTimer;
@@ -85,6 +86,7 @@ pub(crate) struct Flusher {
     pub(crate) boot: u32,
     pub(crate) on_failure: OnFailure,
     pub(crate) metrics: FlushMetrics,
+    pub(crate) reclaim: Arc<Reclaim>,
     pub(crate) requests: Receiver<()>,
 }
 
@@ -224,6 +226,8 @@ impl Flusher {
             progress.requested = self.marks.started();
         }
         let done = self.marks.checkpoint();
+        // The flush that makes the end of a GC scan durable must include the compaction that the scan has requested.
+        self.reclaim.save(self.engine.as_ref())?;
         // A flush that runs during an ingest covers none of the changes that follow the ingest, so it is repeated when
         // the ingest has ended. A destroyed replica could otherwise not be replaced until the next flush, minutes
         // later.
@@ -321,7 +325,7 @@ mod tests {
     use flotilla_storage::log::memory::MemoryLog;
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::rocks::{RocksEngine, RocksOptions};
-    use flotilla_types::StoreId;
+    use flotilla_types::{KeySpan, StoreId, Timestamp};
 
     use super::*;
 
@@ -336,6 +340,7 @@ mod tests {
             boot: 1,
             on_failure: OnFailure::default(),
             metrics: FlushMetrics::new(),
+            reclaim: Arc::default(),
             requests: requests().1,
         }
     }
@@ -372,6 +377,16 @@ mod tests {
             |seconds, headroom| progress.take_early_purge(100, headroom, began + Duration::from_secs(seconds));
         assert_eq!([50, 60, 70, 120].map(|seconds| is_due(seconds, None)), [false, true, false, true]);
         assert_eq!([is_due(121, Some(100)), is_due(500, Some(99))], [true, false]);
+    }
+
+    #[test]
+    fn flush_includes_the_pending_compactions() {
+        let engine = MemoryEngine::new();
+        let flusher = flusher(Arc::new(engine.clone()));
+        flusher.reclaim.add_garbage(KeySpan::ALL, Timestamp::from_wall(1), 7);
+        flusher.poll(&mut Progress::new(Instant::now()), true, Duration::ZERO).unwrap();
+        engine.crash();
+        assert_eq!(Reclaim::load(&engine).garbage_in(&KeySpan::ALL), 7);
     }
 
     #[test]

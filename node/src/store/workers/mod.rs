@@ -6,6 +6,7 @@ pub(super) mod flush_marks;
 pub(super) mod flusher;
 pub(super) mod hash_results;
 pub(super) mod hasher;
+pub(super) mod ingest_gate;
 pub(super) mod io;
 pub(super) mod measurer;
 pub(super) mod read_pool;

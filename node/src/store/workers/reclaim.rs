@@ -1,4 +1,5 @@
-//! Reclaims the disk space of destroyed replicas and MVCC garbage with manual compactions, one at a time.
+//! Reclaims the disk space of destroyed replicas, MVCC garbage and released locks with manual compactions, one at a
+//! time.
 //!
 //! An SST holds many small ranges, and rewriting it for one range removes the garbage of all of them. Adjacent ranges
 //! are therefore compacted together. Compactions for garbage, and for deleted entries that slow down scans, keep within
@@ -16,6 +17,7 @@ use flotilla_range::gc::{COMPACT_GARBAGE_MIN, is_dense};
 use flotilla_range::rate::StoreLoad;
 use flotilla_storage::engine::{Engine, EngineError, WriteBatch};
 use flotilla_storage::keys::{self, PhysicalSpan};
+use flotilla_storage::locks;
 use flotilla_types::{Key, KeySpan, RecordError, RecordReader, RecordWriter, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -36,15 +38,26 @@ const NEIGHBOURS: usize = 16;
 const LOW_SPACE_DESTROYED_BYTES_MIN: u64 = 64 << 10;
 /// Approximate amount of garbage that one compaction covers, in bytes.
 const JOB_BYTES: u64 = 64 << 20;
+/// The locks are compacted once their size on disk has grown by this many bytes, if the live ones are smaller than
+/// `LIVE_LOCK_BYTES_MAX`. The limit is higher on a busy store, whose automatic compactions usually remove them.
+const LOCK_GROWTH_MIN: u64 = 16 << 20;
+const BUSY_LOCK_GROWTH_MIN: u64 = 256 << 20;
+const LIVE_LOCK_BYTES_MAX: usize = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before checking again when no pending span justifies a compaction.
+/// Delay before checking again when nothing justifies a compaction, and when a span only waits for its threshold. The
+/// next scan of a range may raise that threshold again soon after a flush.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const THRESHOLD_RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Shortest time between two flushes for the record. Each creates an L0 file.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The spans with reclaimable space. No method waits for the disk.
+/// The spans with reclaimable space. Only `load` and `save` wait for the disk.
 #[derive(Default)]
-pub(crate) struct Reclaim(Mutex<Pending>);
+pub(crate) struct Reclaim {
+    pending: Mutex<Pending>,
+    /// Held while the record is written, so that an older record never replaces a newer one.
+    saving: Mutex<()>,
+}
 
 #[derive(Debug, Default)]
 struct Pending {
@@ -160,11 +173,27 @@ impl Reclaim {
         let pending =
             stored.and_then(|bytes| bytes.map(|it| Pending::decode(&it)).transpose().map_err(|e| e.to_string()));
         let pending = pending.inspect_err(|error| tracing::warn!(%error, "cannot read the pending compactions"));
-        Self(Mutex::new(pending.ok().flatten().unwrap_or_default()))
+        Self { pending: Mutex::new(pending.ok().flatten().unwrap_or_default()), saving: Mutex::default() }
+    }
+
+    /// Writes the pending spans to the engine if they have changed. The next flush makes them durable.
+    ///
+    /// # Errors
+    /// The engine cannot be written.
+    pub(crate) fn save(&self, engine: &dyn Engine) -> Result<(), EngineError> {
+        let (_saving, mut batch) = (self.saving.lock(), WriteBatch::default());
+        {
+            let mut pending = self.pending();
+            if !std::mem::take(&mut pending.has_changed) {
+                return Ok(());
+            }
+            batch.put(keys::store_local(RECORD), pending.encode());
+        }
+        engine.write(&batch)
     }
 
     fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.0.lock()
+        self.pending.lock()
     }
 
     fn update(&self, change: impl FnOnce(&mut Pending)) {
@@ -197,6 +226,16 @@ impl Reclaim {
         }
     }
 
+    /// Returns the bytes that may wait for a compaction in `span`, or `u64::MAX` if their amount is unknown.
+    pub(crate) fn garbage_in(&self, span: &KeySpan) -> u64 {
+        let pending = self.pending();
+        if pending.destroyed.iter().any(|destroyed| destroyed.overlaps(span)) {
+            return u64::MAX;
+        }
+        let overlapping = pending.garbage.0.range(..&span.end).rev().take_while(|(_, it)| it.end > span.start);
+        overlapping.fold(0, |sum: u64, (_, it)| sum.saturating_add(it.bytes))
+    }
+
     /// Forgets the garbage of a replica that was destroyed or quarantined.
     pub(crate) fn forget_garbage(&self, span: &KeySpan) {
         let mut pending = self.pending();
@@ -215,12 +254,26 @@ pub(crate) struct Reclaimer {
     /// No compaction for garbage or deleted entries starts before this time.
     paused_until: Instant,
     flushed_at: Instant,
+    /// The lowest size of all locks on disk since their last compaction, or since the start. Only growth counts, so
+    /// that a compaction that frees nothing, or that stops the store, is not repeated.
+    lock_bytes_min: u64,
+    check_locks_at: Instant,
 }
 
 impl Reclaimer {
     pub(crate) fn new(spans: &Arc<Reclaim>, engine: &Arc<dyn Engine>, rates: &Arc<Rates>, low: &Arc<LowSpace>) -> Self {
         let (spans, engine, rates, now) = (Arc::clone(spans), Arc::clone(engine), Arc::clone(rates), Instant::now());
-        Self { spans, engine, rates, low_space: Arc::clone(low), paused_until: now, flushed_at: now }
+        let (low_space, lock_bytes_min) = (Arc::clone(low), u64::MAX);
+        Self {
+            spans,
+            engine,
+            rates,
+            low_space,
+            paused_until: now,
+            flushed_at: now,
+            lock_bytes_min,
+            check_locks_at: now,
+        }
     }
 
     /// Runs until `stop` disconnects.
@@ -228,13 +281,8 @@ impl Reclaimer {
     /// # Errors
     /// The engine cannot be written.
     pub(crate) fn run(mut self, stop: &Receiver<()>) -> Result<(), EngineError> {
-        let (mut pause, mut saved_at) = (POLL_INTERVAL, Instant::now());
+        let mut pause = POLL_INTERVAL;
         while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            // The record may be large, and thousands of small spans can be handled in a second.
-            if saved_at.elapsed() >= POLL_INTERVAL {
-                self.save()?;
-                saved_at = Instant::now();
-            }
             let has_worked = !is_backlogged(self.engine.as_ref()) && self.run_job()?;
             let remaining = self.paused_until.saturating_duration_since(Instant::now());
             pause = match has_worked {
@@ -243,19 +291,7 @@ impl Reclaimer {
                 false => remaining.min(POLL_INTERVAL),
             };
         }
-        self.save()
-    }
-
-    fn save(&self) -> Result<(), EngineError> {
-        let mut batch = WriteBatch::default();
-        {
-            let mut pending = self.spans.pending();
-            if !std::mem::take(&mut pending.has_changed) {
-                return Ok(());
-            }
-            batch.put(keys::store_local(RECORD), pending.encode());
-        }
-        self.engine.write(&batch)
+        self.spans.save(self.engine.as_ref())
     }
 
     /// Handles the most urgent span, and returns whether there was one.
@@ -282,6 +318,9 @@ impl Reclaimer {
         } else if let Some(span) = deleted {
             self.compact_and_pause(&span, |engine, span| engine.reclaim(span));
             self.spans.pending().deleted.pop_front();
+        } else if self.has_released_locks() {
+            self.compact_and_pause(&keys::all_locks(), |engine, span| engine.reclaim(span));
+            self.lock_bytes_min = self.size(&keys::all_locks());
         } else if has_garbage {
             self.collect_garbage()?;
         } else {
@@ -290,17 +329,34 @@ impl Reclaimer {
         Ok(true)
     }
 
+    /// Returns whether released locks justify a compaction. Intents contain their values, so a large transaction leaves
+    /// its whole size behind, whether it commits or aborts.
+    fn has_released_locks(&mut self) -> bool {
+        if Instant::now() < self.check_locks_at {
+            return false;
+        }
+        self.check_locks_at = Instant::now() + RECHECK_INTERVAL;
+        let bytes = self.size(&keys::all_locks());
+        self.lock_bytes_min = self.lock_bytes_min.min(bytes);
+        let is_busy = self.rates.load().has_many_requests && !self.low_space.is_low();
+        let least = if is_busy { BUSY_LOCK_GROWTH_MIN } else { LOCK_GROWTH_MIN };
+        // A read error is left to the range that owns the lock.
+        let walk = || locks::walk(&*self.engine, &KeySpan::ALL, false, LIVE_LOCK_BYTES_MAX, |_, _| true);
+        bytes - self.lock_bytes_min >= least && matches!(walk(), Ok(None))
+    }
+
     /// Compacts the adjacent ranges with the most garbage, if that is worthwhile.
     fn collect_garbage(&mut self) -> Result<(), EngineError> {
         let before = self.spans.pending().garbage.clone();
         // A threshold takes effect only when the older engine snapshots are closed.
         let ready = before.ready(|start, threshold| self.engine.gc().active_for(start) >= Some(threshold));
+        let recheck = if ready.len() < before.0.len() { THRESHOLD_RECHECK_INTERVAL } else { RECHECK_INTERVAL };
         let spans: Vec<_> = ready.iter().map(|(span, _)| keys::version_span(span)).collect();
         let sized = ready.into_iter().zip(self.engine.approximate_bytes(&spans));
         // Filter before merging, so that a large neighbour with little garbage does not dilute a range's garbage ratio.
         let dense = sized.filter(|((_, bytes), size)| is_dense(*bytes, *size, self.low_space.is_low()));
         let Some((span, _)) = best_run(dense.map(|(garbage, _)| garbage)) else {
-            self.paused_until = Instant::now() + RECHECK_INTERVAL;
+            self.paused_until = Instant::now() + recheck;
             return Ok(());
         };
         let (done, span) = (before.within(&span), keys::version_span(&span));
@@ -322,9 +378,9 @@ impl Reclaimer {
         if is_retry {
             self.spans.update(&remove);
         }
-        // The flusher does not know that the record has changed.
+        // The flusher saves the record, but does not flush for it.
         if is_retry || self.flushed_at.elapsed() >= FLUSH_INTERVAL {
-            self.save()?;
+            self.spans.save(self.engine.as_ref())?;
             self.engine.flush()?;
             self.flushed_at = Instant::now();
         }
@@ -359,6 +415,8 @@ fn paced_duration(bytes: u64, took: Duration, max_rate: u64, load: StoreLoad) ->
 mod tests {
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_storage::mvcc;
+    use flotilla_storage::rocks::{RocksEngine, RocksOptions};
+    use flotilla_types::{Isolation, LockRecord, Priority, RequestId, Seq, Strength, TxnId, TxnMeta};
 
     use super::*;
 
@@ -466,7 +524,7 @@ mod tests {
         reclaimer.engine.gc().publish(&KeySpan::ALL, THRESHOLD);
         reclaimer.spans.add_destroyed(span(7, 9));
         reclaimer.spans.add_garbage(span(1, 2), THRESHOLD, COMPACT_GARBAGE_MIN);
-        reclaimer.save().unwrap();
+        reclaimer.spans.save(reclaimer.engine.as_ref()).unwrap();
         let saved = reclaimer.spans.pending().encode();
         reclaimer.spans = Arc::new(Reclaim::load(reclaimer.engine.as_ref()));
         assert_eq!(reclaimer.spans.pending().encode(), saved);
@@ -476,6 +534,50 @@ mod tests {
             reclaimer.engine.get_flushed(&keys::store_local(RECORD)).unwrap().unwrap(),
             Pending::default().encode()
         );
+    }
+
+    #[test]
+    fn garbage_of_a_span_includes_that_of_its_former_ranges() {
+        let spans = Reclaim::default();
+        spans.add_garbage(span(1, 3), THRESHOLD, 1);
+        spans.add_garbage(span(3, 4), THRESHOLD, 10);
+        spans.add_garbage(span(4, 5), THRESHOLD, 100);
+        spans.add_destroyed(span(7, 9));
+        assert_eq!([span(2, 4), span(5, 7), span(5, 8)].map(|span| spans.garbage_in(&span)), [11, 0, u64::MAX]);
+    }
+
+    #[test]
+    fn intents_of_a_large_transaction_leave_the_disk_when_it_has_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap();
+        let engine: Arc<dyn Engine> = Arc::new(engine);
+        let mut reclaimer = Reclaimer::new(&Arc::default(), &engine, &Rates::idle(), &Arc::default());
+        let mut compacts_after = |batch: &WriteBatch| {
+            engine.write(batch).unwrap();
+            engine.flush().unwrap();
+            reclaimer.check_locks_at = Instant::now();
+            reclaimer.run_job().unwrap()
+        };
+        let txn = TxnMeta {
+            id: TxnId([1; 16]),
+            anchor: Key::new(vec![1]),
+            anchored_at: THRESHOLD,
+            min_ts: THRESHOLD,
+            isolation: Isolation::Serializable,
+            priority: Priority::Normal,
+            commit_id: RequestId([1; 16]),
+        };
+        let lock = LockRecord::intent(txn.clone(), THRESHOLD, Seq(1), Some(vec![7u8; 1 << 20].into()));
+        let (mut intents, mut releases) = (WriteBatch::default(), WriteBatch::default());
+        for n in 0..24 {
+            let key = keys::lock(&Key::new(vec![1, n]), Strength::Exclusive, txn.id);
+            intents.put(key.clone(), lock.encode());
+            releases.delete(key);
+        }
+        assert!(!compacts_after(&WriteBatch::default()));
+        assert!(!compacts_after(&intents), "the transaction is still running");
+        assert!(compacts_after(&releases));
+        assert!(reclaimer.size(&keys::all_locks()) < 1 << 20);
     }
 
     #[test]
