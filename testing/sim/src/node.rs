@@ -605,7 +605,7 @@ impl Host {
                 let at = env.time + Duration::from_millis(env.random.random_range(1..60));
                 env.schedule_at(at, Work::Ingest(id));
             }
-            Effect::PublishGc { span, threshold, .. } => {
+            Effect::PublishGc { span, threshold } => {
                 engine.gc().publish(&span, threshold);
                 env.outputs.push(HostOutput::Count("GC thresholds published", 1));
                 let at = env.time + Duration::from_millis(env.random.random_range(0..3000));

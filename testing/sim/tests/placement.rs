@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_kv::KvError;
+use flotilla_kv::{KvError, ScanRequest};
 use flotilla_placement::ClusterSnapshot;
 use flotilla_placement::whatif::{Loss, Outcome, predict};
 use flotilla_sim::{Cluster, MessageCounts};
@@ -71,10 +71,10 @@ fn replicas_leave_a_full_store_once_others_have_room() {
     assert_eq!(cluster.failures(), [""; 0]);
 }
 
-/// `MERGE_RANGES=1000` runs this at full size.
+/// `make e2e-merges` does this with 1,000 ranges on real processes.
 #[test]
 fn emptied_ranges_are_merged_while_they_sleep() {
-    let wanted: u64 = std::env::var("MERGE_RANGES").map_or(24, |count| count.parse().unwrap());
+    let wanted: u64 = 24;
     // This seed's stores collect garbage after eight seconds. A range holds up to four of these values.
     let settings = [("range.max_size", "4KiB"), ("range.merge_delay", "5s")];
     let mut cluster = Cluster::with_driver(3, 6, Duration::from_millis(5), &settings);
@@ -112,6 +112,30 @@ fn emptied_ranges_are_merged_while_they_sleep() {
         assert_eq!(cluster.get(store, &key(0), 10 * SECOND).unwrap().result, Ok(Some(value.clone())));
         assert_eq!(cluster.get(store, &key(store * wanted / 2), 10 * SECOND).unwrap().result, Ok(None));
     }
+    assert_eq!(cluster.failures(), [""; 0]);
+}
+
+#[test]
+fn new_driver_deletes_the_marker_of_an_earlier_merge_after_ten_minutes() {
+    let (mut cluster, boundary) = (Cluster::with_driver(1, 3, Duration::from_millis(5), &[]), keys::user(b"m"));
+    let markers = |cluster: &mut Cluster| {
+        let counted = cluster.call(1, 10 * SECOND, |router, deadline| async move {
+            let span = keys::meta_lookup(&keys::USER).unwrap();
+            let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
+            // One row is the record of the merged range.
+            Ok(router.scan(request, deadline).await?.rows.len() - 1)
+        });
+        counted.unwrap().result.unwrap()
+    };
+    settle(&mut cluster);
+    assert!(cluster.split(&boundary) && cluster.merge(&boundary));
+    cluster.run_for(10 * SECOND);
+    let driver = cluster.leader(&keys::SYSTEM).unwrap();
+    assert!(cluster.transfer(&keys::SYSTEM, driver % 3 + 1));
+    cluster.run_for(540 * SECOND);
+    assert_eq!(markers(&mut cluster), 1);
+    cluster.run_for(120 * SECOND);
+    assert_eq!(markers(&mut cluster), 0);
     assert_eq!(cluster.failures(), [""; 0]);
 }
 

@@ -617,6 +617,7 @@ impl Run {
         self.world.heal();
         self.fail_orphaned_operations();
         recovery::leaders_elected(self);
+        recovery::ranges_cover_all(self);
         self.read_everything();
         coordination::watchers_catch_up(self);
         sql::workload_ends(self);

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{SendError, WatchConfig};
-use flotilla_range::event::{CallerId, Event};
+use flotilla_range::event::{CallerId, Event, ShardId};
 use flotilla_range::liveness::LivenessEvent;
 use flotilla_range::message::SnapshotId;
 use flotilla_range::raftstore::boot::bootstrap;
@@ -30,8 +30,8 @@ use flotilla_storage::log::{LogBatch, LogStore};
 use flotilla_storage::mvcc;
 use flotilla_system::settings::initial_records;
 use flotilla_types::{
-    Command, EndKind, EndTxn, Key, KeySpan, Locality, Origin, PeerStatus, PushTxn, RangeDescriptor, RangeError,
-    RangeId, RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, TxnOp, nanoseconds,
+    Command, EndKind, EndTxn, Key, Locality, Origin, PeerStatus, PushTxn, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, TxnOp, nanoseconds,
 };
 use futures::channel::oneshot;
 use parking_lot::Mutex;
@@ -321,15 +321,15 @@ impl World {
         if let Some(Err(message)) = self.with(store, |host, env| host.work(env, work)) {
             self.fail(format!("{store}: {message}"));
         }
-        if matches!(work, Work::Iteration(_)) {
-            self.check_invariants(store);
+        if let Work::Iteration(shard) = work {
+            self.check_invariants(store, shard);
         }
     }
 
     /// Checks a store's invariants after a raftstore iteration.
-    fn check_invariants(&mut self, store: StoreId) {
+    fn check_invariants(&mut self, store: StoreId, shard: ShardId) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
-        if let Err(message) = self.invariants.check(store, node) {
+        if let Err(message) = self.invariants.check(store, shard, node) {
             self.fail(message);
         }
     }
@@ -623,8 +623,8 @@ impl World {
                 || !(self.network.cut.contains(&(gateway, *store)) || self.network.cut.contains(&(*store, gateway)))
         };
         let nodes = self.hosts.iter().filter(|(store, _)| reachable(store)).filter_map(|(_, host)| host.node.as_ref());
-        let known = nodes.flat_map(|node| node.raftstore.status()).map(|status| status.descriptor);
-        known.filter(|range| range.span.start == KeySpan::ALL.start).max_by_key(|range| range.generation)
+        let known = nodes.filter_map(|node| node.raftstore.status_of(RangeId::META1)).map(|status| status.descriptor);
+        known.max_by_key(|range| range.generation)
     }
 
     pub(crate) fn node(&self, store: StoreId) -> Option<&Node> {

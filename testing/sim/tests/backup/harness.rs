@@ -27,6 +27,7 @@ pub(crate) const CONFIG: BackupConfig = BackupConfig {
     file_bytes: 400,
     batch_bytes: 200,
     checkpoint_interval: Duration::from_millis(20),
+    split_lifetime: Duration::from_secs(10),
     workers: 64,
     metadata_bytes: 4 << 20,
 };

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_kv::KvError;
+use flotilla_sim::Cluster;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Control, Job, JobId, JobState, RunnerConfig};
 use futures::future::LocalBoxFuture;
 
 use super::harness::{
-    BackupCluster, Content, DATA, GATEWAY, HOUR, OTHER_GATEWAY, RUNNER, SECOND, assert_contains, bytes, copy_to, key,
+    BackupCluster, CONFIG, Content, DATA, GATEWAY, HOUR, OTHER_GATEWAY, RUNNER, SECOND, assert_contains, bytes,
+    copy_to, key,
 };
 use super::storage::{Fault, Files, Operation, is_data};
 
@@ -66,6 +68,15 @@ fn next_owner_continues_a_restore_and_a_verification() {
     assert_eq!(finish_elsewhere(&mut sim, job), sim.verify(None).progress.status);
 }
 
+fn is_in_stage(job: &Job, stage: &str) -> bool {
+    job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.to_string().contains(stage))
+}
+
+fn range_starts_at(sim: &mut BackupCluster, name: &str) -> bool {
+    let (router, deadline, key) = (sim.router(), sim.deadline(), key(name));
+    sim.ok(router.owner(&key, deadline)).span.start == key
+}
+
 /// The owner of a job on store 5. It runs only when the test polls it, like a process that is being suspended. It never
 /// checks its lease, so it continues after it has lost the job, until the cluster rejects one of its requests.
 struct SuspendedOwner {
@@ -110,6 +121,18 @@ impl SuspendedOwner {
 
     fn job(&mut self, sim: &mut BackupCluster) -> Job {
         self.between_steps(sim, sim.node(GATEWAY).jobs.get(self.job, sim.deadline())).unwrap()
+    }
+
+    /// Starts a restore under `prefix`, and polls it until it has stored `stage`.
+    fn restoring(sim: &mut BackupCluster, prefix: &str, stage: &str) -> Self {
+        let mut owner = Self::after(sim, 0, |sim| sim.start_restore(copy_to(prefix), None));
+        for _ in 0..STEPS_MAX {
+            if is_in_stage(&owner.job(sim), stage) {
+                return owner;
+            }
+            owner.step(sim);
+        }
+        panic!("the restore does not reach the stage {stage}");
     }
 
     /// Takes the job from this owner, applies `control`, and lets another node finish the job. Returns its record at
@@ -206,18 +229,45 @@ fn restore_can_be_cancelled_until_it_publishes() {
 }
 
 #[test]
-fn restore_splits_again_if_its_destination_was_merged_before_it_went_offline() {
-    let (mut cluster, content) = BackupCluster::with_backup(20);
-    let sim = &mut cluster;
-    let mut owner = SuspendedOwner::after(sim, 0, |sim| sim.start_restore(copy_to("new/"), None));
-    while !owner.job(sim).checkpoint.unwrap_or_default().to_string().contains("TakingOffline") {
-        owner.step(sim);
+fn restore_can_be_paused_until_its_splits_have_expired() {
+    let (source, content) = BackupCluster::with_backup(20);
+    let cluster = Cluster::with_driver(1, OTHER_GATEWAY, Duration::ZERO, &[("range.merge_delay", "0s")]);
+    let sim = &mut BackupCluster::on(cluster, 2, source.storage.clone());
+    let mut pause_in = |prefix: &str, stage: &str| {
+        let mut owner = SuspendedOwner::restoring(sim, prefix, stage);
+        owner.between_steps(sim, sim.node(OTHER_GATEWAY).jobs.release_leases(sim.deadline())).unwrap();
+        sim.control(owner.job, Control::Pause).unwrap();
+        owner.job
+    };
+    let jobs = [pause_in("offline/", "Loading"), pause_in("online/", "TakingOffline")];
+    sim.set_adopting(true);
+    sim.advance(CONFIG.split_lifetime);
+    sim.wait_until(|sim| !range_starts_at(sim, "online/"));
+    assert!(range_starts_at(sim, "offline/") && range_starts_at(sim, "offline0"), "an offline range was merged");
+    for (job, prefix) in jobs.into_iter().zip(["offline/", "online/"]) {
+        sim.control(job, Control::Resume).unwrap();
+        sim.succeed(job);
+        assert_eq!(sim.content(prefix), content);
     }
-    sim.merge_at("new/").unwrap();
-    let job = owner.job;
-    sim.within(20 * SECOND, owner.runner);
-    sim.succeed(job);
-    assert_eq!(sim.content("new/"), content);
+}
+
+#[test]
+fn former_owner_that_splits_a_merged_destination_again_leaves_it_online() {
+    let (mut cluster, _) = BackupCluster::with_backup(5);
+    let sim = &mut cluster;
+    for steps in (0..STEPS_MAX).step_by(STRIDE) {
+        let prefix = sim.new_prefix();
+        let mut owner = SuspendedOwner::restoring(sim, &prefix, "TakingOffline");
+        sim.wait_until(|sim| !range_starts_at(sim, &prefix) || sim.merge_at(&prefix).is_ok());
+        (0..steps).for_each(|_| owner.step(sim));
+        let Some((job, false)) = owner.interrupt(sim, Control::Cancel) else { return };
+        owner.resume(sim);
+        assert_eq!(sim.content_at(&prefix, None).ok(), Some(Content::new()), "after {steps} steps");
+        if is_in_stage(&job, "Loading") {
+            return;
+        }
+    }
+    panic!("the job does not split its destination again");
 }
 
 #[test]

@@ -93,6 +93,30 @@ fn manual_splits_last_until_they_expire_or_are_ended() {
     });
 }
 
+#[test]
+fn an_expiration_is_an_expression_and_follows_the_calendar() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY)");
+        // Twelve months of 30 days would end in another week.
+        let times = ["'12 months'", "INTERVAL '1 year'", "now() + INTERVAL '1 year'", "(now() + '1 year')::date"];
+        for (key, time) in times.iter().enumerate() {
+            sql.run(&a, &format!("ALTER TABLE t SPLIT AT VALUES ({key}) WITH EXPIRATION {time}"));
+        }
+        let shown = sql.try_run(&a, "SHOW RANGES FROM TABLE t").unwrap().rows();
+        assert_eq!(shown.len(), times.len() + 1);
+        for row in &shown[1..] {
+            let check = format!("SELECT '{}'::timestamptz > now() + INTERVAL '1 year -2 days'", row[5]);
+            assert_eq!(sql.run(&a, &check), ["t"], "{row:?}");
+        }
+        for (time, code) in [("now()", "22023"), ("NULL", "22023"), ("1", "42804")] {
+            assert_eq!(sql.error(&a, &format!("ALTER TABLE t SPLIT AT VALUES (9) WITH EXPIRATION {time}")), code);
+        }
+        assert_eq!(sql.try_run(&a, "ALTER INDEX t_pkey UNSPLIT ALL").unwrap().tag(), Some("ALTER INDEX"));
+    });
+}
+
 /// A second checkpoint takes too many rows for this suite, so testing/e2e/sql/fault_builds.py checks the percentage.
 #[test]
 fn an_index_build_reports_its_rows() {

@@ -8,55 +8,11 @@ use flotilla_sql_lite::CatalogTotals;
 
 use super::harness::{Connection, SqlCluster, with_stack};
 
-const SCHEMA: &str = "
-    CREATE TABLE parent (id serial PRIMARY KEY, code text UNIQUE);
-    CREATE TABLE subject (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, n serial, parent int REFERENCES parent,
-                          v int DEFAULT 1 CHECK (v > 0));
-    CREATE INDEX ON subject (v, (v + 1));
-    CREATE TABLE child (subject int REFERENCES subject);
-    CREATE VIEW seen AS SELECT v FROM subject;
-    COMMENT ON TABLE subject IS 'table'; COMMENT ON COLUMN subject.v IS 'column'";
-
-/// Queries about one table, in the forms that psql, Django, SQLAlchemy and JDBC use.
-const QUERIES: &[&str] = &[
-    "SELECT attname FROM pg_attribute WHERE attrelid = 'subject'::regclass",
-    "SELECT attname FROM pg_attribute WHERE attrelid = (SELECT oid FROM pg_class WHERE relname = 'subject')",
-    "SELECT attname FROM pg_attribute WHERE attrelid IN (SELECT oid FROM pg_class WHERE relname = 'subject')",
-    "SELECT c.relname FROM pg_class c LEFT JOIN pg_namespace n ON n.oid = c.relnamespace
-     WHERE c.relname OPERATOR(pg_catalog.~) '^(subject)$' COLLATE pg_catalog.default AND pg_table_is_visible(c.oid)",
-    "SELECT c.relkind, tc.reloptions, am.amname FROM pg_class c LEFT JOIN pg_class tc ON c.reltoastrelid = tc.oid
-     LEFT JOIN pg_am am ON c.relam = am.oid WHERE c.oid = 'subject'::regclass",
-    "SELECT a.attname, (SELECT pg_get_expr(d.adbin, d.adrelid, true) FROM pg_attrdef d
-                        WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum AND a.atthasdef)
-     FROM pg_attribute a WHERE a.attrelid = 'subject'::regclass AND a.attnum > 0",
-    "SELECT c2.relname, pg_get_constraintdef(con.oid, true) FROM pg_class c, pg_class c2, pg_index i
-     LEFT JOIN pg_constraint con ON conrelid = i.indrelid AND conindid = i.indexrelid AND contype IN ('p', 'u', 'x')
-     WHERE c.oid = 'subject'::regclass AND c.oid = i.indrelid AND i.indexrelid = c2.oid",
-    "SELECT conname FROM pg_constraint
-     WHERE confrelid IN (SELECT pg_partition_ancestors('subject') UNION ALL VALUES ('subject'::regclass))",
-    "SELECT a.attname, t.typname, ad.adbin, d.description FROM pg_attribute a
-     LEFT JOIN pg_attrdef ad ON a.attrelid = ad.adrelid AND a.attnum = ad.adnum
-     LEFT JOIN pg_description d ON d.objoid = a.attrelid AND d.objsubid = a.attnum
-     JOIN pg_type t ON a.atttypid = t.oid JOIN pg_class c ON a.attrelid = c.oid
-     JOIN pg_namespace n ON c.relnamespace = n.oid WHERE c.relname IN ('subject', 'child') AND n.nspname = 'public'",
-    "SELECT s.relname, a.attname FROM pg_class s JOIN pg_depend d ON d.objid = s.oid
-     JOIN pg_attribute a ON d.refobjid = a.attrelid AND d.refobjsubid = a.attnum
-     JOIN pg_class tbl ON tbl.oid = d.refobjid AND tbl.relname = 'subject' WHERE s.relkind = 'S'",
-    "SELECT c2.relname, attr.attname
-     FROM (SELECT * FROM pg_index i, unnest(i.indkey, i.indoption) WITH ORDINALITY koi(key, option, arridx)) idx
-     LEFT JOIN pg_class c ON idx.indrelid = c.oid LEFT JOIN pg_class c2 ON idx.indexrelid = c2.oid
-     LEFT JOIN pg_attribute attr ON attr.attrelid = c.oid AND attr.attnum = idx.key WHERE c.relname = 'subject'",
-    "SELECT c.conname, (SELECT fkc.relname || '.' || fka.attname FROM pg_attribute fka
-                        JOIN pg_class fkc ON fka.attrelid = fkc.oid
-                        WHERE fka.attrelid = c.confrelid AND fka.attnum = c.confkey[1])
-     FROM pg_constraint c JOIN pg_class cl ON c.conrelid = cl.oid WHERE cl.relname = 'subject'",
-    "SELECT column_name FROM information_schema.columns WHERE table_schema = 'public' AND table_name = 'subject'",
-    "SELECT k.column_name, u.table_name FROM information_schema.table_constraints t
-     JOIN information_schema.key_column_usage k USING (constraint_schema, constraint_name)
-     JOIN information_schema.constraint_column_usage u USING (constraint_schema, constraint_name)
-     WHERE t.table_name = 'subject'",
-    "SELECT indexdef FROM pg_indexes WHERE tablename = 'subject'",
-];
+/// Returns the statements that create the table `subject` and its neighbours, and the catalog queries about it.
+fn schema_and_queries() -> (&'static str, Vec<&'static str>) {
+    let (schema, queries) = include_str!("../../../e2e/sql/one_table.sql").split_once("\n\n").unwrap();
+    (schema, queries.split("\n\n").collect())
+}
 
 /// Each virtual table with its keys. A name is followed by a column that has its schema.
 const KEYS: &[(&str, &[&str])] = &[
@@ -78,7 +34,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("information_schema.sequences", &["sequence_name sequence_schema"]),
     ("information_schema.table_constraints", &["table_name constraint_schema", "constraint_name table_schema"]),
     ("information_schema.key_column_usage", &["table_name table_schema", "constraint_name"]),
-    ("information_schema.referential_constraints", &["constraint_name constraint_schema"]),
+    ("information_schema.referential_constraints", &["constraint_name constraint_schema", "unique_constraint_name"]),
     ("information_schema.constraint_column_usage", &["table_name table_schema", "constraint_name constraint_schema"]),
 ];
 
@@ -109,11 +65,12 @@ fn a_catalog_query_about_one_table_builds_no_rows_of_the_others() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let session = sql.connect(1);
-        sql.run(&session, SCHEMA);
-        let few: Vec<_> = QUERIES.iter().map(|query| run_counted(&mut sql, &session, query)).collect();
+        let (schema, queries) = schema_and_queries();
+        sql.run(&session, schema);
+        let few: Vec<_> = queries.iter().map(|query| run_counted(&mut sql, &session, query)).collect();
         let others = create_others(&mut sql, &session);
         let mut failures = Vec::new();
-        for (query, few) in QUERIES.iter().zip(few) {
+        for (query, few) in queries.iter().zip(few) {
             let many = run_counted(&mut sql, &session, query);
             if many != few || few.0.is_empty() {
                 let plan = sql.run(&session, &format!("EXPLAIN {query}")).join("\n");
@@ -123,7 +80,51 @@ fn a_catalog_query_about_one_table_builds_no_rows_of_the_others() {
         assert!(failures.is_empty(), "{}", failures.join("\n\n"));
         let all = "SELECT count(*) FROM information_schema.columns WHERE table_name ~ '^t[0-9]+$'";
         let (rows, built) = run_counted(&mut sql, &session, all);
-        assert!(rows == [(3 * others).to_string()] && built > 3 * others as u64, "{rows:?} of {built}");
+        assert!(rows == [(3 * others).to_string()] && built == 3 * others as u64, "{rows:?} of {built}");
+    });
+}
+
+#[test]
+fn a_catalog_query_about_one_schema_builds_no_rows_of_the_others() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, "CREATE SCHEMA a; CREATE TABLE a.t (x int); CREATE SCHEMA b; CREATE TABLE b.t (y int)");
+        for test in ["=", "LIKE"] {
+            let query = format!(
+                "SELECT attname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+                 JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname {test} 'b' AND relname {test} 't'"
+            );
+            assert_eq!(run_counted(&mut sql, &session, &query), (vec!["y".to_owned()], 2), "{query}");
+        }
+    });
+}
+
+#[test]
+fn patterns_and_relation_filters_find_the_rows_that_a_full_scan_finds() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, schema_and_queries().0);
+        sql.run(&session, r#"CREATE SCHEMA s; CREATE TABLE s.subject (id int UNIQUE); CREATE TABLE s."7" (v int)"#);
+        for (table, condition) in [
+            ("pg_class", "relname LIKE 'subject_%'"),
+            ("pg_class", "relname LIKE 'pg_at%' AND relnamespace = 11"),
+            ("pg_class", "relname ~ '^subjects?$'"),
+            ("pg_class", "relname = 'child' OR oid = 'child'::regclass OR relname IN ('seen', 'subject')"),
+            // The cast fails for the other names.
+            ("pg_tables", "schemaname = 's' AND NOT hasindexes AND tablename::text::int = 7"),
+            ("pg_indexes", "indexname LIKE 'subject%'"),
+            ("pg_constraint", "conname LIKE 'subject%'"),
+            ("pg_constraint", "conrelid = 'subject'::regclass OR confrelid = 'subject'::regclass"),
+            ("information_schema.constraint_column_usage", "table_name LIKE 'sub%'"),
+            ("information_schema.table_constraints", "constraint_schema || '.' || table_name = 's.subject'"),
+        ] {
+            // No condition moves below a limit.
+            let [found, all] = [table.to_owned(), format!("(SELECT * FROM {table} LIMIT 100000)")]
+                .map(|from| run_counted(&mut sql, &session, &format!("SELECT * FROM {from} x WHERE {condition}")).0);
+            assert!(found == all && !all.is_empty(), "{condition}: {found:?} instead of {all:?}");
+        }
     });
 }
 
@@ -132,7 +133,7 @@ fn each_key_finds_the_rows_that_a_full_scan_finds() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let session = sql.connect(1);
-        sql.run(&session, SCHEMA);
+        sql.run(&session, schema_and_queries().0);
         sql.run(
             &session,
             "CREATE SCHEMA s; COMMENT ON SCHEMA s IS 'schema'; CREATE SEQUENCE s.free;
@@ -167,7 +168,7 @@ fn a_schema_change_reads_few_descriptors_and_replans_no_unrelated_statement() {
         let mut sql = SqlCluster::new(1);
         let (migration, open) = (sql.connect(1), sql.connect(2));
         let sessions = [1, 2, 3].map(|node| sql.connect(node));
-        sql.run(&migration, SCHEMA);
+        sql.run(&migration, schema_and_queries().0);
         create_others(&mut sql, &migration);
         let run_unrelated = |sql: &mut SqlCluster| {
             for session in &sessions {

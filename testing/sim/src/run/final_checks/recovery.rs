@@ -86,6 +86,22 @@ pub(super) fn eventually(
     }
 }
 
+/// Checks that every key belongs to a range. The other checks visit the ranges that exist, and would miss a lost one.
+pub(crate) fn ranges_cover_all(run: &mut Run) {
+    eventually(run, LEADERS_WITHIN, Duration::from_millis(100), |run| {
+        let mut spans: Vec<KeySpan> = ranges(&run.world).into_values().map(|range| range.span).collect();
+        spans.sort_by(|a, b| a.start.cmp(&b.start));
+        let mut covered = Key::MIN;
+        for span in spans {
+            if span.start > covered {
+                return Err(format!("no range owns the keys from {covered} to {}", span.start));
+            }
+            covered = covered.max(span.end);
+        }
+        if covered == Key::MAX { Ok(()) } else { Err(format!("no range owns the keys from {covered} on")) }
+    });
+}
+
 /// Checks that every range gets a leader within `LEADERS_WITHIN`.
 pub(crate) fn leaders_elected(run: &mut Run) {
     let all_have_leaders = |world: &World| {
@@ -120,8 +136,7 @@ pub(crate) fn merges_end(run: &mut Run) {
                     Some(_) => {}
                 }
             }
-            // A learner that was removed before its first snapshot has no key to look up, and keeps its empty log.
-            let mut heads = host.disk.log.heads().into_iter().filter(|(_, head)| head.last.index > LogIndex(0));
+            let mut heads = host.disk.log.heads().into_iter();
             if let Some((range, head)) = heads.find(|(range, _)| !ranges.contains_key(range)) {
                 return Err(format!("{store} still has the Raft log of the merged {range}: {head:?}"));
             }
