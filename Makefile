@@ -25,7 +25,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-recover sim-scale-out
+.PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -54,6 +54,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-lifecycle      Load 3 GiB into three nodes, grow to five, delete nine tenths and shrink to three, while nodes are
                      killed. Needs 27 GiB of disk space.  ARGS="--size 256MiB"
+  e2e-merges         Empty 1,000 ranges and drop ten split tables, and wait until fewer than ten ranges remain.
+                     ARGS="--nodes 5"
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
                      paused. Takes two to three minutes.  ARGS="--help"
   e2e-abuse          Attack the memory, the shared resources and the privileges of three TLS nodes, beside a
@@ -179,6 +181,9 @@ e2e-placement: build
 
 e2e-lifecycle: build
 	@testing/e2e/run placement/lifecycle $(ARGS)
+
+e2e-merges: build
+	@testing/e2e/run placement/merges $(ARGS)
 
 e2e-recover: build
 	@testing/e2e/run recover $(ARGS)
