@@ -458,19 +458,21 @@ fn send_admin_performs_one_step_and_leaves_retries_to_the_caller() {
 
 #[test]
 fn admin_operations_whose_responses_are_lost_never_claim_to_have_had_no_effect() {
-    let world = World::new(30);
-    let router = world.router();
-    world.run(router.split(&key("m"), RangeId(50), world.deadline(10))).unwrap();
-    // The lookups still succeed, from the cache.
-    world.state().faults = Faults { lost_after: 1000, ..Faults::default() };
-    let target = ConfTarget { voters: [1, 4, 5].map(StoreId).into_iter().collect(), learners: Default::default() };
-    let results = [
-        world.run(router.merge(&key("m"), world.deadline(1))).map(drop),
-        world.run(router.change_replicas(&key("a"), target, world.deadline(1))).map(drop),
-        world.run(router.split(&key("t"), RangeId(51), world.deadline(1))).map(drop),
-    ];
-    for result in results {
-        assert!(matches!(result, Err(KvError::Ambiguous { .. })), "{result:?}");
+    for operation in ["merge", "change", "split"] {
+        // A router whose breakers an earlier operation has opened would send nothing, and rightly say so.
+        let world = World::new(30);
+        let router = world.router();
+        world.run(router.split(&key("m"), RangeId(50), world.deadline(10))).unwrap();
+        // The lookups still succeed, from the cache.
+        world.state().faults = Faults { lost_after: 1000, ..Faults::default() };
+        let voters = [1, 4, 5].map(StoreId).into_iter().collect();
+        let (target, deadline) = (ConfTarget { voters, learners: Default::default() }, world.deadline(1));
+        let result = match operation {
+            "merge" => world.run(router.merge(&key("m"), deadline)).map(drop),
+            "change" => world.run(router.change_replicas(&key("a"), target, deadline)).map(drop),
+            _ => world.run(router.split(&key("t"), RangeId(51), deadline)).map(drop),
+        };
+        assert!(matches!(result, Err(KvError::Ambiguous { .. })), "{operation}: {result:?}");
         assert!(!result.unwrap_err().to_string().contains("no effect"));
     }
 }
