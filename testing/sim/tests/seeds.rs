@@ -10,8 +10,14 @@ const MINUTE: Options =
 #[test]
 fn sample_seeds_pass_and_cover_main_faults() {
     let (mut counts, mut operations) = (BTreeMap::<&str, u64>::new(), 0);
-    for seed in 10_000..10_020 {
-        let report = run(seed, MINUTE);
+    // On one thread, these seeds would still be running long after all other tests.
+    let reports: Vec<_> = std::thread::scope(|scope| {
+        let run_five = |first: u64| (first..first + 5).map(|seed| run(seed, MINUTE)).collect::<Vec<_>>();
+        let threads = [10_000, 10_005, 10_010, 10_015].map(|first| scope.spawn(move || run_five(first)));
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    for report in reports {
+        let seed = report.seed;
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
         assert!(report.operations >= 500, "seed {seed}: only {} operations completed", report.operations);
         assert!(report.transactions.1 >= 200, "seed {seed}: only {:?} transactions committed", report.transactions);
