@@ -78,7 +78,7 @@ pub struct State {
     pub contacted: Vec<StoreId>,
     /// The store nearest to the gateway.
     pub near: Option<StoreId>,
-    /// The descriptor of the first range that the gateway returns unless it is told to ask its peers.
+    /// The descriptor of the first range that the gateway returns without querying its peers.
     pub known_root: Option<RangeDescriptor>,
     /// The closed timestamp. Any replica serves reads at or below it.
     pub closed: Timestamp,
