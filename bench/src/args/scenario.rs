@@ -154,14 +154,15 @@ pub(crate) struct ScaleOut {
     pub(crate) raftstore_threads: Vec<u32>,
     /// Time for which one unit of work occupies a raftstore thread: a request that a node sends or receives, or a key
     /// that it writes. Raise it if the nodes together saturate this machine.
-    #[arg(long, default_value = "400us", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "1ms", value_parser = humantime::parse_duration)]
     #[serde(serialize_with = "serialize_duration")]
     pub(crate) service_time: Duration,
     /// Number of keys that the kv workload loads for each node.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub(crate) keys_per_node: u64,
-    /// Number of concurrent clients of the kv workload for each raftstore thread of the cluster.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    /// Number of concurrent clients of the kv workload for each raftstore thread of the cluster. Lower it together
+    /// with a much longer --service-time, or requests time out in the queue of the busiest node.
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) kv_clients: u32,
     /// Number of TPC-C clients, and of warehouses, for each raftstore thread of the cluster.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=100))]

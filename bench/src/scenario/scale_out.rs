@@ -49,6 +49,9 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// Above this utilization of the machine's CPUs, they limit the throughput too.
 const MACHINE_UTILIZATION_MAX: f64 = 0.85;
+/// The router repeats a request after this time. A store limits its queue by the number of requests, which keeps the
+/// wait far below this at real speed, but not with a service time.
+const ATTEMPT_TIMEOUT_US: u64 = 1_500_000;
 
 /// The number of nodes, and of raftstore threads on each.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -128,7 +131,11 @@ async fn measure(args: &Args, dir: &Path, workload: Workload, size: Size) -> Res
             load_rows(&client, Arc::new(NumberedRows(Arc::clone(&values))), keys).await?;
             let run = limit_capacity(args, &mut servers).await?;
             let load = Load { clients: args.kv_clients * capacity, rate: None };
-            shared_client(SingleKeys::uniform(keys, &values, 0.5), &run, load).await?
+            let run = shared_client(SingleKeys::uniform(keys, &values, 0.5), &run, load).await?;
+            if run.kinds.iter().any(|kind| kind.p99_us > ATTEMPT_TIMEOUT_US) {
+                note!("warning: requests timed out in the queues, and their retries took capacity; lower --kv-clients");
+            }
+            run
         }
         Workload::Tpcc => {
             // With one warehouse for each client, the clients wait for the nodes and not for each other's locks.
