@@ -21,13 +21,13 @@ use stateright::Model;
 
 use self::actions::Action;
 use self::cluster::Cluster;
-pub use self::configurations::{CONFIGURATIONS, Configuration};
+use self::configurations::{CONFIGURATIONS, Configuration};
 use self::properties::Property;
-use self::rules::Rules;
-pub use self::rules::{RULES, Removal};
+use self::rules::{RULES, Rules};
+use crate::check::Check;
 
 /// The name of the state that each configuration must reach, so that no property holds merely for lack of behaviour.
-pub const GOAL: &str = "spends the whole budget, completes its merges and settles";
+const GOAL: &str = "spends the whole budget, completes its merges and settles";
 
 /// One configuration of the protocol, with all rules or with all but one.
 #[derive(Debug)]
@@ -38,16 +38,17 @@ pub struct Merges {
     only: Option<Property>,
 }
 
-impl Merges {
-    /// Returns the model of the complete protocol.
-    pub const fn new(configuration: &'static Configuration) -> Self {
-        Self { configuration, rules: Rules::ALL, only: None }
-    }
-
-    /// Returns the model that lacks one rule, and checks only the property that the rule protects.
-    pub const fn without(removal: &'static Removal) -> Self {
-        Self { configuration: removal.configuration, rules: Rules::without(removal.rule), only: Some(removal.violates) }
-    }
+/// Returns a check for each configuration and for each rule.
+pub fn checks() -> Vec<Check> {
+    let configurations = CONFIGURATIONS.iter().map(|configuration| {
+        let model = Merges { configuration, rules: Rules::ALL, only: None };
+        Check::configuration(configuration.name, configuration.description, GOAL, model)
+    });
+    let removals = RULES.iter().map(|it| {
+        let model = Merges { configuration: it.configuration, rules: Rules::without(it.rule), only: Some(it.violates) };
+        Check::removal(it.name, it.description, it.violates.name(), model)
+    });
+    configurations.chain(removals).collect()
 }
 
 impl Model for Merges {

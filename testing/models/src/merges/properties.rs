@@ -5,34 +5,10 @@ use super::cluster::{Cluster, Range};
 use super::range::{Command, RangeState, Step};
 use super::rules::Rules;
 use super::{Merges, actions};
-
-macro_rules! properties {
-    ($($property:ident $name:literal $condition:ident,)*) => {
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Property {
-            $($property,)*
-        }
-
-        impl Property {
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $(Self::$property => $name,)*
-                }
-            }
-        }
-
-        /// Returns all properties, or the given one.
-        pub fn all(only: Option<Property>) -> Vec<stateright::Property<Merges>> {
-            let mut all = vec![$(
-                stateright::Property::always($name, |model: &Merges, cluster| $condition(cluster, model.rules)),
-            )*];
-            all.retain(|property| only.is_none_or(|only| only.name() == property.name));
-            all
-        }
-    };
-}
+use crate::rules::properties;
 
 properties! {
+    Merges:
     OneOwner "each key has one owner" one_owner,
     NoLostWrite "no write is lost or repeated" no_lost_write,
     NoWriteBelowRead "no write goes below a read" no_write_below_read,

@@ -2,33 +2,7 @@
 
 use super::configurations::{ADDRESSING, CRASHES, Configuration, LEASES, MOVES, RESPLIT, STEPS, THRESHOLDS};
 use super::properties::Property;
-
-/// A rule, and where its removal must be noticed.
-#[derive(Debug)]
-pub struct Removal {
-    pub(super) rule: Rule,
-    pub name: &'static str,
-    pub description: &'static str,
-    pub configuration: &'static Configuration,
-    pub violates: Property,
-}
-
-macro_rules! rules {
-    ($(#[doc = $description:literal] $rule:ident $name:literal: $configuration:ident violates $property:ident,)*) => {
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Rule {
-            $(#[doc = $description] $rule,)*
-        }
-
-        pub const RULES: &[Removal] = &[$(Removal {
-            rule: Rule::$rule,
-            name: $name,
-            description: $description,
-            configuration: &$configuration,
-            violates: Property::$property,
-        },)*];
-    };
-}
+use crate::rules::rules;
 
 rules! {
     /// Every step and every report applies only to the attempt that it names.
@@ -105,27 +79,4 @@ rules! {
     Marker "marker": ADDRESSING violates RecordsAdvance,
     /// The placement driver retires obsolete addressing records that were written late.
     Prune "prune": ADDRESSING violates Settles,
-}
-
-/// The rules that are in force.
-#[derive(Debug, Clone, Copy)]
-pub struct Rules {
-    removed: Option<Rule>,
-}
-
-impl Rules {
-    pub const ALL: Self = Self { removed: None };
-
-    pub const fn without(rule: Rule) -> Self {
-        Self { removed: Some(rule) }
-    }
-
-    pub fn has(self, rule: Rule) -> bool {
-        self.removed != Some(rule)
-    }
-
-    /// Returns whether `rule` permits a step: either its `condition` is met, or the rule is removed.
-    pub fn allow(self, rule: Rule, condition: bool) -> bool {
-        condition || !self.has(rule)
-    }
 }
