@@ -25,6 +25,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
+.PHONY: e2e-regions e2e-tutorial
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
 
 define HELP
@@ -42,7 +43,7 @@ Usage: make TARGET [VARIABLE=value ...]
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   sim-scale-out      Count the messages per operation in simulated clusters of 10 and 100 stores.  STORES=10,100
-  models             Model-check range merges, and show that removing any rule gives a counterexample.
+  models             Model-check range merges and read leases, with all rules and without each one.
                      ARGS="--list"  ARGS="--without barrier-flush"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
                      TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|import_rows|
@@ -56,6 +57,10 @@ Usage: make TARGET [VARIABLE=value ...]
                      killed. Needs 27 GiB of disk space.  ARGS="--size 256MiB"
   e2e-merges         Empty 1,000 ranges and drop ten split tables, and wait until fewer than ten ranges remain.
                      ARGS="--nodes 5"
+  e2e-regions        Run nine processes in three regions behind delays. Compare their latency with the planner's, and
+                     check reads at read lease holders while nodes are killed, paused and cut off.  ARGS="--help"
+  e2e-tutorial       Run the multi-region tutorial against flotilla demo --regions, and check its output and its
+                     latencies.  ARGS=--update writes the output into the tutorial.
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
                      paused. Takes two to three minutes.  ARGS="--help"
   e2e-abuse          Attack the memory, the shared resources and the privileges of three TLS nodes, beside a
@@ -76,10 +81,11 @@ Usage: make TARGET [VARIABLE=value ...]
   sqllogictest       Compare Flotilla with PostgreSQL on SQLite's sqllogictest files.  CORPUS=folder  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
-                     datacenter and a node, and replace their certificates. Needs root.  ARGS="--help"
+                     region and a node, and replace their certificates. Needs root.  ARGS="--help"
   e2e-systemd        Test the Debian package and the systemd units in containers. Needs root.  ARGS="--help"
-  e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster with three zones: an upgrade, a rolling
-                     restart and the loss of a zone, under load. Needs root.  ARGS="--help"
+  e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster, under load. In three zones: an upgrade, a
+                     rolling restart and the loss of a zone. In three regions: the loss of one. Needs root.
+                     SCENARIO=zones|regions  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|versus-postgres|versus-postgres-large|contention|txn-cost|tls-cost|breakdown|
                      scale-out|idle|failover|adversity|backup|coordination|geo|soak|overload
@@ -185,6 +191,12 @@ e2e-lifecycle: build
 e2e-merges: build
 	@testing/e2e/run placement/merges $(ARGS)
 
+e2e-regions: build
+	@testing/e2e/run regions/faults $(ARGS)
+
+e2e-tutorial: build
+	@testing/e2e/run regions/tutorial $(ARGS)
+
 e2e-recover: build
 	@testing/e2e/run recover $(ARGS)
 
@@ -223,8 +235,12 @@ e2e-monitoring: build
 	@testing/e2e/run deploy/monitoring $(ARGS)
 
 # These run the programs in containers, which do not have this machine's RocksDB.
-e2e-compose e2e-kubernetes e2e-systemd: e2e-%: dist-binaries
+e2e-compose e2e-systemd: e2e-%: dist-binaries
 	@FLOTILLA_BIN_DIR=$(DIST_DIR) testing/e2e/run deploy/$* $(ARGS)
+
+e2e-kubernetes: dist-binaries
+	@$(foreach scenario,$(or $(SCENARIO),zones regions),\
+		FLOTILLA_BIN_DIR=$(DIST_DIR) testing/e2e/run deploy/kubernetes_$(scenario) $(ARGS) &&) true
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)

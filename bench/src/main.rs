@@ -133,6 +133,7 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::Backup(args) => backup::run(&args).await,
         Command::Geo(args) => geo::run(&args).await,
         Command::Soak(args) => soak::run(&args).await,
+        Command::Proxy(args) => cluster::proxy::run(&args).await.map(|()| true),
         Command::Compare(args) => Ok(saved::compare(&args)?),
         Command::Html(args) => Ok(html::write(&args)?),
         Command::Completion { shell } => Ok(print_completion(shell).map(|()| true)?),

@@ -255,14 +255,17 @@ fn coordination_reports_every_part() {
 #[test]
 #[ignore = "slow; run by `make test-scenarios`"]
 fn failover_recovers_from_each_fault() {
-    let (lines, _) = run_scenario("failover", &["--runs", "1", "--ranges", "3", "--settings", "short"]);
-    let gaps: Vec<f64> = lines.iter().map(|line| field(line, "worst_ms")).collect();
-    assert_eq!(gaps.len(), 4, "{lines:#?}");
-    assert!(
-        lines.iter().all(|line| field(line, "ranges") == 1.0),
-        "the node must lead one of the three ranges: {lines:#?}"
-    );
-    assert!(gaps[..3].iter().all(|gap| *gap >= 500.0), "the lease must expire before another node leads: {lines:#?}");
+    let (lines, _) = run_scenario("failover", &["--runs", "1", "--ranges", "3", "--round-trips-ms", "0"]);
+    let find = |text: String| lines.iter().find(|line| line.contains(&text)).unwrap_or_else(|| panic!("{lines:#?}"));
+    for fault in ["kill", "pause", "cut"] {
+        for client in ["sdk", "forwarded", "sql", "locks"] {
+            let line = find(format!("fault={fault} client={client} "));
+            assert!(field(line, "worst_ms") >= 500.0, "support must expire before the client continues: {line}");
+        }
+    }
+    for fault in ["stall", "cpu"] {
+        assert_eq!(field(find(format!("fault={fault} elections=")), "elections"), 0.0);
+    }
 }
 
 #[test]
@@ -325,7 +328,7 @@ fn adversity_loses_nothing_and_reports_the_gap_of_each_failover() {
     assert_eq!((phases.len(), page.matches("<svg").count()), (6, 3));
     for name in ["disk-stall", "partition", "datacenter-loss"] {
         let phase = phases.iter().find(|phase| phase["phase"] == name).unwrap();
-        assert!(phase["longest_gap_ms"].as_u64() >= Some(1_000), "a lease must expire before the failover: {phase}");
+        assert!(phase["longest_gap_ms"].as_u64() >= Some(500), "a lease must expire before the failover: {phase}");
         assert!(page.contains(phase["observed"].as_str().unwrap()), "{phase}");
     }
 }

@@ -356,7 +356,7 @@ pub(crate) fn timestamp(wire: Option<&v1::Timestamp>) -> Timestamp {
 async fn status(pool: &Pool, options: &Options, timeout: Duration) -> Result<v1::StatusResponse, Error> {
     let policy = RetryPolicy {
         // This request waits for nothing, unless the node's disk is stalled.
-        hedge_after: Some(options.silence_timeout.min(timeout) / 8),
+        hedge_after: Some((options.silence_timeout / 4).min(timeout / 8)),
         refused_wait: options.refused_wait,
         ..RetryPolicy::new(RetrySafety::Idempotent, timeout, options.attempt_timeout)
     };

@@ -118,7 +118,7 @@ mod txn;
 mod txn_handle;
 
 pub use admin::readiness::{Readiness, readiness};
-pub use admin::{Access, BackupKind, NewUser, RestoreTarget, ScheduleOptions};
+pub use admin::{Access, BackupKind, NewUser, RestoreOptions, RestoreTarget, ScheduleOptions};
 pub use client::Client;
 pub use coordination::barrier::{Barrier, DoubleBarrier};
 pub use coordination::group::GroupObserver;
@@ -135,7 +135,7 @@ pub use flotilla_proto::v1 as messages;
 pub use flotilla_security::password::{Password, PasswordError};
 pub use kv::{Batch, Swap, Value};
 pub use options::{Credentials, Discovery, Options, Security, TIMEOUT_MAX};
-pub use placement::PlannedLayout;
+pub use placement::{PlannedLayout, PredictedProtocol, ProtocolComparison};
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};

@@ -73,8 +73,8 @@ pub struct Options {
     pub attempt_timeout: Duration,
     /// How long a node may send nothing, not even the response to a health check, before a waiting request is also
     /// sent to another node. This is the delay that a hung node causes. At most a quarter of the request's timeout is
-    /// used. A new connection gets an eighth of this time, or half if there is no other address, and at most an eighth
-    /// of the timeout. Default: 2 s.
+    /// used. A new connection gets a quarter of this time, or all of it if there is no other address, and at most an
+    /// eighth of the timeout. The default is the time that the cluster takes to replace a hung leader. Default: 1 s.
     pub silence_timeout: Duration,
     /// Timeout for establishing a TCP connection, and again for the TLS handshake. Default: 2 s.
     pub connect_timeout: Duration,
@@ -143,7 +143,7 @@ impl Options {
             timeout: Duration::from_secs(30),
             hard_timeout: false,
             attempt_timeout: Duration::from_secs(5),
-            silence_timeout: Duration::from_secs(2),
+            silence_timeout: Duration::from_secs(1),
             connect_timeout: Duration::from_secs(2),
             connections_per_node: 1,
             streams: true,

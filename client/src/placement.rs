@@ -18,6 +18,32 @@ pub struct PlannedLayout {
     pub warnings: Vec<String>,
     /// One prediction for the given losses. Without losses, one for the normal state and one for each default failure.
     pub predictions: Vec<v1::WhatIfResponse>,
+    /// With `--compare`, one comparison for the normal state and one for each failure. Otherwise empty.
+    pub comparisons: Vec<ProtocolComparison>,
+}
+
+/// The commit latency that several consensus protocols are predicted to have after one failure.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ProtocolComparison {
+    /// What fails. Empty for the normal state.
+    pub losses: Vec<String>,
+    /// The same protocols in the same order for every failure.
+    pub protocols: Vec<PredictedProtocol>,
+}
+
+/// One protocol of a [`ProtocolComparison`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct PredictedProtocol {
+    /// The name for display.
+    pub name: &'static str,
+    /// Whether Flotilla can run this way.
+    pub is_implemented: bool,
+    /// The publication that defines the protocol.
+    pub source: &'static str,
+    /// The bounds of the mean over the commits that succeed, or `None` if none does.
+    pub mean_ms: Option<[f64; 2]>,
+    /// The share of the commits, from 0 to 1, that reach no quorum.
+    pub unavailable_share: f64,
 }
 
 impl Client {
@@ -90,7 +116,7 @@ impl Client {
         Ok(self.placement(Idempotent, request, |mut stub, r| async move { stub.policies(r).await }).await?.policies)
     }
 
-    /// Predicts how the loss of nodes, localities or links would affect quorums, leaders, traffic and commit latency.
+    /// Predicts how the loss of nodes, localities or links would affect quorums, leaders, traffic and latency.
     ///
     /// # Errors
     /// `INVALID` if a loss is malformed or matches no node. See also [`Error`].

@@ -13,7 +13,8 @@ pub struct RouterConfig {
     pub admin_timeout: Duration,
     /// The initial backoff after all replicas of a range have been tried. Doubles up to `backoff_max`.
     pub backoff_min: Duration,
-    /// The maximum backoff. It bounds the delay in discovering a newly elected leader.
+    /// The maximum backoff. It must be shorter than the time for which a successor holds requests before a failover
+    /// (docs/design/leases.md, 8.7), and otherwise bounds the delay in discovering a new leader.
     pub backoff_max: Duration,
     /// How long to keep retrying a range that reports itself unavailable. Should be longer than an election.
     pub unavailable_timeout: Duration,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    Change, ClockError, Generation, PeerStatus, RangeDescriptor, RangeError, RangeReply, RangeRequest, StoreId,
-    Timestamp, nanoseconds,
+    Change, ClockError, GatewayId, Generation, PeerStatus, RangeDescriptor, RangeError, RangeReply, RangeRequest,
+    StoreId, Timestamp, nanoseconds,
 };
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -49,8 +49,28 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the round-trip time to another store, if it has been measured.
     fn round_trip(&self, to: StoreId) -> Option<Duration>;
 
+    /// Returns whether `to` has lost its store liveness support, and has sent nothing to this node since. The transport
+    /// ends the requests to a store when that happens, and sends it no more until it responds.
+    fn is_silent(&self, _to: StoreId) -> bool {
+        false
+    }
+
+    /// Returns whether a missing response from `to`, which may be the local store, is merely late: the store has store
+    /// liveness support or is known to be running, and the connection to it loses nothing.
+    fn is_live(&self, _to: StoreId) -> bool {
+        false
+    }
+
+    /// Returns the id under which the stores know this process.
+    fn gateway_id(&self) -> GatewayId {
+        GatewayId::UNKNOWN
+    }
+
     /// Returns the distance to a store: 0 for the local store, and larger the fewer locality tiers the two share.
     fn distance(&self, to: StoreId) -> usize;
+
+    /// Returns whether a store is known to be in another datacenter than this node.
+    fn is_remote(&self, to: StoreId) -> bool;
 
     /// Returns the newest known descriptor of the first range, which holds meta1. If `stale` is set, the router
     /// suspects that generation of being outdated, and the transport asks its peers for a newer one.

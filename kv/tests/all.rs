@@ -4,6 +4,7 @@
 
 mod addressing;
 mod faults;
+mod holders;
 mod lookups;
 mod protect;
 mod router;

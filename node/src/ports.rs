@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
-use flotilla_types::{Key, PushTxn, RangeDescriptor, RangeId, StoreId};
+use flotilla_types::{Key, PushTxn, RangeDescriptor, RangeId, StoreId, Timestamp};
 use thiserror::Error;
 
 use crate::clock::NodeClock;
@@ -32,6 +32,11 @@ pub trait Network: Send + Sync + 'static {
     /// Reports that this store has withdrawn its support from `peer` after receiving no heartbeat from it for too long.
     /// The peer's ranges may elect new leaders, so requests forwarded to it should stop waiting for a response.
     fn support_withdrawn(&self, peer: StoreId);
+    /// Returns the dedicated gateways whose pings are overdue, by their `GatewayId::boot`, each with the time at which
+    /// that began.
+    fn failed_gateways(&self) -> BTreeMap<u32, Timestamp> {
+        BTreeMap::new()
+    }
     /// Opens a snapshot transfer on a dedicated connection. The calling thread may block.
     fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotSink>;
 }

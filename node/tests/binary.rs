@@ -33,7 +33,7 @@ async fn start_requires_certificates_or_insecure_flag() {
 async fn invalid_options_are_rejected_before_touching_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let node = Process::node(dir.path());
-    assert_start_fails(node.clone().option("support-duration", "1s"), 2, "heartbeat-interval").await;
+    assert_start_fails(node.clone().option("heartbeat-interval", "800ms"), 2, "heartbeat-interval").await;
     assert_start_fails(node.clone().option("locality", "here"), 2, "region=eu").await;
     assert_start_fails(node.clone().option("join", "somewhere"), 2, "host:port").await;
     assert_start_fails(node.clone().option("cache", "lots"), 2, "--cache").await;

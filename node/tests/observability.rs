@@ -273,9 +273,12 @@ async fn traffic_between_datacenters_is_measured() {
         if value == expected { Ok(()) } else { Err(format!("it is {value}")) }
     };
     eventually(replicas, || reaches(12.0)).await;
+    // The gauge also counts the replicas of operators that are still running.
+    eventually("an operator to finish", || async {
+        let is_done = |line: &str| line.starts_with("flotilla_operators_total{") && line.contains("done");
+        if metrics.render().lines().any(is_done) { Ok(()) } else { Err("none has".to_owned()) }
+    })
+    .await;
     cluster.shut_down().await;
     eventually(replicas, || reaches(0.0)).await;
-    assert!(
-        metrics.render().lines().any(|line| line.starts_with("flotilla_operators_total{") && line.contains("done"))
-    );
 }

@@ -43,6 +43,7 @@ fn range(leader: u64, index: u64) -> RangeReport {
         load: Some(RangeLoad::default()),
         gateways: Vec::new(),
         successors: Vec::new(),
+        read_lease_holders: Vec::new(),
         lagging: Vec::new(),
         split: None,
         is_diverged: false,

@@ -180,6 +180,7 @@ mod tests {
             policy: 0,
             leader: Some(StoreId(1)),
             successors: Vec::new(),
+            holders: Vec::new(),
             lagging: Vec::new(),
             size_bytes: 0,
             load: RangeLoad::default(),

@@ -1,12 +1,14 @@
 //! What administrators decide: the members of the cluster, the policies and the settings.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{Locality, StoreId};
 use serde::{Deserialize, Serialize};
 
-use crate::PolicySet;
+use crate::{DerivedPolicies, PolicySet};
 
 /// The default of [`Settings::load_split_requests`].
 const LOAD_SPLIT_REQUESTS: u32 = 2500;
@@ -20,6 +22,8 @@ pub struct Config {
     pub members: Vec<Member>,
     /// Where the replicas and leaders of each key span belong.
     pub policies: PolicySet,
+    /// The policies of SQL localities, which take precedence.
+    pub derived: Arc<DerivedPolicies>,
     /// Limits and switches.
     pub settings: Settings,
 }
@@ -33,6 +37,13 @@ pub struct Member {
     pub locality: Locality,
     /// The stage of the node's lifecycle.
     pub membership: Membership,
+}
+
+/// Returns the regions of the members that stay in the cluster.
+#[must_use]
+pub fn regions(members: &[Member]) -> BTreeSet<String> {
+    let staying = members.iter().filter(|member| member.membership.stays());
+    staying.filter_map(|member| member.locality.region_name()).map(str::to_owned).collect()
 }
 
 /// The stage of a node's lifecycle, as set by an administrator.

@@ -1,15 +1,61 @@
 //! Decides whether a cluster can satisfy a policy, now or after some of its nodes have left.
 
-use flotilla_types::{Locality, StoreId};
+use std::collections::BTreeSet;
+
+use flotilla_types::{Locality, RangeDescriptor, StoreId};
 
 use crate::layout::{Rules, count_in};
 use crate::topology::{Domains, Location, count_domains, largest_survivable};
-use crate::{Config, FailureDomain, LeaderPolicy, Member, Membership, Minimum, Policy, PolicyError};
+use crate::{Config, FailureDomain, Home, LeaderPolicy, Member, Membership, Minimum, Policy, PolicyError};
 
 /// The maximum number of voters of a range, and also of non-voters. More voters only slow down commits.
 const REPLICAS_MAX: u8 = 9;
 /// The maximum length of each list of localities in a policy.
-const LOCALITIES_MAX: usize = 8;
+const LOCALITIES_MAX: usize = RangeDescriptor::READ_LEASE_HOLDERS_MAX;
+
+impl Home {
+    /// Returns the policy, after checking that the cluster can satisfy it.
+    ///
+    /// # Errors
+    /// Returns the reason why it cannot, in terms of regions.
+    pub fn check(&self, members: &[Member]) -> Result<Policy, PolicyError> {
+        self.check_regions(members).map_err(PolicyError)?;
+        let policy = self.policy();
+        policy.check(members)?;
+        Ok(policy)
+    }
+
+    fn check_regions(&self, members: &[Member]) -> Result<(), String> {
+        let (known, used, home) = (crate::regions(members), self.used_regions(), &self.region);
+        if let Some(unknown) = used.iter().find(|region| !known.contains(**region)) {
+            let advice = match known.is_empty() {
+                true => "start the nodes with --locality region=NAME".to_owned(),
+                false => format!("the regions are {}", Vec::from_iter(known).join(", ")),
+            };
+            return Err(format!("no node is in region \"{unknown}\": {advice}"));
+        }
+        let survives_region = self.survive == Some(FailureDomain::Region);
+        if self.is_confined && (self.is_global || survives_region) {
+            let what = if self.is_global { "be read locally in other regions" } else { "survive its loss" };
+            return Err(format!("data that is confined to region \"{home}\" cannot {what}"));
+        }
+        if survives_region && used.len() < 3 {
+            return Err(format!("surviving the loss of a region takes at least 3 regions, not {}", used.len()));
+        }
+        let (locations, selector) = (locate_staying(members, &[]), Locality::of_region(home));
+        let at_home: Vec<_> = locations.iter().filter(|store| store.locality.matches(&selector)).collect();
+        let (nodes, needed) = (at_home.len(), if survives_region { 2 } else { 3 });
+        if nodes < needed {
+            return Err(format!("a home region needs {needed} nodes for its voters, but \"{home}\" has {nodes}"));
+        }
+        match self.survive.filter(|_| !survives_region).map(|goal| (goal, count_domains(&at_home, goal))) {
+            Some((goal, domains)) if domains < 3 => Err(format!(
+                "surviving the loss of a {goal} takes 3 {goal}s in the home region, but \"{home}\" has {domains}"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
 
 impl Policy {
     /// Checks that the policy is well-formed and that the cluster can satisfy it. Members that are being
@@ -40,12 +86,13 @@ impl Policy {
             LeaderPolicy::Pinned(pins) => pins,
             LeaderPolicy::Spread | LeaderPolicy::FollowLoad => &[],
         };
-        let lengths = [self.allow.len(), self.deny.len(), self.voters_in.len(), self.non_voters_in.len(), pins.len()];
-        if lengths.into_iter().any(|length| length > LOCALITIES_MAX) {
+        let lists: [&[Locality]; 5] = [&self.allow, &self.deny, &self.replicas_in, &self.read_leases, pins];
+        let mut lengths = lists.iter().map(|list| list.len()).chain([self.voters_in.len(), self.non_voters_in.len()]);
+        if lengths.any(|length| length > LOCALITIES_MAX) {
             return Err(format!("a list of localities has more than {LOCALITIES_MAX} entries: name larger localities"));
         }
         let minimums = self.voters_in.iter().chain(&self.non_voters_in).map(|minimum| &minimum.locality);
-        if self.allow.iter().chain(&self.deny).chain(pins).chain(minimums).any(|selector| selector.tiers.is_empty()) {
+        if lists.into_iter().flatten().chain(minimums).any(|selector| selector.tiers.is_empty()) {
             return Err("a locality is empty: name at least one tier, such as dc=east".to_owned());
         }
         for (minimums, total, role) in self.minimums() {
@@ -74,7 +121,7 @@ impl Policy {
 pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(), String> {
     let policy = &rules.policy;
     let admitted: Vec<_> = stores.iter().copied().filter(|store| policy.admits(&store.locality)).collect();
-    let needed = rules.voters() + rules.non_voters();
+    let needed = rules.voters() + usize::from(policy.non_voters);
     if admitted.len() < needed {
         let (total, admitted) = (stores.len(), admitted.len());
         return Err(if needed == 1 {
@@ -98,6 +145,11 @@ pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(
     if let Some(pin) = rules.pins().iter().find(|pin| count_in(&admitted, pin) == 0) {
         return Err(format!("leaders are pinned to {pin}, which has no allowed node"));
     }
+    for (localities, what) in [(&policy.read_leases, "a read lease"), (&policy.replicas_in, "a replica")] {
+        if let Some(locality) = localities.iter().find(|locality| count_in(&admitted, locality) == 0) {
+            return Err(format!("{what} must be in {locality}, which has no allowed node"));
+        }
+    }
     if let Some(goal) = policy.survive {
         let domains = count_domains(&admitted, goal);
         let needed = rules.voters().div_ceil((rules.voters().saturating_sub(1) / 2).max(1));
@@ -120,7 +172,7 @@ pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(
         return Err(format!(
             "the minimums per locality and the pinned leaders cannot all be met with {} voters and {} non-voters",
             rules.voters(),
-            rules.non_voters()
+            policy.non_voters
         ));
     }
     Ok(())
@@ -151,8 +203,14 @@ fn warnings(rules: &Rules, stores: &[&Location]) -> Vec<String> {
 ///
 /// Every request depends on these ranges, so they get five replicas, or as many as the default policy if that is more.
 /// They get fewer if the nodes are too few, or so unevenly distributed that fewer replicas survive a larger failure.
+///
+/// If there are several regions, each has a read lease, so that logins, catalog reads and range lookups stay local. The
+/// writes of these ranges are rare, and neither liveness nor leases depend on them.
 pub(crate) fn system_policy(default: &Policy, stores: &[&Location]) -> Policy {
-    let with = |replicas| Policy { replicas, ..Policy::default() };
+    let regions: BTreeSet<_> = stores.iter().filter_map(|store| store.locality.region_name()).collect();
+    let listed = if regions.len() > 1 { LOCALITIES_MAX } else { 0 };
+    let read_leases: Vec<_> = regions.into_iter().take(listed).map(Locality::of_region).collect();
+    let with = |replicas| Policy { replicas, read_leases: read_leases.clone(), ..Policy::default() };
     let counts = (3..=default.replicas.max(5)).step_by(2).filter(|count| usize::from(*count) <= stores.len());
     let survived =
         |count: &u8| (largest_survivable(&pick(stores, &Rules::new(with(*count), stores).best_voters)), *count);
@@ -176,6 +234,9 @@ pub fn check_decommission(config: &Config, leaving: &[StoreId]) -> Result<(), St
     let mut policies = vec![("the default policy".to_owned(), default.clone(), default.clone())];
     for entry in config.policies.spans() {
         policies.push((format!("the policy of {}", entry.span), entry.policy.clone(), entry.policy.clone()));
+    }
+    for (policy, first, _) in config.derived.summary() {
+        policies.push((format!("the SQL locality of {first}"), policy.clone(), policy.clone()));
     }
     policies.push(("the system ranges".to_owned(), system_policy(default, &before), system_policy(default, &after)));
     for (name, policy_before, policy_after) in policies {
@@ -248,10 +309,42 @@ mod tests {
             (Policy { survive: datacenter, replicas: 2, ..default() }, "at least 3 replicas"),
             (Policy { leaders: LeaderPolicy::Pinned(vec![at("dc=d")]), ..default() }, "pinned to dc=d"),
             (Policy { deny: vec![at("")], ..default() }, "a locality is empty"),
+            (Policy { read_leases: vec![at("dc=d")], ..default() }, "a read lease must be in dc=d"),
+            (Policy { replicas_in: vec![at("dc=c")], deny: vec![at("dc=c")], ..default() }, "must be in dc=c"),
         ];
         for (policy, expected) in cases {
             let error = policy.check(&members(&NINE)).unwrap_err().to_string();
             assert!(error.contains(expected), "{policy:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn impossible_homes_are_rejected_with_the_reason() {
+        let localities = ["a,dc=1", "a,dc=2", "a,dc=3", "b,dc=1", "b,dc=1", "b,dc=2", "c,dc=1"];
+        let localities = localities.map(|rest| format!("region={rest}"));
+        let members = members(&localities.each_ref().map(String::as_str));
+        let home = |region: &str, regions: &str, survive| Home {
+            region: region.to_owned(),
+            regions: regions.chars().map(String::from).collect(),
+            survive: Some(survive),
+            is_global: false,
+            is_confined: false,
+        };
+        let (datacenter, region) = (FailureDomain::Datacenter, FailureDomain::Region);
+        for possible in [home("a", "abc", datacenter), home("b", "ac", region), home("b", "", FailureDomain::Node)] {
+            assert_eq!(possible.check(&members), Ok(possible.policy()));
+        }
+        let cases = [
+            (home("a", "ad", datacenter), "no node is in region \"d\": the regions are a, b, c"),
+            (home("b", "ab", datacenter), "3 datacenters in the home region, but \"b\" has 2"),
+            (home("a", "ab", region), "at least 3 regions, not 2"),
+            (home("c", "abc", region), "needs 2 nodes"),
+            (Home { is_confined: true, ..home("a", "abc", region) }, "cannot survive its loss"),
+            (Home { is_confined: true, is_global: true, ..home("a", "abc", datacenter) }, "cannot be read locally"),
+        ];
+        for (home, expected) in cases {
+            let error = home.check(&members).unwrap_err().to_string();
+            assert!(error.contains(expected), "{home:?}: {error}");
         }
     }
 

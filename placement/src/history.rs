@@ -37,6 +37,7 @@ impl Aspect {
     pub(crate) const fn of(reason: Reason) -> Self {
         match reason {
             Reason::MisplacedLeader | Reason::FollowLoad | Reason::LeaderBalance | Reason::Succession => Self::Leader,
+            Reason::ReadLeases => Self::Leader,
             Reason::SplitAtPolicy | Reason::SplitBySize | Reason::SplitByLoad => Self::Span,
             Reason::Merge => Self::Merge,
             _ => Self::Replicas,

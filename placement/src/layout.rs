@@ -3,7 +3,7 @@
 //! Everything that chooses stores, whether to repair, balance or validate, compares layouts by their [`Fit`]. A repair
 //! picks the best fit, and balancing never accepts a worse one, so the two cannot undo each other's work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_types::Locality;
 
@@ -45,7 +45,8 @@ impl Fit {
 /// How far a set of non-voters is from the ideal. Lower is better, and earlier fields take precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NonVoterFit {
-    /// Non-voters in localities that the policy does not admit, plus those missing from its minimums.
+    /// Non-voters in localities that the policy does not admit, plus those missing from its minimums and from
+    /// the localities that need a replica.
     pub(crate) violations: usize,
     /// The number of locality tiers shared with other replicas. A non-voter is most useful far from all of them.
     shared_tiers: usize,
@@ -59,6 +60,10 @@ pub(crate) struct Rules {
     has_three_regions: bool,
     /// For each of the policy's non-voter minimums, the number of stores there that are left for voters.
     voter_room: Vec<usize>,
+    /// The localities that need a replica of either kind, without those that another one implies.
+    required: Vec<Locality>,
+    /// Those of `required` that have a store, and that no non-voter minimum provides for.
+    needs_non_voter: Vec<Locality>,
     /// The best layout that was found: positions in the list of stores. Incomplete if there are too few stores.
     pub(crate) best_voters: Vec<usize>,
     pub(crate) best_non_voters: Vec<usize>,
@@ -71,7 +76,15 @@ impl Rules {
     pub(crate) fn new(policy: Policy, stores: &[&Location]) -> Self {
         let admitted: Vec<_> = stores.iter().copied().filter(|store| policy.admits(&store.locality)).collect();
         let room = |minimum: &Minimum| count_in(&admitted, &minimum.locality).saturating_sub(minimum.count.into());
+        let listed: BTreeSet<_> = policy.replicas_in.iter().chain(&policy.read_leases).collect();
+        let is_implied = |outer: &Locality| listed.iter().any(|inner| inner.matches(outer) && !outer.matches(inner));
+        let required: Vec<_> = listed.iter().copied().filter(|locality| !is_implied(locality)).cloned().collect();
+        let needs_non_voter = |locality: &&Locality| {
+            count_in(&admitted, locality) > 0 && !policy.non_voters_in.iter().any(|m| m.locality.matches(locality))
+        };
         let mut rules = Self {
+            needs_non_voter: required.iter().filter(needs_non_voter).cloned().collect(),
+            required,
             has_three_regions: count_domains(&admitted, FailureDomain::Region) >= 3,
             voter_room: policy.non_voters_in.iter().map(room).collect(),
             best_voters: Vec::new(),
@@ -85,7 +98,7 @@ impl Rules {
         candidates.retain(|candidate| !best_voters.contains(candidate));
         let voters = locate(&best_voters);
         rules.best_non_voters =
-            search(&candidates, rules.non_voters(), |chosen| rules.non_voter_fit(&voters, &locate(chosen)));
+            search(&candidates, rules.non_voters(&voters), |chosen| rules.non_voter_fit(&voters, &locate(chosen)));
         rules.best_fit = rules.fit(&voters);
         rules.best_voters = best_voters;
         rules
@@ -99,7 +112,7 @@ impl Rules {
         for (at, store) in stores.iter().enumerate().filter(|(_, store)| self.policy.admits(&store.locality)) {
             let count = seen.entry(&store.locality).or_default();
             *count += 1;
-            if *count <= self.voters() + self.non_voters() {
+            if *count <= self.voters() + usize::from(self.policy.non_voters) {
                 candidates.push(at);
             }
         }
@@ -110,8 +123,16 @@ impl Rules {
         self.policy.replicas.into()
     }
 
-    pub(crate) fn non_voters(&self) -> usize {
-        self.policy.non_voters.into()
+    /// Returns the number of non-voters of a range with the given voters.
+    pub(crate) fn non_voters(&self, voters: &[&Location]) -> usize {
+        let own = usize::from(self.policy.non_voters);
+        let bound: usize = self.policy.non_voters_in.iter().map(|minimum| usize::from(minimum.count)).sum();
+        let lacking = self.needs_non_voter.iter().filter(|locality| count_in(voters, locality) == 0).count();
+        own.max(bound.min(own) + lacking)
+    }
+
+    pub(crate) fn may_need_non_voters(&self) -> bool {
+        self.policy.non_voters > 0 || !self.required.is_empty()
     }
 
     /// Returns the localities to which leaders are pinned, in order of preference.
@@ -153,8 +174,11 @@ impl Rules {
         let shared = |(at, non_voter): (usize, &&Location)| -> usize {
             voters.iter().chain(&non_voters[..at]).map(|other| non_voter.shared_tiers(other)).sum()
         };
+        let lacks_replica = |locality: &&Locality| count_in(voters, locality) + count_in(non_voters, locality) == 0;
         NonVoterFit {
-            violations: self.count_disallowed(non_voters) + count_missing(non_voters, &self.policy.non_voters_in),
+            violations: self.count_disallowed(non_voters)
+                + count_missing(non_voters, &self.policy.non_voters_in)
+                + self.required.iter().filter(lacks_replica).count(),
             shared_tiers: non_voters.iter().enumerate().map(shared).sum(),
         }
     }

@@ -48,12 +48,14 @@ mod view;
 pub mod whatif;
 
 pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_leader, ranges_without_quorum};
-pub use config::{Config, Member, Membership, Settings, StoreState};
+pub use config::{Config, Member, Membership, Settings, StoreState, regions};
 pub use driver::Driver;
 pub use feasibility::check_decommission;
 pub use listing::{ListedRange, RangePage, RangeQuery};
 pub use plan::Problems;
-pub use policy::{FailureDomain, LeaderPolicy, Minimum, Policy, PolicyError, PolicySet, SpanPolicy};
+pub use policy::{
+    DerivedPolicies, FailureDomain, Home, LeaderPolicy, Minimum, Policy, PolicyError, PolicySet, SpanPolicy,
+};
 pub use protocol::{Action, Command, CommandError, Event, Notice, NoticeKind, OperatorId, Reason};
 pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 pub use status::{

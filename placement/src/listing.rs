@@ -28,6 +28,8 @@ pub struct ListedRange {
     pub descriptor: RangeDescriptor,
     /// The store of the leader, if it is known and live.
     pub leader: Option<StoreId>,
+    /// The stores that are named as holders of read leases.
+    pub holders: Vec<StoreId>,
     /// The estimated size in bytes, if known.
     pub size_bytes: Option<u64>,
     /// The requests per second, if known.

@@ -65,6 +65,8 @@ pub struct Range {
     pub leader: StoreId,
     /// The successor list.
     pub successors: Vec<StoreId>,
+    /// The stores that are named as holders of read leases.
+    pub holders: Vec<StoreId>,
     /// The size, in bytes.
     pub size_bytes: u64,
     /// The load that the leader reports.
@@ -215,6 +217,7 @@ impl Cluster {
                 descriptor,
                 leader: voters[0],
                 successors: Vec::new(),
+                holders: Vec::new(),
                 size_bytes: 0,
                 load: RangeLoad::default(),
                 gateways: Vec::new(),
@@ -381,6 +384,7 @@ impl Cluster {
             }
             Command::TransferLeader(_) => return Err(CommandError::Retry("the target cannot lead".to_owned())),
             Command::SetSuccessors(list) => range.successors.clone_from(list),
+            Command::SetHolders(list) => range.holders.clone_from(list),
         }
         let ranges = [range].into_iter().chain(right);
         let descriptors = ranges.clone().map(|range| range.descriptor).collect();
@@ -481,6 +485,7 @@ impl Range {
             load: is_load_known.then_some(self.load),
             gateways: self.gateways.clone(),
             successors: self.successors.clone(),
+            read_lease_holders: self.holders.clone(),
             lagging: self.snapshots.keys().copied().collect(),
             is_diverged: self.is_diverged,
             is_offline: self.is_offline,

@@ -97,6 +97,8 @@ pub enum Command {
     },
     /// Replace the range's successor list.
     SetSuccessors(Vec<StoreId>),
+    /// Replace the holders of the range's read leases, which are in ascending order.
+    SetHolders(Vec<StoreId>),
 }
 
 /// The reason why a command did not succeed.
@@ -136,6 +138,8 @@ pub enum Reason {
     LowDiskSpace,
     /// The leader is on a slow or draining store, or outside the localities to which the policy pins it.
     MisplacedLeader,
+    /// A locality that the policy lists has no healthy holder of a read lease, or another one has a holder.
+    ReadLeases,
     /// The range contains a key at which the policy changes.
     SplitAtPolicy,
     /// The range exceeds the size limit.
@@ -173,6 +177,7 @@ impl Reason {
             Self::OverReplicated => "over-replicated",
             Self::LowDiskSpace => "low-disk-space",
             Self::MisplacedLeader => "misplaced-leader",
+            Self::ReadLeases => "read-leases",
             Self::SplitAtPolicy => "split-at-policy",
             Self::SplitBySize => "split-by-size",
             Self::SplitByLoad => "split-by-load",
@@ -219,6 +224,8 @@ pub enum NoticeKind {
     LeaderTransferred(Reason),
     /// An operator replaced the successor list of a range. Too frequent and too minor for the event log.
     SuccessorsChanged,
+    /// An operator named other holders of read leases. As minor as a change of successors.
+    HoldersChanged,
     /// An operator failed or timed out. The range is planned again later.
     OperatorFailed(Reason),
     /// The state of a store changed.

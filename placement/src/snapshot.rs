@@ -46,6 +46,8 @@ pub struct RangeSnapshot {
     pub leader: Option<StoreId>,
     /// The range's successor list: see [`RangeDescriptor::election_order`].
     pub successors: Vec<StoreId>,
+    /// The stores that are named as holders of read leases. They may include the leader's, and failed ones.
+    pub holders: Vec<StoreId>,
     /// The stores whose replicas are far behind the leader, or quarantined.
     pub lagging: Vec<StoreId>,
     /// The estimated size, in bytes.

@@ -1,5 +1,6 @@
 //! What the driver shows to administrators.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_types::{KeySpan, Locality, RangeId, RangeLoad, SplitAdvice, StoreHealth, StoreId};
@@ -26,6 +27,9 @@ pub struct Status {
     pub blocked: Vec<Blocked>,
     /// The policies that the cluster cannot satisfy.
     pub unsatisfiable: Vec<UnsatisfiablePolicy>,
+    /// The median of the round trips between the datacenters of two regions, or within one. Has each pair that has been
+    /// measured once, with the lesser region first.
+    pub round_trips: BTreeMap<(Locality, Locality), Duration>,
 }
 
 /// The number of ranges, in total and by problem. A range can have several problems.
@@ -56,6 +60,8 @@ pub struct Totals {
     pub requests: f64,
     /// The bytes per second that those leaders send to other replicas.
     pub outgoing_bytes: f64,
+    /// The number of replicas that are named as holders of a read lease, including leaders.
+    pub read_leases: u64,
 }
 
 /// One datacenter in a [`Status`].

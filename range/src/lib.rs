@@ -22,7 +22,8 @@
 //! ```
 //!
 //! The leaseholder, which is the Raft leader, evaluates a request once and replicates the resulting writes. A read that
-//! the lease covers is served right after evaluation. Any replica can serve a read at or below its closed timestamp.
+//! the lease covers is served right after evaluation. Any replica can serve a read at or below its closed timestamp,
+//! and one that holds a read lease can serve current reads too.
 //!
 //! # Modules
 //!
@@ -34,6 +35,7 @@
 //! | [`concurrency`] | latches and the timestamp cache |
 //! | [`codec`] | the encoding of commands in Raft entries |
 //! | [`raft`] | the raft-rs wrapper, elections and leases |
+//! | [`read_lease`] | the state of a read lease's holder, and the renewal of grants per store |
 //! | [`liveness`] | store liveness and clock monitoring |
 //! | [`snapshot`] | snapshot framing, sending and receiving |
 //! | [`check`], [`gc`] | replica hashing for consistency checks; the MVCC GC policy |
@@ -74,6 +76,7 @@ pub mod message;
 pub mod raft;
 pub mod raftstore;
 pub mod rate;
+pub mod read_lease;
 pub mod recovery;
 mod replica;
 pub mod snapshot;

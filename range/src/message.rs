@@ -3,12 +3,16 @@
 //! The transport adds the sender's HLC reading to every frame, and forwards the receiver's clock before it delivers the
 //! content (docs/design/leases.md, 1.2).
 
+mod closed;
 mod merge;
+mod read_lease;
 
 use bytes::Bytes;
 use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
 
+pub use self::closed::{ClosedMessage, ClosedUpdate};
 pub use self::merge::{MergeBody, MergeMessage, MergeRequest, MergeResponse};
+pub use self::read_lease::{Grant, GrantAck, GrantId, ReadLeaseMessage, Renewal, RenewedGrant, ServedRead};
 
 /// One Raft message of one range, sent on the Raft connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,6 +101,10 @@ pub enum PeerMessage {
     },
     /// A step of a range merge.
     Merge(Box<MergeMessage>),
+    /// A grant or a renewal of read leases, or the response to one.
+    ReadLease(Box<ReadLeaseMessage>),
+    /// Closed timestamps of the ranges without writes that one shard leads (docs/design/leases.md, 7.6).
+    Closed(Box<ClosedMessage>),
 }
 
 /// Identifies one snapshot transfer in the cluster.

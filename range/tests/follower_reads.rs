@@ -13,6 +13,8 @@ use crate::world::{USER, World, put, text, user};
 const STORES: [u64; 3] = [1, 2, 3];
 /// In a range that keeps writing, a timestamp is closed at all followers after this long.
 const CLOSED: Duration = Duration::from_secs(4);
+/// The same for a range without writes, whose store sends an update in each heartbeat interval.
+const CLOSED_WHEN_IDLE: Duration = Duration::from_secs(5);
 
 fn get(key: &str, at: Timestamp) -> Command {
     let read = Read::Get { key: user(key) };
@@ -193,30 +195,58 @@ fn bounded_staleness_read_picks_closed_timestamp_below_locks() {
     assert!(at > locked, "{at} {locked}");
 }
 
+fn is_asleep(world: &World) -> bool {
+    world.nodes.values().all(|node| node.raftstore.status_of(USER).unwrap().asleep)
+}
+
 #[test]
-fn historical_txn_wakes_idle_range_to_close_timestamp() {
+fn range_without_writes_closes_timestamps_awake_and_asleep() {
     let mut world = World::new();
     world.write(1, put("k", "old")).unwrap();
-    let asleep = |world: &World| world.nodes.values().all(|node| node.raftstore.status_of(USER).unwrap().asleep);
-    world.run_until("the range sleeps", asleep);
     let (leader, follower, at) = (world.leader(USER).unwrap(), world.follower(), now(&world));
-    world.run_for(CLOSED);
-    assert_eq!(read(&mut world, follower, "k", at), None);
-    assert_eq!(read(&mut world, leader, "k", at), Some(Some("old".to_owned())));
-    world.run_for(CLOSED);
-    assert!(asleep(&world), "plain reads do not wake the range");
+    world.run_for(CLOSED_WHEN_IDLE);
+    assert!(!is_asleep(&world));
+    assert_eq!(read(&mut world, follower, "k", at), Some(Some("old".to_owned())));
+    world.run_until("all ranges sleep", World::all_asleep);
+    let (at, sent) = (now(&world), world.range_messages);
+    assert_eq!(read(&mut world, follower, "k", at), None, "the timestamp is not closed yet");
+    world.run_for(CLOSED_WHEN_IDLE);
+    assert_eq!(read(&mut world, follower, "k", at), Some(Some("old".to_owned())));
     let past = txn(&world, at, true, TxnOp::Get { key: user("k"), lock: None });
     world.request(leader, past).unwrap();
-    world.run_until("the range wakes", |world| !asleep(world));
-    world.run_for(Duration::from_millis(500));
+    assert!(is_asleep(&world), "a read at a closed timestamp does not wake the range");
+    assert_eq!(world.range_messages, sent);
+}
+
+#[test]
+fn write_that_wakes_a_range_lands_above_its_closed_timestamp() {
+    let mut world = World::new();
+    world.write(1, put("k", "old")).unwrap();
+    world.run_until("the range sleeps", is_asleep);
+    let (leader, follower, at) = (world.leader(USER).unwrap(), world.follower(), now(&world));
+    world.run_for(CLOSED_WHEN_IDLE);
     assert_eq!(read(&mut world, follower, "k", at), Some(Some("old".to_owned())));
-    world.run_until("the range sleeps again", asleep);
-    assert_eq!(
-        read(&mut world, follower, "k", at),
-        Some(Some("old".to_owned())),
-        "a sleeping follower also serves the read"
-    );
-    assert!(asleep(&world));
+    let lock = txn(&world, at, false, write("k", "new"));
+    let Reply::Txn { locked: Some(locked), .. } = world.request(leader, lock).unwrap().reply else { panic!() };
+    assert!(locked > at, "locked at {locked}, and {at} was closed");
+}
+
+#[test]
+fn follower_that_misses_a_write_to_a_sleeping_range_serves_nothing_above_it() {
+    let mut world = World::new();
+    world.write(1, put("k", "old")).unwrap();
+    world.run_until("the range sleeps", is_asleep);
+    let (follower, early) = (world.follower(), now(&world));
+    world.run_for(CLOSED_WHEN_IDLE);
+    World::isolate(&STORES, follower, &mut world.cut_ranges);
+    world.write(2, put("k", "new")).unwrap();
+    let late = now(&world);
+    world.run_for(CLOSED_WHEN_IDLE);
+    assert_eq!(read(&mut world, follower, "k", late), None);
+    assert_eq!(read(&mut world, follower, "k", early), Some(Some("old".to_owned())));
+    world.cut_ranges.clear();
+    world.run_for(CLOSED_WHEN_IDLE);
+    assert_eq!(read(&mut world, follower, "k", late), Some(Some("new".to_owned())));
 }
 
 #[test]

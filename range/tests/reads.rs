@@ -117,7 +117,7 @@ fn leader_without_support_serves_by_read_index() {
 fn read_index_may_take_longer_than_heartbeat_interval() {
     // A round trip takes two ticks, which is 10 ms.
     let (support, interval) = (Duration::from_millis(2500), Duration::from_millis(5));
-    let mut world = World::with_times(LivenessConfig { support_duration: support, heartbeat_interval: interval });
+    let mut world = World::with_times(LivenessConfig::with_one_pace(support, interval));
     world.write(1, put("k", "v")).unwrap();
     world.end_support();
     assert_eq!(text(world.get("k")), Some("v".to_owned()));

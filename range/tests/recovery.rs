@@ -147,6 +147,22 @@ fn log_tail_keeps_an_acknowledged_write_and_a_split() {
 }
 
 #[test]
+fn holder_of_a_read_lease_that_survives_alone_serves_nothing_until_it_is_recovered() {
+    let (mut world, survivor) = three_stores();
+    let stores = [1, 2, 3].map(StoreId).into();
+    world.call(&Command::Admin(Admin::SetReadLeaseHolders { stores })).unwrap();
+    assert!((0..2000).any(|_| world.request(survivor, get("first")).is_ok()), "the follower gets no read lease");
+    kill_all_but(&mut world, survivor);
+    world.run_for(SETTLE);
+    assert!(world.request(survivor, get("first")).is_err());
+
+    let (plan, _) = plan(&world).unwrap();
+    apply(&mut world, &plan);
+    assert!(exists(&mut world, "first"));
+    assert!(world.nodes[&survivor].raftstore.status().iter().all(|replica| replica.read_lease_holders.is_empty()));
+}
+
+#[test]
 fn transaction_whose_commit_was_lost_is_listed_and_aborted() {
     let (mut world, survivor) = three_stores();
     let (meta, now) = (txns::meta(&world, 1, "a"), txns::now(&world));

@@ -37,8 +37,7 @@ fn idle_ranges_fall_asleep_and_send_nothing() {
 
 #[test]
 fn ranges_fall_asleep_with_long_heartbeat_interval() {
-    let times =
-        LivenessConfig { support_duration: Duration::from_secs(5), heartbeat_interval: Duration::from_millis(1500) };
+    let times = LivenessConfig::with_one_pace(Duration::from_secs(5), Duration::from_millis(1500));
     let mut world = World::with_times(times);
     world.write(1, put("k", "1")).unwrap();
     world.run_until("all ranges sleep", World::all_asleep);

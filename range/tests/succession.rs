@@ -105,7 +105,7 @@ fn successor_that_fails_with_the_leader_is_skipped() {
         }
         // Store 2 keeps its support for up to one heartbeat interval longer than the leader.
         world.kill(OLD);
-        world.run_for(Duration::from_millis(800));
+        world.run_for(Duration::from_millis(450));
         assert_fails_over_as_predicted(&mut world, &[1, 2]);
     }
 }

@@ -5,7 +5,8 @@
 //! ```text
 //! 00 name                                  store-local         flush mark, identity, verdicts, recovery plan
 //! 01 range id (be64), kind                 range-id-local      A applied state, D descriptor, L lease, G thresholds,
-//!                                                              M merge state, R restore state, S successors
+//!                                                              H read lease holders, M merge state, R restore state,
+//!                                                              S successors
 //! 01 range id (be64), z, kind              replica-local       zi replica id; never leaves the store
 //! 02 range id (be64)                       replica tombstone   lower replica ids are permanently destroyed
 //! 03 enc(anchor), kind, id (16)            key-local           t transaction record, f dedup record
@@ -85,8 +86,10 @@ pub enum RangeRecord {
     Lease,
     /// The GC and dedup thresholds, [`crate::state::Thresholds`].
     Thresholds,
-    /// The successor list; see [`crate::state::encode_successors`]. A range without this record has an empty list.
+    /// The successor list; see [`crate::state::encode_store_list`]. A range without this record has an empty list.
     Successors,
+    /// The stores that hold read leases, encoded like the successor list. Absent if there have never been any.
+    ReadLeaseHolders,
     /// [`crate::state::Replacements`]. Absent unless a restore or a recovery has used the range.
     Replacements,
     /// [`crate::state::MergeState`]. Absent unless the range takes part in a merge.
@@ -102,12 +105,13 @@ pub enum RangeRecord {
 
 impl RangeRecord {
     /// All kinds of record.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Applied,
         Self::GcScan,
         Self::Descriptor,
         Self::Garbage,
         Self::Thresholds,
+        Self::ReadLeaseHolders,
         Self::Lease,
         Self::Merge,
         Self::Replacements,
@@ -123,6 +127,7 @@ impl RangeRecord {
             Self::Garbage => b"E",
             Self::Lease => b"L",
             Self::Thresholds => b"G",
+            Self::ReadLeaseHolders => b"H",
             Self::Merge => b"M",
             Self::Replacements => b"R",
             Self::Successors => b"S",

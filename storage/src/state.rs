@@ -129,19 +129,19 @@ impl Thresholds {
     }
 }
 
-/// Encodes a range's successor list: the stores that campaign first when it loses its leader, in order.
+/// Encodes an ordered list of stores: a range's successors, or the holders of its read leases.
 #[must_use]
-pub fn encode_successors(stores: &[StoreId]) -> Bytes {
+pub fn encode_store_list(stores: &[StoreId]) -> Bytes {
     let record = RecordWriter::new(VERSION).u32(stores.len() as u32);
     stores.iter().fold(record, |record, store| record.u64(store.0)).finish().into()
 }
 
-/// Decodes a record written by [`encode_successors`].
+/// Decodes a record written by [`encode_store_list`].
 ///
 /// # Errors
 /// Fails if the record is malformed or has an unknown version.
-pub fn decode_successors(bytes: &[u8]) -> Result<Box<[StoreId]>, RecordError> {
-    let mut record = RecordReader::new("successor list", VERSION, bytes)?;
+pub fn decode_store_list(bytes: &[u8]) -> Result<Box<[StoreId]>, RecordError> {
+    let mut record = RecordReader::new("store list", VERSION, bytes)?;
     let stores = (0..record.u32()?).map(|_| record.u64().map(StoreId)).collect::<Result<_, _>>()?;
     record.end()?;
     Ok(stores)
@@ -403,7 +403,7 @@ mod tests {
             let thresholds = Thresholds { gc: t, dedup_floor_ms: n[3] };
             prop_assert_eq!(Thresholds::decode(&thresholds.encode()), Ok(thresholds));
             let successors: Box<[StoreId]> = n.iter().copied().map(StoreId).collect();
-            prop_assert_eq!(decode_successors(&encode_successors(&successors)), Ok(successors));
+            prop_assert_eq!(decode_store_list(&encode_store_list(&successors)), Ok(successors));
             for phase in [RestorePhase::Loading, RestorePhase::Clearing, RestorePhase::Ended] {
                 let state = RestoreState { job: n[0], phase };
                 prop_assert_eq!(decode_restore_state(&encode_restore_state(state)), Ok(state));

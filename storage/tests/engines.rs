@@ -461,7 +461,16 @@ fn lock_on(key: &Key, strength: Strength, n: u8) -> LockRecord {
     let (id, at) = (TxnId([n; 16]), Timestamp::from_wall(7));
     let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
     let commit_id = RequestId([n; 16]);
-    let txn = TxnMeta { id, anchor: key.clone(), anchored_at: at, min_ts: at, isolation, priority, commit_id };
+    let txn = TxnMeta {
+        id,
+        anchor: key.clone(),
+        anchored_at: at,
+        min_ts: at,
+        isolation,
+        priority,
+        commit_id,
+        gateway: flotilla_types::GatewayId::UNKNOWN,
+    };
     LockRecord::new(txn, at, Seq(1), strength)
 }
 

@@ -128,6 +128,8 @@ impl RangeDescriptor {
     pub const INITIAL_TERM: Term = Term(5);
     /// The maximum length of a successor list.
     pub const SUCCESSORS_MAX: usize = 16;
+    /// The maximum number of stores that are named as holders of read leases.
+    pub const READ_LEASE_HOLDERS_MAX: usize = 16;
 
     /// Checks the invariants. Call this on every descriptor decoded from the disk or the network.
     ///

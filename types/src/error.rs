@@ -22,6 +22,19 @@ pub enum RangeError {
         /// The highest term known to this replica. Lets the router ignore stale leader hints.
         term: Term,
     },
+    /// The range has read leases, but this replica does not lead it and cannot serve the read: it is no holder, its
+    /// lease has expired, or a write is in the way. The router retries at the leader, or at a nearer holder.
+    #[error("no read lease of {range} covers the read")]
+    NoReadLease {
+        /// The range that was addressed.
+        range: RangeId,
+        /// The store of the current leader, if this replica knows it.
+        leader: Option<StoreId>,
+        /// The highest term known to this replica.
+        term: Term,
+        /// The stores that are named as holders, in ascending order.
+        holders: Vec<StoreId>,
+    },
     /// This store has no replica of the range.
     #[error("{range} has no replica on {store}")]
     RangeNotFound {

@@ -94,5 +94,5 @@ pub use txn::{
     Staged, Staging, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRecord, TxnRejection,
     TxnStatus, Wait, WaitsFor, is_ignored,
 };
-pub use txn::{PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
+pub use txn::{GatewayId, PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
 pub use version::{ClusterVersion, VersionRange};

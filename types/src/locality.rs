@@ -112,14 +112,36 @@ impl Locality {
     /// such a tier, the first tier counts as the datacenter.
     #[must_use]
     pub fn datacenter(&self) -> Self {
+        Self { tiers: self.datacenter_tiers().to_vec() }
+    }
+
+    /// Returns whether both localities have the same [`Self::datacenter`], without allocating.
+    #[must_use]
+    pub fn shares_datacenter(&self, other: &Self) -> bool {
+        self.datacenter_tiers() == other.datacenter_tiers()
+    }
+
+    fn datacenter_tiers(&self) -> &[Tier] {
         let position = self.tiers.iter().position(|tier| DATACENTER_TIERS.contains(&tier.name.as_str()));
-        self.through(position.unwrap_or(0))
+        self.tiers.get(..=position.unwrap_or(0)).unwrap_or_default()
     }
 
     /// Returns the tiers down to the one named `region`. Without such a tier, all nodes are in one unnamed region.
     #[must_use]
     pub fn region(&self) -> Self {
         self.tiers.iter().position(|tier| tier.name == "region").map_or_else(Self::default, |at| self.through(at))
+    }
+
+    /// Returns the value of the tier named `region`, which is how SQL names a region.
+    #[must_use]
+    pub fn region_name(&self) -> Option<&str> {
+        self.tiers.iter().find(|tier| tier.name == "region").map(|tier| tier.value.as_str())
+    }
+
+    /// Returns the selector of the nodes whose [`Self::region_name`] is `name`.
+    #[must_use]
+    pub fn of_region(name: &str) -> Self {
+        Self { tiers: vec![Tier { name: "region".to_owned(), value: name.to_owned() }] }
     }
 
     /// Returns the tiers down to the one named `rack`. Without such a tier, each datacenter counts as one rack.

@@ -89,6 +89,8 @@ pub struct RangeReport {
     pub gateways: Vec<(StoreId, f32)>,
     /// The range's successor list: see [`RangeDescriptor::election_order`].
     pub successors: Vec<StoreId>,
+    /// The stores that are named as holders of read leases, in ascending order.
+    pub read_lease_holders: Vec<StoreId>,
     /// The stores whose replicas are too far behind to become the leader, including those that need a snapshot.
     pub lagging: Vec<StoreId>,
     /// Set if the range exceeds the size limit or the load threshold.

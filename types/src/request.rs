@@ -191,6 +191,8 @@ pub enum SequenceOp {
         by: i64,
         /// How much more the leaseholder may reserve, to serve later requests from memory. It has the sign of `by`.
         ahead: i64,
+        /// Whether the leaseholder reserves values even for a rarely used counter, because its writes cross regions.
+        always_reserves: bool,
     },
     /// Stores a new value if the counter has the expected one, and ends any reservation.
     Swap {
@@ -291,6 +293,13 @@ pub enum Admin {
     /// list again has no effect.
     SetSuccessors {
         /// At most [`RangeDescriptor::SUCCESSORS_MAX`] distinct stores, most preferred first. They need not be voters.
+        stores: Vec<StoreId>,
+    },
+    /// Names the stores whose replicas hold read leases (docs/design/read-leases.md). The descriptor and its generation
+    /// do not change, and setting the current list again has no effect.
+    SetReadLeaseHolders {
+        /// At most [`RangeDescriptor::READ_LEASE_HOLDERS_MAX`] stores in ascending order. A store gets no read lease
+        /// while it leads the range or has no replica of it.
         stores: Vec<StoreId>,
     },
 }
@@ -468,6 +477,26 @@ impl Command {
     pub fn as_changes(&self) -> Option<&ChangesRequest> {
         let Self::Feed(request) = self else { return None };
         if let FeedRequest::Changes(changes) = &**request { Some(changes) } else { None }
+    }
+
+    /// Returns whether the holder of a read lease may serve the command: a get, scan or refresh that takes no lock and
+    /// relies on none that exists only in the leader's memory.
+    #[must_use]
+    pub fn suits_read_lease(&self) -> bool {
+        match self {
+            Self::Read { read, .. } => !matches!(read, Read::Protect { .. }),
+            Self::Txn { header, .. } if header.needs_leader => false,
+            Self::Txn { header, .. } if header.has_unreplicated_locks || !header.held.is_empty() => false,
+            Self::Txn { op: TxnOp::Refresh { spans, .. }, .. } => !spans.iter().any(|read| read.has_unreplicated_locks),
+            Self::Txn { op, .. } => matches!(
+                op,
+                TxnOp::Get { lock: None, .. }
+                    | TxnOp::GetMany { lock: None, .. }
+                    | TxnOp::Scan { .. }
+                    | TxnOp::ScanMany(_)
+            ),
+            _ => false,
+        }
     }
 
     /// Returns the timestamp of a historical read (for bounded staleness, the oldest acceptable one), or `None` for any

@@ -17,8 +17,8 @@ pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use coordination::{Coordination, CoordinationPart};
 pub(crate) use recovery::{Adversity, Backup, Phase};
 pub(crate) use scenario::{
-    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, ScaleOut, ScaleOutWorkload, Settings, Soak,
-    TlsCost, TxnCost,
+    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, ScaleOut, ScaleOutWorkload, Soak, TlsCost,
+    TxnCost,
 };
 pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
 pub(crate) use versus::{
@@ -93,6 +93,12 @@ pub(crate) enum Command {
     Soak(Soak),
     /// Measure throughput, latency and rejections beyond saturation (starts a local cluster).
     Overload(Overload),
+    /// Delay and cut the links between local nodes that another program starts.
+    ///
+    /// Prints one line with an address for each node, which the node must use for --peer-advertise and the others for
+    /// --join. Then reads the commands `cut LINKS` and `heal LINKS` from standard input until it ends, and responds to
+    /// each with `ok`. LINKS are two lists of nodes, numbered from 1: 1,2/3 means the links from 1 and 2 to 3.
+    Proxy(Proxy),
     /// Compare two JSON reports. A ratio above 1 means that the second is better.
     Compare(Compare),
     /// Render a JSON report as an HTML page with throughput and latency charts.
@@ -104,6 +110,17 @@ pub(crate) enum Command {
         /// Shell to generate the script for.
         shell: Shell,
     },
+}
+
+/// Options of `flotilla-bench proxy`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Proxy {
+    /// Address that a node has after --peer-listen on its command line. Repeat the option for each node.
+    #[arg(long, value_name = "ADDRESS", required = true)]
+    pub(crate) node: Vec<String>,
+    /// Round trip of some links, such as 1,2/3=70ms. May be repeated. Other links add no delay.
+    #[arg(long, value_name = "LINKS=DURATION")]
+    pub(crate) round_trip: Vec<String>,
 }
 
 /// Options of `flotilla-bench compare`.

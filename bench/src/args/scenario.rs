@@ -249,11 +249,11 @@ pub(crate) struct Failover {
     /// Faults to inject, comma-separated.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
     pub(crate) faults: Vec<Fault>,
-    /// Failure detection settings to measure, comma-separated.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Settings::value_variants().to_vec())]
-    pub(crate) settings: Vec<Settings>,
+    /// Round trips between the nodes to measure, in milliseconds and comma-separated. Each gets a new cluster.
+    #[arg(long, value_delimiter = ',', default_values_t = [0, 70], value_parser = clap::value_parser!(u64).range(..=500))]
+    pub(crate) round_trips_ms: Vec<u64>,
     /// Number of times to inject each fault. The affected node rotates.
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) runs: u32,
     /// Number of ranges.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(3..=1_000))]
@@ -275,16 +275,10 @@ pub(crate) enum Fault {
     Cut,
     /// Transfer the leadership of the node's ranges to the other nodes. No node fails.
     Transfer,
-}
-
-/// How quickly stores detect the failure of a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Settings {
-    /// The nodes' default settings.
-    Default,
-    /// A support duration of one second, which is the minimum and suits a single region.
-    Short,
+    /// Stall the node's disk for 1.5 s, which must cause no election.
+    Stall,
+    /// Run two busy processes per core for 10 s, which must cause no election.
+    Cpu,
 }
 
 /// Options of `flotilla-bench geo`.

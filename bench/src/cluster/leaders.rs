@@ -14,7 +14,7 @@ use crate::target::Target;
 use crate::workload::keys::key;
 
 /// Returns the locality of the node at position `node`.
-pub(super) fn locality(node: usize) -> String {
+pub(crate) fn locality(node: usize) -> String {
     format!("dc=dc-{}", node % NODES + 1)
 }
 

@@ -1,7 +1,7 @@
 //! Starts, loads and stops the clusters that scenarios run on this machine.
 //!
 //! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
-//! is dropped. [`proxy`] adds latency or partitions between the nodes, and [`stall`] stalls their disks. The placement
+//! is dropped. [`Proxies`] add latency or partitions between the nodes, and [`stall`] stalls their disks. The placement
 //! driver places the leaders, as directed by the policies of [`leaders`]. [`etcd`] and [`postgres`] start those systems
 //! for comparison.
 
@@ -10,7 +10,7 @@ pub(crate) mod etcd;
 mod leaders;
 pub(crate) mod postgres;
 mod program;
-mod proxy;
+pub(crate) mod proxy;
 mod servers;
 pub(crate) mod sql;
 mod stall;
@@ -38,10 +38,9 @@ use crate::target::Target;
 use crate::workload::keys::{ValueGenerator, key};
 use crate::workload::load::{NumberedRows, load_rows};
 
-pub(crate) use leaders::{pin_leaders, pinned_node, wait_until_settled};
+pub(crate) use flotilla_proxy::{Link, Mesh, Proxies};
+pub(crate) use leaders::{locality, pin_leaders, pinned_node, wait_until_settled};
 pub(crate) use program::Program;
-use proxy::process_at;
-pub(crate) use proxy::{Link, Mesh, Proxies};
 use servers::free_ports_with_sql;
 pub(crate) use servers::{NODES, Ports, Servers, free_ports};
 pub(crate) use stall::DiskStall;
@@ -107,15 +106,10 @@ impl Layout {
 
     /// Starts a proxy for each node, and describes nodes that connect to each other through the links of `mesh`.
     async fn proxied(ports: Vec<Ports>, mesh: &Mesh) -> Result<(Self, Proxies), ServerError> {
-        let (mut proxies, mut peers) = (Proxies::default(), Vec::new());
-        // The proxy identifies the connecting node by the `--peer-listen` address on its command line.
-        let markers: Vec<String> = ports.iter().map(|node| format!("--peer-listen\0{}\0", node.peer)).collect();
-        for (callee, node) in ports.iter().enumerate() {
-            let (markers, mesh) = (markers.clone(), mesh.clone());
-            let link = move |ends| mesh.between(process_at(ends, &markers)?, callee);
-            peers.push(proxies.start_proxy(node.peer.clone(), link).await?);
-        }
-        Ok((Self { peers, ..Self::new(ports) }, proxies))
+        let (mut proxies, direct) = (Proxies::default(), Self::new(ports));
+        let peers = proxies.start_mesh(mesh, &direct.peers).await;
+        let peers = peers.map_err(|error| ServerError::System("start a proxy for a node".to_owned(), error))?;
+        Ok((Self { peers, ..direct }, proxies))
     }
 }
 
@@ -250,7 +244,7 @@ impl LocalArgs {
             certs_dir.as_ref().map_or("--insecure".to_owned(), |dir| format!("--certs-dir={}", dir.display()));
         let nodes = ports.iter().zip(&peers).enumerate().map(|(n, (node, peer))| {
             let store = dir.join(format!("{name}-{}", n + 1)).display().to_string();
-            let locality = leaders::locality(n);
+            let locality = locality(n);
             let own = ["start", &security, "--store", &store, "--listen", &node.client, "--http", &node.http];
             let peers =
                 ["--peer-listen", &node.peer, "--peer-advertise", peer, "--join", &all, "--locality", &locality];

@@ -62,7 +62,7 @@ impl Program {
     }
 
     /// Returns a command without arguments and without standard input. Dropping its child process kills the process.
-    pub(super) fn command(&self) -> Command {
+    pub(crate) fn command(&self) -> Command {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", self.stop.name(), "--", "sh", "-c", UNLESS_ORPHANED]);
         command.arg(std::process::id().to_string()).arg(&self.path).stdin(Stdio::null()).kill_on_drop(true);

@@ -121,6 +121,10 @@ pub struct Restore {
     /// another command printed. Default: the end of the newest backup.
     #[arg(long, value_name = "WHEN", value_parser = parse_time)]
     pub as_of: Option<Timestamp>,
+    /// Leave out the regions of SQL databases and the localities of tables, for a cluster that lacks those regions.
+    /// Rows that were confined to a region can then be stored on any node.
+    #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
+    pub without_localities: bool,
     /// Print the job and return without waiting for it.
     #[arg(long)]
     pub no_wait: bool,

@@ -27,15 +27,17 @@ pub enum PlacementCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Predict how a failure would affect quorums, leaders, traffic and commit latency. Changes nothing.
+    /// Predict how a failure would affect quorums, leaders, traffic and latency. Changes nothing.
     ///
     /// Without --lose, describes the present state.
     Whatif {
         #[command(flatten)]
         losses: Losses,
         /// Capacity of each link between two datacenters, in bytes per second and direction (for example 100MiB).
-        #[arg(long, value_name = "SIZE")]
-        link_capacity: Option<ByteSize>,
+        /// With two datacenters or regions in front, of the link between them (region=us/region=eu:25MiB). May be
+        /// repeated. The command warns if failover or repair would exceed a capacity.
+        #[arg(long, value_name = "[A/B:]SIZE", value_parser = link_capacity)]
+        link_capacity: Vec<LinkCapacity>,
     },
     /// Compare layouts of a cluster that does not exist yet. Needs no running node.
     ///
@@ -46,7 +48,28 @@ pub enum PlacementCommand {
         topology: PathBuf,
         #[command(flatten)]
         losses: Losses,
+        /// Also predict the commit latency of hierarchical quorums, Fast Paxos, Mencius and EPaxos on the same voters.
+        /// Flotilla does not implement these protocols.
+        #[arg(long)]
+        compare: bool,
     },
+}
+
+/// A value of `--link-capacity`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkCapacity {
+    /// The localities at the two ends, or `None` for each link between two datacenters.
+    pub between: Option<(String, String)>,
+    /// The bytes per second in each direction.
+    pub size: ByteSize,
+}
+
+fn link_capacity(text: &str) -> Result<LinkCapacity, String> {
+    let Some((ends, size)) = text.rsplit_once(':') else {
+        return Ok(LinkCapacity { between: None, size: text.parse()? });
+    };
+    let (first, second) = ends.split_once('/').ok_or("expected two localities and a size, as in dc=a/dc=b:25MiB")?;
+    Ok(LinkCapacity { between: Some((first.to_owned(), second.to_owned())), size: size.parse()? })
 }
 
 /// The option that selects the failures of a prediction.
@@ -122,6 +145,12 @@ pub struct PolicyOptions {
     /// Place at least N non-voting replicas in this locality. Repeatable.
     #[arg(long, value_name = "LOCALITY:N", value_parser = minimum)]
     pub non_voters_in: Vec<ReplicaMinimum>,
+    /// Keep a replica in this locality, adding a non-voting one if it has no voter. Repeatable.
+    #[arg(long, value_name = "LOCALITY")]
+    pub replicas_in: Vec<String>,
+    /// Serve consistent reads from a replica in this locality. Every write then waits for that replica. Repeatable.
+    #[arg(long, value_name = "LOCALITY")]
+    pub read_leases: Vec<String>,
     /// Require that a quorum survives the loss of any one failure domain of this kind.
     #[arg(long, value_name = "DOMAIN")]
     pub survive: Option<Survive>,
@@ -165,6 +194,8 @@ pub enum PolicyField {
     Deny,
     VotersIn,
     NonVotersIn,
+    ReplicasIn,
+    ReadLeases,
     Survive,
     Leaders,
     GcTtl,

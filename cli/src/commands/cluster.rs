@@ -115,13 +115,17 @@ async fn list_span(client: &Client, span: &KeySpan, limit: u64, output: &mut Out
 }
 
 fn list_ranges(ranges: &[Value], output: &mut Output<'_>) -> Result<(), Failure> {
-    let columns = ["range", "start", "end", "generation", "replicas", "leader", "applied", "bytes"];
+    let mut columns = vec!["range", "start", "end", "generation", "replicas", "leader", "applied", "bytes"];
+    if ranges.iter().any(|range| range["read_leases"].as_array().is_some_and(|holders| !holders.is_empty())) {
+        columns.push("read_leases");
+    }
     output.list(&columns, ranges, |range| columns.iter().map(|column| cell(&range[*column])).collect())
 }
 
 fn range_object(range: &v1::Range) -> Value {
     let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), json::descriptor);
     object["leader"] = range.leaseholder.into();
+    object["read_leases"] = range.stats.as_ref().map(|stats| stats.read_lease_holders.clone()).into();
     object["applied"] = range.stats.as_ref().map(|stats| stats.applied_index).into();
     object["term"] = range.stats.as_ref().map(|stats| stats.term).into();
     object["bytes"] = range.stats.as_ref().and_then(|stats| stats.bytes).into();

@@ -57,8 +57,14 @@ pub fn run(command: Command, planner: Planner) -> Pin<Box<dyn Future<Output = Ex
     Box::pin(async move {
         let to = &mut std::io::stdout();
         let outcome = match command {
-            Command::Placement(Placement { common, command: PlacementCommand::Plan { topology, losses } }) => {
-                placement::whatif::plan(planner, &topology, &losses.lose, &mut Output { to, json: common.json })
+            Command::Placement(Placement { common, command: PlacementCommand::Plan { topology, losses, compare } }) => {
+                placement::whatif::plan(
+                    planner,
+                    &topology,
+                    &losses.lose,
+                    compare,
+                    &mut Output { to, json: common.json },
+                )
             }
             command => execute(command, to).await,
         };

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use flotilla_proxy::{Mesh, Proxies};
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -20,7 +21,7 @@ use super::{DemoError, POLL_INTERVAL};
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of log lines to show when a node exits unexpectedly.
 const LOG_TAIL_LINES: usize = 5;
-/// The localities of the nodes, which are assigned in turn.
+/// The localities of the nodes without `--regions`, which are assigned in turn.
 pub(super) const DATACENTERS: [&str; 3] = ["dc=east", "dc=central", "dc=west"];
 
 /// A node process could not be started, or exited unexpectedly.
@@ -70,6 +71,10 @@ struct Ports {
 pub(super) struct Children {
     dir: PathBuf,
     ports: Vec<Ports>,
+    localities: Vec<String>,
+    /// The address at which the other nodes reach each node.
+    advertised: Vec<String>,
+    _proxies: Proxies,
     /// The client address of each node.
     clients: Vec<String>,
     /// The process of each node, or `None` while the node is killed.
@@ -77,17 +82,25 @@ pub(super) struct Children {
 }
 
 impl Children {
-    /// Starts `count` nodes and waits until each accepts connections.
-    pub(super) async fn start(dir: &Path, count: u16) -> Result<Self, DemoError> {
+    /// Starts a node in each locality and waits until each accepts connections. With a `mesh`, the nodes reach each
+    /// other through its links.
+    pub(super) async fn start(dir: &Path, localities: Vec<String>, mesh: Option<&Mesh>) -> Result<Self, DemoError> {
+        let count = localities.len();
         let ports: std::io::Result<Vec<_>> = (0..count).map(|_| reserve_ports()).collect();
         let ports = ports.map_err(system("find free ports"))?;
         let clients = ports.iter().map(|ports| ports.client.clone()).collect();
-        let mut nodes = Self { dir: dir.to_owned(), ports, clients, children: Vec::new() };
-        for n in 0..usize::from(count) {
+        let mut advertised: Vec<_> = ports.iter().map(|ports| ports.peer.clone()).collect();
+        let mut proxies = Proxies::default();
+        if let Some(mesh) = mesh {
+            advertised = proxies.start_mesh(mesh, &advertised).await.map_err(system("start a proxy for a node"))?;
+        }
+        let dir = dir.to_owned();
+        let mut nodes = Self { dir, ports, localities, advertised, _proxies: proxies, clients, children: Vec::new() };
+        for n in 0..count {
             let child = nodes.spawn(n)?;
             nodes.children.push(Some(child));
         }
-        for n in 0..usize::from(count) {
+        for n in 0..count {
             nodes.wait_listening(n).await?;
         }
         Ok(nodes)
@@ -119,7 +132,6 @@ impl Children {
         let log =
             OpenOptions::new().create(true).append(true).open(self.log(n)).map_err(system("open a node's log"))?;
         let errors = log.try_clone().map_err(system("open a node's log"))?;
-        let peers: Vec<&str> = self.ports.iter().map(|ports| ports.peer.as_str()).collect();
         let ports = &self.ports[n];
         Command::new(program)
             .arg("start")
@@ -127,8 +139,8 @@ impl Children {
             .arg("--store")
             .arg(self.dir.join(format!("node{}", n + 1)))
             .args(["--listen", &ports.client, "--peer-listen", &ports.peer, "--http", &ports.http])
-            .args(["--sql-listen", &ports.sql])
-            .args(["--join", &peers.join(","), "--locality", datacenter(n)])
+            .args(["--sql-listen", &ports.sql, "--peer-advertise", &self.advertised[n]])
+            .args(["--join", &self.advertised.join(","), "--locality", &self.localities[n]])
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(errors)
@@ -188,10 +200,14 @@ impl Children {
         Ok(())
     }
 
-    /// Kills all nodes of a datacenter with SIGKILL and waits until they have exited. Returns their number.
-    pub(super) async fn kill_datacenter(&mut self, name: &str) -> Result<usize, ChildError> {
-        let slots = self.children.iter_mut().enumerate().filter(|(n, _)| datacenter(*n) == name);
-        let mut victims: Vec<Child> = slots.filter_map(|(_, child)| child.take()).collect();
+    /// Returns the nodes whose locality has `tier`, such as `dc=east`.
+    fn select(&self, tier: &str) -> Vec<usize> {
+        (0..self.localities.len()).filter(|&n| self.localities[n].split(',').any(|own| own == tier)).collect()
+    }
+
+    /// Kills the nodes whose locality has `tier` with SIGKILL, and waits until they have exited. Returns their number.
+    pub(super) async fn kill(&mut self, tier: &str) -> Result<usize, ChildError> {
+        let mut victims: Vec<Child> = self.select(tier).into_iter().filter_map(|n| self.children[n].take()).collect();
         // Signal all of them first, so that none takes over from another.
         victims.iter_mut().try_for_each(Child::start_kill).map_err(system("kill a node"))?;
         for child in &mut victims {
@@ -200,12 +216,15 @@ impl Children {
         Ok(victims.len())
     }
 
-    /// Restarts the killed nodes on their existing stores.
-    pub(super) fn restart_killed(&mut self) -> Result<(), ChildError> {
-        for n in 0..self.children.len() {
+    /// Restarts the killed nodes whose locality has `tier` on their stores, and waits until they accept connections.
+    pub(super) async fn restart(&mut self, tier: &str) -> Result<(), DemoError> {
+        for n in self.select(tier) {
             if self.children[n].is_none() {
                 self.children[n] = Some(self.spawn(n)?);
             }
+        }
+        for n in self.select(tier) {
+            self.wait_listening(n).await?;
         }
         Ok(())
     }

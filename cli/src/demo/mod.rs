@@ -7,9 +7,12 @@
 //!
 //! Each node is a separate process, so the kill really discards everything that the node held in memory. The demo
 //! never splits a range or moves a leader itself.
+//!
+//! With `--regions`, it instead starts the interactive cluster of [`regions`].
 
 mod children;
 mod distribution;
+mod regions;
 mod workload;
 
 use std::io::{IsTerminal, Write};
@@ -41,6 +44,10 @@ pub struct DemoArgs {
     /// Number of nodes (1 to 9), divided among three datacenters. With fewer than 3, none is killed.
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
+    /// Start nine nodes in three regions with simulated distances and a sample database, and keep them running. Reads
+    /// commands that stop, cut off and restore a region from standard input, and exits when that ends.
+    #[arg(long, conflicts_with = "nodes")]
+    pub regions: bool,
     /// Empty directory for the nodes' data and logs. Default: a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIR")]
     pub store: Option<PathBuf>,
@@ -60,6 +67,9 @@ pub enum DemoError {
         /// The error that the SDK returned.
         source: Box<ClientError>,
     },
+    /// A SQL statement failed.
+    #[error("cannot create the sample database: {0}")]
+    Sql(String),
     /// A step timed out. Holds the condition that the demo was waiting for.
     #[error("timed out after {STEP_TIMEOUT:?} waiting for {0}")]
     Timeout(String),
@@ -93,7 +103,8 @@ fn failed(action: &'static str) -> impl Fn(ClientError) -> DemoError {
 /// # Errors
 /// Returns a message for the user if a step fails or a write is missing.
 pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
-    match run_cluster(&args).await {
+    let outcome = if args.regions { regions::run(args.store.as_deref()).await } else { run_cluster(&args).await };
+    match outcome {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(DemoError::Interrupted(signal)) => Ok(ExitCode::from(128 + signal)),
         Err(error) => Err(error.to_string()),
@@ -136,7 +147,8 @@ struct Verdict {
 async fn run_cluster(args: &DemoArgs) -> Result<(), DemoError> {
     let mut signals = Signals::install()?;
     let (dir, temporary) = data_dir(args.store.as_deref())?;
-    let mut nodes = Children::start(&dir, args.nodes).await?;
+    let localities = (0..args.nodes).map(|n| children::datacenter(n.into()).to_owned()).collect();
+    let mut nodes = Children::start(&dir, localities, None).await?;
     let verdict = signals.interrupt(run_steps(args, &dir, &mut nodes)).await.and_then(|verdict| verdict);
     if verdict.as_ref().is_ok_and(|verdict| verdict.lost == 0) {
         // A signal is the normal way to end this step.
@@ -152,7 +164,7 @@ async fn run_cluster(args: &DemoArgs) -> Result<(), DemoError> {
 }
 
 async fn run_steps(args: &DemoArgs, dir: &Path, nodes: &mut Children) -> Result<Verdict, DemoError> {
-    let client = init_cluster(nodes).await?;
+    let client = init_cluster(nodes, &[("range.max_size", RANGE_MAX_SIZE)]).await?;
     print(format!(
         "Started {} in {}; data and logs are in {}",
         count(args.nodes.into(), "node"),
@@ -185,7 +197,7 @@ async fn run_steps(args: &DemoArgs, dir: &Path, nodes: &mut Children) -> Result<
 }
 
 /// Initializes the cluster and waits until all nodes have joined and are serving.
-async fn init_cluster(nodes: &mut Children) -> Result<Client, DemoError> {
+async fn init_cluster(nodes: &mut Children, settings: &[(&str, &str)]) -> Result<Client, DemoError> {
     let first = Client::connect([nodes.client_addresses()[0].clone()], Options::insecure())
         .await
         .map_err(failed("connect to the first node"))?;
@@ -193,7 +205,7 @@ async fn init_cluster(nodes: &mut Children) -> Result<Client, DemoError> {
         .await
         .map_err(failed("connect to the nodes"))?;
     let count = nodes.client_addresses().len();
-    first.init_with(&[("range.max_size", RANGE_MAX_SIZE)]).await.map_err(failed("initialize the cluster"))?;
+    first.init_with(settings).await.map_err(failed("initialize the cluster"))?;
     poll_until("all nodes to join the cluster", || async {
         let live = client.nodes().await.ok()?.iter().filter(|node| node.live).count();
         (live == count).then_some(())
@@ -219,7 +231,7 @@ async fn lose_datacenter(nodes: &mut Children, client: &Client, workload: &Workl
     let predicted = datacenters.map(|row| (row.datacenter, row.leaders.map_or(0, |leaders| leaders.count))).collect();
 
     workload.take_longest_gap();
-    let killed = nodes.kill_datacenter(lost).await?;
+    let killed = nodes.kill(lost).await?;
     print(format!("Killed {lost} ({}) with SIGKILL, while writes continue...", count(killed, "node"))).await;
     let elected = poll_until("every range to elect a leader", || async {
         Distribution::read(client).await.ok().filter(|now| now.is_led_without(lost))
@@ -239,7 +251,7 @@ async fn lose_datacenter(nodes: &mut Children, client: &Client, workload: &Workl
     ]))
     .await;
 
-    nodes.restart_killed()?;
+    nodes.restart(lost).await?;
     print(format!("Restarted {lost}. It catches up, and gets its share of the leaders back:")).await;
     nodes.wait_all_healthy(STEP_TIMEOUT).await?;
     let restored = Distribution::when_settled(client, nodes).await?;

@@ -48,6 +48,9 @@ pub struct SqlArgs {
     /// The same as --format json.
     #[arg(long, conflicts_with = "format")]
     json: bool,
+    /// Print the duration of each statement, as after \timing.
+    #[arg(long)]
+    pub(super) timing: bool,
     /// File for the history of interactive sessions. Default: ~/.flotilla_history.
     #[arg(long, env = "FLOTILLA_HISTORY_FILE", value_name = "FILE")]
     history_file: Option<PathBuf>,

@@ -60,7 +60,7 @@ async fn connect_and_run(args: &SqlArgs) -> Result<(), Error> {
         printer: Printer::new(BufWriter::new(io::stdout()), io::stdout().is_terminal(), args.format()),
         plain_format: Some(args.format()).filter(|format| *format != Format::Expanded).unwrap_or(Format::Table),
         terminal: None,
-        shows_timing: false,
+        shows_timing: args.timing,
         script_depth: 0,
     };
     shell.run(args).await?;

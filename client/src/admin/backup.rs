@@ -27,6 +27,16 @@ pub enum BackupKind {
     Incremental,
 }
 
+/// The optional arguments of [`Client::restore`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// The time to restore, or `None` for the end of the newest backup.
+    pub as_of: Option<Timestamp>,
+    /// Whether to leave out the regions of SQL databases and the localities of tables. Otherwise the job fails if the
+    /// cluster cannot satisfy them.
+    pub without_localities: bool,
+}
+
 /// The part of a backup that [`Client::restore`] restores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreTarget {
@@ -117,8 +127,8 @@ impl Client {
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.verify(r).await }).await
     }
 
-    /// Starts a restore of `target` as it was at `as_of`, or at the newest backup if that is `None`. The job fails if
-    /// the destination is not empty.
+    /// Starts a restore of `target` as it was at the time that `options` names. The job fails if the destination is not
+    /// empty.
     ///
     /// # Errors
     /// `WRONG_STATE` if no backup covers that time. See also [`Client::backups`].
@@ -126,11 +136,13 @@ impl Client {
         &self,
         location: impl Into<BackupLocation>,
         target: RestoreTarget,
-        as_of: Option<Timestamp>,
+        options: RestoreOptions,
     ) -> Result<v1::Job, Error> {
+        let RestoreOptions { as_of, without_localities } = options;
         let BackupLocation { url, key_file } = location.into();
         let (id, target, as_of) = (self.request_id().await?, Some(target.into()), as_of.map(Into::into));
-        let request = v1::RestoreBackupRequest { request_id: Some(bytes_of(id)), url, as_of, target, key_file };
+        let request_id = Some(bytes_of(id));
+        let request = v1::RestoreBackupRequest { request_id, url, as_of, target, key_file, without_localities };
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.restore(r).await }).await
     }
 

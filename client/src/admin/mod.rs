@@ -17,7 +17,7 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan};
 use tonic::Streaming;
 
-pub use self::backup::{BackupKind, RestoreTarget, ScheduleOptions};
+pub use self::backup::{BackupKind, RestoreOptions, RestoreTarget, ScheduleOptions};
 pub use self::users::{Access, NewUser};
 use crate::client::Client;
 use crate::error::Error;

@@ -35,6 +35,9 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
     let blocked = status.blocked.iter().map(|group| {
         json!({ "reason": group.reason, "cause": group.cause, "ranges": group.ranges, "examples": group.examples })
     });
+    let round_trips = status.round_trips.iter();
+    let round_trips =
+        round_trips.map(|pair| json!({ "between": [pair.first, pair.second], "round_trip_ms": pair.round_trip_ms }));
     let unsatisfiable = status.unsatisfiable.iter();
     let unsatisfiable =
         unsatisfiable.map(|policy| json!({ "span": policy_span(policy.span.as_ref()), "reason": policy.reason }));
@@ -53,6 +56,7 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
         "nodes": nodes.collect::<Value>(),
         "operators": operators.collect::<Value>(),
         "blocked": blocked.collect::<Value>(),
+        "round_trips": round_trips.collect::<Value>(),
         "unsatisfiable": unsatisfiable.collect::<Value>(),
     })
 }
@@ -61,6 +65,7 @@ fn with_totals(mut object: Value, totals: Option<v1::PlacementTotals>) -> Value 
     let totals = totals.unwrap_or_default();
     object["leaders"] = totals.leaders.into();
     object["replicas"] = totals.replicas.into();
+    object["read_leases"] = totals.read_leases.into();
     object["bytes"] = totals.bytes.into();
     object["requests_per_second"] = whole(totals.requests_per_second).into();
     object["outgoing_bytes_per_second"] = whole(totals.outgoing_bytes_per_second).into();

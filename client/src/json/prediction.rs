@@ -4,19 +4,38 @@ use flotilla_proto::v1;
 use serde_json::{Value, json};
 
 use super::field::whole;
-use crate::placement::PlannedLayout;
+use crate::placement::{PlannedLayout, ProtocolComparison};
 
 /// Converts a planned layout and its predictions to JSON.
 #[must_use]
 pub fn layout(layout: &PlannedLayout) -> Value {
     let predictions: Value = layout.predictions.iter().map(prediction).collect();
-    json!({ "layout": layout.name, "warnings": layout.warnings, "predictions": predictions })
+    let mut object = json!({ "layout": layout.name, "warnings": layout.warnings, "predictions": predictions });
+    if !layout.comparisons.is_empty() {
+        object["predicted_protocols"] = layout.comparisons.iter().map(comparison).collect();
+    }
+    object
+}
+
+fn comparison(comparison: &ProtocolComparison) -> Value {
+    let protocols = comparison.protocols.iter().map(|protocol| {
+        json!({
+            "protocol": protocol.name,
+            "implemented": protocol.is_implemented,
+            "source": protocol.source,
+            "mean_ms": protocol.mean_ms.map(|[low, _]| low),
+            "mean_high_ms": protocol.mean_ms.map(|[_, high]| high),
+            "unavailable_share": protocol.unavailable_share,
+        })
+    });
+    json!({ "losses": comparison.losses, "protocols": protocols.collect::<Value>() })
 }
 
 /// Converts a prediction to JSON.
 #[must_use]
 pub fn prediction(prediction: &v1::WhatIfResponse) -> Value {
     let unknown: Value = prediction.round_trips_unknown.iter().map(|pair| json!([pair.first, pair.second])).collect();
+    let pause = prediction.write_pause;
     json!({
         "losses": prediction.losses,
         "ranges": prediction.ranges,
@@ -24,6 +43,8 @@ pub fn prediction(prediction: &v1::WhatIfResponse) -> Value {
         "round_trips_unknown": unknown,
         "before": prediction.before.as_ref().map(state),
         "after": prediction.after.as_ref().map(state),
+        "write_pause": pause.map(|pause| json!({ "ranges": pause.ranges, "duration_ms": pause.duration_ms })),
+        "warnings": prediction.warnings,
     })
 }
 
@@ -41,10 +62,14 @@ fn state(state: &v1::PredictedState) -> Value {
             "to": link.to,
             "bytes_per_second": whole(link.bytes_per_second),
             "capacity_bytes_per_second": link.capacity_bytes_per_second.map(whole),
+            "repair_bytes": link.repair_bytes,
+            "repair_bytes_per_second": whole(link.repair_bytes_per_second),
         })
     });
-    let clients =
-        state.clients.iter().map(|client| with_latency(json!({ "locality": client.locality }), client.latency));
+    let clients = state.clients.iter().map(|client| {
+        let read = with_latency(json!({}), client.read_latency);
+        with_latency(json!({ "locality": client.locality, "read": read }), client.latency)
+    });
     let linchpin = state.linchpin.as_ref();
     json!({
         "ranges_unavailable": state.ranges_unavailable,
@@ -53,7 +78,7 @@ fn state(state: &v1::PredictedState) -> Value {
         "datacenters": datacenters.collect::<Value>(),
         "nodes": nodes.collect::<Value>(),
         "links": links.collect::<Value>(),
-        "latency": with_latency(json!({}), state.latency),
+        "latency": with_latency(json!({ "read": with_latency(json!({}), state.read_latency) }), state.latency),
         "clients": clients.collect::<Value>(),
         "linchpin": linchpin.map(|found| json!({ "datacenter": found.datacenter, "increase_ms": found.increase_ms })),
     })

@@ -12,6 +12,7 @@
 //! A "node" here is any address, which may be that of a gateway or a load balancer. A load balancer chooses its target
 //! when a connection opens, so a failure also replaces the connections (see [`Node::reconnect`]).
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -109,6 +110,8 @@ pub(crate) struct Node {
     failures: AtomicU32,
     /// End of the exclusion period, in milliseconds since the pool was created.
     excluded_until_ms: AtomicU64,
+    /// Whether the node is in another region than all seed nodes. It then gets requests only if the others fail.
+    is_distant: AtomicBool,
 }
 
 impl Node {
@@ -139,6 +142,7 @@ impl Node {
             cursor: AtomicUsize::new(0),
             failures: AtomicU32::new(0),
             excluded_until_ms: AtomicU64::new(0),
+            is_distant: AtomicBool::new(false),
         }
     }
 
@@ -197,6 +201,10 @@ impl Node {
         }
         let later = now_ms + milliseconds(EXCLUSION_MAX);
         self.excluded_until_ms.compare_exchange(until, later, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+
+    fn is_distant(&self) -> bool {
+        self.is_distant.load(Ordering::Relaxed)
     }
 
     /// Closes the circuit breaker after a response from the node.
@@ -296,6 +304,9 @@ impl Pool {
         if self.discovers() {
             let addresses: Vec<_> = self.read().iter().map(|node| node.address.clone()).collect();
             watches.refresh(&addresses);
+            let distant =
+                self.read().iter().filter(|node| node.is_distant()).map(|node| node.address.clone()).collect();
+            watches.set_distant(&distant);
         }
         Arc::clone(watches)
     }
@@ -384,6 +395,11 @@ impl Pool {
         }
     }
 
+    /// Marks exactly the nodes at `addresses` as being in other regions than the application.
+    pub(crate) fn set_distant(&self, addresses: &BTreeSet<String>) {
+        self.read().iter().for_each(|node| node.is_distant.store(addresses.contains(&node.address), Ordering::Relaxed));
+    }
+
     /// Caches the range leaders that a node reported. Without discovery, leaders outside the pool are ignored.
     pub(crate) fn record_leaders(&self, leaders: impl IntoIterator<Item = v1::RangeLeader>) {
         for v1::RangeLeader { start, end, address } in leaders {
@@ -412,8 +428,8 @@ impl Pool {
     ///
     /// In order of preference:
     ///
-    /// 1. the cached leader of `key`, if it is untried and its circuit breaker admits the request;
-    /// 2. the next such node in round-robin order;
+    /// 1. the cached leader of `key`, if it is untried and not distant, and its circuit breaker admits the request;
+    /// 2. the next such node in round-robin order, or failing that a distant one;
     /// 3. the untried node whose exclusion ends first;
     /// 4. if all nodes have been tried, the one whose exclusion ends first.
     pub(crate) fn pick(&self, tried: &[Arc<Node>], key: Option<&Bytes>) -> Arc<Node> {
@@ -422,14 +438,18 @@ impl Pool {
         let until = |node: &&Arc<Node>| node.excluded_until_ms.load(Ordering::Relaxed);
         // `admits` must come last: it consumes the probe, so an admitted node has to be used.
         let eligible = |node: &&Arc<Node>| untried(node) && node.admits(now);
-        if let Some(leader) = key.and_then(|key| self.leaders.get(key)).filter(|leader| eligible(&leader)) {
+        let is_near = |node: &&Arc<Node>| !node.is_distant() && eligible(node);
+        if let Some(leader) = key.and_then(|key| self.leaders.get(key)).filter(|leader| is_near(&leader)) {
             return leader;
         }
         let nodes = self.read();
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
         let round_robin = || (0..nodes.len()).map(|i| &nodes[(cursor + i) % nodes.len()]);
-        let found = round_robin()
-            .find(eligible)
+        // The cursor counts only near nodes, or the one that follows the distant ones would get their share.
+        let near = nodes.iter().filter(|node| !node.is_distant());
+        let count = near.clone().count();
+        let found = (near.cycle().skip(cursor % count.max(1)).take(count).find(eligible))
+            .or_else(|| round_robin().filter(|node| node.is_distant()).find(eligible))
             .or_else(|| round_robin().filter(untried).min_by_key(until))
             .or_else(|| round_robin().min_by_key(until));
         found.unwrap_or(&self.first).clone()
@@ -488,6 +508,19 @@ mod tests {
         assert!((0..9).all(|_| pool.pick(&[], None).address != bad.address));
         bad.mark_healthy();
         assert!((0..9).any(|_| pool.pick(&[], None).address == bad.address));
+    }
+
+    #[tokio::test]
+    async fn distant_nodes_are_used_only_when_the_near_ones_fail() {
+        let (pool, key) = (pool(&["a:1"]).unwrap(), Bytes::from("key"));
+        pool.refresh(&["a:1", "far:1", "far:2", "b:1"].map(str::to_owned));
+        pool.set_distant(&["far:1", "far:2"].map(str::to_owned).into());
+        pool.record_leaders([v1::RangeLeader { address: "far:1".to_owned(), ..v1::RangeLeader::default() }]);
+        let mut seen: Vec<_> = (0..4).map(|_| pool.pick(&[], Some(&key)).address.clone()).collect();
+        seen.sort();
+        assert_eq!(seen, ["a:1", "a:1", "b:1", "b:1"]);
+        ["a:1", "b:1"].into_iter().for_each(|address| fails(&pool, &pool.at(address).unwrap()));
+        assert!(pool.pick(&[], Some(&key)).is_distant());
     }
 
     #[tokio::test]

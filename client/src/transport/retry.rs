@@ -343,8 +343,8 @@ impl<'a> RetryState<'a> {
         let first = match (connections.have_responded(), self.pool.len()) {
             (true, _) => limit.min(timeout / 4),
             // The next attempt goes to the same address, which may just be busy with the handshakes of many clients.
-            (false, 1) => (limit / 2).min(timeout / 8),
-            (false, _) => limit.min(timeout) / 8,
+            (false, 1) => limit.min(timeout / 8),
+            (false, _) => (limit / 4).min(timeout / 8),
         };
         (first * (1 << self.overdue.min(16))).min(TIMEOUT_MAX)
     }

@@ -154,10 +154,10 @@ impl Session {
     }
 
     /// Returns for how long the gateway may be silent during a step. Exceeding this limit aborts the transaction, so it
-    /// is longer than for a request that can be hedged. It leaves `Client::run` time to start again elsewhere.
+    /// is longer unless `Client::run` starts it again elsewhere, for which the limit leaves time.
     fn silence_limit(&self) -> Duration {
-        let limit = self.client.shared.options.silence_timeout.min(self.client.timeout()) * 2;
-        if self.deadline.is_some() { limit.min(self.client.timeout() / 3) } else { limit }
+        let limit = self.client.shared.options.silence_timeout.min(self.client.timeout());
+        if self.deadline.is_some() { limit.min(self.client.timeout() / 3) } else { limit * 2 }
     }
 
     /// Sends a step and waits up to `timeout` for its reply.

@@ -56,8 +56,9 @@ impl Admin for Node {
     type RangesStream = Chunks<v1::RangesResponse>;
 
     async fn ranges(&self, _: Request<v1::RangesRequest>) -> Result<Response<Self::RangesStream>, Status> {
-        let stats = Some(v1::RangeStats { applied_index: 12, term: 6, bytes: Some(4096) });
-        let range = |descriptor| v1::Range { descriptor: Some(descriptor), leaseholder: Some(1), stats };
+        let stats =
+            Some(v1::RangeStats { applied_index: 12, term: 6, bytes: Some(4096), read_lease_holders: Vec::new() });
+        let range = |descriptor| v1::Range { descriptor: Some(descriptor), leaseholder: Some(1), stats: stats.clone() };
         let pages = vec![
             Ok(v1::RangesResponse { ranges: vec![range(descriptor(1, b"", b"\x10\0\0\0\0m"))] }),
             Ok(v1::RangesResponse { ranges: vec![range(descriptor(2, b"\x10\0\0\0\0m", b"\xff"))] }),

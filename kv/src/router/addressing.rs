@@ -19,7 +19,7 @@ use flotilla_types::{Key, KeySpan, RangeDescriptor, Timestamp, Write, keys};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::lookup::{PAGE_RECORDS, is_marker};
+use super::lookup::{PAGE_RECORDS, Records, is_marker};
 use crate::{KvError, Router};
 
 /// The number of records that are written at a time.
@@ -46,7 +46,7 @@ impl Router {
             self.put_meta(key.clone(), &descriptor, deadline).await?;
             let mut inside = KeySpan { start: lookup.start, end: key };
             while inside.start < inside.end {
-                for (row, other) in self.next_records(&mut inside, PAGE_RECORDS, deadline).await? {
+                for (row, other) in self.next_records(&mut inside, PAGE_RECORDS, Records::Current, deadline).await? {
                     if other.generation < descriptor.generation && !is_marker(&row, &other) {
                         self.put_meta(row.key, &descriptor, deadline).await?;
                     }
@@ -71,7 +71,7 @@ impl Router {
             let (mut previous, mut has_markers) = (None::<RangeDescriptor>, false);
             while rest.start < rest.end {
                 let mut deletions = Vec::new();
-                for (row, descriptor) in self.next_records(&mut rest, PAGE_RECORDS, deadline).await? {
+                for (row, descriptor) in self.next_records(&mut rest, PAGE_RECORDS, Records::Current, deadline).await? {
                     if !is_marker(&row, &descriptor) {
                         let is_covered = |other: RangeDescriptor| {
                             other.span.overlaps(&descriptor.span) && other.generation < descriptor.generation

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Command, Generation, Key, KeySpan, RangeDescriptor, RangeId, Read, ReadAt, Row, WorkClass, keys};
+use flotilla_types::{
+    Command, Generation, Key, KeySpan, RangeDescriptor, RangeId, Read, ReadAt, Row, Timestamp, WorkClass, keys,
+};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 
@@ -21,9 +23,25 @@ pub(super) const PAGE_RECORDS: u64 = 512;
 const READ_AHEAD_RECORDS: u64 = 8;
 /// How long a cache miss waits for the lookups of others before it starts its own.
 const SHARED_LOOKUP_WAIT: Duration = Duration::from_millis(500);
+/// How long a cache miss waits for current records before it considers earlier ones, and the pause between attempts.
+const EARLIER_RECORDS_WAIT: Duration = Duration::from_millis(500);
+/// How long before a node became unreachable its followers had certainly closed a timestamp.
+const CLOSED_BEFORE_SILENCE: Duration = Duration::from_secs(10);
 /// How long a listing waits for a gap in the addressing records to close. A healthy leader writes its record sooner.
 const GAP_TIMEOUT: Duration = Duration::from_secs(2);
 const GAP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The descriptor that a lookup was for, and those that it has read ahead.
+type Found = (RangeDescriptor, Vec<RangeDescriptor>);
+
+/// Which version of the addressing records to read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Records {
+    Current,
+    /// The version from shortly before this node lost contact with a quorum of their range. The read fails if it has
+    /// not.
+    BeforeCutOff,
+}
 
 impl Router {
     /// Returns the descriptor for `target`, from the cache if possible and otherwise from the addressing records.
@@ -74,9 +92,45 @@ impl Router {
         if let Some(suspect) = suspect {
             cache.mark_suspect(suspect);
         }
-        let (found, others) = self.read_records(target.clone(), READ_AHEAD_RECORDS, deadline).await?;
+        let current = self.read_records(target.clone(), READ_AHEAD_RECORDS, Records::Current, deadline);
+        let (found, others) = match select(current, self.read_earlier_records(target, deadline)).await {
+            Either::Left((Ok(found), _)) | Either::Right((found, _)) => found,
+            Either::Left((Err(error), _)) => self.try_earlier_records(target, deadline).await.ok_or(error)?,
+        };
         others.into_iter().for_each(|other| drop(cache.insert(other)));
         Ok(cache.insert(found))
+    }
+
+    /// Looks up `target` in the records from before this node was cut off from the quorum of a meta range. The nodes of
+    /// a region can thus still find the ranges that they serve themselves. Never completes unless that succeeds.
+    fn read_earlier_records<'a>(&'a self, target: &'a Target, deadline: Duration) -> BoxFuture<'a, Found> {
+        Box::pin(async move {
+            loop {
+                self.shared.clock.sleep(EARLIER_RECORDS_WAIT).await;
+                if let Some(found) = self.try_earlier_records(target, deadline).await {
+                    return found;
+                }
+            }
+        })
+    }
+
+    async fn try_earlier_records(&self, target: &Target, deadline: Duration) -> Option<Found> {
+        let may_be_cut_off = self.shared.transport.peers().iter().any(|peer| peer.unreachable_for.is_some());
+        if !may_be_cut_off || records_of(target).is_none() || self.shared.clock.mono() >= deadline {
+            return None;
+        }
+        self.read_records(target.clone(), READ_AHEAD_RECORDS, Records::BeforeCutOff, deadline).await.ok()
+    }
+
+    /// Returns a timestamp that the reachable replicas of a range have closed, or `None` if they are a quorum.
+    fn before_cut_off(&self, range: &RangeDescriptor) -> Option<Timestamp> {
+        let peers = self.shared.transport.peers();
+        let silence = |store| peers.iter().find(|peer| peer.store == store)?.unreachable_for;
+        if range.is_quorum(|replica| silence(replica.store).is_none()) {
+            return None;
+        }
+        let longest = range.replicas.iter().filter_map(|replica| silence(replica.store)).max()?;
+        Some(self.shared.clock.now().ok()?.minus(longest + CLOSED_BEFORE_SILENCE))
     }
 
     /// Looks up `target` again, because no replica in `suspect` could serve it. Returns `suspect` if the lookup fails
@@ -98,7 +152,7 @@ impl Router {
     /// # Errors
     /// Fails if the record is missing or cannot be read.
     pub async fn owner(&self, key: &Key, deadline: Duration) -> Result<RangeDescriptor, KvError> {
-        Ok(self.read_records(Target::Key(key.clone()), 1, deadline).await?.0)
+        Ok(self.read_records(Target::Key(key.clone()), 1, Records::Current, deadline).await?.0)
     }
 
     /// Lists the ranges that overlap `span`, in key order, from the addressing records.
@@ -150,7 +204,7 @@ impl Router {
                     // The first range has no record, and a node without a replica of it is not told of its changes.
                     // Every known generation is therefore suspect.
                     None => vec![self.root(Some(Generation(u64::MAX)), deadline).await?],
-                    Some(records) => self.page(&records, max, deadline).await?,
+                    Some(records) => self.page(&records, max, Records::Current, deadline).await?,
                 };
                 max = PAGE_RECORDS.min(max * 8);
                 let before = at.clone();
@@ -208,18 +262,20 @@ impl Router {
         &self,
         target: Target,
         max: u64,
+        version: Records,
         deadline: Duration,
-    ) -> BoxFuture<'_, Result<(RangeDescriptor, Vec<RangeDescriptor>), KvError>> {
+    ) -> BoxFuture<'_, Result<Found, KvError>> {
         async move {
             let Some(records) = records_of(&target) else {
                 return Ok((self.root(self.shared.cache.stale_root(), deadline).await?, Vec::new()));
             };
-            ::metrics::counter!("flotilla_router_lookups_total").increment(1);
+            ::metrics::counter!("flotilla_router_lookups_total").increment(u64::from(version == Records::Current));
             let holds = |found: &RangeDescriptor| match &target {
                 Target::Key(key) => found.span.contains(key),
                 Target::Before(end) => found.span.start < *end && *end <= found.span.end,
             };
-            let (found, others): (Vec<_>, _) = self.page(&records, max, deadline).await?.into_iter().partition(holds);
+            let page = self.page(&records, max, version, deadline).await?;
+            let (found, others): (Vec<_>, _) = page.into_iter().partition(holds);
             // Around a split or a merge, the records of several generations contain the key.
             let found = found.into_iter().max_by_key(|found| found.generation).ok_or_else(|| KvError::Unavailable {
                 range: None,
@@ -232,10 +288,16 @@ impl Router {
 
     /// Reads about `max` addressing records from the start of `records`, without markers. The result is empty only if
     /// the span has none.
-    async fn page(&self, records: &KeySpan, mut max: u64, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
+    async fn page(
+        &self,
+        records: &KeySpan,
+        mut max: u64,
+        version: Records,
+        deadline: Duration,
+    ) -> Result<Vec<RangeDescriptor>, KvError> {
         let mut rest = records.clone();
         while rest.start < rest.end {
-            let mut found = self.next_records(&mut rest, max, deadline).await?;
+            let mut found = self.next_records(&mut rest, max, version, deadline).await?;
             // A range that has absorbed many others has as many markers in front of its record.
             max = if found.is_empty() { max } else { PAGE_RECORDS };
             found.retain(|(row, descriptor)| !is_marker(row, descriptor));
@@ -251,12 +313,20 @@ impl Router {
         &self,
         rest: &mut KeySpan,
         max: u64,
+        version: Records,
         deadline: Duration,
     ) -> Result<Vec<(Row, RangeDescriptor)>, KvError> {
         let read = |owner: &RangeDescriptor| {
             let span = KeySpan { start: rest.start.clone(), end: rest.end.clone().min(owner.span.end.clone()) };
             let read = Read::Scan { span, reverse: false, rows_max: max, bytes_max: 1 << 20 };
-            Action::Send(Command::Read { at: ReadAt::Leaseholder, read })
+            if version == Records::Current {
+                return Action::Send(Command::Read { at: ReadAt::Leaseholder, read });
+            }
+            let Some(timestamp) = self.before_cut_off(owner) else {
+                let message = "the current addressing records are within reach".to_owned();
+                return Action::Reject(KvError::Unavailable { range: Some(owner.range), message });
+            };
+            Action::Send(Command::Read { at: ReadAt::Timestamp { timestamp, limit: timestamp }, read })
         };
         // A lookup may be for a write, or for the release of a lock, even if this handle scans in the background.
         let (router, target) = (self.in_class(WorkClass::Foreground), Target::Key(rest.start.clone()));

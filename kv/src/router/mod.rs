@@ -3,6 +3,7 @@
 mod addressing;
 mod cache;
 mod clock_poll;
+mod holders;
 mod lookup;
 mod misses;
 pub(crate) mod relay;
@@ -17,19 +18,21 @@ use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
-    Account, ClusterVersion, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId, RequestId,
-    StoreId, Timestamp, WorkClass, nanoseconds,
+    Account, ClusterVersion, GatewayId, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId,
+    RequestId, StoreId, Timestamp, WorkClass, nanoseconds,
 };
 use futures::future::{Either, select};
 use parking_lot::Mutex;
 
 use self::cache::RangeCache;
+use self::holders::Holders;
 use self::misses::Misses;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
 use crate::state::txn::clock_polls::ClockPolls;
 use crate::state::txn::collect::CollectQueue;
+use crate::state::txn::heartbeat::Heartbeat;
 use crate::state::txn::limiter::CleanupLimiter;
 use crate::state::txn::memory::TxnMemory;
 use crate::state::txn::registry::{Registry, Waits};
@@ -49,6 +52,10 @@ pub struct Router {
     pub(crate) outwaits_overload: bool,
     /// See [`Router::waiting_for_storage`].
     waits_for_storage: bool,
+    /// The transaction whose steps this handle sends, if any. Its locks decide which reads need the leader.
+    pub(crate) txn: Option<Arc<Heartbeat>>,
+    /// See [`Router::failing_when_cut_off`].
+    fails_when_cut_off: bool,
 }
 
 /// The state shared by all clones of a router.
@@ -60,6 +67,7 @@ pub(crate) struct Shared {
     pub(crate) cache: RangeCache,
     misses: Misses,
     pub(crate) replicas: Replicas,
+    holders: Holders,
     pub(crate) routes: Routes,
     pub(crate) rng: JitterRng,
     /// The transactions that this gateway coordinates.
@@ -112,6 +120,7 @@ impl Router {
             cache,
             misses: Misses::default(),
             replicas,
+            holders: Holders::default(),
             routes: Routes::default(),
             rng,
             registry,
@@ -131,6 +140,8 @@ impl Router {
             consumer: None,
             outwaits_overload: false,
             waits_for_storage: false,
+            txn: None,
+            fails_when_cut_off: false,
         }
     }
 
@@ -139,6 +150,13 @@ impl Router {
     #[must_use]
     pub fn waiting_for_storage(&self) -> Self {
         Self { waits_for_storage: true, ..self.clone() }
+    }
+
+    /// Makes the requests of this handle fail as soon as a quorum of their range has lost its support and cannot be
+    /// reached from this node. It is for gRPC, whose clients then try another node.
+    #[must_use]
+    pub fn failing_when_cut_off(self) -> Self {
+        Self { fails_when_cut_off: true, ..self }
     }
 
     /// Returns a handle whose writes count against the quota of `user` while a disk is nearly full.
@@ -184,6 +202,7 @@ impl Router {
     }
 
     /// Returns the cached descriptor and leader of the range that contains `key`, if both are cached. Sends no request.
+    /// After a read, the store may merely hold a read lease: see [`Self::leaseholder`].
     #[must_use]
     pub fn cached_leader(&self, key: &Key) -> Option<(Arc<RangeDescriptor>, StoreId)> {
         let descriptor = self.shared.cache.owner(key)?;
@@ -217,6 +236,18 @@ impl Router {
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStatus> {
         self.shared.transport.peers()
+    }
+
+    /// Returns the id under which the other nodes know this process.
+    #[must_use]
+    pub fn gateway_id(&self) -> GatewayId {
+        self.shared.transport.gateway_id()
+    }
+
+    /// Returns whether `store` has lost its support, and this node reaches it neither directly nor through a relay.
+    #[must_use]
+    pub fn is_out_of_reach(&self, store: StoreId) -> bool {
+        self.shared.transport.is_silent(store) && self.shared.routes.get(store).is_none()
     }
 
     /// Waits for `future`, or returns `None` if `deadline` passes first.

@@ -26,7 +26,7 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a measured delay applies.
 const DELAY_TTL: Duration = Duration::from_secs(20);
 /// Maximum number of leader hints, and of breakers. A full map is cleared; relearning an entry costs one extra hop.
-const HINTS_MAX: usize = 200_000;
+pub(super) const HINTS_MAX: usize = 200_000;
 
 /// The cached leader of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,12 +94,16 @@ impl Replicas {
         let stores = descriptor.replicas.iter().map(|replica| replica.store);
         let nearest = stores.min_by_key(|store| (distance(*store), Some(*store) != leader))?;
         // Without this check, a historical scan would wait for an unresponsive store once per range.
-        let allowed = if self.is_unresponsive(nearest) {
-            self.claim_probe(nearest, mono)
+        self.admits(descriptor.range, nearest, mono).then_some(nearest)
+    }
+
+    /// Returns whether a request may be sent to a replica that has an alternative. It may become the replica's probe.
+    pub(super) fn admits(&self, range: RangeId, store: StoreId, mono: Duration) -> bool {
+        if self.is_unresponsive(store) {
+            self.claim_probe(store, mono)
         } else {
-            self.breaker_allows(descriptor.range, nearest, mono)
-        };
-        allowed.then_some(nearest)
+            self.breaker_allows(range, store, mono)
+        }
     }
 
     /// Returns whether the replica's breaker allows a request now. If a probe is due, this request becomes the probe.
@@ -144,8 +148,8 @@ impl Replicas {
         }
     }
 
-    /// Returns how long `store` has recently taken to reject a probe, without the network's round trip. That is about
-    /// one iteration of its event loop, by which each step of a request is late. It is zero unless the store is slow.
+    /// Returns about how late each step of a request is on `store`, judging by recent probes and expired attempts. It
+    /// is zero unless the store is slow.
     pub(crate) fn delay(&self, store: StoreId, mono: Duration) -> Duration {
         if nanoseconds(mono) >= self.delays_until.load(Ordering::Relaxed) {
             return Duration::ZERO;

@@ -9,12 +9,13 @@
 //! | keys belong to another range | cache the descriptors in the response and rebuild the command |
 //! | not sent | open the breaker; search for a relay; try the next replica |
 //! | no response | the same, and note that a write may have been applied |
+//! | the store loses its support | the transport ends the attempt as unanswered, and later ones as not sent |
 //! | `Ambiguous` | note that a write may have been applied; try the next replica |
 //! | timed out before it could start | try the same replica, from the second time on with twice the timeout |
 //! | overloaded | wait as long as the response suggests; try the same replica |
 //!
-//! A sufficiently old historical read goes to the nearest replica first. All other requests, and historical reads that
-//! the nearest replica rejects, start at the cached leader.
+//! A sufficiently old historical read goes to the nearest replica first, and other reads to a near holder of a read
+//! lease (see `holders`). All other requests, and the reads that those replicas reject, start at the cached leader.
 //!
 //! No replica can use up a short deadline by not responding: it gets at most half of the remaining time. A replica
 //! that then reports a timeout is alive, and gets the rest, so a request that waits for a lock can use all of its time.
@@ -22,8 +23,8 @@
 //! On a slow link, a retry would only queue behind the attempt that it replaces. An attempt's timeout therefore
 //! restarts whenever the transport reports [`AttemptProgress`], up to the deadline.
 //!
-//! An overloaded store is late with its responses, including those that report a timeout. Its attempts are lengthened
-//! by the delay that a probe has measured, because repeating them would only add to its load.
+//! An overloaded store is late with its responses, including those that report a timeout. Repeating its attempts would
+//! only add to its load, so the router keeps waiting while the store is live, and lengthens the attempts that follow.
 //!
 //! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result. A
 //! transaction's read that waits for a lock until shortly before its deadline always fails as `Locked`.
@@ -33,7 +34,8 @@ use std::time::Duration;
 
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, LockedBy, RangeDescriptor, RangeError, RangeReply, RangeRequest,
-    Reply, RestoreOp, ScanResult, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult, rounded,
+    Reply, RestoreOp, ScanResult, StoreId, Term, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult,
+    rounded,
 };
 use futures::future::{BoxFuture, Either, select};
 use smallvec::SmallVec;
@@ -52,6 +54,11 @@ const CONCLUSIVE_SLACK: Duration = Duration::from_millis(100);
 const SHARE_MIN: Duration = Duration::from_millis(40);
 /// A node counts as cut off when no other node has responded for this long.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
+/// How often a waiting attempt of [`Router::failing_when_cut_off`] checks whether this node has been cut off.
+const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an attempt waits beyond its time limit for a store that is live, and how often it checks that.
+const LATENESS_MAX: Duration = Duration::from_secs(10);
+const LIVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The attempt timeout for a store that is marked unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often unanswered attempts double the attempt timeout, and how often attempts that could not start in time do.
@@ -182,6 +189,8 @@ struct Attempts {
     /// The tried stores that responded `NotLeaseholder` without naming a leader outside the descriptor. If they form a
     /// quorum, the range is merely electing a leader and its descriptor need not be looked up again.
     electing: SmallVec<[StoreId; 4]>,
+    /// The highest term that a `NotLeaseholder` response has reported.
+    term: Option<Term>,
     backoff: Backoff,
     /// Set, with the reason, if an earlier attempt may have been applied.
     maybe_applied: Option<String>,
@@ -214,6 +223,7 @@ impl Attempts {
         Self {
             tried: SmallVec::new(),
             electing: SmallVec::new(),
+            term: None,
             backoff,
             maybe_applied: None,
             last: None,
@@ -362,7 +372,7 @@ impl Router {
         Box::pin(async move {
             let shared = &self.shared;
             let mut attempts = Attempts::new(self.backoff(), overload_retries);
-            let mut looked_up_again = false;
+            let (mut looked_up_again, mut tries_holder) = (false, true);
             // A descriptor that may be stale and must be looked up again.
             let mut suspect: Option<Arc<RangeDescriptor>> = None;
             loop {
@@ -395,7 +405,7 @@ impl Router {
                         continue;
                     }
                 };
-                let command = match build(&descriptor) {
+                let mut command = match build(&descriptor) {
                     Action::Send(command) => command,
                     Action::Reject(error) if looked_up_again => match attempts.reject(error) {
                         Next::Fail(failed) => return Err(failed),
@@ -412,6 +422,10 @@ impl Router {
                     return Err(attempts.into_deadline_error().into());
                 }
                 let near = if attempts.tried.is_empty() { self.nearest(&descriptor, &command) } else { None };
+                let suits_holder = self.prepare_for_holder(&descriptor, &mut command);
+                let seeks_holder = suits_holder && tries_holder && near.is_none();
+                let holder = if seeks_holder { self.near_holder(&descriptor, &attempts.tried) } else { None };
+                let (near, leader) = (near.or(holder), shared.replicas.leader(descriptor.range));
                 let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.tried, shared.clock.mono()));
                 let Some(store) = chosen else {
                     // No replica is left to try. Unless an election explains that, the replicas may have moved.
@@ -427,7 +441,7 @@ impl Router {
                         message: "no replica of the range responds".to_owned(),
                     });
                     self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                    if self.is_cut_off(Some(&descriptor)) {
+                    if self.has_lost_quorum(&descriptor) || self.is_cut_off(Some(&descriptor)) {
                         return Err(attempts.into_deadline_error().into());
                     }
                     continue;
@@ -435,7 +449,12 @@ impl Router {
                 let next = match self.attempt(store, &descriptor, &command, deadline, &mut attempts).await {
                     Ok(reply) => {
                         shared.replicas.record_response(descriptor.range, store);
-                        if command.historical_timestamp().is_none() {
+                        if command.historical_timestamp().is_some() {
+                            // Any replica may have served it.
+                        } else if holder.is_some() && leader.is_some() {
+                            shared.holders.record_success(descriptor.range, store, shared.clock.mono());
+                        } else if !suits_holder || shared.replicas.leader(descriptor.range) == leader {
+                            // This may be a holder, which responds like the leader, so it replaces no newer hint.
                             shared.replicas.record_leader(descriptor.range, store);
                         }
                         // An unanswered attempt may still be in flight and find its condition satisfied.
@@ -459,6 +478,13 @@ impl Router {
                         if (blocker.is_some() || has_expired) && deadline.saturating_sub(mono) < shortly {
                             attempts.blocked_by.clone_from(&attempts.last_blocker);
                         }
+                        tries_holder &= match &error {
+                            SendError::Range(error) if suits_holder => {
+                                self.find_new_holders(&descriptor, store, error);
+                                shared.holders.record_rejection(descriptor.range, store, error, holder.is_some(), mono)
+                            }
+                            _ => false,
+                        };
                         self.handle_failure(error, store, &descriptor, &command, &mut attempts)
                     }
                 };
@@ -470,6 +496,19 @@ impl Router {
                 }
             }
         })
+    }
+
+    /// Returns whether requests to `range` should fail now, because neither a connection nor a relay leads to a quorum
+    /// of its replicas.
+    fn has_lost_quorum(&self, range: &RangeDescriptor) -> bool {
+        let is_lost = |store| self.is_out_of_reach(store);
+        if !self.fails_when_cut_off || range.is_quorum(|replica| !is_lost(replica.store)) {
+            return false;
+        }
+        // In a partial partition, later requests will find a route.
+        let stores = range.replicas.iter().map(|replica| replica.store);
+        stores.filter(|store| is_lost(*store)).for_each(|store| self.search_route(store));
+        true
     }
 
     /// Returns whether this node reaches no other node, and `range`, if given, needs one for its quorum. A request then
@@ -484,10 +523,13 @@ impl Router {
 
     /// Returns the nearest replica if `command` reads at a timestamp old enough to be closed on followers. A follower
     /// that has not closed the timestamp, or that finds an intent, responds with `NotLeaseholder`.
+    ///
+    /// Also returns it if the leader is unknown, because a wrong guess in another datacenter would cost more.
     fn nearest(&self, descriptor: &RangeDescriptor, command: &Command) -> Option<StoreId> {
         let Shared { clock, replicas, transport, .. } = &*self.shared;
-        let at = command.historical_timestamp()?;
-        if at > clock.now().ok()?.minus(CLOSED_TIMESTAMP_LAG) {
+        let is_closed = |at| clock.now().is_ok_and(|now| at <= now.minus(CLOSED_TIMESTAMP_LAG));
+        let seeks_leader = || replicas.leader(descriptor.range).is_none() && self.may_be_remote(descriptor, None);
+        if !command.historical_timestamp().is_some_and(is_closed) && !seeks_leader() {
             return None;
         }
         replicas.nearest(descriptor, clock.mono(), |store| transport.distance(store))
@@ -510,14 +552,32 @@ impl Router {
         let request = RangeRequest { range: descriptor.range, timeout, origin: self.origin, command: command.clone() };
         let progress = AttemptProgress::default();
         let mut sent = self.dispatch(store, route, request, progress.clone());
-        let mut time_left = wait;
+        let (mut time_left, mut ends_at) = (wait, started + wait);
+        // A historical read may be served without a quorum.
+        let checks_quorum = self.fails_when_cut_off && command.historical_timestamp().is_none();
+        let may_be_late = route.is_none() && limit != Limit::Half;
         let response = loop {
-            if let Either::Left((response, _)) = select(&mut sent, shared.clock.sleep(time_left)).await {
+            let pause = if checks_quorum { time_left.min(CUT_OFF_CHECK_INTERVAL) } else { time_left };
+            if let Either::Left((response, _)) = select(&mut sent, shared.clock.sleep(pause)).await {
                 break response;
+            }
+            if checks_quorum && self.has_lost_quorum(descriptor) {
+                attempts.sent.conclusive = false;
+                let range = descriptor.range;
+                break Err(SendError::Lost(format!("this node cannot reach a quorum of the replicas of {range}")));
+            }
+            time_left = ends_at.saturating_sub(shared.clock.mono());
+            if !time_left.is_zero() {
+                continue;
             }
             // The replica's timeout begins when the request arrives, so the whole wait follows the transfer.
             let mono = shared.clock.mono();
-            let Some(expires) = progress.until().map(|until| until + wait).filter(|expires| *expires > mono) else {
+            let is_late = || may_be_late && mono < deadline.min(started + wait + LATENESS_MAX);
+            let next_check = || (is_late() && shared.transport.is_live(store)).then_some(mono + LIVE_CHECK_INTERVAL);
+            let transfer_ends = progress.until().map(|until| until + wait).filter(|expires| *expires > mono);
+            let Some(expires) = transfer_ends.or_else(next_check) else {
+                // The caller's deadline says nothing against a live store. A probe will measure its delay.
+                attempts.sent.conclusive &= !(may_be_late && mono >= deadline && shared.transport.is_live(store));
                 break Err(SendError::Lost(format!("{store} did not respond within {:?}", rounded(wait))));
             };
             if mono >= deadline {
@@ -525,13 +585,38 @@ impl Router {
                 attempts.sent.conclusive = false;
                 break Err(SendError::Lost(format!("a slow transfer to or from {store} outlasted the timeout")));
             }
-            time_left = expires.min(deadline) - mono;
+            ends_at = expires.min(deadline);
+            time_left = ends_at - mono;
         };
         attempts.responded = matches!(response, Err(SendError::Range(_))).then_some(store);
         let duration = shared.clock.mono().saturating_sub(started);
+        if may_be_late && duration >= shared.config.attempt_timeout && !matches!(command, Command::Admin(_)) {
+            self.record_slow_attempt(store, &response, (timeout, duration));
+        }
         trace::record_attempt(Attempt { range: descriptor.range, store, duration }, response.as_ref().err());
         response.iter().for_each(|reply| trace::record_reply(&reply.reply));
         response
+    }
+
+    /// Lengthens the attempts of all requests to a live store that could not finish one within its `timeout`. They stay
+    /// longer while its successful attempts are slow too.
+    fn record_slow_attempt(
+        &self,
+        store: StoreId,
+        response: &Result<RangeReply, SendError>,
+        (timeout, duration): (Duration, Duration),
+    ) {
+        let Shared { replicas, clock, transport, .. } = &*self.shared;
+        let delay = match response {
+            Err(SendError::Range(RangeError::Ambiguous { .. } | RangeError::DeadlineExceeded { .. })) => {
+                if duration < timeout { Duration::ZERO } else { (timeout / 2).max(duration - timeout) }
+            }
+            Ok(_) => replicas.delay(store, clock.mono()),
+            Err(_) => Duration::ZERO,
+        };
+        if !delay.is_zero() && transport.is_live(store) {
+            replicas.record_delay(store, delay, clock.mono());
+        }
     }
 
     /// Returns the time limits of an attempt with `left` until the deadline: what determined them, the replica's
@@ -554,7 +639,8 @@ impl Router {
             _ => config.attempt_timeout * factor + delay * 2,
         };
         let (wait, half) = (timeout + RESPONSE_SLACK + delay * 2, left / 2);
-        if half < wait && attempts.responded != Some(store) {
+        // A slow store needs all of the time. If it fails, its loss of support ends the attempt.
+        if half < wait && attempts.responded != Some(store) && (delay.is_zero() || !transport.is_live(store)) {
             let round_trip = route.map(|route| route.round_trip).or_else(|| transport.round_trip(store));
             let round_trip = round_trip.unwrap_or_default();
             if half >= SHARE_MIN + round_trip * 4 {
@@ -619,8 +705,13 @@ impl Router {
             attempts.unavailable_since = None;
         }
         match error {
-            RangeError::NotLeaseholder { leader, term, .. } => {
+            RangeError::NotLeaseholder { leader, term, .. } | RangeError::NoReadLease { leader, term, .. } => {
                 shared.replicas.record_hint(range, store, leader, term);
+                // The winner of a new election deserves another attempt without a backoff.
+                if attempts.term.is_some_and(|seen| term > seen) {
+                    attempts.tried.retain(|tried| Some(*tried) != leader);
+                }
+                attempts.term = attempts.term.max(Some(term));
                 if leader.is_none_or(|leader| descriptor.on_store(leader).is_some()) {
                     attempts.electing.push(store);
                 }
@@ -756,6 +847,7 @@ mod tests {
             isolation: Isolation::Serializable,
             priority: Priority::Normal,
             commit_id: id,
+            gateway: flotilla_types::GatewayId::UNKNOWN,
         };
         let header = TxnHeader { wait: Wait::Error, ..TxnHeader::new(meta, at, Seq(2)) };
         Command::Txn { header: Box::new(header), op }
@@ -790,7 +882,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_lease_is_not_described_as_a_redirect() {
-        let (range, term) = (flotilla_types::RangeId(3), flotilla_types::Term(1));
+        let (range, term) = (flotilla_types::RangeId(3), Term(1));
         let error = RangeError::NotLeaseholder { range, leader: Some(StoreId(1)), term };
         assert!(describe(&error, StoreId(1)).starts_with("the leader of r3 is on s1 but has no valid lease"));
         assert_eq!(describe(&error, StoreId(2)), "not the leaseholder of r3; the leader is on s1");

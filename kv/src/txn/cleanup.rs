@@ -422,6 +422,7 @@ fn meta_from_handle(handle: &TxnHandle) -> TxnMeta {
         isolation: Isolation::default(),
         priority: Priority::default(),
         commit_id: handle.commit_id,
+        gateway: flotilla_types::GatewayId::UNKNOWN,
     }
 }
 

@@ -188,8 +188,16 @@ mod tests {
         let (key, priority) = (keys::user(&[holder]), if holder == 9 { Priority::High } else { Priority::Normal });
         let (anchored_at, min_ts) = (Timestamp::from_wall(started), Timestamp::from_wall(started));
         let isolation = Isolation::default();
-        let holder =
-            TxnMeta { id, anchor: key.clone(), anchored_at, min_ts, isolation, priority, commit_id: id.into() };
+        let holder = TxnMeta {
+            id,
+            anchor: key.clone(),
+            anchored_at,
+            min_ts,
+            isolation,
+            priority,
+            commit_id: id.into(),
+            gateway: flotilla_types::GatewayId::UNKNOWN,
+        };
         assert_eq!(RequestId::from(id), holder.commit_id);
         WaitsFor { holder, key, kind: PushKind::End }
     }

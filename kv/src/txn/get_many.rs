@@ -56,6 +56,8 @@ type Response = (Timestamp, Vec<(Key, KeyRead)>);
 pub(super) struct Batch {
     pub(super) lock: Option<Strength>,
     pub(super) locking: LockOptions,
+    /// Whether the locks are replicated even if the transaction's other locks are not.
+    pub(super) is_durable: bool,
     /// The batch stops early once the rows found exceed this size.
     pub(super) bytes_max: u64,
     pub(super) wait: Wait,
@@ -64,7 +66,7 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
-        Self { lock, locking: LockOptions::default(), bytes_max, wait, deadline }
+        Self { lock, locking: LockOptions::default(), is_durable: false, bytes_max, wait, deadline }
     }
 
     /// Returns whether the results depend on the read timestamp, so that a refresh must cover them. Those of a read of
@@ -92,7 +94,7 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        self.get_many_with(request, LockOptions::default(), wait, deadline).await
+        self.get_many_with(request, LockOptions::default(), false, wait, deadline).await
     }
 
     /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in five ways:
@@ -112,7 +114,7 @@ impl Txn {
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let locking = self.lock_if(LockIf::Present);
-        self.get_many_with(request, locking, wait, deadline).await
+        self.get_many_with(request, locking, false, wait, deadline).await
     }
 
     /// Locks the absent keys, as for an insert into a unique index, and returns the rows of the others without locking
@@ -128,7 +130,22 @@ impl Txn {
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let locking = self.lock_if(LockIf::Absent);
-        self.get_many_with(request, locking, wait, deadline).await
+        self.get_many_with(request, locking, false, wait, deadline).await
+    }
+
+    /// Like [`Self::lock_absent`], for keys that have distant leaders and will not be written. Below SERIALIZABLE it
+    /// replicates the locks, which saves the round trip in which the commit would validate them.
+    ///
+    /// # Errors
+    /// See [`Self::lock_rows`].
+    pub async fn lock_absent_distant(
+        &mut self,
+        request: GetManyRequest,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let (locking, is_durable) = (self.lock_if(LockIf::Absent), !self.is_serializable());
+        self.get_many_with(request, locking, is_durable, wait, deadline).await
     }
 
     /// Returns the options of a locking read with a condition.
@@ -140,11 +157,12 @@ impl Txn {
         &mut self,
         GetManyRequest { keys, lock, bytes_max }: GetManyRequest,
         locking: LockOptions,
+        is_durable: bool,
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let locking = if lock.is_some() { locking } else { LockOptions::default() };
-        let batch = Batch { lock, locking, bytes_max, wait, deadline };
+        let batch = Batch { lock, locking, is_durable, bytes_max, wait, deadline };
         let found = self.read_keys(keys.iter().cloned().collect(), batch).await;
         let found = self.end_step(found).await?;
         let rows: Vec<_> = keys.iter().map(|key| found.get(key).cloned()).collect();
@@ -218,6 +236,7 @@ impl Txn {
                 return Err(repeated_conflict(first));
             }
             let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.seq, batch.wait)? };
+            header.durable |= batch.is_durable;
             if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
                 header.read_seq = None;
             }
@@ -299,7 +318,11 @@ impl Txn {
                 LockIf::Absent => stored.is_none(),
             };
             if let (Some(strength), Some(granted_at), true) = (batch.lock, locked, is_locked) {
-                self.confirm_lock(key, strength, granted_at);
+                if batch.is_durable {
+                    self.confirm_replicated_lock(key, strength);
+                } else {
+                    self.confirm_lock(key, strength, granted_at);
+                }
             }
             (key.clone(), self.buffer.row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
         };

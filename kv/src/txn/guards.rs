@@ -4,9 +4,12 @@
 //! knows that the span is unchanged up to some timestamp. As long as the transaction stays at or below it, the guard
 //! costs nothing. To go above it, the coordinator refreshes the span, at every isolation level.
 //!
+//! A *row guard* lets a transaction below SERIALIZABLE rely on a part of a row that it has read, without a lock. Only
+//! the commit checks it, in the way that SERIALIZABLE validates a read through a [`Projection`].
+//!
 //! The *commit deadline* is a timestamp above which the transaction must not commit at all.
 //!
-//! Both restrict the timestamp at which writes take effect, so a commit checks them only if the transaction has a
+//! All three restrict the timestamp at which writes take effect, so a commit checks them only if the transaction has a
 //! record. Without one, it has neither written nor locked a key, and has already returned all its results. The caller
 //! validates those with [`Txn::check_guards`] before it uses them. Another check at the commit could only cost a round
 //! trip, or fail a READ COMMITTED transaction whose results were all valid.
@@ -17,14 +20,23 @@ use std::time::Duration;
 use flotilla_types::{Key, KeySpan, RefreshSpan, Seq, Timestamp, Wait};
 use futures::future::BoxFuture;
 
-use super::Txn;
+use super::compare::Comparison;
 use super::refresh::refresh;
+use super::{Projection, Txn};
 use crate::{KvError, RetryReason};
+
+/// Maximum total size of a transaction's row guards, in bytes.
+const ROW_GUARD_BYTES_MAX: usize = 256 << 10;
+/// The memory of a row guard apart from its key, in bytes.
+const ROW_GUARD_BYTES: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct Guards {
     /// The timestamp up to which each span is known to be unchanged.
     spans: BTreeMap<KeySpan, Timestamp>,
+    /// The guarded rows, with the timestamp up to which each is known to be the same in the projection.
+    rows: BTreeMap<Projection, BTreeMap<Key, Timestamp>>,
+    row_bytes: usize,
     commit_deadline: Option<Timestamp>,
     /// The highest timestamp that was passed to [`Txn::commit_at_or_above`].
     pub(super) commit_min: Timestamp,
@@ -33,7 +45,8 @@ pub(super) struct Guards {
 impl Guards {
     /// Returns the highest timestamp at which the transaction can commit without another check, if there is a limit.
     pub(super) fn commit_max(&self) -> Option<Timestamp> {
-        self.spans.values().copied().chain(self.commit_deadline).min()
+        let rows = self.rows.values().flat_map(BTreeMap::values);
+        self.spans.values().chain(rows).copied().chain(self.commit_deadline).min()
     }
 }
 
@@ -46,6 +59,25 @@ impl Txn {
     pub fn guard(&mut self, span: KeySpan, valid_until: Timestamp) {
         let known = self.guards.spans.entry(span).or_default();
         *known = valid_until.max(*known);
+    }
+
+    /// Makes the commit fail with `RetryTxn` unless, apart from this transaction's writes, each of `keys` is then the
+    /// same in `projection` as at the current read timestamp. Returns `false`, and guards nothing, if the transaction
+    /// has too many such guards. A rollback to a savepoint keeps them.
+    #[must_use]
+    pub fn guard_rows(&mut self, keys: &[Key], projection: Projection) -> bool {
+        let Some(read) = self.read_timestamp() else { return false };
+        let rows = self.guards.rows.entry(projection).or_default();
+        let new = keys.iter().filter(|key| !rows.contains_key(*key));
+        let bytes = self.guards.row_bytes + new.map(|key| key.as_bytes().len() + ROW_GUARD_BYTES).sum::<usize>();
+        if bytes > ROW_GUARD_BYTES_MAX {
+            return false;
+        }
+        self.guards.row_bytes = bytes;
+        for key in keys {
+            rows.entry(key.detached()).or_insert(read);
+        }
+        true
     }
 
     /// Removes the guard on exactly `span`, if there is one. A rollback to a savepoint keeps the guards, as it keeps
@@ -111,7 +143,35 @@ impl Txn {
             let message = format!("its commit timestamp {at} is above its commit deadline {latest}");
             return Err(KvError::RetryTxn { reason: RetryReason::Pushed, message, key: None, other: None });
         }
-        self.refresh_guards(at, deadline).await
+        self.refresh_guards(at, deadline).await?;
+        if self.guards.rows.is_empty() { Ok(()) } else { self.refresh_row_guards(at, deadline).await }
+    }
+
+    fn refresh_row_guards(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
+        Box::pin(async move {
+            for (projection, rows) in self.guards.rows.clone() {
+                let expired = rows.into_iter().filter(|(_, until)| *until < to);
+                let mut rest: Vec<_> =
+                    expired.map(|(key, until)| RefreshSpan::new(KeySpan::point(key), until)).collect();
+                while let Some(first) = rest.first() {
+                    // With this wait policy, the refresh pushes the owner of an intent instead of failing.
+                    let mut header = self.header(&first.span.start, Seq::default(), Wait::Block)?;
+                    let refreshed = refresh(&self.router, &header, rest.clone(), to, deadline).await;
+                    let key = match refreshed.map_err(KvError::from) {
+                        Ok(()) => break,
+                        Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, key: Some(key), .. }) => key,
+                        Err(error) => return Err(error),
+                    };
+                    // One comparison covers all rows that were read at the same timestamp as the changed one.
+                    header.read = rest.iter().find(|read| read.span.start == key).unwrap_or(first).from;
+                    let spans: Vec<_> = rest.extract_if(.., |it| it.from == header.read).map(|it| it.span).collect();
+                    let check = Comparison { router: &self.router, header: &header, held: &self.held, to, deadline };
+                    check.compare(&spans, &projection).await?;
+                }
+            }
+            self.guards.rows.values_mut().flat_map(BTreeMap::values_mut).for_each(|until| *until = to.max(*until));
+            Ok(())
+        })
     }
 
     fn refresh_guards(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {

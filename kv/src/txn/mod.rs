@@ -284,8 +284,10 @@ impl Router {
     /// Begins transaction `id` with the deduplication id `commit_id`. All attempts of a one-shot transaction share that
     /// id, so that at most one of them commits.
     fn begin_as(&self, commit_id: RequestId, options: TxnOptions, id: TxnId) -> Txn {
+        let (mut router, heartbeat) = (self.clone(), Arc::<Heartbeat>::default());
+        router.txn = Some(Arc::clone(&heartbeat));
         let mut txn = Txn {
-            router: self.clone(),
+            router,
             options,
             id,
             commit_id,
@@ -313,7 +315,7 @@ impl Router {
             bytes: 0,
             write_count: 0,
             anchor: None,
-            heartbeat: Arc::default(),
+            heartbeat,
             held: HeldLocks::default(),
             succeeded: None,
             purpose_of_values: None,
@@ -512,6 +514,14 @@ impl Txn {
     fn aborted(&self) -> KvError {
         let message = "another transaction needed its locks, or its heartbeats expired".to_owned();
         self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { message, other: None, cause: None })
+    }
+
+    /// Places the transaction record at `key`, unless its place has been chosen. Use this before a batch whose lowest
+    /// key may be far from the keys that the transaction writes.
+    pub fn prefer_anchor(&mut self, key: &Key) {
+        if self.meta.is_none() {
+            self.anchor.get_or_insert_with(|| key.clone());
+        }
     }
 
     /// Sets the key of the transaction record, which otherwise defaults to the first key locked.

@@ -106,7 +106,9 @@ impl Router {
                     message: "the transaction is empty: include at least one key".to_owned(),
                 });
             };
-            if self.shared.config.txn.one_phase && self.is_one_range(&span, deadline).await? {
+            // Only the leader evaluates a request as a whole, while a holder can serve the reads of its steps.
+            let prefers_holder = || conditional.is_read_only() && self.may_have_near_holder(&span.start);
+            if self.shared.config.txn.one_phase && self.is_one_range(&span, deadline).await? && !prefers_holder() {
                 match self.in_one_range(id, write, &span, deadline).await {
                     Err(KvError::CrossesRanges { .. }) => {}
                     done => return done,
@@ -391,7 +393,7 @@ impl Txn {
         // The writes may wait for locks, and must not keep the compared values meanwhile.
         drop(found);
         let branch = conditional.branch(succeeded);
-        if self.succeeded.is_some() && !branch.iter().any(ConditionalOp::writes) {
+        if self.succeeded.is_some() && !branch.iter().any(ConditionalOp::writes) && !conditional.is_read_only() {
             // Another attempt may take the other branch, before or after this one. The record decides which counts.
             self.require_record(&conditional.keys().min().cloned().unwrap_or_default())?;
         }

@@ -564,7 +564,7 @@ impl Txn {
             timestamps.forward_read(now.max(timestamps.write));
             timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
             // Only a statement of several steps can be restarted by an uncertain version.
-            self.clock_poll = self.has_explicit_statements.then(|| self.router.join_clock_poll());
+            self.clock_poll = if self.has_explicit_statements { self.router.join_clock_poll_if_near() } else { None };
             self.reads = super::Reads::default();
         }
         Ok(())
@@ -583,6 +583,7 @@ impl Txn {
                 isolation: self.options.isolation,
                 priority: self.options.priority,
                 commit_id: self.commit_id,
+                gateway: self.router.shared.transport.gateway_id(),
             },
         };
         let is_pinned = matches!(self.options.as_of, Some(AsOf::At(_))) || read < self.guards.commit_min;
@@ -609,6 +610,7 @@ impl Txn {
             staging: None,
             has_unreplicated_locks: false,
             has_unlocked_reads: self.is_serializable() && self.has_unlocked_reads(),
+            needs_leader: false,
         })
     }
 

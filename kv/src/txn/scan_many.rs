@@ -61,13 +61,32 @@ impl Txn {
         })
     }
 
-    async fn advance_scan(
-        &mut self,
-        scan: &mut SpanScan,
+    /// Sends the request for the next result of `scan` without waiting for it, so that the calls of
+    /// [`Self::next_chunk`] for several scans share one round trip.
+    ///
+    /// # Errors
+    /// See [`Self::next_chunk`].
+    pub fn request_chunk<'a>(
+        &'a mut self,
+        scan: &'a mut SpanScan,
         limits: ChunkLimits,
         wait: Wait,
         deadline: Duration,
-    ) -> Result<Option<ScanOutput>, KvError> {
+    ) -> BoxFuture<'a, Result<(), KvError>> {
+        Box::pin(async move {
+            self.state.check_active()?;
+            let mut sent = self.resume_scan(scan, wait, deadline).await;
+            if sent.is_ok() {
+                // Another scan's response may be accepted first, which fixes the timestamp.
+                sent = self.send_requests(scan, limits, false, wait, deadline).await;
+                poll_all(scan, &mut Context::from_waker(Waker::noop()));
+            }
+            self.end_step(sent).await
+        })
+    }
+
+    /// Prepares a step of `scan`: waits for the writes that it must see, and drops the requests that could miss some.
+    async fn resume_scan(&mut self, scan: &mut SpanScan, wait: Wait, deadline: Duration) -> Result<(), KvError> {
         self.check_usable(false)?;
         if let Some(hull) = scan.unread_hull() {
             self.await_writes_in(&hull, wait, deadline).await?;
@@ -79,6 +98,17 @@ impl Txn {
             scan.parts.iter_mut().for_each(|part| part.request = None);
         }
         scan.requests().for_each(|request| request.is_inherited = true);
+        Ok(())
+    }
+
+    async fn advance_scan(
+        &mut self,
+        scan: &mut SpanScan,
+        limits: ChunkLimits,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Option<ScanOutput>, KvError> {
+        self.resume_scan(scan, wait, deadline).await?;
         let (cutoff, heartbeat) = (self.router.halfway_to(deadline), Arc::clone(&self.heartbeat));
         let (mut moves, mut has_waited) = (0, false);
         loop {
@@ -104,7 +134,7 @@ impl Txn {
                 return Ok(Some(ScanOutput::Rows(PackedRows::default())));
             }
             if output.is_none() || (limits.ahead_bytes > 0 && limits.rows_max == 0) {
-                self.send_requests(scan, limits, wait, deadline).await?;
+                self.send_requests(scan, limits, true, wait, deadline).await?;
             }
             if output.is_some() || scan.is_done() {
                 poll_all(scan, &mut Context::from_waker(Waker::noop()));
@@ -210,11 +240,13 @@ impl Txn {
         Ok(())
     }
 
-    /// Creates the request for the next chunk, and as many further requests as `limits` allow.
+    /// Creates the request for the next chunk, and as many further requests as `limits` allow. Unless `may_forward`
+    /// is set, no range responds at a later timestamp.
     async fn send_requests(
         &mut self,
         scan: &mut SpanScan,
         limits: ChunkLimits,
+        may_forward: bool,
         wait: Wait,
         deadline: Duration,
     ) -> Result<(), KvError> {
@@ -258,7 +290,7 @@ impl Txn {
             self.seq = self.seq.next();
             let mut header = self.header(&start, self.seq, wait)?;
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
-            header.can_forward &= !header.historical || !scan.parts[index].has_started;
+            header.can_forward &= may_forward && !(header.historical && scan.parts[index].has_started);
             let (spans, own_writes) = self.next_spans(&scan.parts[index], scan.reverse);
             let processing = scan.program.clone().map(|program| Processing {
                 program,

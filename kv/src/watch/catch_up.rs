@@ -10,6 +10,7 @@
 //! the cursor's key and stops when its memory is full, so that a transaction of any size is read about once.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
@@ -117,6 +118,15 @@ impl Router {
         let range = scan.next_page(self, Timestamp::MAX, Timestamp::MAX).await?.1.range;
         let moved = || KvError::Unavailable { range: Some(range), message: "its lease is moving".to_owned() };
         self.shared.replicas.leader(range).ok_or_else(moved)
+    }
+
+    /// Like [`Self::leaseholder`], but with a deadline.
+    ///
+    /// # Errors
+    /// Fails if no leaseholder responds by `deadline`.
+    pub async fn leaseholder_by(&self, key: &Key, deadline: Duration) -> Result<StoreId, KvError> {
+        let found = self.before(deadline, self.leaseholder(key)).await;
+        found.ok_or_else(|| KvError::DeadlineExceeded { message: "no leaseholder has responded".to_owned() })?
     }
 
     /// Returns the oldest changes of `span` between `after` and the resolved timestamp `up_to`, as many as fit into

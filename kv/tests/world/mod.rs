@@ -78,6 +78,11 @@ pub struct State {
     pub contacted: Vec<StoreId>,
     /// The store nearest to the gateway.
     pub near: Option<StoreId>,
+    /// Whether all stores except the nearest are in other datacenters.
+    pub is_wide: bool,
+    /// The holders of the read leases of all ranges, and whether they reject reads as if a write were in the way.
+    pub holders: Vec<StoreId>,
+    pub is_blocked: bool,
     /// The descriptor of the first range that the gateway returns without querying its peers.
     pub known_root: Option<RangeDescriptor>,
     /// The closed timestamp. Any replica serves reads at or below it.
@@ -307,6 +312,11 @@ impl Transport for World {
         usize::from(self.state().near != Some(to))
     }
 
+    fn is_remote(&self, to: StoreId) -> bool {
+        let state = self.state();
+        state.is_wide && state.near != Some(to)
+    }
+
     fn root(&self, stale: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {
         let state = self.state();
         let known = state.known_root.clone().filter(|known| stale.is_none_or(|stale| known.generation > stale));
@@ -416,8 +426,12 @@ impl State {
             return Err(RangeError::RangeNotFound { range: request.range, store: to });
         }
         let closed = request.command.historical_timestamp().is_some_and(|at| at <= self.closed);
-        if range.leader != Some(to) && !closed {
+        let holders = if request.command.suits_read_lease() { self.holders.clone() } else { Vec::new() };
+        if range.leader != Some(to) && !closed && (self.is_blocked || !holders.contains(&to)) {
             let (range, leader, term) = (descriptor.range, range.leader, range.term);
+            if !holders.is_empty() {
+                return Err(RangeError::NoReadLease { range, leader, term, holders });
+            }
             return Err(RangeError::NotLeaseholder { range, leader, term });
         }
         if let Some(span) = request.command.span()
@@ -613,7 +627,9 @@ impl State {
                 result(vec![next])
             }
             Admin::Merge { .. } => result(vec![self.merge(&now.span.end)]),
-            Admin::Check { .. } | Admin::SetSuccessors { .. } => result(vec![now.clone()]),
+            Admin::Check { .. } | Admin::SetSuccessors { .. } | Admin::SetReadLeaseHolders { .. } => {
+                result(vec![now.clone()])
+            }
         }
     }
 }

@@ -71,9 +71,10 @@ impl CatchUp {
         uptime: Duration,
         deadline: Duration,
     ) -> Result<VoterProgress, String> {
-        // This read finds the driver's node. It also ensures that a drained node knows of its drain before it is ready.
-        let driver = lifecycle.refresh(deadline).await.ok().and_then(|()| self.router.cached_leader(&keys::SYSTEM));
-        let (_, driver) = driver.ok_or("waiting for the system range, which needs a majority of its replicas")?;
+        let waiting = "waiting for the system range, which needs a majority of its replicas";
+        // A drained node must know of its drain before it is ready.
+        lifecycle.refresh(deadline).await.map_err(|_| waiting)?;
+        let driver = self.router.leaseholder_by(&keys::SYSTEM, deadline).await.map_err(|_| waiting)?;
         let request = wire::CatchUpRequest { store_id: store.0, uptime_ns: nanoseconds(uptime) };
         let response = if driver == store {
             self.respond(request).await.map_err(|error| error.to_string())

@@ -88,14 +88,15 @@ impl Cluster {
     ///
     /// Either the system range or a majority of the nodes suffices. Requiring the first would take all gateways out of
     /// service together with one range. Requiring the second would do so in a cluster that has recovered from losing
-    /// half of its nodes.
+    /// half of its nodes. With `sql.cut_off_period`, any node suffices, because a region is meant to work on its own.
     #[must_use]
     pub fn cannot_route(&self) -> Option<String> {
-        if self.system.settings().borrow().is_none() {
+        let Some(period) = self.system.settings().borrow().map(|settings| settings.cut_off_period) else {
             return Some("gateway has not read the cluster settings yet".to_owned());
-        }
+        };
         let (reachable, members) = (self.peers.reachable().len(), self.peers.directory.members().len());
-        let routes = reachable * 2 > members || (reachable > 0 && self.registry_current.load(Ordering::Relaxed));
+        let needs_only_one = self.registry_current.load(Ordering::Relaxed) || !period.is_zero();
+        let routes = reachable * 2 > members || (reachable > 0 && needs_only_one);
         (!routes).then(|| format!("gateway reaches only {reachable} of {members} nodes, and not the system range"))
     }
 

@@ -46,7 +46,7 @@ use crate::rpc::AdmissionConfig;
 use crate::store::{FaultMarkers, OnFailure, ReadPoolConfig};
 
 /// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
-/// one network round trip and two slow fsyncs (docs/design/leases.md, section 2).
+/// one network round trip and scheduling delays (docs/design/leases.md, section 2).
 const SUPPORT_MARGIN: Duration = Duration::from_millis(200);
 /// Allowed values of `--support-duration`. With less, every short pause expires leases. With more, failover is
 /// needlessly slow.
@@ -109,14 +109,15 @@ pub struct StartArgs {
     /// The temporary file of SQL statements.
     #[command(flatten)]
     pub spill: SpillArgs,
-    /// How long a store's leases stay valid after its last acknowledged heartbeat (1s to 10s). Failover takes about
-    /// this long.
+    /// How long a store's leases stay valid after its last acknowledged heartbeat while clients are active (1s to
+    /// 10s). Failover takes about this long. An idle cluster requests slightly more.
     #[arg(long, env = "FLOTILLA_SUPPORT_DURATION", value_name = "TIME")]
-    #[arg(default_value = "3s", value_parser = parse_duration, help_heading = "Replication")]
+    #[arg(default_value = "1s", value_parser = parse_duration, help_heading = "Replication")]
     pub support_duration: Duration,
-    /// Interval between liveness heartbeats from one store to another.
+    /// Interval between liveness heartbeats from one store to another while clients are active. An idle cluster uses
+    /// three times as much.
     #[arg(long, env = "FLOTILLA_HEARTBEAT_INTERVAL", value_name = "TIME")]
-    #[arg(default_value = "800ms", value_parser = parse_duration, help_heading = "Replication")]
+    #[arg(default_value = "150ms", value_parser = parse_duration, help_heading = "Replication")]
     pub heartbeat_interval: Duration,
     /// Maximum clock offset between any two nodes. Must be the same on all nodes.
     #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME")]
@@ -295,7 +296,7 @@ pub enum ConfigError {
     /// The support duration is too short for the heartbeat interval and the maximum clock offset.
     #[error(
         "--support-duration {support:?} is too short: it must be at least {minimum:?}, which is 3 x \
-         --heartbeat-interval ({interval:?}) + --max-offset ({max_offset:?}) + {margin:?} for network and disk latency",
+         --heartbeat-interval ({interval:?}) + --max-offset ({max_offset:?}) + {margin:?} for network latency",
         margin = SUPPORT_MARGIN
     )]
     SupportTooShort {
@@ -389,10 +390,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             on_failure: OnFailure::exit_with_markers(markers),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
             spill: args.spill,
-            liveness: LivenessConfig {
-                support_duration: args.support_duration,
-                heartbeat_interval: args.heartbeat_interval,
-            },
+            liveness: LivenessConfig::with_fast_pace(args.support_duration, args.heartbeat_interval),
             max_offset: args.max_offset,
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
             txn: args.requests.txn(&memory),
@@ -471,7 +469,7 @@ impl NodeConfig {
     /// # Errors
     /// Returns the first violated constraint.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let LivenessConfig { support_duration: support, heartbeat_interval: interval } = self.liveness;
+        let LivenessConfig { support_duration: support, heartbeat_interval: interval, .. } = self.liveness;
         if interval.is_zero() {
             return Err(ConfigError::Zero("heartbeat-interval"));
         }
@@ -585,7 +583,7 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_rejected() {
-        let error = parse("--insecure --support-duration 1s").unwrap_err();
+        let error = parse("--insecure --heartbeat-interval 800ms").unwrap_err();
         assert!(matches!(error, ConfigError::SupportTooShort { .. }));
         assert!(error.to_string().contains("at least 2.85s"), "{error}");
         assert!(matches!(parse("--insecure --support-duration 20s").unwrap_err(), ConfigError::SupportDuration(_)));

@@ -136,7 +136,7 @@ async fn placement(State(console): ConsoleState, Extension(principal): Extension
 
 async fn what_if(State(console): ConsoleState, uri: Uri, extensions: Extensions) -> Json {
     let losses = Vec::from_iter(Parameters::of(&uri).text("lose").map(str::to_owned));
-    let request = rpc_request(extensions, v1::WhatIfRequest { losses, link_capacity_bytes_per_second: None });
+    let request = rpc_request(extensions, v1::WhatIfRequest { losses, ..Default::default() });
     let predict = async {
         console.sources.check_driver()?;
         console.services.placement.what_if(request).await.map_err(|status| status.message().to_owned())

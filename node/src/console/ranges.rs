@@ -30,6 +30,7 @@ pub(super) fn message(page: &RangePage) -> wire::ListRangesResponse {
     let ranges = page.ranges.iter().map(|range| wire::ListedRange {
         descriptor: Some((&range.descriptor).into()),
         leader: range.leader.map(|store| store.0),
+        read_lease_holders: range.holders.iter().map(|store| store.0).collect(),
         bytes: range.size_bytes,
         requests_per_second: range.requests,
         problems: problem_names(range.problems),
@@ -60,6 +61,7 @@ pub(super) fn to_json(page: &wire::ListRangesResponse) -> Value {
     let ranges = page.ranges.iter().map(|range| {
         let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), descriptor);
         object["leader"] = range.leader.into();
+        object["read_leases"] = range.read_lease_holders.clone().into();
         object["bytes"] = range.bytes.into();
         object["requests_per_second"] = range.requests_per_second.into();
         object["problems"] = range.problems.clone().into();
@@ -77,12 +79,13 @@ pub(super) async fn read_local(context: &dyn NodeContext) -> Result<Vec<ListedRa
 }
 
 fn describe_local(status: RangeStatus, live: &BTreeSet<StoreId>) -> ListedRange {
-    let RangeStatus { descriptor, leader, size_bytes, .. } = status;
+    let RangeStatus { descriptor, leader, size_bytes, read_lease_holders, .. } = status;
     let unavailable = !descriptor.is_quorum(|replica| live.contains(&replica.store));
     let under_replicated = descriptor.replicas.iter().any(|replica| !live.contains(&replica.store));
     ListedRange {
         descriptor,
         leader: leader.filter(|leader| !unavailable && live.contains(leader)),
+        holders: read_lease_holders,
         size_bytes,
         requests: None,
         problems: Problems { unavailable, under_replicated, ..Problems::default() },
@@ -132,7 +135,7 @@ mod tests {
             let span = KeySpan::prefix(keys::user(format!("{id:03}").as_bytes()));
             let descriptor = RangeDescriptor { range: RangeId(id), span, ..range_on(if id == 9 { 2 } else { 1 }) };
             let problems = Problems { unavailable: id == 70, violating: id == 3, ..Problems::default() };
-            ListedRange { descriptor, leader: None, size_bytes: None, requests: None, problems }
+            ListedRange { descriptor, leader: None, holders: Vec::new(), size_bytes: None, requests: None, problems }
         };
         let shuffled: Vec<_> = (0..120).map(|n| range(n * 49 % 120)).collect();
         let list = |change: fn(&mut wire::ListRangesRequest)| {

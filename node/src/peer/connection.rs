@@ -211,6 +211,9 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
         };
         match response {
             Ok(Some(response)) if response.shutting_down => link.on_shutdown_notice(peers.clock.mono()),
+            Ok(Some(response)) if response.withdrawn_store_id != 0 => {
+                peers.on_notice(StoreId(response.withdrawn_store_id));
+            }
             Ok(Some(response)) => {
                 let mono = peers.clock.mono();
                 let sent_at = (response.ping_sent_ns != 0).then(|| Duration::from_nanos(response.ping_sent_ns));

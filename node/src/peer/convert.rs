@@ -95,6 +95,7 @@ pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::Livenes
         request_sent_ns: nanoseconds(heartbeat.request_sent_at),
         disk_headroom: heartbeat.disk_headroom,
         has_many_requests: heartbeat.has_many_requests,
+        is_active: heartbeat.is_active,
     }
 }
 
@@ -111,6 +112,7 @@ pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -
         request_sent_at: Duration::from_nanos(heartbeat.request_sent_ns),
         disk_headroom: heartbeat.disk_headroom,
         has_many_requests: heartbeat.has_many_requests,
+        is_active: heartbeat.is_active,
     })
 }
 

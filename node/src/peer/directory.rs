@@ -345,6 +345,16 @@ impl Directory {
         self.state.lock().members.get(&store).map(|known| known.member.contact.locality.diversity(from))
     }
 
+    /// Returns whether `store` is known, and is in another datacenter than `from`.
+    #[must_use]
+    pub fn is_remote(&self, store: StoreId, from: &Locality) -> bool {
+        self.state
+            .lock()
+            .members
+            .get(&store)
+            .is_some_and(|known| !known.member.contact.locality.shares_datacenter(from))
+    }
+
     /// Returns the newest known meta1 descriptor.
     #[must_use]
     pub fn root(&self) -> Option<RangeDescriptor> {

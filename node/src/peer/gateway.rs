@@ -9,16 +9,19 @@
 //! The Raft connection uses the same framed protocol as between nodes, but a gateway sends no Raft messages on it.
 //!
 //! A gateway keeps exactly these three connections to each node, however many clients it has. A node never dials a
-//! gateway, keeps no record of it beyond its connections, and takes no clock samples from it.
+//! gateway, and takes no clock samples from it. It remembers only when the gateway's next ping is due (`failures`).
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_kv::Clock as _;
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{ClusterId, Contact, Locality, StoreId, StoreUuid, Timestamp, nanoseconds};
+use flotilla_types::{
+    ClusterId, Command, Contact, GatewayId, Locality, RangeRequest, StoreId, StoreUuid, Timestamp, nanoseconds,
+};
 use futures::{Stream, StreamExt as _, stream};
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
@@ -33,7 +36,12 @@ use super::{Peers, connection};
 use crate::clock::NodeClock;
 use crate::store::Identity;
 
-const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between pings, and the time after a ping at which the gateway counts as failed.
+const SLOW_PINGS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+/// The same while the gateway may hold locks, which expire when it has failed.
+const FAST_PINGS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(900));
+/// How long the pings stay fast after a transactional request. An open transaction sends a heartbeat every second.
+const FAST_PINGS_FOR: Duration = Duration::from_secs(8);
 
 impl Peers {
     /// Starts connecting to the members of `cluster` as a gateway. Call this instead of [`Peers::attach`].
@@ -44,6 +52,31 @@ impl Peers {
         self.set_cluster(Some(cluster));
         assert!(self.local_node.set(local_node).is_ok(), "the peer layer was attached twice");
         self.spawn(Arc::clone(self).follow_directory());
+    }
+
+    /// Returns the id that this process puts into its transactions.
+    pub(super) fn gateway_id(&self) -> GatewayId {
+        let Some(local) = self.local_node() else { return GatewayId::UNKNOWN };
+        // A gateway chooses its UUID at random when it starts.
+        let [.., a, b, c, d] = local.identity.uuid.0;
+        let boot = if local.is_gateway() { u32::from_be_bytes([a, b, c, d]).max(1) } else { local.boot };
+        GatewayId::new(local.identity.store, boot)
+    }
+
+    /// On a gateway, switches to fast pings if `request` may leave locks behind.
+    pub(super) fn record_gateway_request(&self, request: &RangeRequest) {
+        let may_lock = match &request.command {
+            Command::Txn { op, .. } => op.locks(),
+            command => matches!(command, Command::Record(_)),
+        };
+        if may_lock && self.is_gateway() {
+            self.last_request_ns.store(nanoseconds(self.clock.mono()), Ordering::Relaxed);
+        }
+    }
+
+    fn ping_pace(&self) -> (Duration, Duration) {
+        let last = Duration::from_nanos(self.last_request_ns.load(Ordering::Relaxed));
+        if !last.is_zero() && self.clock.mono() < last + FAST_PINGS_FOR { FAST_PINGS } else { SLOW_PINGS }
     }
 
     /// Returns whether this process is a gateway.
@@ -60,15 +93,16 @@ pub(super) async fn ping(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     cause
 }
 
-async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::Infallible, Status> {
+async fn ping_until_failure(peers: &Arc<Peers>, link: &Link) -> Result<std::convert::Infallible, Status> {
     let channel = connection::channel(peers, link.peer).await?;
     let handshake = peers.local_node().map(|local_node| local_node.handshake(link.peer));
-    let pings = stream::unfold((Arc::clone(&peers.clock), handshake), |(clock, handshake)| async move {
-        if handshake.is_none() {
-            tokio::time::sleep(PING_INTERVAL).await;
-        }
-        Some((wire::GatewayPing { handshake, sent_ns: nanoseconds(clock.mono()) }, (clock, None)))
-    });
+    let pings =
+        stream::unfold((Arc::clone(peers), handshake, Duration::ZERO), |(peers, handshake, pause)| async move {
+            tokio::time::sleep(pause).await;
+            let ((interval, expiry), sent_ns) = (peers.ping_pace(), nanoseconds(peers.clock.mono()));
+            let (boot, expires_after_ns) = (peers.gateway_id().boot, nanoseconds(expiry));
+            Some((wire::GatewayPing { handshake, sent_ns, boot, expires_after_ns }, (peers, None, interval)))
+        });
     // hyper polls the pings from a task of its own, which would keep the connection open after this future is dropped.
     let ended = CancellationToken::new();
     let pings = pings.take_until(ended.clone().cancelled_owned());
@@ -88,6 +122,10 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
             link.on_shutdown_notice(peers.clock.mono());
             continue;
         }
+        if response.withdrawn_store_id != 0 {
+            peers.on_notice(StoreId(response.withdrawn_store_id));
+            continue;
+        }
         let (sent_at, now) = (Duration::from_nanos(response.sent_ns), peers.clock.readings());
         let round_trip = now.mono.saturating_sub(sent_at);
         link.reachability.lock().responded(now.mono, Some(round_trip));
@@ -100,20 +138,22 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
     }
 }
 
-/// Returns the responses to a gateway's pings. The caller has already read the first ping, which was sent at
-/// `first_sent_ns`.
+/// Returns the responses to a gateway's pings. The caller has already read the `first` ping.
 pub(super) fn respond_to_pings(
     peers: Arc<Peers>,
-    first_sent_ns: u64,
+    first: wire::GatewayPing,
     rest: Streaming<wire::GatewayPing>,
 ) -> impl Stream<Item = Result<wire::GatewayPingResponse, Status>> {
     let stop = peers.stop.clone().cancelled_owned();
-    let pings = stream::iter([Ok(first_sent_ns)]).chain(rest.map(|ping| ping.map(|ping| ping.sent_ns)));
-    pings.take_until(stop).map(move |sent_ns| {
+    stream::iter([Ok(first)]).chain(rest).take_until(stop).map(move |ping| {
+        let wire::GatewayPing { sent_ns, boot, expires_after_ns, .. } = ping?;
+        if boot != 0 {
+            peers.failures.record_ping(boot, peers.clock.mono() + Duration::from_nanos(expires_after_ns));
+        }
         // A store that cannot issue timestamps serves no requests, so it must not appear up.
         peers.now().ok_or_else(|| Status::unavailable(peers.clock.unready_reason()))?;
         let wall_ns = peers.clock.is_trusted().then(|| nanoseconds(peers.clock.readings().wall));
-        Ok(wire::GatewayPingResponse { sent_ns: sent_ns?, wall_ns, shutting_down: false })
+        Ok(wire::GatewayPingResponse { sent_ns, wall_ns, ..Default::default() })
     })
 }
 

@@ -22,6 +22,7 @@ mod class;
 mod connection;
 pub(crate) mod convert;
 pub mod directory;
+mod failures;
 mod gateway;
 mod handshake;
 mod heartbeat_thread;
@@ -40,7 +41,7 @@ mod snapshot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -52,8 +53,8 @@ use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_system::registry::Registry;
 use flotilla_types::{
-    ClusterId, ClusterVersion, Contact, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId,
-    RangeReply, RangeRequest, StoreId, Timestamp, VersionRange, rounded,
+    ClusterId, ClusterVersion, Contact, GatewayId, Generation, Locality, PeerStatus, RangeDescriptor, RangeError,
+    RangeId, RangeReply, RangeRequest, StoreId, Timestamp, VersionRange, rounded,
 };
 use futures::future::{BoxFuture, join_all, select};
 use futures::{FutureExt as _, stream};
@@ -66,6 +67,7 @@ use tonic::Status;
 
 use self::class::ConnectionClass;
 use self::directory::Directory;
+use self::failures::Failures;
 use self::handshake::{LocalNode, RejectionLog};
 use self::link::{HeartbeatItem, Link};
 pub use self::listener::serve;
@@ -129,6 +131,9 @@ pub struct Peers {
     unknown_caller: watch::Sender<(StoreId, String)>,
     rejections: RejectionLog,
     signals: Signals,
+    failures: Failures,
+    /// On a gateway, when it last sent a request that takes locks, in nanoseconds of the monotonic clock.
+    last_request_ns: AtomicU64,
     /// The latest lookup of the meta1 descriptor. The token is cancelled when all of its RPCs have finished.
     root_lookup: Mutex<Option<CancellationToken>>,
     runtime: Handle,
@@ -178,6 +183,8 @@ impl Peers {
             unknown_caller: watch::Sender::default(),
             rejections: RejectionLog::default(),
             signals: Signals::default(),
+            failures: Failures::default(),
+            last_request_ns: AtomicU64::new(0),
             root_lookup: Mutex::default(),
             runtime: Handle::current(),
             heartbeat_runtime: OnceLock::new(),
@@ -584,6 +591,10 @@ impl Peers {
         // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
         self.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
         let link = self.link(peer).ok_or_else(|| SendError::NotSent(format!("{peer} is not a known peer")))?;
+        if link.raft.silence.is_silent() {
+            return Err(SendError::NotSent(format!("{peer} has lost its store liveness support and does not respond")));
+        }
+        self.record_gateway_request(&request);
         let link = link.for_request(&request);
         if !link.has_responded() {
             return Err(SendError::NotSent(format!("{peer}: not connected")));
@@ -685,6 +696,8 @@ impl Network for PeerNetwork {
                 PeerMessage::Raft(envelope) => RaftItem::Envelope(envelope),
                 PeerMessage::Release { range, replica, term } => RaftItem::Release { range, replica, term },
                 PeerMessage::Removed { range, next } => RaftItem::Removed { range, next },
+                PeerMessage::Closed(message) => RaftItem::Closed(message.encode()),
+                PeerMessage::ReadLease(message) => RaftItem::ReadLease(message.encode()),
                 PeerMessage::Merge(message) => RaftItem::Merge(message.encode()),
                 PeerMessage::RaftHeartbeats(heartbeats) => {
                     self.heartbeat(to, HeartbeatItem::RaftHeartbeats(heartbeats));
@@ -726,9 +739,11 @@ impl Network for PeerNetwork {
     }
 
     fn support_withdrawn(&self, peer: StoreId) {
-        if let Some(link) = self.0.link(peer) {
-            link.fail_pending("store liveness support expired");
-        }
+        self.0.on_support_withdrawn(peer);
+    }
+
+    fn failed_gateways(&self) -> BTreeMap<u32, Timestamp> {
+        self.0.failures.failed_gateways(self.0.clock.peek(), self.0.clock.mono())
     }
 
     fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotSink> {
@@ -795,12 +810,31 @@ impl flotilla_kv::Transport for PeerNetwork {
         link.reachability.lock().status(to, self.0.clock.mono()).round_trip
     }
 
+    fn is_silent(&self, to: StoreId) -> bool {
+        self.0.link(to).is_some_and(|link| link.raft.silence.is_silent())
+    }
+
+    fn is_live(&self, to: StoreId) -> bool {
+        self.0.is_live(to)
+    }
+
+    fn gateway_id(&self) -> GatewayId {
+        self.0.gateway_id()
+    }
+
     fn distance(&self, to: StoreId) -> usize {
         let Some(local_node) = self.0.local_node() else { return usize::MAX };
         if local_node.identity.store == to {
             return 0;
         }
         self.0.directory.diversity(to, &local_node.contact.locality).map_or(usize::MAX, |diversity| 1 + diversity)
+    }
+
+    fn is_remote(&self, to: StoreId) -> bool {
+        let Some(local_node) = self.0.local_node() else { return false };
+        let locality = &local_node.contact.locality;
+        // This runs for every read, and most need not lock the directory.
+        local_node.identity.store != to && !locality.tiers.is_empty() && self.0.directory.is_remote(to, locality)
     }
 
     fn root(&self, stale: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {

@@ -14,7 +14,6 @@ use flotilla_range::raft::Support as _;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, ReportCursor, StoreId, StoreReport, Timestamp};
 use futures::{FutureExt as _, Stream, StreamExt, stream};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::class::ConnectionClass;
@@ -52,16 +51,19 @@ async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     first.ok_or_else(|| Status::invalid_argument("the stream ended before the handshake"))
 }
 
-/// Adds `notice` to `responses` when `shutting_down` is cancelled. The stream still ends with `responses`.
-fn with_shutdown_notice<T: Clone + Send + 'static>(
+/// Adds a notice to `responses` when this node begins to shut down, and whenever it withdraws its support from a store.
+/// `notice` builds it from `shutting_down` and `withdrawn_store_id`. The stream still ends with `responses`.
+fn with_notices<T: Send + 'static>(
     mut responses: ResponseStream<T>,
-    notice: T,
-    shutting_down: CancellationToken,
+    peers: &Peers,
+    notice: fn(bool, u64) -> T,
 ) -> ResponseStream<T> {
-    let mut shutting_down = Box::pin(shutting_down.cancelled_owned().fuse());
-    Box::pin(stream::poll_fn(move |context| match shutting_down.poll_unpin(context) {
-        Poll::Ready(()) => Poll::Ready(Some(Ok(notice.clone()))),
-        Poll::Pending => responses.as_mut().poll_next(context),
+    let shutdown = peers.shutting_down.clone().cancelled_owned().map(move |()| notice(true, 0)).into_stream();
+    let withdrawals = peers.failures.notices().map(move |store| notice(false, store.0));
+    let mut notices = Box::pin(stream::select(shutdown, withdrawals));
+    Box::pin(stream::poll_fn(move |context| match notices.poll_next_unpin(context) {
+        Poll::Ready(Some(notice)) => Poll::Ready(Some(Ok(notice))),
+        Poll::Ready(None) | Poll::Pending => responses.as_mut().poll_next(context),
     }))
 }
 
@@ -121,7 +123,7 @@ impl Peer for PeerService {
                         now: peers.now(),
                         clock_ahead,
                         ping_sent_ns,
-                        shutting_down: false,
+                        ..Default::default()
                     };
                     return Some((Ok(response), (peers, store, frames)));
                 }
@@ -134,17 +136,25 @@ impl Peer for PeerService {
                 }
             }
         });
-        let notice = wire::HeartbeatFrameResponse { shutting_down: true, ..Default::default() };
-        Ok(Response::new(with_shutdown_notice(Box::pin(begin.chain(rest)), notice, self.peers.shutting_down.clone())))
+        let notice = |shutting_down, withdrawn_store_id| wire::HeartbeatFrameResponse {
+            shutting_down,
+            withdrawn_store_id,
+            ..Default::default()
+        };
+        Ok(Response::new(with_notices(Box::pin(begin.chain(rest)), &self.peers, notice)))
     }
 
     async fn ping(&self, request: Request<Streaming<wire::GatewayPing>>) -> Result<Response<Self::PingStream>, Status> {
         let mut pings = request.into_inner();
         let first = first_message(&mut pings).await?;
-        self.peers.admit(first.handshake)?;
-        let responses = Box::pin(gateway::respond_to_pings(Arc::clone(&self.peers), first.sent_ns, pings));
-        let notice = wire::GatewayPingResponse { shutting_down: true, ..Default::default() };
-        Ok(Response::new(with_shutdown_notice(responses, notice, self.peers.shutting_down.clone())))
+        self.peers.admit(first.handshake.clone())?;
+        let responses = Box::pin(gateway::respond_to_pings(Arc::clone(&self.peers), first, pings));
+        let notice = |shutting_down, withdrawn_store_id| wire::GatewayPingResponse {
+            shutting_down,
+            withdrawn_store_id,
+            ..Default::default()
+        };
+        Ok(Response::new(with_notices(responses, &self.peers, notice)))
     }
 
     async fn snapshot(
@@ -276,6 +286,7 @@ fn replica_to_wire(status: &flotilla_range::raftstore::RangeStatus) -> wire::Rep
         applied_index: status.applied.0,
         term: status.term.0,
         bytes: status.size_bytes,
+        read_lease_holders: status.read_lease_holders.iter().map(|store| store.0).collect(),
     }
 }
 

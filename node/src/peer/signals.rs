@@ -84,6 +84,11 @@ impl Peers {
         self.local_node().map(|local| SqlInstance::of(&local.identity, local.is_gateway()))
     }
 
+    /// Returns the locality of this process, or `None` before it is attached.
+    pub(crate) fn locality(&self) -> Option<&flotilla_types::Locality> {
+        self.local_node().map(|local| &local.contact.locality)
+    }
+
     /// Installs the function that signals the sessions of this process. It must not block.
     pub(crate) fn set_signal_handler(&self, handler: impl Fn(SessionSignal) -> SignalOutcome + Send + Sync + 'static) {
         assert!(self.signals.handler.set(Box::new(handler)).is_ok(), "the signal handler was installed twice");

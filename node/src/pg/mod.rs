@@ -112,6 +112,7 @@ impl Server {
             events,
             range_ids: Arc::clone(cluster.range_ids()),
             stores: Arc::new(stores),
+            locality: peers.locality().expect("the peer layer is attached").clone(),
             spill: Arc::clone(&self.config.spill) as _,
         };
         let (memory_bytes, seed) = (self.config.memory_bytes, rand::random());

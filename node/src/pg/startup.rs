@@ -133,8 +133,9 @@ impl Handshake<'_> {
     async fn authenticate(&mut self, user: &str) -> Result<Principal, SqlError> {
         let (cache, info) = (self.server.context.catalog(), &self.control.info);
         let by_password = info.secure && info.certificate.is_none();
-        // A new user or password must work at once on every node, and an old password must not.
-        if by_password || cache.current().privileges(user).is_none() {
+        // A new user or password must work at once on every node, and an old password must not. A node that is
+        // cut off from the system range uses its copy, as it does for all other requests.
+        if (by_password && !cache.is_unreachable()) || cache.current().privileges(user).is_none() {
             cache.refresh().await;
             if !cache.current().is_loaded() {
                 return Err(not_ready("it has not read the users yet"));

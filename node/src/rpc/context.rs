@@ -39,6 +39,8 @@ pub trait NodeContext: Send + Sync + 'static {
     fn gateway_address(&self) -> Option<&str>;
     /// Returns the KV router, or `None` if the store is not open yet or the clock is not trusted.
     fn router(&self) -> Option<Router>;
+    /// Returns the configured duration of store liveness support, or `None` on a gateway.
+    fn support_duration(&self) -> Option<Duration>;
     /// Returns the settings, events and jobs, or `None` if the store is not open yet.
     fn system(&self) -> Option<System>;
     /// Returns the access to sessions, locks, queues and topics, or `None` if the store is not open yet.
@@ -147,4 +149,6 @@ pub struct ReplicaView {
     pub term: Term,
     /// Approximate size of the replica's data, in bytes, or `None` if it has not been measured yet.
     pub bytes: Option<u64>,
+    /// The stores that are named as holders of read leases.
+    pub read_lease_holders: Vec<StoreId>,
 }

@@ -116,12 +116,10 @@ impl DriverRouter {
     }
 }
 
-/// Returns the node that leads the system range. A read of that range leaves its leaseholder in the router's cache.
+/// Returns the node that leads the system range.
 pub(crate) async fn locate(router: &Router, deadline: Duration) -> Result<NodeId, Status> {
-    let read = router.get(keys::SYSTEM, deadline).await;
-    read.map_err(|error| unavailable(&format!("the system range does not respond: {error}")))?;
-    let (_, leader) = router.cached_leader(&keys::SYSTEM).ok_or_else(|| unavailable("it is moving to another node"))?;
-    Ok(leader.into())
+    let leader = router.leaseholder_by(&keys::SYSTEM, deadline).await;
+    Ok(leader.map_err(|error| unavailable(&format!("the system range does not respond: {error}")))?.into())
 }
 
 /// Completes when another node than `driver` leads the system range. A hung node would otherwise hold the request until

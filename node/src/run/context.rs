@@ -53,7 +53,8 @@ pub(super) struct NodeState {
 
 /// What kind of process this is.
 pub(super) enum Role {
-    Node(Arc<InitHandler>),
+    /// A node, with its `--support-duration`.
+    Node(Arc<InitHandler>, Duration),
     /// A gateway, with its advertised address.
     Gateway(String),
 }
@@ -94,7 +95,7 @@ impl NodeState {
     pub(super) fn set_identity(&self, cluster: ClusterId, node: NodeId) {
         // The identity never changes, so a repeated call has no effect.
         let _ = self.identity.set((cluster, node));
-        if let Role::Node(init_handler) = &self.role {
+        if let Role::Node(init_handler, _) = &self.role {
             init_handler.close(cluster);
         }
     }
@@ -160,7 +161,7 @@ impl NodeContext for NodeState {
 
     fn gateway_address(&self) -> Option<&str> {
         match &self.role {
-            Role::Node(_) => None,
+            Role::Node(..) => None,
             Role::Gateway(address) => Some(address),
         }
     }
@@ -172,6 +173,13 @@ impl NodeContext for NodeState {
             return None;
         }
         self.components.load().as_ref().map(|components| components.router.clone())
+    }
+
+    fn support_duration(&self) -> Option<Duration> {
+        match self.role {
+            Role::Node(_, duration) => Some(duration),
+            Role::Gateway(_) => None,
+        }
     }
 
     fn system(&self) -> Option<System> {
@@ -247,7 +255,7 @@ impl NodeContext for NodeState {
 
     fn cut_off(&self) -> Option<String> {
         match self.role {
-            Role::Node(_) => None,
+            Role::Node(..) => None,
             Role::Gateway(_) => self.components.load().as_ref()?.cluster.cut_off(),
         }
     }
@@ -268,7 +276,7 @@ impl NodeContext for NodeState {
     }
 
     fn init(&self, settings: Vec<Assignment>, timeout: Duration) -> BoxFuture<'static, Result<ClusterId, InitError>> {
-        let Role::Node(init_handler) = &self.role else {
+        let Role::Node(init_handler, _) = &self.role else {
             let error = match self.identity.get() {
                 Some((cluster, _)) => InitError::Already(format!("this gateway already serves cluster {cluster}")),
                 None => InitError::Gateway("a gateway cannot create a cluster; run `flotilla init` on a node".into()),
@@ -384,6 +392,7 @@ async fn replicas(components: &Components, store: StoreId, deadline: Duration) -
                 applied: status.applied,
                 term: status.term,
                 bytes: status.size_bytes,
+                read_lease_holders: status.read_lease_holders,
             })
             .collect());
     }
@@ -395,6 +404,7 @@ async fn replicas(components: &Components, store: StoreId, deadline: Duration) -
             applied: LogIndex(replica.applied_index),
             term: Term(replica.term),
             bytes: replica.bytes,
+            read_lease_holders: replica.read_lease_holders.into_iter().map(StoreId).collect(),
         })
         .collect())
 }

@@ -193,7 +193,7 @@ impl Lifecycle {
         let (cluster, mut tasks) = Cluster::start_gateway(id, &router, &self.peers, self.config.join.clone());
         tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
         let engine = self.sql_server.start_engine(&cluster, &self.peers, None);
-        cluster.system().run_auto_analyze(&engine, &mut tasks, analyze_thread.handle());
+        cluster.system().run_sql_tasks(&engine, &mut tasks, analyze_thread.handle());
         self.context.set_components(None, &router, &cluster, engine, None);
         self.context.set_identity(id, NodeId::GATEWAY);
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };

@@ -122,7 +122,7 @@ impl Member {
         engine.register_jobs(&mut runner);
         backups.register_jobs(&mut runner);
         system.run_jobs(runner, &mut self.tasks, thread.handle());
-        system.run_auto_analyze(engine, &mut self.tasks, thread.handle());
+        system.run_sql_tasks(engine, &mut self.tasks, thread.handle());
         self.tasks.spawn(system.clone().schedule_backups(self.store.clone(), backups.clone()));
     }
 

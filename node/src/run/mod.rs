@@ -236,7 +236,7 @@ impl Node {
         let init_handler = Arc::new(init_handler);
         let context = NodeState::new(
             Arc::clone(&clock),
-            Role::Node(Arc::clone(&init_handler)),
+            Role::Node(Arc::clone(&init_handler), config.liveness.support_duration),
             sockets.certificate_status(),
             config.summary(),
         );

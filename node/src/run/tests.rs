@@ -109,7 +109,8 @@ async fn only_large_scans_wait_while_the_background_threads_are_blocked() {
     config.sql_listen = Some("127.0.0.1:0".to_owned());
     // A slow machine must cause neither timeouts nor rejections.
     (config.admission.timeout, config.admission.adaptive_limit) = (4 * TIMEOUT, false);
-    config.liveness.support_duration = Duration::from_secs(10);
+    config.liveness =
+        flotilla_range::liveness::LivenessConfig::with_one_pace(Duration::from_secs(10), Duration::from_millis(800));
     let bulk_threads = config.read_pool.scan_threads.get();
     let node = Node::start(config, None).await.unwrap();
     node.init().await.unwrap();

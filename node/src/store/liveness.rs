@@ -196,7 +196,7 @@ impl LivenessLoop {
         if !self.boot_wait() {
             return;
         }
-        let mut iterations = 0;
+        let (mut iterations, duration) = (0, metrics::gauge!("flotilla_support_duration_seconds"));
         loop {
             let wake = self.liveness.next_wake(self.now());
             let Some(mut batch) = self.mailbox.take(self.clock.instant_of(wake)) else { return };
@@ -210,12 +210,16 @@ impl LivenessLoop {
             let current = self.totals.rounds();
             if current != iterations {
                 iterations = current;
-                events.push(LivenessEvent::RaftStoreProgressed);
+                // First, because any event may send the heartbeats that are due.
+                events.insert(0, LivenessEvent::RaftStoreProgressed);
             }
             events.push(LivenessEvent::Tick);
             self.liveness.set_unacknowledged(self.network.unacknowledged());
             self.liveness.set_disk_headroom(self.low_space.headroom());
             self.liveness.set_has_many_requests(self.has_many_requests.load(Ordering::Relaxed));
+            self.liveness.set_last_client_request(self.totals.last_client_request());
+            self.liveness.set_failed_gateways(self.network.failed_gateways());
+            duration.set(self.liveness.support_duration(self.clock.mono()).as_secs_f64());
             let mut effects = Vec::new();
             for event in events {
                 let now = self.now();

@@ -80,8 +80,8 @@ pub(crate) fn boot_raftstore(
     ports: &Ports,
 ) -> Result<Vec<(RaftStore, Vec<Effect>)>, StartError> {
     let group = Arc::new(GroupConfig {
-        heartbeat_interval: config.liveness.heartbeat_interval,
-        support_duration: config.liveness.support_duration,
+        heartbeat_interval: config.liveness.bound_interval,
+        election_timeout: config.liveness.bound_lead,
         max_offset: ports.clock.max_offset(),
         seed: if config.group.seed == 0 { rand::random() } else { config.group.seed },
         ..config.group.clone()
@@ -103,7 +103,7 @@ impl Wiring {
         ports: Ports,
     ) -> Result<(Self, Liveness), StartError> {
         let now = LivenessNow { hlc: ports.clock.peek(), mono: ports.clock.mono() };
-        let phase = config.liveness.heartbeat_interval.mul_f64(rand::random::<f64>());
+        let phase = config.liveness.bound_interval.mul_f64(rand::random::<f64>());
         let liveness = Liveness::restore(config.liveness, booted.boot, phase, &booted.log.metas(), now)?;
         ports.clock.start_at(liveness.bound());
         let has_many_requests = Arc::<AtomicBool>::default();

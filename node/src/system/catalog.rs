@@ -85,6 +85,11 @@ impl CatalogCache {
         matches!(read, Ok(Ok(read)) if read.succeeded)
     }
 
+    /// Returns whether the last attempt to read the catalog has failed, so that a refresh would probably only wait.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.current().is_loaded() && !self.last_read.borrow().succeeded
+    }
+
     /// Puts `catalog` into effect, unless the same or a later version already is.
     pub(crate) fn install(&self, catalog: Catalog) {
         let catalog = Arc::new(catalog);

@@ -190,8 +190,7 @@ impl NodeLifecycle {
     }
 
     async fn ask_driver(&self, store: StoreId, deadline: Duration) -> Result<Remaining, String> {
-        // The poll keeps the cached leader of the system range current.
-        let (_, driver) = self.router.cached_leader(&keys::SYSTEM).ok_or("its node is unknown")?;
+        let driver = self.router.leaseholder_by(&keys::SYSTEM, deadline).await.map_err(|_| "its node is unknown")?;
         if self.local(driver).is_some() {
             let status = self.placement.status(deadline).await.map_err(|error| error.to_string())?;
             return Remaining::on(&status, store).ok_or_else(|| "it has not heard from all nodes yet".to_owned());

@@ -110,11 +110,14 @@ impl System {
         tasks.spawn_on(run, runtime);
     }
 
-    /// Spawns the automatic `ANALYZE` of `engine` into `tasks`, on the threads of `runtime`.
-    pub(crate) fn run_auto_analyze(&self, engine: &Engine, tasks: &mut JoinSet<()>, runtime: &Handle) {
+    /// Spawns the tasks of `engine` that follow cluster settings into `tasks`, on the threads of `runtime`.
+    pub(crate) fn run_sql_tasks(&self, engine: &Engine, tasks: &mut JoinSet<()>, runtime: &Handle) {
         let settings = self.settings();
         let is_enabled = move || settings.borrow().is_some_and(|settings| settings.auto_analyze);
         tasks.spawn_on(engine.analyze_automatically(Box::new(is_enabled)), runtime);
+        let settings = self.settings();
+        let period = move || settings.borrow().map(|settings| settings.cut_off_period).unwrap_or_default();
+        tasks.spawn_on(engine.follow_cut_off_period(Box::new(period)), runtime);
     }
 
     /// Hands this node's jobs to other nodes and writes its queued events, as far as that is possible in a second.

@@ -139,6 +139,32 @@ async fn ranges_merge_on_request_and_when_their_splits_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn system_ranges_and_policies_get_read_leases_in_their_regions() {
+    let locality = |id| format!("region={id}").parse().unwrap();
+    let cluster = Cluster::builder(3).configure(move |id, config| config.locality = locality(id)).start().await;
+    cluster.status_when("all nodes to be up", |status| column(&status["nodes"], "state") == ["up"; 3]).await;
+    let policy = cluster.rows("policy set --prefix rates/ --read-leases region=1 --read-leases region=3").await;
+    assert_eq!(policy[0]["read_leases"], json!(["region=1", "region=3"]));
+    // Four system ranges, two with the default policy, the span, and the rest of the user keys.
+    let expected = json!([[1, 2, 3], [1, 2, 3], [1, 2, 3], [1, 2, 3], [], [], [1, 3], []]);
+    let holders = async || Value::from(column(&cluster.rows("range ls").await.into(), "read_leases"));
+    eventually("the holders to be named", async || (holders().await == expected).then_some(())).await;
+    cluster.status_when("the status", |status| column(&status["datacenters"], "read_leases") == [5, 4, 5]).await;
+
+    for (writer, value) in cluster.running.values().zip(["1", "2", "3"]) {
+        single_node_client(writer).await.put("rates/eur", value).await.unwrap();
+        for node in cluster.running.values() {
+            assert_eq!(flotilla(node, "kv get rates/eur").await.unwrap().1.trim(), value);
+        }
+    }
+    // A read of the system range no longer shows which node leads it, and so runs the driver.
+    for node in cluster.running.values() {
+        assert!(flotilla(node, "placement status").await.unwrap().1.contains("read leases"));
+    }
+    cluster.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_are_checked_obeyed_and_reported() {
     let mut cluster = settled_cluster(4, &[("placement.dead_after", "5s")]).await;
     for impossible in ["--replicas 5", "--allow dc=1", "--voters-in dc=9:1"] {

@@ -42,6 +42,14 @@ async fn every_node_predicts_the_loss_of_datacenters() {
         assert_eq!(error.reason(), Some(Reason::Invalid));
         assert!(error.to_string().contains("the localities are dc=a; dc=b; dc=c"), "{error}");
         let negative = v1::WhatIfRequest { link_capacity_bytes_per_second: Some(-1.0), ..lose(&[]) };
+        let link = |second: &str| {
+            let link = v1::LinkCapacity { first: "dc=a".into(), second: second.into(), bytes_per_second: 5.0 };
+            v1::WhatIfRequest { link_capacities: vec![link], ..lose(&[]) }
+        };
+        let links = client.what_if(link("dc=c")).await.unwrap().after.unwrap().links;
+        let capacities: Vec<_> = links.iter().map(|link| link.capacity_bytes_per_second).collect();
+        assert_eq!(capacities, [None, Some(5.0), None, None, Some(5.0), None]);
+        assert_eq!(client.what_if(link("dc=x")).await.unwrap_err().reason(), Some(Reason::Invalid));
         assert_eq!(client.what_if(negative).await.unwrap_err().reason(), Some(Reason::Invalid));
     }
     cluster.shut_down().await;
@@ -59,6 +67,14 @@ fn planner_prints_one_json_document_per_layout_without_a_cluster() {
     let datacenters = central["predictions"][0]["after"]["datacenters"].as_array().unwrap();
     let oklahoma = datacenters.iter().find(|dc| dc["datacenter"] == "region=us-central,dc=oklahoma").unwrap();
     assert_eq!(oklahoma["leaders"], 300);
+}
+
+#[test]
+fn planner_marks_the_protocols_that_are_not_implemented() {
+    let text = String::from_utf8(plan(&[EXAMPLE, "--lose", "dc=virginia", "--compare"]).stdout).unwrap();
+    for expected in ["Fast Paxos*", "51.0 to 111.5 ms", "* Not implemented in Flotilla", "Lamport, Fast Paxos"] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
 }
 
 #[test]

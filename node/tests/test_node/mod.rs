@@ -137,7 +137,8 @@ pub struct TestNode {
 /// no rejections. For tests that do not retry requests.
 pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
-    config.liveness.support_duration = Duration::from_secs(10);
+    config.liveness =
+        flotilla_range::liveness::LivenessConfig::with_one_pace(Duration::from_secs(10), Duration::from_millis(800));
     config.admission.adaptive_limit = false;
     config
 }

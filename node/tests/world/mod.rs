@@ -32,10 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub fn config() -> StoreConfig {
     StoreConfig {
         engine: RocksOptions::with_cache(8 << 20),
-        liveness: LivenessConfig {
-            support_duration: Duration::from_millis(1200),
-            heartbeat_interval: Duration::from_millis(200),
-        },
+        liveness: LivenessConfig::with_one_pace(Duration::from_millis(1200), Duration::from_millis(200)),
         log_priority: LogPriority::Normal,
         reserve_bytes: Some(1 << 20),
         on_failure: OnFailure::print_only(),

@@ -116,6 +116,6 @@ fn may_move_replicas(cx: &Context<'_>, slot: Slot, range: &Range) -> bool {
         && !range.details().is_unmeasured
         && !matches!(range.details().split, Some(SplitAdvice::Size(_)))
         && range.voters().len() >= rules.voters().min(3)
-        && range.descriptor.replicas.len() <= rules.voters() + rules.non_voters()
+        && range.descriptor.replicas.len() <= rules.voters() + rules.non_voters(&cx.view.locate(&range.voters()))
         && range.stores().all(|store| cx.view.is_live(store))
 }

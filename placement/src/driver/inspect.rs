@@ -1,8 +1,9 @@
 //! Turns the view into status output, snapshots and notices.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use flotilla_types::{SplitAdvice, StoreId};
+use flotilla_types::{Locality, SplitAdvice, StoreId};
 
 use crate::view::{Range, Slot, View};
 use crate::{
@@ -38,10 +39,33 @@ pub(super) fn datacenters(stores: &[StoreStatus]) -> Vec<DatacenterStatus> {
         entry.totals.replicas += store.totals.replicas;
         entry.totals.bytes += store.totals.bytes;
         entry.totals.leaders += store.totals.leaders;
+        entry.totals.read_leases += store.totals.read_leases;
         entry.totals.requests += store.totals.requests;
         entry.totals.outgoing_bytes += store.totals.outgoing_bytes;
     }
     datacenters.into_values().collect()
+}
+
+/// Combines the round trips between datacenters by region. Omits datacenters that have no region, or no store any more.
+pub(super) fn region_round_trips(
+    stores: &[StoreStatus],
+    between_datacenters: BTreeMap<(Locality, Locality), Duration>,
+) -> BTreeMap<(Locality, Locality), Duration> {
+    let present: BTreeSet<_> = stores.iter().map(|store| store.locality.datacenter()).collect();
+    let mut samples: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for ((from, to), round_trip) in between_datacenters {
+        let mut regions = [from.region(), to.region()];
+        regions.sort_unstable();
+        let [first, second] = regions;
+        if present.contains(&from) && present.contains(&to) && !first.tiers.is_empty() {
+            samples.entry((first, second)).or_default().push(round_trip);
+        }
+    }
+    let median = |mut all: Vec<Duration>| {
+        all.sort_unstable();
+        all[(all.len() - 1) / 2]
+    };
+    samples.into_iter().map(|(regions, all)| (regions, median(all))).collect()
 }
 
 pub(super) fn hot_ranges(view: &View, limit: usize) -> Vec<HotRange> {
@@ -64,6 +88,7 @@ pub(super) fn list_ranges(view: &View, problems: impl Fn(Slot) -> Problems, quer
     query.select(ranges, |range, problems| ListedRange {
         descriptor: range.descriptor.clone(),
         leader: view.live_leader(range),
+        holders: range.details().holders.clone(),
         size_bytes: Some(range.size_bytes),
         requests: Some(range.load.requests),
         problems,
@@ -76,6 +101,7 @@ pub(super) fn snapshot(view: &View) -> ClusterSnapshot {
         policy: range.policy.0 as usize,
         leader: view.live_leader(range),
         successors: range.successors.to_vec(),
+        holders: range.details().holders.clone(),
         lagging: range.stores().filter(|store| range.is_behind_on(*store)).collect(),
         size_bytes: range.size_bytes,
         load: range.load,

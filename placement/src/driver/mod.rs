@@ -132,6 +132,7 @@ impl Driver {
             settled: self.is_settled,
             ranges: RangeCounts { total: self.view.range_count() as u64, ..self.scheduler.backlog.counts() },
             datacenters: inspect::datacenters(&stores),
+            round_trips: inspect::region_round_trips(&stores, self.view.stores.round_trips()),
             stores,
             operators: self.scheduler.operators.statuses(&self.view, now),
             blocked: self.scheduler.backlog.blocked(&self.view),
@@ -214,7 +215,7 @@ impl Driver {
         let policy_of = |view: &View, slot| view.rules(view.range(slot)).policy.clone();
         let running = self.scheduler.operators.iter().map(|operator| operator.slot);
         let planned_under: BTreeMap<_, _> = running.map(|slot| (slot, policy_of(&self.view, slot))).collect();
-        self.reconfigure(actions, |view| view.configure(&config.members, config.policies));
+        self.reconfigure(actions, |view| view.configure(&config.members, config.policies, config.derived));
         let view = &self.view;
         self.scheduler.operators.abandon(|operator| planned_under[&operator.slot] != policy_of(view, operator.slot));
         self.poller.set_members(&self.view.stores, now);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_types::{ConfTarget, Key, SplitExpiry, StoreId, Term};
 
-use crate::plan::{Plan, Step, should_merge};
+use crate::plan::{Plan, Step, handover, should_merge};
 use crate::view::{Intent, Range, Slot, StoreList, View};
 use crate::{Command, NoticeKind, OperatorStatus, Reason, Settings};
 
@@ -74,7 +74,7 @@ impl Operator {
                 Step::ChangeReplicas(target) => intent.replicas = Some(target.clone()),
                 Step::TransferLeader(store) => intent.leader = Some(*store),
                 Step::SetSuccessors(list) => intent.successors = Some(list.clone()),
-                Step::Split(_) | Step::Merge(_) => {}
+                Step::Split(_) | Step::Merge(_) | Step::SetHolders(_) => {}
             }
         }
         let notice = match plan.steps.first() {
@@ -82,10 +82,18 @@ impl Operator {
             Some(Step::TransferLeader(_)) => NoticeKind::LeaderTransferred(plan.reason),
             Some(Step::Split(_)) => NoticeKind::Split(plan.reason),
             Some(Step::Merge(_)) => NoticeKind::Merged,
+            Some(Step::SetHolders(_)) => NoticeKind::HoldersChanged,
             Some(Step::SetSuccessors(_)) | None => NoticeKind::SuccessorsChanged,
         };
         let (added, removed) = intent.replicas.as_ref().map(|target| difference(range, target)).unwrap_or_default();
         let transfer_time = Duration::from_secs(range.size_bytes / SNAPSHOT_BYTES_PER_SECOND);
+        let mut steps = VecDeque::new();
+        for step in &plan.steps {
+            if let Step::ChangeReplicas(target) = step {
+                steps.extend(handover(view, range, target));
+            }
+            steps.push_back(step.clone());
+        }
         let mut operator = Self {
             slot: plan.slot,
             reason: plan.reason,
@@ -93,7 +101,7 @@ impl Operator {
             notice,
             affected_stores: added.into_iter().chain(removed).collect(),
             transfers_from: intent.leader.and(range.leader),
-            steps: plan.steps.into(),
+            steps,
             base_voters: range.voters(),
             base_end: range.descriptor.span.end.clone(),
             started: now,
@@ -111,7 +119,11 @@ impl Operator {
     }
 
     fn begin_step(&mut self, now: Duration) {
-        let changes_replicas = matches!(self.steps.front(), Some(Step::ChangeReplicas(_)));
+        // A handover of read leases waits for the snapshot of the change that follows it.
+        let changes_replicas = match self.steps.front() {
+            Some(Step::SetHolders(_)) => self.steps.len() > 1,
+            step => matches!(step, Some(Step::ChangeReplicas(_))),
+        };
         self.deadline = now + if changes_replicas { self.replica_timeout } else { STEP_TIMEOUT };
         self.last_error = None;
     }
@@ -174,6 +186,13 @@ impl Operator {
         if now < send_at {
             return Progress::Wait;
         }
+        if let Step::SetHolders(list) = step
+            && list.iter().any(|store| range.details().initializing.contains(store))
+        {
+            self.send_at = Some(now + RETRY_MAX / 4);
+            self.last_error = Some("a new replica is still catching up".to_owned());
+            return Progress::Wait;
+        }
         (self.send_at, self.sent_in) = (None, range.term);
         let generation = range.descriptor.generation;
         Progress::Send(match step.clone() {
@@ -188,6 +207,7 @@ impl Operator {
                 Command::Merge { left: Box::new(range.descriptor.clone()), right: Box::new(right.descriptor.clone()) }
             }
             Step::SetSuccessors(list) => Command::SetSuccessors(list),
+            Step::SetHolders(list) => Command::SetHolders(list),
         })
     }
 
@@ -209,6 +229,11 @@ impl Operator {
             Step::Merge(key) => view.starting_at(key).is_some_and(|right| {
                 should_merge(view, settings, now, range, right) && range.descriptor.is_colocated_with(&right.descriptor)
             }),
+            Step::SetHolders(list) => {
+                let is_usable = |store: &StoreId| view.is_live(*store) || range.details().holders.contains(store);
+                list.iter().all(|store| range.is_on(*store) && is_usable(store))
+                    && self.steps.get(1).is_none_or(|next| self.is_still_wanted(next, view, settings, now))
+            }
             Step::Split(_) | Step::SetSuccessors(_) => true,
         }
     }
@@ -257,6 +282,7 @@ fn is_complete(step: &Step, range: &Range) -> bool {
         Step::Split(key) => range.descriptor.span.end <= *key,
         Step::Merge(key) => range.descriptor.span.end > *key,
         Step::SetSuccessors(list) => range.successors[..] == list[..],
+        Step::SetHolders(list) => range.details().holders == *list,
     }
 }
 
@@ -288,6 +314,8 @@ fn describe(view: &View, range: &Range, steps: &[Step]) -> String {
             None => format!("merge at {key}"),
         },
         Step::SetSuccessors(stores) => format!("set the successors to {}", list(stores)),
+        Step::SetHolders(stores) if stores.is_empty() => "end the read leases".to_owned(),
+        Step::SetHolders(stores) => format!("give read leases to {}", list(stores)),
     };
     match steps {
         [Step::Split(_), _, ..] => format!("split into {} ranges", steps.len() + 1),

@@ -99,6 +99,9 @@ impl Operators {
                 view.update(operator.slot, |range| range.transferred_to(*store, operator.sent_in));
             }
             Some(Step::SetSuccessors(list)) => view.update(operator.slot, |range| range.successors = list[..].into()),
+            Some(Step::SetHolders(list)) => {
+                view.update(operator.slot, |range| range.edit_details(|details| details.holders.clone_from(list)));
+            }
             _ if view.range(operator.slot).descriptor.generation == generation => {
                 return operator.on_setback(None, false, now);
             }

@@ -79,6 +79,7 @@ impl Harness {
             load: None,
             gateways: Vec::new(),
             successors: Vec::new(),
+            read_lease_holders: Vec::new(),
             lagging: self.lagging.clone(),
             split: None,
             is_diverged: false,

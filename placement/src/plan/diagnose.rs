@@ -3,7 +3,7 @@
 use flotilla_types::{SplitAdvice, StoreId};
 use smallvec::SmallVec;
 
-use super::leader;
+use super::{holders, leader};
 use crate::Reason;
 use crate::layout::Rules;
 use crate::view::{Range, View};
@@ -24,9 +24,9 @@ pub struct Problems {
 /// The result of [`diagnose`].
 pub(crate) struct Diagnosis {
     pub(crate) problems: Problems,
-    /// At most one need each for the replicas, disk space, the leader and the span. They are independent, so that a
-    /// range whose replicas cannot be repaired is still split.
-    pub(crate) needs: SmallVec<[Reason; 4]>,
+    /// At most one need each for the replicas, disk space, the leader, the read leases and the span. They are
+    /// independent, so that a range whose replicas cannot be repaired is still split.
+    pub(crate) needs: SmallVec<[Reason; 5]>,
 }
 
 /// Finds the problems of a range, and the kinds of operator that it needs.
@@ -38,11 +38,12 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     let working = |stores: &[StoreId]| {
         stores.iter().filter(|store| view.is_live(**store) && !range.is_unhealthy_on(**store)).count()
     };
+    let non_voters = rules.non_voters(&voter_locations);
     let non_voters_violate =
-        rules.non_voters() > 0 && rules.non_voter_fit(&voter_locations, &learner_locations).violations > 0;
+        rules.may_need_non_voters() && rules.non_voter_fit(&voter_locations, &learner_locations).violations > 0;
     let problems = Problems {
         unavailable: !view.is_available(range),
-        under_replicated: working(&voters) < rules.voters() || working(&learners) < rules.non_voters(),
+        under_replicated: working(&voters) < rules.voters() || working(&learners) < non_voters,
         over_replicated: voters.len() > rules.voters(),
         violating: fit.violates_policy() || non_voters_violate || leader::violates_pins(view, range),
     };
@@ -60,10 +61,10 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     if needs.is_empty() {
         let is_stuck = |learner: &StoreId| !view.stores.get(*learner).accepts_snapshots();
         needs.extend(match () {
-            () if voters.len() < rules.voters() || learners.len() < rules.non_voters() => Some(Reason::UnderReplicated),
+            () if voters.len() < rules.voters() || learners.len() < non_voters => Some(Reason::UnderReplicated),
             () if fit.violates_policy() || non_voters_violate => Some(Reason::Policy),
             () if problems.over_replicated => Some(Reason::OverReplicated),
-            () if learners.len() > rules.non_voters() => Some(Reason::FinishChange),
+            () if learners.len() > non_voters => Some(Reason::FinishChange),
             () if range.details().initializing.iter().any(is_stuck) => Some(Reason::FinishChange),
             () if fit > rules.best_fit && voters.len() == rules.best_voters.len() => Some(Reason::Diversity),
             () => None,
@@ -71,6 +72,7 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     }
     needs.extend(range.stores().any(|store| view.stores.get(store).sheds_replicas).then_some(Reason::LowDiskSpace));
     needs.extend(leader::need(view, range));
+    needs.extend(holders::need_change(view, range).then_some(Reason::ReadLeases));
     needs.extend(match range.details().split {
         Some(SplitAdvice::Size(_)) => Some(Reason::SplitBySize),
         Some(SplitAdvice::Load(_)) => Some(Reason::SplitByLoad),

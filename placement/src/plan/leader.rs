@@ -148,11 +148,12 @@ fn leaders_per_weight<'a>(view: &View, stores: impl Iterator<Item = &'a Store>) 
     leaders / weight
 }
 
-/// Returns a successor list that names all voters in the order of the policy's pins. Among equals, `first` comes first
-/// and the others keep their order.
-pub(crate) fn successors_with(view: &View, range: &Range, first: Option<StoreId>) -> Vec<StoreId> {
+/// Returns a successor list that names all voters in the order of the policy's pins. Among equals, the stores in
+/// `first` come first, in that order, and the others keep theirs.
+pub(crate) fn successors_with(view: &View, range: &Range, first: &[StoreId]) -> Vec<StoreId> {
     let is_pinned = !view.rules(range).pins().is_empty();
     let mut order = range.descriptor.election_order(&range.successors).to_vec();
-    order.sort_by_key(|store| (if is_pinned { cost(view, range, *store) as u64 } else { 0 }, Some(*store) != first));
+    let position = |store: &StoreId| first.iter().position(|first| first == store).unwrap_or(first.len());
+    order.sort_by_key(|store| (if is_pinned { cost(view, range, *store) as u64 } else { 0 }, position(store)));
     order
 }

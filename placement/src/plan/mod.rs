@@ -4,6 +4,7 @@
 //! as many ranges as the budgets allow. All functions here are pure: they read a [`Context`] and return a [`Plan`].
 
 mod diagnose;
+mod holders;
 mod leader;
 mod merge;
 mod replicas;
@@ -17,6 +18,7 @@ use flotilla_types::{ConfTarget, Key, StoreId, stable_hash};
 
 pub use self::diagnose::Problems;
 pub(crate) use self::diagnose::diagnose;
+pub(crate) use self::holders::handover;
 pub(crate) use self::leader::{may_move_leader, successors_with};
 pub(crate) use self::merge::{Merges, plan_merge, should_merge};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
@@ -79,6 +81,8 @@ pub(crate) enum Step {
     /// Merge the range with the neighbour that starts at this key.
     Merge(Key),
     SetSuccessors(Vec<StoreId>),
+    /// Name the holders of read leases, once all of them have caught up.
+    SetHolders(Vec<StoreId>),
 }
 
 /// Why a range that needs an operator does not get one.
@@ -89,6 +93,7 @@ pub(crate) enum Obstacle {
     SnapshotBudget,
     Backoff,
     LearnerGrace,
+    HolderSnapshot,
     LeaderUnknown,
     NoQuorum,
     Diverged,
@@ -104,7 +109,15 @@ impl Obstacle {
     /// Returns whether the obstacle passes by itself, so that the range is planned again in every round. Otherwise the
     /// range waits until it or a store changes.
     pub(crate) const fn is_temporary(self) -> bool {
-        matches!(self, Self::Queued | Self::SnapshotBudget | Self::Backoff | Self::LearnerGrace | Self::LeaderUnknown)
+        matches!(
+            self,
+            Self::Queued
+                | Self::SnapshotBudget
+                | Self::Backoff
+                | Self::LearnerGrace
+                | Self::HolderSnapshot
+                | Self::LeaderUnknown
+        )
     }
 
     pub(crate) const fn describe(self) -> &'static str {
@@ -113,6 +126,7 @@ impl Obstacle {
             Self::SnapshotBudget => "waiting for other snapshots to finish",
             Self::Backoff => "waiting to retry after a failed operator",
             Self::LearnerGrace => "waiting in case a manual replica change continues",
+            Self::HolderSnapshot => "waiting for a new replica to catch up",
             Self::LeaderUnknown => "waiting for the range's leader to report",
             Self::NoQuorum => "the range has no quorum",
             Self::Diverged => "the range's replicas have diverged",
@@ -132,7 +146,8 @@ pub(crate) fn plan(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Plan,
     check_operable(cx, slot, reason)?;
     let steps = match reason {
         Reason::MisplacedLeader | Reason::FollowLoad => vec![Step::TransferLeader(leader::relocate(cx, slot, reason)?)],
-        Reason::Succession => vec![Step::SetSuccessors(successors_with(cx.view, range, None))],
+        Reason::Succession => vec![Step::SetSuccessors(successors_with(cx.view, range, &[]))],
+        Reason::ReadLeases => vec![Step::SetHolders(holders::next(cx.view, range)?)],
         Reason::SplitAtPolicy | Reason::SplitBySize | Reason::SplitByLoad => split::steps(cx, range, reason)?,
         _ => vec![Step::ChangeReplicas(replicas::repair(cx, slot, reason)?)],
     };

@@ -47,12 +47,13 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
     }
     let obstacle = match planner.next_voters(&voters) {
         Ok(voters) => {
-            let learners = planner.learners_to_keep(&voters, planner.rules.non_voters());
+            let kept = planner.learners_to_keep(&voters, planner.non_voters(&voters));
+            let learners = planner.with_holders(&voters, kept);
             return Ok(target(voters, learners));
         }
         Err(obstacle) if obstacle.is_temporary() => {
             // A learner on a failed store holds snapshot budget, which may be the very budget that the range waits for.
-            let useful = planner.learners_to_keep(&voters, usize::MAX);
+            let useful = planner.with_holders(&voters, planner.learners_to_keep(&voters, usize::MAX));
             return if useful.len() < learners.len() { Ok(target(voters, useful)) } else { Err(obstacle) };
         }
         Err(obstacle) => obstacle,
@@ -115,6 +116,10 @@ impl Planner<'_> {
 
     fn non_voter_fit(&self, voters: &[StoreId], learners: &[StoreId]) -> NonVoterFit {
         self.rules.non_voter_fit(&self.view.locate(voters), &self.view.locate(learners))
+    }
+
+    fn non_voters(&self, voters: &[StoreId]) -> usize {
+        self.rules.non_voters(&self.view.locate(voters))
     }
 
     /// Returns how full the store would be with one more replica, on a scale that only serves to compare stores.
@@ -236,14 +241,14 @@ impl Planner<'_> {
         if self.range.descriptor.range == RangeId::SYSTEM && voters.len() == 1 {
             return Err(Obstacle::WouldWeaken);
         }
-        let learners = self.learners_to_keep(voters, self.rules.non_voters());
-        let holders: StoreList = voters.iter().chain(&learners).copied().collect();
+        let learners = self.learners_to_keep(voters, self.non_voters(voters));
+        let taken: StoreList = voters.iter().chain(&learners).copied().collect();
         let rate = |from: StoreId, to: StoreId| {
             let voters = replaced(voters, from, to);
             (self.fit(&voters), self.non_voter_fit(&voters, &replaced(&learners, from, to)))
         };
-        let can_move = |from: StoreId| self.candidates(&holders).any(|to| rate(from, to.id) <= rate(from, from));
-        let sources = holders.iter().copied().filter(|store| self.store(*store).sheds_replicas && can_move(*store));
+        let can_move = |from: StoreId| self.candidates(&taken).any(|to| rate(from, to.id) <= rate(from, from));
+        let sources = taken.iter().copied().filter(|store| self.store(*store).sheds_replicas && can_move(*store));
         // One new store can take only one replica of each range, so full stores must take turns. Their planned bytes
         // decide, because their free space rises only after a compaction.
         let urgency = |store: &StoreId| {
@@ -252,7 +257,7 @@ impl Planner<'_> {
             (self.store(*store).health.disk_full, used.to_bits(), self.fullness(*store))
         };
         let from = sources.max_by_key(urgency).ok_or(Obstacle::NoSpace)?;
-        let to = self.choose(&holders, &[], Some(from), |to| rate(from, to))?;
+        let to = self.choose(&taken, &[], Some(from), |to| rate(from, to))?;
         Ok(target(replaced(voters, from, to), replaced(&learners, from, to)))
     }
 
@@ -275,11 +280,31 @@ impl Planner<'_> {
         learners
     }
 
+    /// Adds to `kept` the live learners that hold a read lease. They stay until a later operator replaces them.
+    fn with_holders(&self, voters: &[StoreId], mut kept: StoreList) -> StoreList {
+        for learner in self.range.learners() {
+            let serves = self.range.details().holders.contains(&learner) && self.view.is_live(learner);
+            if serves && !voters.contains(&learner) && !kept.contains(&learner) {
+                kept.push(learner);
+            }
+        }
+        kept
+    }
+
     fn next_learners(&self, voters: &[StoreId], learners: &[StoreId]) -> Result<StoreList, Obstacle> {
-        let wanted = self.rules.non_voters();
+        let wanted = self.non_voters(voters);
         let useful = self.learners_to_keep(voters, usize::MAX);
         if useful.len() < learners.len() {
-            return Ok(useful);
+            // A holder that is being decommissioned serves reads until its replacement can.
+            let is_leaving = |store: &StoreId| !useful.contains(store) && self.view.is_live(*store);
+            let serves = |store: &StoreId| is_leaving(store) && self.range.details().holders.contains(store);
+            if useful.len() >= wanted || !learners.iter().any(serves) {
+                return Ok(useful);
+            }
+            return match self.add_learner(voters, &useful, &useful) {
+                Err(obstacle) if !obstacle.is_temporary() => Ok(useful),
+                result => result,
+            };
         }
         if learners.len() > wanted {
             let details = self.range.details();
@@ -287,16 +312,20 @@ impl Planner<'_> {
             let is_recent = details.learners_changed_at.is_some_and(|at| self.cx.now - at < grace);
             return if is_recent { Err(Obstacle::LearnerGrace) } else { Ok(self.learners_to_keep(voters, wanted)) };
         }
-        let current = self.non_voter_fit(voters, learners);
-        if learners.len() == wanted && current.violations == 0 {
+        if learners.len() == wanted && self.non_voter_fit(voters, learners).violations == 0 {
             return Err(Obstacle::NoStore);
         }
-        let kept = self.learners_to_keep(voters, wanted.saturating_sub(1));
-        let holders: StoreList = self.range.stores().collect();
-        let next =
-            with(&kept, self.choose(&holders, &[], None, |store| self.non_voter_fit(voters, &with(&kept, store)))?);
-        let helps = next.len() > learners.len() || self.non_voter_fit(voters, &next).violations < current.violations;
-        if helps { Ok(next) } else { Err(Obstacle::NoStore) }
+        self.add_learner(voters, learners, &self.learners_to_keep(voters, wanted.saturating_sub(1)))
+    }
+
+    /// Returns `kept` and one new learner, provided that they suit the policy better than `learners`.
+    fn add_learner(&self, voters: &[StoreId], learners: &[StoreId], kept: &[StoreId]) -> Result<StoreList, Obstacle> {
+        let taken: StoreList = self.range.stores().collect();
+        let next = with(kept, self.choose(&taken, &[], None, |store| self.non_voter_fit(voters, &with(kept, store)))?);
+        let violations = |learners: &[StoreId]| self.non_voter_fit(voters, learners).violations;
+        // Beyond the policy's own number, a non-voter is of use only in a locality that lacks a replica.
+        let is_missing = next.len() > learners.len() && learners.len() < usize::from(self.rules.policy.non_voters);
+        if is_missing || violations(&next) < violations(learners) { Ok(next) } else { Err(Obstacle::NoStore) }
     }
 
     /// Returns the stores that can take a replica of the range, other than those in `excluded`.

@@ -4,6 +4,8 @@
 //! for key spans ([`PolicySet`]). Localities in a policy are selectors: `dc=east` selects every node that has this
 //! tier.
 
+mod derived;
+mod home;
 mod set;
 
 use std::fmt;
@@ -11,6 +13,8 @@ use std::fmt;
 use flotilla_types::{GcTtl, Locality};
 use serde::{Deserialize, Serialize};
 
+pub use self::derived::DerivedPolicies;
+pub use self::home::Home;
 pub use self::set::{PolicySet, SpanPolicy};
 
 /// Where the replicas and the leader of a range belong, and how long it keeps old versions.
@@ -29,6 +33,12 @@ pub struct Policy {
     pub voters_in: Vec<Minimum>,
     /// The minimum numbers of non-voting replicas in certain localities.
     pub non_voters_in: Vec<Minimum>,
+    /// The localities that have a replica of either kind. Each one without a voter gets a non-voting replica, even if
+    /// there are then more than `non_voters`.
+    pub replicas_in: Vec<Locality>,
+    /// The localities in which one replica holds a read lease, and so serves consistent reads. Every write waits for a
+    /// round trip to these replicas. Implies `replicas_in` for each of them.
+    pub read_leases: Vec<Locality>,
     /// The failure that a quorum must survive. Voters are spread as widely as possible in any case. A goal also makes
     /// it a violation of the policy if they cannot be spread widely enough.
     pub survive: Option<FailureDomain>,
@@ -66,6 +76,8 @@ impl Default for Policy {
             deny: Vec::new(),
             voters_in: Vec::new(),
             non_voters_in: Vec::new(),
+            replicas_in: Vec::new(),
+            read_leases: Vec::new(),
             survive: None,
             leaders: LeaderPolicy::Spread,
             gc_ttl: None,

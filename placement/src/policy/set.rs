@@ -37,20 +37,7 @@ impl PolicySet {
     /// Returns the start and end keys of the spans in ascending order. Each has the position in [`Self::spans`] of the
     /// policy that applies from there on, or `None` for the default. Of several equal keys, the last counts.
     pub(crate) fn boundaries(&self) -> Vec<(Key, Option<usize>)> {
-        let mut boundaries = Vec::new();
-        // The spans that contain the current key, outermost first.
-        let mut open: Vec<(&Key, usize)> = Vec::new();
-        for next in self.spans.iter().enumerate().map(Some).chain([None]) {
-            let key = next.map_or(Key::MAX, |(_, entry)| entry.span.start.clone());
-            while let Some((end, _)) = open.pop_if(|(end, _)| **end <= key) {
-                boundaries.push((end.clone(), open.last().map(|(_, outer)| *outer)));
-            }
-            if let Some((position, entry)) = next {
-                open.push((&entry.span.end, position));
-                boundaries.push((key, Some(position)));
-            }
-        }
-        boundaries
+        flatten(self.spans.iter().map(|entry| &entry.span).zip(0..))
     }
 
     /// Returns the GC TTLs that the policies set.
@@ -99,4 +86,25 @@ impl PolicySet {
         self.spans.retain(|entry| entry.span != *span);
         self.spans.len() < before
     }
+}
+
+/// Takes spans that are ordered by start key, outer ones first, each with a value. Returns their start and end keys in
+/// ascending order, each with the value that applies from there on. Of several equal keys, the last counts.
+pub(super) fn flatten<'a>(spans: impl Iterator<Item = (&'a KeySpan, usize)>) -> Vec<(Key, Option<usize>)> {
+    let mut boundaries = Vec::new();
+    // The ends of the spans that contain the current key, in descending order.
+    let mut open: Vec<(&Key, usize)> = Vec::new();
+    for next in spans.map(Some).chain([None]) {
+        let key = next.map_or(Key::MAX, |(span, _)| span.start.clone());
+        while let Some((end, _)) = open.pop_if(|(end, _)| **end <= key) {
+            boundaries.push((end.clone(), open.last().map(|(_, outer)| *outer)));
+        }
+        if let Some((span, value)) = next {
+            // The new span hides the rest of those that it overlaps only partly.
+            while open.pop_if(|(end, _)| **end < span.end).is_some() {}
+            open.push((&span.end, value));
+            boundaries.push((key, Some(value)));
+        }
+    }
+    boundaries
 }

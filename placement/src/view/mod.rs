@@ -14,6 +14,7 @@ mod stores;
 mod tallies;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{Key, RangeDescriptor, RangeId, RangeLoad, RangeReport, StoreId, Timestamp};
@@ -27,7 +28,7 @@ use self::tallies::Listing;
 pub(crate) use self::tallies::{Counters, RangeSet, Tallies, failover_target};
 use crate::layout::Rules;
 use crate::topology::Location;
-use crate::{Member, PolicySet};
+use crate::{DerivedPolicies, Member, PolicySet};
 
 /// The locations of a short list of stores.
 pub(crate) type Locations<'a> = SmallVec<[&'a Location; 5]>;
@@ -54,7 +55,7 @@ impl Default for View {
     fn default() -> Self {
         Self {
             stores: Stores::default(),
-            policies: Policies::new(PolicySet::default(), &[]),
+            policies: Policies::new(PolicySet::default(), Arc::default(), &[]),
             tallies: Tallies::default(),
             wall: Timestamp::ZERO,
             ranges: Vec::new(),
@@ -263,10 +264,13 @@ impl View {
             let Range { leader, size_bytes, load, ref successors, .. } = *self.range(parent);
             // A replica that lags has not applied the split, so it lacks the right half as well.
             let (successors, lagging) = (successors.clone(), self.range(parent).details().lagging.clone());
+            let holders = self.range(parent).details().holders.clone();
             self.update(child, |range| {
                 (range.size_bytes, range.load, range.successors) = (size_bytes, load, successors);
                 range.leader = leader.filter(|leader| range.is_on(*leader));
-                range.edit_details(|details| (details.is_unmeasured, details.lagging) = (true, lagging));
+                range.edit_details(|details| {
+                    (details.is_unmeasured, details.lagging, details.holders) = (true, lagging, holders);
+                });
             });
         }
     }
@@ -289,17 +293,17 @@ impl View {
 
     /// Applies new members and policies. Takes time in proportion to the number of ranges if the policies changed, or
     /// the location of a store that has replicas.
-    pub(crate) fn configure(&mut self, members: &[Member], policies: PolicySet) {
+    pub(crate) fn configure(&mut self, members: &[Member], policies: PolicySet, derived: Arc<DerivedPolicies>) {
         let moved = self.stores.set_members(members);
         let is_used = |store: &StoreId| {
             let tally = self.tallies.get(*store);
             tally.actual.replicas > 0 || tally.planned.replicas > 0
         };
         let mut recount = moved.iter().any(is_used);
-        if policies == *self.policies.set() {
+        if self.policies.are(&policies, &derived) {
             self.resolve_policies();
         } else {
-            self.policies = Policies::new(policies, &usable_locations(&self.stores));
+            self.policies = Policies::new(policies, derived, &usable_locations(&self.stores));
             for range in &mut self.ranges {
                 let policy = self.policies.at(&range.descriptor.span.start);
                 recount |= std::mem::replace(&mut range.policy, policy) != policy;

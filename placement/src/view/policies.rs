@@ -1,30 +1,41 @@
 //! Finds the policy of a range.
 
+use std::sync::Arc;
+
 use flotilla_types::{Key, KeySpan, keys};
 
 use super::range::PolicyId;
 use crate::feasibility::{check_satisfiable, system_policy};
 use crate::layout::Rules;
 use crate::topology::Location;
-use crate::{PolicySet, UnsatisfiablePolicy};
+use crate::{DerivedPolicies, PolicySet, UnsatisfiablePolicy};
 
 /// The policies of the cluster, resolved for its current stores.
 #[derive(Debug)]
 pub(crate) struct Policies {
     set: PolicySet,
+    derived: Arc<DerivedPolicies>,
     /// The keys at which the policy changes, in ascending order, each with the policy from that key on.
     boundaries: Vec<(Key, PolicyId)>,
-    /// Indexed by [`PolicyId`].
+    /// Indexed by [`PolicyId`]. The derived policies come last, each once, however many spans it has.
     rules: Vec<Rules>,
     unsatisfiable: Vec<UnsatisfiablePolicy>,
 }
 
 impl Policies {
-    pub(super) fn new(set: PolicySet, stores: &[&Location]) -> Self {
+    pub(super) fn new(set: PolicySet, derived: Arc<DerivedPolicies>, stores: &[&Location]) -> Self {
         let mut boundaries = vec![(Key::MIN, PolicyId::SYSTEM), (keys::SQL_TABLES, PolicyId::DEFAULT)];
         let id = |position: usize| PolicyId(PolicyId::DEFAULT.0 + 1 + position as u32);
         boundaries.extend(set.boundaries().into_iter().map(|(key, at)| (key, at.map_or(PolicyId::DEFAULT, id))));
-        let mut policies = Self { set, boundaries, rules: Vec::new(), unsatisfiable: Vec::new() };
+        // The boundaries of the set stay even under a derived policy, because they may separate GC TTLs.
+        let inner: Vec<_> = derived.boundaries().map(|key| (key.clone(), policy_at(&boundaries, key))).collect();
+        boundaries.extend(inner);
+        // The sort is stable, so the last of several equal keys still has the policy from there on.
+        boundaries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        for (key, policy) in &mut boundaries {
+            *policy = derived.position_at(key).map_or(*policy, |at| id(set.spans().len() + at));
+        }
+        let mut policies = Self { set, derived, boundaries, rules: Vec::new(), unsatisfiable: Vec::new() };
         policies.resolve(stores);
         policies
     }
@@ -43,10 +54,20 @@ impl Policies {
             }
             self.rules.push(rules);
         }
+        let used = self.derived.summary();
+        for policy in self.derived.policies() {
+            let rules = Rules::new(policy.clone(), stores);
+            if let Some((_, first, _)) = used.iter().find(|(other, ..)| *other == policy)
+                && let Err(reason) = check_satisfiable(&rules, stores)
+            {
+                self.unsatisfiable.push(UnsatisfiablePolicy { span: Some(first.clone()), reason });
+            }
+            self.rules.push(rules);
+        }
     }
 
-    pub(super) fn set(&self) -> &PolicySet {
-        &self.set
+    pub(super) fn are(&self, set: &PolicySet, derived: &Arc<DerivedPolicies>) -> bool {
+        self.set == *set && self.derived == *derived
     }
 
     pub(crate) fn get(&self, policy: PolicyId) -> &Rules {
@@ -63,15 +84,21 @@ impl Policies {
 
     /// Returns the policy that applies to `key`.
     pub(super) fn at(&self, key: &Key) -> PolicyId {
-        // Of several boundaries at one key, the last one counts.
-        self.boundaries[self.boundaries.partition_point(|(start, _)| start <= key) - 1].1
+        policy_at(&self.boundaries, key)
     }
 
-    /// Returns the first key strictly inside `span` at which the policy changes.
+    /// Returns the median of the keys strictly inside `span` at which the policy changes. Splitting there lets both
+    /// halves continue in parallel, so that n boundaries take log2(n) rounds of splits.
     pub(crate) fn boundary_in(&self, span: &KeySpan) -> Option<&Key> {
-        let (key, _) = self.boundaries.get(self.boundaries.partition_point(|(start, _)| *start <= span.start))?;
-        (*key < span.end).then_some(key)
+        let after = &self.boundaries[self.boundaries.partition_point(|(start, _)| *start <= span.start)..];
+        after.first().filter(|(key, _)| *key < span.end)?;
+        Some(&after[after.partition_point(|(key, _)| *key < span.end) / 2].0)
     }
+}
+
+fn policy_at(boundaries: &[(Key, PolicyId)], key: &Key) -> PolicyId {
+    // Of several boundaries at one key, the last one counts.
+    boundaries[boundaries.partition_point(|(start, _)| start <= key) - 1].1
 }
 
 #[cfg(test)]
@@ -90,7 +117,7 @@ mod tests {
                 // Spans that partly overlap an earlier one are rejected.
                 let _ = set.set(KeySpan { start: key(start), end: key(start + length) }, Policy::default());
             }
-            let policies = Policies::new(set.clone(), &[]);
+            let policies = Policies::new(set.clone(), Arc::default(), &[]);
             for byte in 0..24 {
                 let innermost = set.spans().iter().rposition(|entry| entry.span.contains(&key(byte)));
                 let expected = innermost.map_or(PolicyId::DEFAULT, |at| PolicyId(at as u32 + 2));

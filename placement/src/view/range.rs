@@ -46,7 +46,7 @@ pub(crate) struct Range {
     details: Option<Box<Details>>,
 }
 
-/// The state that only busy, changing or unhealthy ranges have.
+/// The state that only busy, changing or unhealthy ranges have, and those with read leases.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Details {
     /// Whether the leader is known only from the response to a transfer. `Range::term` is then that of a predecessor.
@@ -54,6 +54,8 @@ pub(crate) struct Details {
     /// Requests per second by the store of the gateway.
     pub(crate) gateways: Vec<(StoreId, f32)>,
     pub(crate) lagging: Vec<StoreId>,
+    /// The stores that are named as holders of read leases, in ascending order.
+    pub(crate) holders: Vec<StoreId>,
     /// The learners that have not yet been seen to catch up. Each is presumed to be receiving a snapshot.
     pub(crate) initializing: Vec<StoreId>,
     /// Whether those learners receive nothing for now, because the range has no quorum.
@@ -82,6 +84,7 @@ impl Details {
         is_leader_presumed: false,
         gateways: Vec::new(),
         lagging: Vec::new(),
+        holders: Vec::new(),
         initializing: Vec::new(),
         snapshots_paused: false,
         learners_changed_at: None,
@@ -269,7 +272,7 @@ impl Range {
                 details.initializing.retain(|learner| report.lagging.contains(learner));
                 details.learners_changed_at = Some(now);
             }
-            details.lagging = report.lagging;
+            (details.lagging, details.holders) = (report.lagging, report.read_lease_holders);
             (details.is_diverged, details.is_offline) = (report.is_diverged, report.is_offline);
             details.split = report.split;
             details.is_unmeasured &= report.size_bytes.is_none();

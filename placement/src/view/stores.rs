@@ -19,17 +19,28 @@ const SHED_BELOW: f64 = 1.5;
 const SHED_UNTIL: f64 = 1.75;
 const RECEIVE_ABOVE: f64 = 2.0;
 
-/// The unit whose loss successor lists prepare for: a datacenter if the cluster has several, otherwise a rack if it
-/// has several, and otherwise a single store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct FailoverUnit(u64);
+/// A group of stores whose loss successor lists prepare for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FailoverUnit {
+    /// A datacenter if the cluster has several, otherwise a rack if it has several, and otherwise a single store.
+    Site(u64),
+    /// A region, if the cluster has several and they are not just its datacenters.
+    Region(Domain),
+}
+
+impl Default for FailoverUnit {
+    fn default() -> Self {
+        Self::Site(0)
+    }
+}
 
 /// One store.
 #[derive(Debug, Clone)]
 pub(crate) struct Store {
     pub(crate) id: StoreId,
     pub(crate) location: Location,
-    pub(crate) failover_unit: FailoverUnit,
+    site: FailoverUnit,
+    region: Option<FailoverUnit>,
     pub(crate) membership: Membership,
     pub(crate) state: StoreState,
     /// Whether the store has responded without a failure for a while. A flapping store gets no work for balance.
@@ -44,12 +55,26 @@ impl Store {
         Self {
             id,
             location: Location::default(),
-            failover_unit: FailoverUnit::default(),
+            site: FailoverUnit::default(),
+            region: None,
             membership: Membership::Active,
             state: StoreState::Suspect,
             is_stable: false,
             sheds_replicas: false,
             health: StoreHealth::default(),
+        }
+    }
+
+    /// Returns the failover units that contain the store, the smaller one first.
+    pub(crate) fn failover_units(&self) -> impl Iterator<Item = FailoverUnit> + use<> {
+        [self.site].into_iter().chain(self.region)
+    }
+
+    /// Returns the store's failover unit of the same kind as `other`.
+    pub(crate) fn unit_like(&self, other: FailoverUnit) -> FailoverUnit {
+        match other {
+            FailoverUnit::Site(_) => self.site,
+            FailoverUnit::Region(_) => FailoverUnit::Region(self.location.region),
         }
     }
 
@@ -158,8 +183,11 @@ impl Stores {
         let staying: Vec<_> = staying.map(|store| &store.location).collect();
         let kinds = [FailureDomain::Datacenter, FailureDomain::Rack];
         let kind = kinds.into_iter().find(|kind| count_domains(&staying, *kind) > 1);
+        let regions = count_domains(&staying, FailureDomain::Region);
+        let plans_regions = regions > 1 && regions < count_domains(&staying, FailureDomain::Datacenter);
         for store in &mut list {
-            store.failover_unit = FailoverUnit(match kind {
+            store.region = plans_regions.then_some(FailoverUnit::Region(store.location.region));
+            store.site = FailoverUnit::Site(match kind {
                 Some(FailureDomain::Datacenter) => store.location.datacenter.0.into(),
                 Some(_) => store.location.rack.0.into(),
                 None => store.id.0,
@@ -167,7 +195,7 @@ impl Stores {
         }
         let moved = list.iter().filter(|store| {
             let known = self.get(store.id);
-            known.location != store.location || known.failover_unit != store.failover_unit
+            known.location != store.location || (known.site, known.region) != (store.site, store.region)
         });
         let dropped = self.list.iter().filter(|old| list.binary_search_by_key(&old.id, |store| store.id).is_err());
         let moved = moved.chain(dropped).map(|store| store.id).collect();

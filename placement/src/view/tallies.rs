@@ -24,6 +24,7 @@ pub(crate) struct Sums {
     pub(crate) leaders: i64,
     scaled_requests: i64,
     outgoing_bytes: i64,
+    read_leases: i64,
 }
 
 impl Sums {
@@ -44,6 +45,7 @@ impl Sums {
             leaders: self.leaders as u64,
             requests: self.requests(),
             outgoing_bytes: self.outgoing_bytes(),
+            read_leases: self.read_leases as u64,
         }
     }
 
@@ -111,7 +113,7 @@ pub(crate) struct Tally {
     /// Snapshots in flight or about to be.
     pub(crate) snapshots_sent: i64,
     pub(crate) snapshots_received: i64,
-    /// Where this store's planned leaders go if its failover unit is lost.
+    /// Where this store's planned leaders go if its failover unit of the same kind is lost.
     pub(crate) fails_over_to: Counters<FailoverUnit>,
     /// How many leaders this store takes over if a failover unit is lost.
     pub(crate) takes_over_from: Counters<FailoverUnit>,
@@ -189,6 +191,7 @@ impl Tallies {
     pub(super) fn count(&mut self, stores: &Stores, range: &Range, sign: i64) {
         self.ranges.add(range.policy, sign);
         range.stores().for_each(|store| self.edit(store).actual.add_replica(range, sign));
+        range.details().holders.iter().for_each(|store| self.edit(*store).actual.read_leases += sign);
         if let Some(leader) = range.leader {
             self.edit(leader).actual.add_leader(range, sign);
         }
@@ -217,8 +220,9 @@ impl Tallies {
             tally.leaders_by_policy.add(range.policy, sign);
         }
         let successors = intent.and_then(|intent| intent.successors.as_deref()).unwrap_or(&range.successors);
-        if let Some(successor) = failover_target(stores, range, leader, successors) {
-            let (from, to) = (stores.get(leader).failover_unit, stores.get(successor).failover_unit);
+        for from in stores.get(leader).failover_units() {
+            let Some(successor) = failover_target(stores, range, from, successors) else { continue };
+            let to = stores.get(successor).unit_like(from);
             self.edit(leader).fails_over_to.add(to, sign);
             self.edit(successor).takes_over_from.add(from, sign);
             self.failovers.add((from, to), sign);
@@ -235,8 +239,7 @@ impl Tallies {
     }
 }
 
-/// Returns the store that takes over from `leader` if the leader's whole failover unit is lost.
-pub(crate) fn failover_target(stores: &Stores, range: &Range, leader: StoreId, list: &[StoreId]) -> Option<StoreId> {
-    let lost = stores.get(leader).failover_unit;
-    range.descriptor.election_order(list).into_iter().find(|store| stores.get(*store).failover_unit != lost)
+/// Returns the store that takes over if the failover unit `lost`, which contains the leader, is lost as a whole.
+pub(crate) fn failover_target(stores: &Stores, range: &Range, lost: FailoverUnit, list: &[StoreId]) -> Option<StoreId> {
+    range.descriptor.election_order(list).into_iter().find(|store| stores.get(*store).unit_like(lost) != lost)
 }

@@ -1,4 +1,4 @@
-//! Commit latency and the linchpin.
+//! The latency of commits and of strong reads, and the linchpin.
 //!
 //! Both need work for every combination of a range, a client datacenter and a further loss. Ranges are therefore
 //! grouped by their [`Shape`], and the work is done once per group.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_types::Locality;
 use rustc_hash::FxHashMap;
 
-use super::layout::{Layout, Shape};
+use super::layout::{Layout, Replica, Shape};
 use super::network::{Datacenter, Network};
 use super::prediction::{ClientLatency, Latency, Linchpin};
 use crate::RangeSnapshot;
@@ -46,13 +46,21 @@ impl CommitPath {
     /// Returns `None` if the layout has no quorum.
     fn new(layout: &Layout<'_>, network: &Network<'_>) -> Option<Self> {
         let leader = layout.leader(network)?;
-        let replication = layout.quorum_round_trip(leader, network).map(|quorum| quorum + network.log_sync());
+        let rounds = layout.block_round_trip(leader, network).zip(layout.quorum_round_trip(leader, network));
+        let replication = rounds.map(|(block, quorum)| block + quorum + network.log_sync());
         Some(Self { leader: leader.datacenter(), replication })
     }
 }
 
-/// The predicted result of one write.
-enum Commit {
+/// A kind of request to one range.
+#[derive(Clone, Copy)]
+pub(super) enum Operation {
+    Commit,
+    StrongRead,
+}
+
+/// The predicted result of one request.
+enum Response {
     Takes(Duration),
     Unknown,
     Fails,
@@ -79,22 +87,26 @@ impl<'a> Groups<'a> {
     }
 
     /// Returns the latency of the clients in the given datacenters.
-    pub(super) fn latency(&self, clients: &[Datacenter]) -> Latency {
+    pub(super) fn latency(&self, operation: Operation, clients: &[Datacenter]) -> Latency {
         let (mut served, mut failed, mut seconds, mut worst, mut known) = (0.0, 0.0, 0.0, Duration::ZERO, true);
         let by_requests = self.has_requests(clients);
         for group in &self.groups {
             for (client, weight) in group.weights(clients, by_requests) {
-                match self.commit(group.path, client) {
-                    Commit::Takes(latency) => {
+                let response = match operation {
+                    Operation::Commit => self.commit(group.path, client),
+                    Operation::StrongRead => self.read(&group.layout, client),
+                };
+                match response {
+                    Response::Takes(latency) => {
                         served += weight;
                         seconds += weight * latency.as_secs_f64();
                         worst = worst.max(latency);
                     }
-                    Commit::Unknown => {
+                    Response::Unknown => {
                         served += weight;
                         known = false;
                     }
-                    Commit::Fails => failed += weight,
+                    Response::Fails => failed += weight,
                 }
             }
         }
@@ -114,7 +126,11 @@ impl<'a> Groups<'a> {
         }
         localities.retain(|region, datacenters| !region.tiers.is_empty() && datacenters.len() > 1);
         localities.extend(clients.iter().map(|&client| (self.network.datacenters()[client].clone(), vec![client])));
-        let entry = |(locality, clients): (_, Vec<_>)| ClientLatency { locality, latency: self.latency(&clients) };
+        let entry = |(locality, clients): (_, Vec<_>)| ClientLatency {
+            locality,
+            latency: self.latency(Operation::Commit, &clients),
+            read_latency: self.latency(Operation::StrongRead, &clients),
+        };
         localities.into_iter().map(entry).collect()
     }
 
@@ -127,16 +143,16 @@ impl<'a> Groups<'a> {
             let paths: Vec<_> = self.paths_after_one_loss(group).collect();
             for (client, weight) in group.weights(clients, by_requests) {
                 let before = match self.commit(group.path, client) {
-                    Commit::Takes(before) => before.as_secs_f64(),
-                    Commit::Unknown => return None,
-                    Commit::Fails => continue,
+                    Response::Takes(before) => before.as_secs_f64(),
+                    Response::Unknown => return None,
+                    Response::Fails => continue,
                 };
                 served += weight;
                 for &(lost, path) in &paths {
                     match self.commit(path, client) {
-                        Commit::Takes(after) => increases[lost] += weight * (after.as_secs_f64() - before),
-                        Commit::Unknown => return None,
-                        Commit::Fails => {}
+                        Response::Takes(after) => increases[lost] += weight * (after.as_secs_f64() - before),
+                        Response::Unknown => return None,
+                        Response::Fails => {}
                     }
                 }
             }
@@ -161,11 +177,25 @@ impl<'a> Groups<'a> {
         datacenters.map(|lost| (lost, CommitPath::new(&group.layout.without(lost), self.network)))
     }
 
-    fn commit(&self, path: Option<CommitPath>, client: Datacenter) -> Commit {
-        let Some(path) = path.filter(|path| self.network.connected(client, path.leader)) else { return Commit::Fails };
+    fn commit(&self, path: Option<CommitPath>, client: Datacenter) -> Response {
+        let Some(path) = path.filter(|path| self.network.connected(client, path.leader)) else {
+            return Response::Fails;
+        };
         match (self.network.round_trip(client, path.leader), path.replication) {
-            (Some(to_leader), Some(replication)) => Commit::Takes(to_leader + replication),
-            _ => Commit::Unknown,
+            (Some(to_leader), Some(replication)) => Response::Takes(to_leader + replication),
+            _ => Response::Unknown,
+        }
+    }
+
+    fn read(&self, layout: &Layout<'_>, client: Datacenter) -> Response {
+        let Some(leader) = layout.leader(self.network) else { return Response::Fails };
+        let servers = layout.holders(leader, self.network).chain([leader]).map(Replica::datacenter);
+        let reached = servers.filter(|server| self.network.connected(client, *server));
+        // `None` is the least option, so one unknown round trip makes the minimum unknown.
+        match reached.map(|server| self.network.round_trip(client, server)).min() {
+            Some(Some(nearest)) => Response::Takes(nearest),
+            Some(None) => Response::Unknown,
+            None => Response::Fails,
         }
     }
 

@@ -1,4 +1,4 @@
-//! The live replicas of one range: which of them leads, and how long it waits for a quorum.
+//! The live replicas of one range: which of them leads, and how long it waits for the others.
 
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ struct Role {
     votes: bool,
     /// Whether it is the leader or can be elected.
     may_lead: bool,
+    /// Whether it is named as a holder of read leases, and does not lag.
+    is_holder: bool,
 }
 
 impl Replica {
@@ -59,7 +61,8 @@ impl<'a> Layout<'a> {
             let node = network.position(store).filter(|&node| network.nodes()[node].live)?;
             let votes = kind != ReplicaKind::Learner && !range.lagging.contains(&store);
             let may_lead = votes && (kind.votes_incoming() || range.leader == Some(store));
-            let role = Role { datacenter: network.nodes()[node].datacenter, kind, votes, may_lead };
+            let is_holder = range.holders.contains(&store) && !range.lagging.contains(&store);
+            let role = Role { datacenter: network.nodes()[node].datacenter, kind, votes, may_lead, is_holder };
             Some(Replica { store, node, role })
         });
         let mut replicas: SmallVec<[Replica; 5]> = live.collect();
@@ -106,6 +109,19 @@ impl<'a> Layout<'a> {
         self.replicas
             .iter()
             .filter(|other| other.store != leader.store && network.connected(leader.datacenter(), other.datacenter()))
+    }
+
+    /// Returns the other replicas to which `leader` grants read leases.
+    pub(super) fn holders(&self, leader: &Replica, network: &Network<'_>) -> impl Iterator<Item = &Replica> {
+        self.followers(leader, network).filter(|follower| follower.role.is_holder)
+    }
+
+    /// Returns the round trip to the farthest holder, which a write waits for before it is proposed. Returns zero
+    /// without holders, and `None` if the round trip to one is unknown.
+    pub(super) fn block_round_trip(&self, leader: &Replica, network: &Network<'_>) -> Option<Duration> {
+        self.holders(leader, network).try_fold(Duration::ZERO, |farthest, holder| {
+            Some(farthest.max(network.round_trip(leader.datacenter(), holder.datacenter())?))
+        })
     }
 
     /// Returns the slowest round trip that the fastest quorum of `leader` needs. Returns `None` if the round trip to

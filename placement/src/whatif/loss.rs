@@ -17,7 +17,7 @@ pub enum Loss {
     Link(Locality, Locality),
 }
 
-/// A loss is malformed, or does not apply to the cluster. The message gives the reason.
+/// A loss or a link is malformed, or does not apply to the cluster. The message gives the reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct LossError(pub(super) String);

@@ -65,8 +65,15 @@ impl<'a> Network<'a> {
         Self { nodes, positions, datacenters, round_trips, cut: BTreeSet::new(), log_sync }
     }
 
+    /// Returns what remains after all of `losses`.
+    pub(super) fn after(&self, losses: &[Loss]) -> Result<Self, LossError> {
+        let mut degraded = self.clone();
+        losses.iter().try_for_each(|loss| degraded.lose(loss))?;
+        Ok(degraded)
+    }
+
     /// Takes nodes or a link out of service.
-    pub(super) fn lose(&mut self, loss: &Loss) -> Result<(), LossError> {
+    fn lose(&mut self, loss: &Loss) -> Result<(), LossError> {
         match loss {
             Loss::Node(store) => {
                 let position = self.position(*store).ok_or_else(|| {
@@ -81,10 +88,7 @@ impl<'a> Network<'a> {
                 }
             }
             Loss::Link(a, b) => {
-                let (from, to) = (self.select_datacenters(a)?, self.select_datacenters(b)?);
-                if !from.is_disjoint(&to) {
-                    return Err(LossError(format!("{a} and {b} overlap: a link connects different datacenters")));
-                }
+                let [from, to] = self.select_link(a, b)?;
                 self.cut.extend(from.iter().flat_map(|&a| to.iter().flat_map(move |&b| [(a, b), (b, a)])));
             }
         }
@@ -105,6 +109,15 @@ impl<'a> Network<'a> {
         } else {
             format!("no node is in {selector}: the localities are {}", listed(localities.into_iter()))
         }))
+    }
+
+    /// Returns the datacenters at the two ends of a link.
+    pub(super) fn select_link(&self, a: &Locality, b: &Locality) -> Result<[BTreeSet<Datacenter>; 2], LossError> {
+        let (from, to) = (self.select_datacenters(a)?, self.select_datacenters(b)?);
+        if !from.is_disjoint(&to) {
+            return Err(LossError(format!("{a} and {b} overlap: a link connects different datacenters")));
+        }
+        Ok([from, to])
     }
 
     /// Returns the datacenters that make up one end of a link.

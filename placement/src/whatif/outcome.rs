@@ -1,28 +1,32 @@
 //! Evaluates one state of a cluster, in a single pass over its ranges.
 
-use flotilla_types::Locality;
+use std::time::Duration;
 
-use super::latency::Groups;
+use super::latency::{Groups, Operation};
 use super::layout::Layout;
+use super::links::Capacities;
 use super::network::{Network, Node};
-use super::prediction::{DatacenterOutcome, Leaders, LinkTraffic, NodeOutcome, Outcome};
-use crate::RangeSnapshot;
+use super::prediction::{DatacenterOutcome, Leaders, NodeOutcome, Outcome, WritePause};
+use super::repair::Repairs;
+use crate::{ClusterSnapshot, RangeSnapshot};
 
 /// The maximum length of [`Outcome::unavailable_examples`].
 const EXAMPLES_MAX: usize = 10;
 
-/// Returns the state of `ranges` on `network`, once all elections have finished.
+/// Returns the state of the snapshot's ranges on `network`, once all elections have finished.
 pub(super) fn evaluate(
-    ranges: &[RangeSnapshot],
+    snapshot: &ClusterSnapshot,
     network: &Network<'_>,
-    capacity: impl Fn(&Locality, &Locality) -> Option<f64>,
+    capacities: &Capacities<'_>,
+    snapshot_rate: f64,
 ) -> Outcome {
     let datacenters = network.datacenters().len();
     let mut traffic = vec![vec![0.0; datacenters]; datacenters];
     let mut nodes: Vec<_> = network.nodes().iter().map(node_without_leaders).collect();
     let mut groups = Groups::new(network);
     let (mut ranges_unavailable, mut unavailable_examples) = (0, Vec::new());
-    for range in ranges {
+    let mut repairs = Repairs::new(network, &snapshot.policies);
+    for range in &snapshot.ranges {
         let layout = Layout::new(range, network);
         if let Some(leader) = layout.leader(network) {
             let leaders = &mut nodes[leader.node].leaders;
@@ -32,6 +36,7 @@ pub(super) fn evaluate(
                 leaders.outgoing_bytes += f64::from(range.load.written_bytes);
                 traffic[leader.datacenter()][follower.datacenter()] += f64::from(range.load.written_bytes);
             }
+            repairs.add(range, leader);
         } else {
             ranges_unavailable += 1;
             if unavailable_examples.len() < EXAMPLES_MAX {
@@ -47,11 +52,34 @@ pub(super) fn evaluate(
         ranges_at_risk: groups.ranges_at_risk(),
         datacenters: sum_by_datacenter(&nodes, network),
         nodes,
-        links: links(&traffic, network, capacity),
-        latency: groups.latency(&clients),
+        links: capacities.list(network, &traffic, &repairs.flows(snapshot_rate)),
+        latency: groups.latency(Operation::Commit, &clients),
+        read_latency: groups.latency(Operation::StrongRead, &clients),
         clients: groups.latency_by_locality(&clients),
         linchpin: groups.linchpin(&clients),
     }
+}
+
+/// Returns how long writes wait for the leases of the holders that are lost between the two states. A range that loses
+/// its leader does not count: no read lease outlasts its leader's lease, which the election waits for anyway.
+pub(super) fn write_pause(
+    ranges: &[RangeSnapshot],
+    present: &Network<'_>,
+    degraded: &Network<'_>,
+    support_duration: Duration,
+) -> Option<WritePause> {
+    let pause = |range: &RangeSnapshot| {
+        let (before, after) = (Layout::new(range, present), Layout::new(range, degraded));
+        let leader = before.leader(present)?;
+        let loses_holder = after.leader(degraded)?.node == leader.node
+            && after.holders(leader, degraded).count() < before.holders(leader, present).count();
+        // A read lease ends with the leader's support, which is requested for its duration plus a round trip.
+        loses_holder.then(|| support_duration + before.quorum_round_trip(leader, present).unwrap_or_default())
+    };
+    let pauses = ranges.iter().filter(|range| !range.holders.is_empty()).filter_map(pause);
+    let (ranges, duration) =
+        pauses.fold((0, Duration::ZERO), |(count, longest), pause| (count + 1, pause.max(longest)));
+    (ranges > 0).then_some(WritePause { ranges, duration })
 }
 
 fn node_without_leaders(node: &Node<'_>) -> NodeOutcome {
@@ -70,19 +98,4 @@ fn sum_by_datacenter(nodes: &[NodeOutcome], network: &Network<'_>) -> Vec<Datace
         sum.leaders.outgoing_bytes += outcome.leaders.outgoing_bytes;
     }
     datacenters
-}
-
-/// Lists the links between datacenters. `traffic` is indexed by the sending and the receiving datacenter.
-fn links(
-    traffic: &[Vec<f64>],
-    network: &Network<'_>,
-    capacity: impl Fn(&Locality, &Locality) -> Option<f64>,
-) -> Vec<LinkTraffic> {
-    let mut links = Vec::new();
-    for (from, sent) in network.datacenters().iter().zip(traffic) {
-        for (to, &bytes) in network.datacenters().iter().zip(sent).filter(|(to, _)| *to != from) {
-            links.push(LinkTraffic { from: from.clone(), to: to.clone(), bytes, capacity: capacity(from, to) });
-        }
-    }
-    links
 }

@@ -21,6 +21,19 @@ pub struct Prediction {
     pub before: Outcome,
     /// The state after the failure and the elections that it causes.
     pub after: Outcome,
+    /// `None` unless a range that keeps its leader loses a holder of a read lease.
+    pub write_pause: Option<WritePause>,
+    /// The links whose capacity is exceeded by replication or by repair, before and after the failure.
+    pub warnings: Vec<String>,
+}
+
+/// Writes wait once for the read lease of a lost holder to expire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WritePause {
+    /// The number of ranges that keep their leader and lose a holder.
+    pub ranges: u64,
+    /// The longest wait.
+    pub duration: Duration,
 }
 
 /// The availability, load and latency of a cluster in one state.
@@ -36,11 +49,13 @@ pub struct Outcome {
     pub datacenters: Vec<DatacenterOutcome>,
     /// The nodes, ordered by id.
     pub nodes: Vec<NodeOutcome>,
-    /// Every ordered pair of two different datacenters.
+    /// Every ordered pair of two different datacenters, and then both directions of each wider link with a capacity.
     pub links: Vec<LinkTraffic>,
     /// The commit latency of all clients.
     pub latency: Latency,
-    /// The commit latency from each datacenter that is live at present, and from each region that has several of them.
+    /// The latency of strong reads of all clients.
+    pub read_latency: Latency,
+    /// The latency from each datacenter that is live at present, and from each region that has several of them.
     /// Ordered by locality.
     pub clients: Vec<ClientLatency>,
     /// `None` if the loss of no datacenter would raise the mean latency, or if a round trip that is needed is unknown.
@@ -82,20 +97,24 @@ pub struct NodeOutcome {
     pub leaders: Leaders,
 }
 
-/// The replication traffic from one datacenter to another.
+/// The traffic from one datacenter or region to another.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LinkTraffic {
-    /// The datacenter of the leaders.
+    /// The locality of the leaders.
     pub from: Locality,
-    /// The datacenter of the other replicas.
+    /// The locality of the other replicas.
     pub to: Locality,
     /// The bytes of log entries per second.
     pub bytes: f64,
     /// The capacity of the link in this direction, in bytes per second, if it was stated.
     pub capacity: Option<f64>,
+    /// The estimated size of the snapshots that replace the replicas of nodes that are down, if they stay down.
+    pub repair_bytes: u64,
+    /// The bytes per second at which the nodes try to send those snapshots.
+    pub repair_rate: f64,
 }
 
-/// The commit latency of a set of clients.
+/// The latency of one kind of request for a set of clients.
 ///
 /// Each range is weighted by the requests that these clients send to it. If they send none at all, every range has the
 /// same weight.
@@ -105,17 +124,19 @@ pub struct Latency {
     pub mean: Option<Duration>,
     /// The maximum over the same requests. `None` in the same cases.
     pub worst: Option<Duration>,
-    /// The share of the requests, from 0 to 1, whose range has no quorum or whose leader the client cannot reach.
+    /// The share of the requests, from 0 to 1, whose range has no quorum or that reach no replica which serves them.
     pub unavailable_share: f64,
 }
 
-/// The commit latency of the clients in one datacenter or region.
+/// The latency of the clients in one datacenter or region.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClientLatency {
     /// The datacenter or region.
     pub locality: Locality,
-    /// The latency of its clients.
+    /// The commit latency of its clients.
     pub latency: Latency,
+    /// The latency of their strong reads.
+    pub read_latency: Latency,
 }
 
 /// The datacenter whose replicas matter most for latency: its loss raises the mean commit latency more than that of any

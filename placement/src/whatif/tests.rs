@@ -8,8 +8,10 @@ use flotilla_types::{
     SplitExpiry, StoreHealth, StoreId,
 };
 
-use super::{Latency, Leaders, Linchpin, Loss, Outcome, Prediction, predict};
-use crate::{ClusterSnapshot, Membership, RangeSnapshot, StoreSnapshot, StoreState};
+use super::{Latency, Leaders, Linchpin, LinkCapacity, Loss, Outcome, Parameters, Prediction, WritePause, predict};
+use crate::{
+    ClusterSnapshot, FailureDomain, Home, Membership, Policy, RangeSnapshot, StoreSnapshot, StoreState, model,
+};
 
 fn at(text: &str) -> Locality {
     text.parse().unwrap()
@@ -53,6 +55,7 @@ fn add<'a>(cluster: &'a mut ClusterSnapshot, voters: &[u64]) -> &'a mut RangeSna
         },
         policy: 0,
         leader: Some(StoreId(voters[0])),
+        holders: Vec::new(),
         successors: voters[1..].iter().copied().map(StoreId).collect(),
         lagging: Vec::new(),
         size_bytes: 0,
@@ -64,7 +67,7 @@ fn add<'a>(cluster: &'a mut ClusterSnapshot, voters: &[u64]) -> &'a mut RangeSna
 
 fn lose(cluster: &ClusterSnapshot, losses: &[&str]) -> Prediction {
     let losses: Vec<Loss> = losses.iter().map(|loss| loss.parse().unwrap()).collect();
-    predict(cluster, &losses, |_, _| None).unwrap()
+    predict(cluster, &losses, &Parameters::default()).unwrap()
 }
 
 fn leaders(outcome: &Outcome) -> Vec<u64> {
@@ -202,6 +205,108 @@ fn missing_round_trip_makes_latency_unknown() {
 }
 
 #[test]
+fn holders_serve_the_nearest_reads_and_delay_every_write() {
+    let mut cluster = three_datacenters();
+    add(&mut cluster, &[1, 2, 3]).holders = vec![StoreId(3)];
+    let figures = |outcome: &Outcome| -> Vec<_> {
+        outcome.clients.iter().map(|client| (client.read_latency.mean, client.latency.mean)).collect()
+    };
+    let expected = |all: [(u64, u64); 3]| all.map(|(read, commit)| (Some(ms(read)), Some(ms(commit))));
+    let Prediction { before, after, write_pause, .. } = lose(&cluster, &["dc=c"]);
+    assert_eq!(figures(&before), expected([(0, 30 + 11), (10, 10 + 30 + 11), (0, 30 + 30 + 11)]));
+    assert_eq!(figures(&after), expected([(0, 11), (10, 10 + 11), (30, 30 + 11)]));
+    assert_eq!(write_pause, Some(WritePause { ranges: 1, duration: ms(1010) }));
+
+    let cut_off = lose(&cluster, &["link:dc=a/dc=c"]);
+    assert_eq!((figures(&cut_off.after)[2], cut_off.write_pause), ((None, None), write_pause));
+    assert_eq!(lose(&cluster, &["dc=b"]).write_pause, None, "the lost replica is no holder");
+    assert_eq!(lose(&cluster, &["dc=a"]).write_pause, None, "the election takes as long");
+    assert_eq!(lose(&cluster, &["dc=a", "dc=b"]).after.read_latency.unavailable_share, 1.0);
+    cluster.ranges[0].lagging = vec![StoreId(3)];
+    assert_eq!(figures(&lose(&cluster, &[]).after), figures(&after));
+}
+
+#[test]
+fn datacenters_share_the_capacity_between_their_regions() {
+    let mut cluster = cluster(&["region=x,dc=a", "region=y,dc=b", "region=y,dc=c"], &[]);
+    add(&mut cluster, &[1, 2, 3]).load.written_bytes = 3.0 * 1024.0 * 1024.0;
+    let warnings = |first: &str, second: &str| {
+        let link_capacities = vec![LinkCapacity { between: [at(first), at(second)], bytes: 5.0 * 1024.0 * 1024.0 }];
+        predict(&cluster, &[], &Parameters { link_capacities, ..Parameters::default() }).map(|found| found.warnings)
+    };
+    let expected = "in the normal state, the link from region=x to region=y needs 6.0 MiB/s and has 5.0 MiB/s";
+    assert_eq!(warnings("region=y", "region=x"), Ok(vec![expected.to_owned()]));
+    assert_eq!(warnings("dc=a", "dc=b"), Ok(Vec::new()));
+    assert!(warnings("region=y", "dc=b").is_err());
+}
+
+#[test]
+fn repair_goes_to_a_free_node_at_the_rate_of_the_busiest_end() {
+    let mut cluster = cluster(&["dc=a", "dc=b", "dc=c", "dc=c", "dc=a"], &[]);
+    for voters in [[1, 2, 3], [2, 1, 3], [2, 1, 3], [1, 2, 4]] {
+        add(&mut cluster, &voters).size_bytes = 1000;
+    }
+    let repair = |loss: &str, snapshot_rate| {
+        let parameters = Parameters { snapshot_rate, link_capacity: Some(350.0), ..Parameters::default() };
+        let Prediction { after, warnings, .. } = predict(&cluster, &[loss.parse().unwrap()], &parameters).unwrap();
+        let busy = after.links.iter().filter(|link| link.repair_bytes > 0);
+        let flows = busy.map(|link| format!("{} {} {} {:.0}", link.from, link.to, link.repair_bytes, link.repair_rate));
+        (flows.collect::<Vec<_>>(), warnings.len())
+    };
+    // Node 4 keeps the voters in three datacenters. It needs 5 s to receive all three snapshots.
+    assert_eq!(repair("node=3", 600.0), (vec!["dc=a dc=c 1000 200".to_owned(), "dc=b dc=c 2000 400".to_owned()], 1));
+    assert_eq!(repair("node=3", 300.0).1, 0, "at half the rate, the snapshots fit");
+
+    let mut full = three_datacenters();
+    add(&mut full, &[1, 2, 3]).size_bytes = 1000;
+    assert!(lose(&full, &["dc=c"]).after.links.iter().all(|link| link.repair_bytes == 0));
+}
+
+#[test]
+fn repair_sends_as_many_snapshots_as_the_driver_does() {
+    let home = |survive| {
+        let regions = ["x", "y", "z"].map(str::to_owned).to_vec();
+        Home { region: "x".to_owned(), regions, survive: Some(survive), is_global: false, is_confined: false }.policy()
+    };
+    let (datacenter, region) = (home(FailureDomain::Datacenter), home(FailureDomain::Region));
+    let cases =
+        [(&Policy::default(), "region=y"), (&datacenter, "dc=x1"), (&datacenter, "region=y"), (&region, "region=x")];
+    for (policy, lost) in cases {
+        let mut cluster = model::Cluster::new(0);
+        let health = StoreHealth { cpus: 1, capacity_bytes: 1 << 40, available_bytes: 1 << 40, ..Default::default() };
+        for (region, n) in ["x", "y", "z"].into_iter().flat_map(|region| (1..=3).map(move |n| (region, n))) {
+            cluster.add_store(at(&format!("region={region},dc={region}{n}")), health);
+        }
+        cluster.configure(|config| {
+            config.policies.default = policy.clone();
+            (config.settings.dead_after, config.settings.balance_replicas) = (Duration::from_secs(10), false);
+        });
+        cluster.create_ranges(6, |index| vec![StoreId(index as u64 + 1)]);
+        let settle = |cluster: &mut model::Cluster| {
+            let since = cluster.now();
+            while cluster.now() < since + Duration::from_secs(30) || !cluster.driver().status(cluster.now()).settled {
+                assert!(cluster.now() < Duration::from_secs(3600), "the driver does not settle without {lost}");
+                cluster.tick();
+            }
+            cluster.driver().snapshot()
+        };
+        let mut before = settle(&mut cluster);
+        let now = cluster.now();
+        for store in before.stores.iter().filter(|store| store.locality.matches(&at(lost))) {
+            cluster.edit_store(store.store, |store| store.down_since = Some(now));
+        }
+        let after = settle(&mut cluster);
+        let added = before.ranges.iter().zip(&after.ranges).flat_map(|(old, new)| {
+            new.descriptor.replicas.iter().filter(|replica| old.descriptor.on_store(replica.store).is_none())
+        });
+        let added = added.count() as u64;
+        before.ranges.iter_mut().for_each(|range| range.size_bytes = 1);
+        let predicted: u64 = lose(&before, &[lost]).after.links.iter().map(|link| link.repair_bytes).sum();
+        assert_eq!(predicted, added, "without {lost}, under {policy:?}");
+    }
+}
+
+#[test]
 fn invalid_losses_are_explained() {
     let cluster = cluster(&["dc=a,rack=1", "dc=a,rack=2", "dc=b,rack=3"], &[]);
     for (loss, expected) in [
@@ -213,7 +318,7 @@ fn invalid_losses_are_explained() {
     ] {
         let parsed: Loss = loss.parse().unwrap();
         assert_eq!(parsed.to_string(), loss);
-        let error = predict(&cluster, &[parsed], |_, _| None).unwrap_err().to_string();
+        let error = predict(&cluster, &[parsed], &Parameters::default()).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
     for malformed in ["", "east", "node=x", "node=1,node=2", "dc=a,dc=b", "link:dc=a", "link:dc=a/"] {

@@ -146,3 +146,30 @@ fn planner_layout_is_balanced() {
         assert_eq!(snapshot.ranges.iter().filter(|range| range.leader == Some(store)).count(), 20);
     }
 }
+
+#[test]
+fn leaders_of_a_lost_region_divide_evenly_among_the_others() {
+    let names = ["a", "b", "c"];
+    let datacenters = |region| (1..=2).map(move |dc| format!("region={region},dc={region}{dc}"));
+    let localities: Vec<_> = names.into_iter().flat_map(datacenters).collect();
+    let mut scenario = Scenario::new(&localities, 120, 1);
+    // With five voters, the first successor outside the leader's datacenter is often in its region.
+    scenario.cluster.configure(|config| config.policies.default.replicas = 5);
+    scenario.settle();
+    scenario.run(minutes(11));
+    scenario.settle();
+    let regions = names.map(|name| scenario.stores_in(&format!("region={name}")));
+    for lost in &regions {
+        let led = scenario.ranges().filter(|range| lost.contains(&range.leader));
+        let successor = |range: &model::Range| {
+            range.descriptor.election_order(&range.successors).into_iter().find(|store| !lost.contains(store)).unwrap()
+        };
+        let successors: Vec<_> = led.map(successor).collect();
+        let taken = |region: &Vec<StoreId>| successors.iter().filter(|store| region.contains(store)).count();
+        let shares: Vec<_> = regions.iter().filter(|region| *region != lost).map(taken).collect();
+        assert!(shares[0].abs_diff(shares[1]) <= 2, "the leaders on {lost:?} divide into {shares:?}");
+    }
+    scenario.reset();
+    scenario.run(minutes(20));
+    assert_eq!(scenario.report("lost region").successor_changes, 0);
+}

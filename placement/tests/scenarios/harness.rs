@@ -377,7 +377,9 @@ impl Scenario {
     fn check_diversity(&self) {
         let policies = &self.cluster.config().policies;
         let is_plain = |policy: &Policy| *policy == Policy { replicas: policy.replicas, ..Policy::default() };
-        if !is_plain(&policies.default) || !policies.spans().iter().all(|entry| is_plain(&entry.policy)) {
+        let has_derived = !self.cluster.config().derived.policies().is_empty();
+        if has_derived || !is_plain(&policies.default) || !policies.spans().iter().all(|entry| is_plain(&entry.policy))
+        {
             return;
         }
         let datacenters = |stores: &[StoreId]| {

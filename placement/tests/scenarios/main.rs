@@ -14,4 +14,5 @@ mod load;
 mod merges;
 mod policies;
 mod random;
+mod regions;
 mod splits;

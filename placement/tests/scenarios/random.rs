@@ -35,10 +35,9 @@ fn disturbed(seed: u64) -> Scenario {
             9 => scenario.set_membership(store, if below(2) == 0 { Membership::Draining } else { Membership::Active }),
             10 => {
                 let leaders = LeaderPolicy::Pinned(vec![at(datacenter)]);
-                scenario.set_policy(
-                    0..10,
-                    Policy { replicas: 5, non_voters: below(2) as u8, leaders, ..Policy::default() },
-                );
+                let (non_voters, read_leases) = (below(2) as u8, ["dc=a", "dc=b"].map(at).to_vec());
+                scenario
+                    .set_policy(0..10, Policy { replicas: 5, non_voters, leaders, read_leases, ..Policy::default() });
             }
             _ => {
                 let hot = below(40) as usize;

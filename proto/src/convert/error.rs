@@ -17,6 +17,13 @@ impl From<RangeError> for wire::RangeError {
                 term: term.0,
                 ..of(Kind::NotLeaseholder)
             },
+            RangeError::NoReadLease { range, leader, term, holders } => Self {
+                range_id: range.0,
+                store_id: leader.map_or(0, |store| store.0),
+                term: term.0,
+                holder_store_ids: holders.iter().map(|store| store.0).collect(),
+                ..of(Kind::NoReadLease)
+            },
             RangeError::RangeNotFound { range, store } => {
                 Self { range_id: range.0, store_id: store.0, ..of(Kind::RangeNotFound) }
             }
@@ -86,6 +93,12 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::NotLeaseholder => {
                 Self::NotLeaseholder { range, leader: (store.0 != 0).then_some(store), term: Term(error.term) }
             }
+            Kind::NoReadLease => Self::NoReadLease {
+                range,
+                leader: (store.0 != 0).then_some(store),
+                term: Term(error.term),
+                holders: error.holder_store_ids.into_iter().map(StoreId).collect(),
+            },
             Kind::RangeNotFound => Self::RangeNotFound { range, store },
             Kind::RangeMismatch => Self::RangeMismatch {
                 range,

@@ -97,6 +97,7 @@ fn range_out(range: RangeReport) -> wire::RangeReport {
         load: range.load.map(|load| wire::RangeLoad { requests: load.requests, written_bytes: load.written_bytes }),
         gateways: range.gateways.into_iter().map(gateway).collect(),
         successors: ids(range.successors),
+        read_lease_holders: ids(range.read_lease_holders),
         lagging: ids(range.lagging),
         split: range.split.map(|advice| match advice {
             SplitAdvice::Size(keys) => {
@@ -126,6 +127,7 @@ fn range_in(range: wire::RangeReport) -> Result<RangeReport, WireError> {
         load: range.load.map(load).transpose()?,
         gateways: range.gateways.into_iter().map(gateway).collect::<Result<_, _>>()?,
         successors: ids(range.successors),
+        read_lease_holders: ids(range.read_lease_holders),
         lagging: ids(range.lagging),
         split: range.split.map(split_in).transpose()?,
         is_diverged: range.diverged,
@@ -176,6 +178,7 @@ mod tests {
             load: Some(RangeLoad { requests: 5.5, written_bytes: 600.0 }),
             gateways: vec![(StoreId(3), 5.0)],
             successors: vec![StoreId(5), StoreId(4)],
+            read_lease_holders: vec![StoreId(4)],
             lagging: vec![StoreId(6)],
             is_diverged: true,
             is_offline: true,

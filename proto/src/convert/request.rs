@@ -80,8 +80,8 @@ fn write_out(id: RequestId, write: &Write) -> wire::Write {
         }
         Write::Increment(increment) => write::Write::Increment(increment.into()),
         Write::Sequence { key, op } => match *op {
-            SequenceOp::Advance { by, ahead } => {
-                write::Write::AdvanceSequence(wire::AdvanceSequence { key: key_out(key), by, ahead })
+            SequenceOp::Advance { by, ahead, always_reserves } => {
+                write::Write::AdvanceSequence(wire::AdvanceSequence { key: key_out(key), by, ahead, always_reserves })
             }
             SequenceOp::Swap { expected, new } => {
                 write::Write::SwapSequence(wire::SwapSequence { key: key_out(key), expected, new })
@@ -124,6 +124,11 @@ fn admin_out(admin: &Admin) -> range_request::Command {
             learners: target.learners.iter().map(|store| store.0).collect(),
         }),
         Admin::Check { check } => range_request::Command::Check(wire::Check { check_id: check.0 }),
+        Admin::SetReadLeaseHolders { stores } => {
+            range_request::Command::SetReadLeaseHolders(wire::SetReadLeaseHolders {
+                store_ids: stores.iter().map(|store| store.0).collect(),
+            })
+        }
         Admin::SetSuccessors { stores } => range_request::Command::SetSuccessors(wire::SetSuccessors {
             store_ids: stores.iter().map(|store| store.0).collect(),
         }),
@@ -190,6 +195,9 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
                 },
             }),
             C::Check(check) => Command::Admin(Admin::Check { check: CheckId(check.check_id) }),
+            C::SetReadLeaseHolders(set) => {
+                Command::Admin(Admin::SetReadLeaseHolders { stores: set.store_ids.into_iter().map(StoreId).collect() })
+            }
             C::SetSuccessors(set) => {
                 Command::Admin(Admin::SetSuccessors { stores: set.store_ids.into_iter().map(StoreId).collect() })
             }
@@ -232,8 +240,8 @@ fn write_in(write: wire::Write) -> Result<Command, WireError> {
             keys_max: delete.keys_max,
         },
         W::Increment(increment) => Write::Increment(increment.try_into()?),
-        W::AdvanceSequence(wire::AdvanceSequence { key, by, ahead }) => {
-            Write::Sequence { key: key_in(key)?, op: SequenceOp::Advance { by, ahead } }
+        W::AdvanceSequence(wire::AdvanceSequence { key, by, ahead, always_reserves }) => {
+            Write::Sequence { key: key_in(key)?, op: SequenceOp::Advance { by, ahead, always_reserves } }
         }
         W::SwapSequence(wire::SwapSequence { key, expected, new }) => {
             Write::Sequence { key: key_in(key)?, op: SequenceOp::Swap { expected, new } }

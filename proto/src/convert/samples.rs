@@ -58,7 +58,7 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
         write(Write::Delete { key: key(1) }),
         write(Write::CompareAndSwap { key: key(1), expected: None, new: Some(value.clone()) }),
         write(Write::CompareAndSwap { key: key(1), expected: Some(Bytes::new()), new: None }),
-        write(Write::Sequence { key: key(1), op: SequenceOp::Advance { by: -1, ahead: -32 } }),
+        write(Write::Sequence { key: key(1), op: SequenceOp::Advance { by: -1, ahead: -32, always_reserves: true } }),
         write(Write::Sequence { key: key(1), op: SequenceOp::Swap { expected: 7, new: 3 } }),
         write(Write::Batch { ops }),
         write(Write::DeleteRange { span, keys_max: 7 }),
@@ -80,6 +80,7 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
         }),
         Command::Admin(Admin::Merge { generation: Generation(3), right: Box::new(descriptor()) }),
         Command::Admin(Admin::Check { check: CheckId(77) }),
+        Command::Admin(Admin::SetReadLeaseHolders { stores: vec![StoreId(1), StoreId(3)] }),
         Command::Admin(Admin::SetSuccessors { stores: vec![StoreId(3), StoreId(1)] }),
     ]
     .into_iter()
@@ -189,6 +190,7 @@ pub(super) fn errors() -> impl Iterator<Item = RangeError> {
         RangeError::Ambiguous { reason: reason.clone() },
         RangeError::TooOld { range, floor: at(1) },
         RangeError::Diverged { range },
+        RangeError::NoReadLease { range, leader: Some(StoreId(2)), term: Term(7), holders: vec![StoreId(3)] },
         RangeError::NotReady { range, reason: "a merge is in progress".into() },
         RangeError::Offline { range, job: 7 },
         RangeError::Invalid { message: reason },

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use flotilla_types::{
-    AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
-    Isolation, Key, KeySpan, LockIf, LockOp, LockOptions, LockedBy, OnePhaseCommit, Outcome, Priority, PushKind,
-    PushTxn, QueryTxn, RecordOp, RefreshSpan, RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged, Staging,
-    Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnRejection, Wait, WaitsFor,
+    AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, GatewayId, InFlightWrite,
+    Increment, Isolation, Key, KeySpan, LockIf, LockOp, LockOptions, LockedBy, OnePhaseCommit, Outcome, Priority,
+    PushKind, PushTxn, QueryTxn, RecordOp, RefreshSpan, RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged,
+    Staging, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnRejection, Wait, WaitsFor,
 };
 
 use super::request::key_in;
@@ -99,6 +99,8 @@ impl From<&TxnMeta> for wire::TxnMeta {
             isolation: v1::Isolation::from(meta.isolation).into(),
             priority: v1::Priority::from(meta.priority).into(),
             commit_id: Bytes::copy_from_slice(&meta.commit_id.0),
+            gateway_store: meta.gateway.store,
+            gateway_boot: meta.gateway.boot,
         }
     }
 }
@@ -117,6 +119,7 @@ impl TryFrom<wire::TxnMeta> for TxnMeta {
             isolation,
             priority,
             commit_id,
+            gateway: GatewayId { store: meta.gateway_store, boot: meta.gateway_boot },
         })
     }
 }
@@ -165,6 +168,7 @@ impl From<&TxnHeader> for wire::TxnHeader {
             durable: header.durable,
             has_unreplicated_locks: header.has_unreplicated_locks,
             has_unlocked_reads: header.has_unlocked_reads,
+            needs_leader: header.needs_leader,
         }
     }
 }
@@ -199,6 +203,7 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
             durable: header.durable,
             has_unreplicated_locks: header.has_unreplicated_locks,
             has_unlocked_reads: header.has_unlocked_reads,
+            needs_leader: header.needs_leader,
         })
     }
 }

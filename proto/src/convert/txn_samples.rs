@@ -24,7 +24,16 @@ fn span() -> KeySpan {
 
 fn meta(isolation: Isolation, priority: Priority) -> TxnMeta {
     let (id, commit_id) = (TxnId([3; 16]), RequestId([4; 16]));
-    TxnMeta { id, anchor: key(1), anchored_at: at(2), min_ts: at(1), isolation, priority, commit_id }
+    TxnMeta {
+        id,
+        anchor: key(1),
+        anchored_at: at(2),
+        min_ts: at(1),
+        isolation,
+        priority,
+        commit_id,
+        gateway: flotilla_types::GatewayId { store: 7, boot: 9 },
+    }
 }
 
 fn header(wait: Wait) -> TxnHeader {
@@ -52,6 +61,7 @@ fn header(wait: Wait) -> TxnHeader {
         staging: None,
         has_unreplicated_locks: wait == Wait::Error,
         has_unlocked_reads: wait == Wait::Block,
+        needs_leader: wait == Wait::Error,
     }
 }
 

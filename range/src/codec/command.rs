@@ -4,7 +4,7 @@
 //! bounds, so every replica makes the same change. The encoding is stored in the Raft log and must stay readable.
 
 use bytes::Bytes;
-use flotilla_storage::state::{decode_restore_state, decode_successors, encode_restore_state, encode_successors};
+use flotilla_storage::state::{decode_restore_state, decode_store_list, encode_restore_state, encode_store_list};
 use flotilla_types::{
     CheckId, Generation, Key, KeySpan, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId,
     RestoreState, SplitExpiry, StoreId, Timestamp,
@@ -30,6 +30,7 @@ const SET_SUCCESSORS: u8 = 11;
 const SET_RESTORE_STATE: u8 = 12;
 const CLEAR_VERSIONS: u8 = 13;
 const ADD_GARBAGE: u8 = 14;
+const SET_READ_LEASE_HOLDERS: u8 = 15;
 const MERGE: u8 = 23;
 const SET_SPLIT_EXPIRY: u8 = 24;
 /// Encoded size of a `Write` without its changes, in bytes.
@@ -119,6 +120,11 @@ pub enum Command {
     /// Replaces the successor list (docs/design/leases.md, section 8).
     SetSuccessors {
         /// The stores that campaign first, in order.
+        stores: Box<[StoreId]>,
+    },
+    /// Replaces the list of stores that hold read leases (docs/design/read-leases.md).
+    SetReadLeaseHolders {
+        /// The stores, in ascending order.
         stores: Box<[StoreId]>,
     },
     /// Advances the restore state (docs/design/durability.md, "Offline ranges").
@@ -214,8 +220,11 @@ impl Command {
             Self::ClearVersions { span } => {
                 record.u8(CLEAR_VERSIONS).bytes(span.start.as_bytes()).bytes(span.end.as_bytes()).finish().into()
             }
+            Self::SetReadLeaseHolders { stores } => {
+                record.u8(SET_READ_LEASE_HOLDERS).bytes(&encode_store_list(stores)).finish().into()
+            }
             Self::SetSuccessors { stores } => {
-                record.u8(SET_SUCCESSORS).bytes(&encode_successors(stores)).finish().into()
+                record.u8(SET_SUCCESSORS).bytes(&encode_store_list(stores)).finish().into()
             }
         }
     }
@@ -253,7 +262,8 @@ impl Command {
             ADD_GARBAGE => Self::AddGarbage(GarbagePeriod::read(&mut record)?),
             CLOSE => Self::Close { at: record.timestamp()? },
             END_LEASE => Self::EndLease { floor: record.timestamp()? },
-            SET_SUCCESSORS => Self::SetSuccessors { stores: decode_successors(record.bytes()?)? },
+            SET_READ_LEASE_HOLDERS => Self::SetReadLeaseHolders { stores: decode_store_list(record.bytes()?)? },
+            SET_SUCCESSORS => Self::SetSuccessors { stores: decode_store_list(record.bytes()?)? },
             SET_RESTORE_STATE => {
                 Self::SetRestoreState { state: decode_restore_state(record.bytes()?)?, at: record.timestamp()? }
             }

@@ -78,6 +78,7 @@ pub(crate) fn commands() -> Vec<Command> {
         Command::Gc { threshold: timestamp, scan: true },
         Command::AddGarbage(GarbagePeriod::at(timestamp, Garbage { bytes: 7, tombstones: 1 })),
         Command::SetSplitExpiry { generation, expiry: SplitExpiry::NEVER },
+        Command::SetReadLeaseHolders { stores: [StoreId(1), StoreId(3)].into() },
         Command::SetSuccessors { stores: [StoreId(3), StoreId(1)].into() },
         Command::SetRestoreState {
             state: RestoreState { job: 7, phase: RestorePhase::Clearing },

@@ -79,12 +79,11 @@ impl Points {
         newest_by_index: ByFingerprint::with_hasher(FxBuildHasher),
     };
 
-    /// Returns the lowest timestamp at which `writer` may write the key with this fingerprint. For a span (`None`),
-    /// returns a timestamp above every read in this generation.
-    fn floor(&self, key: Option<u32>, writer: Option<TxnId>) -> Timestamp {
+    /// Returns the newest read of the key with this fingerprint. For a span (`None`), returns the newest of any key.
+    fn newest_read(&self, key: Option<u32>) -> ReadStamp {
         match key {
-            Some(key) => self.reads.get(&key).map_or(Timestamp::ZERO, |read| read.floor(writer)),
-            None => self.newest.next(),
+            Some(key) => self.reads.get(&key).copied().unwrap_or_default(),
+            None => ReadStamp { at: self.newest, owner: None },
         }
     }
 }
@@ -181,15 +180,24 @@ impl TimestampCache {
     /// its own.
     #[must_use]
     pub fn floor(&self, span: &KeySpan, writer: Option<TxnId>) -> Timestamp {
+        let (at, owner) = self.newest_read(span);
+        ReadStamp { at, owner }.floor(writer)
+    }
+
+    /// Returns a timestamp at or above all reads of `span`, and the reader if only one transaction has read at it.
+    #[must_use]
+    pub fn newest_read(&self, span: &KeySpan) -> (Timestamp, Option<TxnId>) {
         let first = self.segments.range::<Key, _>(..=&span.start).next_back();
         let inside = self.segments.range::<Key, _>(&span.start..&span.end);
-        let floors = first.into_iter().chain(inside).map(|(_, read)| read.floor(writer));
+        let spans = first.into_iter().chain(inside).map(|(_, read)| *read);
         let point = span.is_point().then(|| fingerprint(span.start.as_bytes()));
-        let points = self.young.floor(point, writer).max(self.old.floor(point, writer));
+        let points = [self.young.newest_read(point), self.old.newest_read(point)];
         let index = if span.is_point() { Some(mark_of(&span.start)) } else { common_mark(&span.start, &span.end) };
         let evicted = index.map_or_else(|| self.evicted.values().max(), |index| self.evicted.get(&index));
         let low_water = evicted.map_or(self.low_water, |mark| self.low_water.max(*mark));
-        floors.fold(low_water.next().max(points), Timestamp::max)
+        let mut newest = ReadStamp { at: low_water, owner: None };
+        spans.chain(points).for_each(|read| newest.raise(read.at, read.owner));
+        (newest.at, newest.owner)
     }
 
     /// Frees all entries and raises the low-water mark to the newest read.

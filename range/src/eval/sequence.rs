@@ -33,6 +33,8 @@ use super::{done, propose};
 const REQUESTS_MIN: u32 = 16;
 /// The idle time after which a block's unused values are released, so that a leader change or a backup skips nothing.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// The same for a counter that always reserves values.
+const LONG_IDLE_AFTER: Duration = Duration::from_secs(24 * 3600);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of counters that a leader tracks. Any further one takes a Raft write for each value.
 const COUNTERS_MAX: usize = 1024;
@@ -110,16 +112,17 @@ impl SequenceCounters {
         let store = |new, result| propose(timestamp, vec![(key.clone(), Some(encode(new)))], result);
         Ok(match op {
             SequenceOp::Advance { by: 0, .. } => respond(WriteResult::Number(value)),
-            SequenceOp::Advance { by, ahead } => {
+            SequenceOp::Advance { by, ahead, always_reserves } => {
                 let used = checked_add(key, value, by)?;
                 let result = WriteResult::Number(used);
-                let Some(counter) = self.record_request(key, mono) else { return Ok(store(used, result)) };
+                let idle_at = mono + if always_reserves { LONG_IDLE_AFTER } else { IDLE_AFTER };
+                let Some(counter) = self.record_request(key, idle_at) else { return Ok(store(used, result)) };
                 if let Some(block) = block.filter(|block| block.contains(used)) {
                     counter.block = Some(Block { used, ..block });
                     self.served += 1;
                     return Ok(respond(result));
                 }
-                let may_reserve = counter.requests > REQUESTS_MIN && ahead.signum() == by.signum();
+                let may_reserve = (always_reserves || counter.requests > REQUESTS_MIN) && ahead.signum() == by.signum();
                 let end = used.checked_add(ahead).filter(|_| may_reserve).unwrap_or(used);
                 counter.block = Some(Block { version: (timestamp, Some(id)), used, end });
                 store(end, result)
@@ -145,13 +148,13 @@ impl SequenceCounters {
     }
 
     /// Counts a request that advances `key`. Returns `None` if too many other counters are tracked.
-    fn record_request(&mut self, key: &Key, mono: Duration) -> Option<&mut Counter> {
+    fn record_request(&mut self, key: &Key, idle_at: Duration) -> Option<&mut Counter> {
         if !self.counters.contains_key(key) && self.counters.len() < COUNTERS_MAX {
             // The key of a request may share a large network buffer.
             self.counters.insert(Key::new(key.as_bytes().to_vec()), Counter::default());
         }
         let counter = self.counters.get_mut(key)?;
-        (counter.requests, counter.idle_at) = (counter.requests.saturating_add(1), mono + IDLE_AFTER);
+        (counter.requests, counter.idle_at) = (counter.requests.saturating_add(1), idle_at);
         Some(counter)
     }
 
@@ -237,10 +240,10 @@ mod tests {
             let mut leader = Leader { engine: MemoryEngine::new(), counters: SequenceCounters::default(), number: 0 };
             let (mut value, ahead) = (0, sign * AHEAD);
             for (kind, size) in steps {
-                let (by, mut gap_max) = (sign * size, 0);
+                let (by, always_reserves, mut gap_max) = (sign * size, sign < 0, 0);
                 match kind {
                     0 => (leader.counters, gap_max) = (SequenceCounters::default(), AHEAD),
-                    1..5 => match leader.run(SequenceOp::Advance { by, ahead }, true) {
+                    1..5 => match leader.run(SequenceOp::Advance { by, ahead, always_reserves }, true) {
                         Some(_) => value += by,
                         None => gap_max = AHEAD,
                     },
@@ -251,11 +254,11 @@ mod tests {
                     }
                     _ => {
                         value += by;
-                        let result = leader.run(SequenceOp::Advance { by, ahead }, false);
+                        let result = leader.run(SequenceOp::Advance { by, ahead, always_reserves }, false);
                         prop_assert_eq!(result, Some(WriteResult::Number(value)));
                     }
                 }
-                let read = leader.run(SequenceOp::Advance { by: 0, ahead: 0 }, true);
+                let read = leader.run(SequenceOp::Advance { by: 0, ahead: 0, always_reserves }, true);
                 let Some(WriteResult::Number(actual)) = read else { panic!("a read returned {read:?}") };
                 prop_assert!((0..=gap_max).contains(&((actual - value) * sign)), "{} instead of {}", actual, value);
                 value = actual;

@@ -86,6 +86,8 @@ impl PeerMessage {
             Self::Raft(envelope) => Some(envelope.range),
             Self::Release { range, .. } | Self::Removed { range, .. } => Some(*range),
             Self::Merge(message) => Some(message.range()),
+            Self::ReadLease(message) => message.range(),
+            Self::Closed(_) => None,
             Self::RaftHeartbeats(_) | Self::RaftHeartbeatResponses(_) => None,
         }
     }

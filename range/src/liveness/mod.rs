@@ -7,18 +7,20 @@
 //! raftstore cannot delay support, and publishes a [`SupportView`] to the raftstore.
 //!
 //! ```text
-//!            bound durable                           record durable, if the epoch is new
+//!                                                    record durable, if the epoch is new
 //!  tick ──► Heartbeat{epoch, until ≤ bound} ──► supporter ──► HeartbeatResponse{epoch, until}
 //!  supporter's clock ≥ until ──► record := (epoch + 1, inactive) durable ──► SupportWithdrawn
 //! ```
 //!
 //! Safety depends on making state durable before acting on it: the HLC upper bound before a heartbeat requests support
 //! up to it, a new epoch before it is granted, and a withdrawal before any replica drops its lead support.
+//! A heartbeat itself waits for no write, so support can be much shorter than a tolerated disk stall (`pace`).
 //! [`ClockWatch`] detects when the store's own clock cannot be trusted (docs/design/leases.md, 1.4).
 //!
-//! Not implemented: closed timestamps for sleeping ranges (docs/design/leases.md, 7.6), and omitting unchanged hints
-//! from a heartbeat.
+//! Not implemented: omitting unchanged hints from a heartbeat.
 
+mod failures;
+mod pace;
 mod records;
 mod state;
 #[cfg(test)]
@@ -26,10 +28,11 @@ mod tests;
 mod view;
 mod watch;
 
+pub use pace::LivenessConfig;
 pub use records::{decode_bound, decode_support, encode_bound, encode_support};
 pub use state::{
-    Heartbeat, HeartbeatResponse, Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage,
-    LivenessNow, LogWriteSeq, RestoreError, SupportHint, SupportRecord,
+    Heartbeat, HeartbeatResponse, Liveness, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, LogWriteSeq,
+    RestoreError, SupportRecord,
 };
-pub use view::SupportView;
+pub use view::{SupportHint, SupportView};
 pub use watch::{ClockVerdict, ClockWatch, SuspendReason};

@@ -10,29 +10,14 @@ use flotilla_storage::log::{HlcUpperBound, LogOp, MetaKey};
 use flotilla_types::{RecordError, StoreId, Timestamp};
 use thiserror::Error;
 
+use super::failures::Failures;
+use super::pace::{LivenessConfig, Pace};
 use super::records::{decode_bound, decode_support, encode_bound, encode_support};
-use super::view::SupportView;
+use super::view::{SupportHint, SupportView};
 use crate::raft::GivenSupport;
 
 /// A heartbeat that requests support further into the future than this is invalid and is ignored.
 const REQUESTED_AHEAD_MAX: Duration = Duration::from_secs(10);
-
-/// Timing of store liveness (docs/design/leases.md, section 2).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LivenessConfig {
-    /// How far into the future a heartbeat requests support.
-    pub support_duration: Duration,
-    /// The time between heartbeats.
-    pub heartbeat_interval: Duration,
-}
-
-impl Default for LivenessConfig {
-    /// The support duration covers three heartbeats plus the maximum clock offset and a margin, so it tolerates a disk
-    /// stall of two seconds. More frequent heartbeats would dominate the CPU use of an idle node.
-    fn default() -> Self {
-        Self { support_duration: Duration::from_secs(3), heartbeat_interval: Duration::from_millis(800) }
-    }
-}
 
 /// The clock readings for one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,18 +33,6 @@ pub struct LivenessNow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogWriteSeq(pub u64);
 
-/// Reports whether the sender supports another store. Hints only pace elections and never affect safety
-/// (docs/design/leases.md, 2.9).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SupportHint {
-    /// The supported store.
-    pub store: StoreId,
-    /// The boot counter of that store, taken from the support epoch.
-    pub boot: u32,
-    /// Whether the support is still in force.
-    pub active: bool,
-}
-
 /// A request for support. The default value only requests the receiver's clock reading: support is granted only to a
 /// sender that echoes a recent reading in `observed_clock` (docs/design/leases.md, 2.4).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -69,19 +42,21 @@ pub struct Heartbeat {
     pub epoch: u64,
     /// The requested end of support. Never above the sender's durable HLC upper bound.
     pub until: Timestamp,
-    /// The sender's configured support duration.
+    /// The longest support that the sender ever requests.
     pub support_duration: Duration,
     /// The newest HLC reading that the sender has received from the receiver. It shows that the link works in both
     /// directions.
     pub observed_clock: Timestamp,
     /// The support that the sender gives to other stores.
     pub support_hints: Vec<SupportHint>,
-    /// The sender's monotonic time of sending, echoed in the response. The I/O layer fills it in.
+    /// The sender's monotonic time of sending, echoed in the response. The I/O layer may use a later reading.
     pub request_sent_at: Duration,
     /// If the sender's disk is nearly full, the bytes that are left above the floor.
     pub disk_headroom: Option<u64>,
     /// Whether the sender serves many foreground requests, so that bulk loads into its replicas should slow down.
     pub has_many_requests: bool,
+    /// Whether the sender has recently served clients, so that the receiver should use the fast pace too.
+    pub is_active: bool,
 }
 
 /// The response to a [`Heartbeat`]: the support that the responder gives.
@@ -203,6 +178,10 @@ struct Receiving {
     until: Timestamp,
     /// The newest HLC reading received from the peer.
     last_seen: Timestamp,
+    /// The monotonic time of the peer's latest message.
+    heard_at: Duration,
+    /// The time that the peer takes to respond. It follows a slow response at once, and then falls gradually.
+    round_trip: Duration,
 }
 
 /// The liveness state of one store: its HLC upper bound, and the support that it gives and receives.
@@ -217,9 +196,7 @@ pub struct Liveness {
     bound_write: Option<(LogWriteSeq, Timestamp)>,
     /// When the next bound is due, in monotonic time.
     next_bound_at: Duration,
-    /// When the last liveness write became durable. A store whose log disk is stalled extends no support
-    /// (docs/design/leases.md, 2.4).
-    synced_at: Duration,
+    pace: Pace,
     raftstore_progressed_at: Duration,
     next_seq: LogWriteSeq,
     peers: BTreeSet<StoreId>,
@@ -228,7 +205,10 @@ pub struct Liveness {
     /// Peers with unacknowledged Raft traffic, and the monotonic time since when it has been waiting.
     unacknowledged: BTreeMap<StoreId, Duration>,
     /// The latest hints from each peer, and the HLC reading at which they arrived.
-    hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
+    hints: BTreeMap<StoreId, (Timestamp, Arc<[SupportHint]>)>,
+    failures: Failures,
+    /// Whether hints or support records have changed since `failures` was updated.
+    failures_are_stale: bool,
     /// The headroom of this store's disk if that is nearly full. `full_peers` holds what the peers last reported.
     disk_headroom: Option<u64>,
     full_peers: BTreeMap<StoreId, u64>,
@@ -278,7 +258,7 @@ impl Liveness {
             bound,
             bound_write: None,
             next_bound_at: now.mono + phase,
-            synced_at: now.mono,
+            pace: Pace::new(config, now.mono + phase),
             raftstore_progressed_at: now.mono,
             next_seq: LogWriteSeq(1),
             peers: BTreeSet::new(),
@@ -286,6 +266,8 @@ impl Liveness {
             receiving: BTreeMap::new(),
             unacknowledged: BTreeMap::new(),
             hints: BTreeMap::new(),
+            failures: Failures::default(),
+            failures_are_stale: true,
             disk_headroom: None,
             full_peers: BTreeMap::new(),
             has_many_requests: false,
@@ -305,17 +287,16 @@ impl Liveness {
         self.peers.is_empty()
     }
 
-    /// Returns the monotonic time of the next tick: when the next bound is due, or when support for a peer expires.
+    /// Returns the monotonic time of the next tick: when a bound or heartbeats are due, or support for a peer expires.
     #[must_use]
     pub fn next_wake(&self, now: LivenessNow) -> Duration {
         // Support that ends above the durable bound cannot be withdrawn until the bound rises, which is a separate
         // event.
         let ends = self.giving.values().filter(|given| given.record.active && given.change.is_none());
         let ends = ends.filter(|given| given.until <= self.bound);
-        let soonest = ends.map(|given| now.mono + given.until.since(now.hlc)).min();
-        let bound_at =
-            if self.bound_write.is_none() { self.next_bound_at } else { now.mono + self.config.heartbeat_interval };
-        soonest.map_or(bound_at, |soonest| soonest.min(bound_at))
+        let ends = ends.map(|given| (now.mono + given.until.since(now.hlc)).max(self.pace.catching_up_until()));
+        let bound_at = self.bound_write.is_none().then_some(self.next_bound_at);
+        ends.chain(bound_at).fold(self.pace.next_round(now.mono), Duration::min)
     }
 
     /// Returns an immutable view for the raftstore, as of the HLC reading `as_of`.
@@ -331,7 +312,8 @@ impl Liveness {
             given: given.collect(),
             received: self.receiving.iter().map(|(peer, got)| (*peer, (got.epoch, got.until))).collect(),
             hints: self.hints.clone(),
-            hint_age_max: self.config.support_duration,
+            hint_age_max: self.config.bound_lead,
+            failures: self.failures.clone(),
             full: self.full_peers.clone(),
             with_many_requests: self.peers_with_many_requests.clone(),
         })
@@ -353,6 +335,25 @@ impl Liveness {
         self.has_many_requests = has_many_requests;
     }
 
+    /// Sets the last result of `RaftStore::last_client_request`, which determines the pace.
+    pub fn set_last_client_request(&mut self, at: Option<Duration>) {
+        if let Some(at) = at {
+            self.pace.record_client_request(at);
+        }
+    }
+
+    /// Sets the dedicated gateways whose pings are overdue, by their `GatewayId::boot`, each with the time at which
+    /// that began. The next view reports them as failed.
+    pub fn set_failed_gateways(&mut self, gateways: BTreeMap<u32, Timestamp>) {
+        self.failures.gateways = gateways;
+    }
+
+    /// Returns how much support the next heartbeat requests from a nearby peer, if the HLC upper bound allows it.
+    #[must_use]
+    pub fn support_duration(&self, mono: Duration) -> Duration {
+        self.pace.duration(Duration::ZERO, mono)
+    }
+
     /// Processes one event and returns the effects to carry out, in order.
     pub fn step(&mut self, event: LivenessEvent, now: LivenessNow) -> Vec<LivenessEffect> {
         let mut effects = Vec::new();
@@ -363,26 +364,52 @@ impl Liveness {
             LivenessEvent::Durable(seq) => self.durable(seq, now, &mut effects),
             // A store whose HLC is above its durable bound ignores messages (docs/design/leases.md, 1.3).
             LivenessEvent::Message { .. } if now.hlc > self.bound => {}
-            LivenessEvent::Message { from, sent, message: LivenessMessage::Heartbeat(heartbeat) } => {
-                self.observe_clock(from, sent);
-                self.on_heartbeat(from, heartbeat, now, &mut effects);
+            LivenessEvent::Message { from, sent, message } => {
+                let was_out_of_touch = self.observe_clock(from, sent, now.mono);
+                match message {
+                    LivenessMessage::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat, now, &mut effects),
+                    LivenessMessage::Response(response) => self.on_response(from, response, now, &mut effects),
+                }
+                // The peer grants nothing until it sees a recent reading of its clock echoed.
+                if was_out_of_touch && self.peers.contains(&from) {
+                    effects.extend(self.heartbeat_for(from, now));
+                }
             }
-            LivenessEvent::Message { from, sent, message: LivenessMessage::Response(response) } => {
-                let first_contact = self.observe_clock(from, sent);
-                self.on_response(from, response, first_contact, now, &mut effects);
-            }
+        }
+        if now.mono >= self.pace.next_round(now.mono) {
+            self.send_heartbeats(now, &mut effects);
         }
         self.withdraw_expired(now, &mut effects);
         self.write_bound(now, &mut effects);
+        if std::mem::take(&mut self.failures_are_stale) {
+            self.update_failures(now.hlc);
+        }
         effects
     }
 
-    /// Records a peer's HLC reading. Returns true if it is the first reading from that peer.
-    fn observe_clock(&mut self, from: StoreId, sent: Timestamp) -> bool {
+    /// Returns the support that this store gives, as it is reported to the peers.
+    fn own_hints(&self) -> impl Iterator<Item = SupportHint> {
+        self.giving.iter().map(|(store, given)| SupportHint {
+            store: *store,
+            boot: u32::try_from(given.record.epoch >> 32).unwrap_or(u32::MAX),
+            active: given.record.active,
+        })
+    }
+
+    fn update_failures(&mut self, now: Timestamp) {
+        let mut failures = std::mem::take(&mut self.failures);
+        let is_live = |peer: &StoreId| self.giving.get(peer).is_some_and(|given| given.record.active);
+        let hints = self.hints.iter().filter(|(peer, _)| is_live(peer));
+        failures.update(hints.flat_map(|(_, (_, hints))| hints.iter().copied()).chain(self.own_hints()), now);
+        self.failures = failures;
+    }
+
+    /// Records a peer's HLC reading. Returns true if it is the first, or follows a gap of more than a heartbeat.
+    fn observe_clock(&mut self, from: StoreId, sent: Timestamp, mono: Duration) -> bool {
         let receiving = self.receiving.entry(from).or_default();
-        let first_contact = receiving.last_seen == Timestamp::ZERO;
-        receiving.last_seen = receiving.last_seen.max(sent);
-        first_contact
+        let was_out_of_touch = sent.since(receiving.last_seen) > self.config.bound_interval * 3 / 2;
+        (receiving.last_seen, receiving.heard_at) = (receiving.last_seen.max(sent), mono);
+        was_out_of_touch
     }
 
     fn write(&mut self, key: MetaKey, value: Bytes, effects: &mut Vec<LivenessEffect>) -> LogWriteSeq {
@@ -392,21 +419,20 @@ impl Liveness {
         seq
     }
 
-    /// Writes a new HLC upper bound when one is due. Heartbeats follow once it is durable (docs/design/leases.md, 2.3).
-    /// Only one such write is in flight, so a slow disk stretches the interval.
+    /// Writes a new HLC upper bound when one is due. Only one such write is in flight, so a slow disk stretches the
+    /// interval (docs/design/leases.md, 2.3).
     fn write_bound(&mut self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
         if self.bound_write.is_some() || now.mono < self.next_bound_at {
             return;
         }
-        let bound = now.hlc.plus(self.config.support_duration).max(self.bound);
-        let record = encode_bound(&HlcUpperBound { bound, support_duration: self.config.support_duration });
+        let bound = now.hlc.plus(self.config.bound_lead).max(self.bound);
+        let record = encode_bound(&HlcUpperBound { bound, support_duration: self.config.bound_lead });
         let seq = self.write(MetaKey::HlcUpperBound, record, effects);
         self.bound_write = Some((seq, bound));
-        self.next_bound_at = now.mono + self.config.heartbeat_interval;
+        self.next_bound_at = now.mono + self.config.bound_interval;
     }
 
     fn durable(&mut self, through: LogWriteSeq, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
-        self.synced_at = now.mono;
         let peers: Vec<_> = self.giving.keys().copied().collect();
         for peer in peers {
             self.record_durable(peer, through, effects);
@@ -419,10 +445,11 @@ impl Liveness {
         {
             self.bound_write = None;
             assert!(bound >= self.bound, "the HLC upper bound must not decrease: {} to {bound}", self.bound);
+            // Only a request that the old bound has cut short is worth repeating at once.
+            heartbeats_due |= self.bound < now.hlc.plus(self.support_duration(now.mono));
             self.bound = bound;
             effects.push(LivenessEffect::RaiseBound(bound));
             effects.push(LivenessEffect::ViewChanged);
-            heartbeats_due = true;
         }
         if heartbeats_due {
             self.send_heartbeats(now, effects);
@@ -443,6 +470,7 @@ impl Liveness {
             assert!(until <= bound, "support for {peer} until {until} is withdrawn at the HLC upper bound {bound}");
         }
         given.record = change.record;
+        self.failures_are_stale = true;
         given.until = if before.epoch == change.record.epoch { given.until.max(change.until) } else { change.until };
         let (epoch, until) = (given.record.epoch, given.until);
         if before.active && before.epoch != epoch {
@@ -463,7 +491,8 @@ impl Liveness {
     }
 
     /// Sends a heartbeat to every eligible peer (docs/design/leases.md, 2.3).
-    fn send_heartbeats(&self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
+    fn send_heartbeats(&mut self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
+        self.pace.start_round(now.mono);
         let peers = self.peers.iter().copied();
         effects.extend(peers.filter_map(|peer| self.heartbeat_for(peer, now)));
     }
@@ -471,32 +500,29 @@ impl Liveness {
     /// Builds a heartbeat for `peer`. Returns `None` if the raftstore or the Raft connection to the peer is stuck: a
     /// store must not keep its leases when it cannot commit writes.
     fn heartbeat_for(&self, peer: StoreId, now: LivenessNow) -> Option<LivenessEffect> {
-        if now.mono.saturating_sub(self.raftstore_progressed_at) > 2 * self.config.heartbeat_interval
+        let LivenessConfig { bound_lead, bound_interval, .. } = self.config;
+        let unknown = Receiving::default();
+        let receiving = self.receiving.get(&peer).unwrap_or(&unknown);
+        let duration = self.pace.duration(receiving.round_trip, now.mono);
+        // Both limits are on the end of the support, so that they are the same at either pace.
+        let ends_after = |since: Duration| now.mono.saturating_sub(since) + duration;
+        if ends_after(self.raftstore_progressed_at) > bound_lead + bound_interval * 2
+            || self.unacknowledged.get(&peer).is_some_and(|since| ends_after(*since) >= bound_lead * 2)
             || self.bound < now.hlc
         {
             return None;
         }
-        let unknown = Receiving::default();
-        let receiving = self.receiving.get(&peer).unwrap_or(&unknown);
-        if self
-            .unacknowledged
-            .get(&peer)
-            .is_some_and(|since| now.mono.saturating_sub(*since) >= self.config.support_duration)
-        {
-            return None;
-        }
-        let given = self.giving.iter().map(|(store, given)| SupportHint {
-            store: *store,
-            boot: u32::try_from(given.record.epoch >> 32).unwrap_or(u32::MAX),
-            active: given.record.active,
-        });
+        // Without this deduction, a store that can send but not receive would keep its leases for much longer.
+        let reply_due = (receiving.heard_at + self.pace.interval(now.mono)).max(self.pace.catching_up_until());
+        let silence = now.mono.saturating_sub(reply_due);
         let heartbeat = Heartbeat {
             epoch: receiving.epoch.max(u64::from(self.boot) << 32),
-            until: self.bound,
-            support_duration: self.config.support_duration,
+            until: now.hlc.plus(duration.saturating_sub(silence)).min(self.bound),
+            support_duration: bound_lead,
             observed_clock: receiving.last_seen,
-            support_hints: given.collect(),
-            request_sent_at: Duration::ZERO,
+            support_hints: self.own_hints().collect(),
+            request_sent_at: now.mono,
+            is_active: self.pace.is_active(now.mono),
             disk_headroom: self.disk_headroom,
             has_many_requests: self.has_many_requests,
         };
@@ -514,8 +540,16 @@ impl Liveness {
         if heartbeat.until > now.hlc.plus(REQUESTED_AHEAD_MAX) {
             return;
         }
-        let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != heartbeat.support_hints);
-        self.hints.insert(from, (now.hlc, heartbeat.support_hints));
+        // Unchanged hints keep their allocation, so that views are compared by address.
+        let known =
+            self.hints.get(&from).map(|(_, known)| known).filter(|known| known[..] == heartbeat.support_hints[..]);
+        let hint_changed = known.is_none();
+        let hints = known.cloned().unwrap_or_else(|| heartbeat.support_hints.as_slice().into());
+        self.hints.insert(from, (now.hlc, hints));
+        self.failures_are_stale |= hint_changed;
+        if heartbeat.is_active {
+            self.pace.record_active_peer(now.mono);
+        }
         if heartbeat.has_many_requests {
             self.peers_with_many_requests.insert(from);
         } else {
@@ -547,12 +581,8 @@ impl Liveness {
             effects.push(current);
             return;
         }
-        // A store whose log disk is stalled cannot acknowledge writes, so it extends no support.
-        if now.mono.saturating_sub(self.synced_at) > self.config.support_duration / 2 {
-            return;
-        }
         // The peer has not heard from this store recently, so the link may work in only one direction.
-        if now.hlc.since(heartbeat.observed_clock) > self.config.support_duration / 2 {
+        if now.hlc.since(heartbeat.observed_clock) > self.config.bound_lead / 2 || heartbeat.until <= now.hlc {
             effects.push(current);
             return;
         }
@@ -581,32 +611,34 @@ impl Liveness {
         &mut self,
         from: StoreId,
         response: HeartbeatResponse,
-        first_contact: bool,
         now: LivenessNow,
         effects: &mut Vec<LivenessEffect>,
     ) {
         let boot = u64::from(self.boot);
         if response.epoch >> 32 == boot {
             let receiving = self.receiving.entry(from).or_default();
+            if !response.request_sent_at.is_zero() {
+                let sample = now.mono.saturating_sub(response.request_sent_at).min(self.config.bound_lead);
+                receiving.round_trip = sample.max(receiving.round_trip * 7 / 8);
+            }
             if response.epoch > receiving.epoch {
+                self.pace.record_loss(from, now.hlc.since(receiving.until), self.peers.len(), now.mono);
                 (receiving.epoch, receiving.until) = (response.epoch, response.until);
             } else if response.epoch == receiving.epoch {
                 receiving.until = receiving.until.max(response.until);
             }
             effects.push(LivenessEffect::ViewChanged);
         }
-        // On first contact, send another heartbeat immediately. The peer grants nothing until it sees its own clock
-        // reading echoed.
-        if first_contact && self.peers.contains(&from) {
-            effects.extend(self.heartbeat_for(from, now));
-        }
     }
 
     /// Withdraws expired support (docs/design/leases.md, 2.5). The durable bound must also have passed the expiry.
     /// Otherwise a store that restarts with its wall clock set back could vote at an earlier timestamp.
     fn withdraw_expired(&mut self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
+        // Withdrawing later is always safe. The delay is limited, in case this process is late all the time.
+        let delay = if now.mono < self.pace.catching_up_until() { self.config.bound_lead } else { Duration::ZERO };
         let expired = self.giving.iter().filter(|(_, given)| {
-            given.record.active && given.change.is_none() && now.hlc >= given.until && self.bound >= given.until
+            let has_ended = now.hlc >= given.until.plus(delay) && self.bound >= given.until;
+            given.record.active && given.change.is_none() && has_ended
         });
         let expired: Vec<_> = expired.map(|(peer, given)| (*peer, given.record)).collect();
         for (peer, record) in expired {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_storage::log::{LogOp, MetaKey};
-use flotilla_types::{Hlc, StoreId, Timestamp};
+use flotilla_types::{GatewayId, Hlc, StoreId, Timestamp};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -16,7 +16,9 @@ use crate::raft::Support;
 const SUPPORT: Duration = Duration::from_millis(2500);
 const INTERVAL: Duration = Duration::from_millis(500);
 const OFFSET: Duration = Duration::from_millis(250);
-const CONFIG: LivenessConfig = LivenessConfig { support_duration: SUPPORT, heartbeat_interval: INTERVAL };
+const CONFIG: LivenessConfig = LivenessConfig::with_one_pace(SUPPORT, INTERVAL);
+const DEFAULT: LivenessConfig = LivenessConfig::DEFAULT;
+const MS: Duration = Duration::from_millis(1);
 /// The simulated time at the start. It is large so that clocks can be set back.
 const EPOCH: Duration = Duration::from_secs(1_000_000);
 
@@ -31,6 +33,9 @@ struct Store {
     withdrawn: BTreeSet<(StoreId, u64)>,
     raftstore_hangs: bool,
     disk_stalls: bool,
+    /// Whether the process is frozen. It loses the messages that arrive meanwhile.
+    is_paused: bool,
+    serves_clients: bool,
 }
 
 struct Message {
@@ -41,11 +46,15 @@ struct Message {
 }
 
 struct World {
+    config: LivenessConfig,
     time: Duration,
     stores: BTreeMap<StoreId, Store>,
     network: VecDeque<Message>,
     /// Directed links that drop all messages.
     partitioned: BTreeSet<(StoreId, StoreId)>,
+    /// The numbers of messages sent and of log writes made.
+    messages: u32,
+    writes: u32,
 }
 
 fn id(n: u64) -> StoreId {
@@ -54,8 +63,36 @@ fn id(n: u64) -> StoreId {
 
 impl World {
     fn new(count: u64) -> Self {
-        let mut world =
-            Self { time: EPOCH, stores: BTreeMap::new(), network: VecDeque::new(), partitioned: BTreeSet::new() };
+        Self::with_config(count, CONFIG)
+    }
+
+    /// Returns three stores with the default timing, which have reached the fast pace because store 1 serves clients.
+    fn active() -> Self {
+        let mut world = Self::with_config(3, DEFAULT);
+        world.store(1).serves_clients = true;
+        world.run(DEFAULT.bound_lead * 2);
+        world
+    }
+
+    fn store(&mut self, n: u64) -> &mut Store {
+        self.stores.get_mut(&id(n)).unwrap()
+    }
+
+    fn withdrawals(&self) -> usize {
+        self.stores.values().map(|store| store.withdrawn.len()).sum()
+    }
+
+    /// Cuts store 1 off for `time`, and then lets the stores recover.
+    fn isolate_first(&mut self, time: Duration) {
+        self.partitioned.extend([(1, 2), (2, 1), (1, 3), (3, 1)].map(|(from, to)| (id(from), id(to))));
+        self.run(time);
+        self.partitioned.clear();
+        self.run(DEFAULT.bound_lead * 2);
+    }
+
+    fn with_config(count: u64, config: LivenessConfig) -> Self {
+        let (stores, network, partitioned) = Default::default();
+        let mut world = Self { config, time: EPOCH, stores, network, partitioned, messages: 0, writes: 0 };
         for n in 1..=count {
             let metas = BTreeMap::new();
             world.start(id(n), metas, 1, 0);
@@ -66,11 +103,23 @@ impl World {
     fn start(&mut self, store: StoreId, disk: BTreeMap<MetaKey, Bytes>, boot: u32, skew_ms: i64) {
         let metas: Vec<_> = disk.iter().map(|(key, value)| (*key, value.clone())).collect();
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: self.time };
-        let liveness = Liveness::restore(CONFIG, boot, Duration::from_millis(store.0 * 40), &metas, now).unwrap();
+        let liveness = Liveness::restore(self.config, boot, Duration::from_millis(store.0 * 40), &metas, now).unwrap();
         let clock = Hlc::starting_at(liveness.bound(), OFFSET);
         let withdrawn = self.stores.get(&store).map(|old| old.withdrawn.clone()).unwrap_or_default();
         let (writing, raftstore_hangs, disk_stalls) = (VecDeque::new(), false, false);
-        let new = Store { liveness, clock, boot, skew_ms, disk, writing, withdrawn, raftstore_hangs, disk_stalls };
+        let new = Store {
+            liveness,
+            clock,
+            boot,
+            skew_ms,
+            disk,
+            writing,
+            withdrawn,
+            raftstore_hangs,
+            disk_stalls,
+            is_paused: false,
+            serves_clients: false,
+        };
         self.stores.insert(store, new);
         let peers = self.stores.keys().copied().collect::<BTreeSet<_>>();
         for of in peers.clone() {
@@ -96,9 +145,16 @@ impl World {
         let wall = self.wall(store);
         let node = self.stores.get_mut(&store).unwrap();
         let now = LivenessNow { hlc: node.clock.peek(wall), mono: self.time };
+        if node.is_paused {
+            return;
+        }
+        node.liveness.set_last_client_request(node.serves_clients.then_some(self.time));
         for effect in node.liveness.step(event, now) {
             match effect {
-                LivenessEffect::WriteLog(seq, ops) => node.writing.push_back((seq, ops)),
+                LivenessEffect::WriteLog(seq, ops) => {
+                    self.writes += 1;
+                    node.writing.push_back((seq, ops));
+                }
                 LivenessEffect::RaiseBound(bound) => node.clock.raise_bound(bound),
                 LivenessEffect::SupportWithdrawn(peer, epoch) => {
                     node.withdrawn.insert((peer, epoch));
@@ -120,6 +176,7 @@ impl World {
                         );
                     }
                     assert!(sent <= node.liveness.bound(), "I3: sent an HLC reading beyond the durable bound");
+                    self.messages += 1;
                     self.network.push_back(Message { from: store, to, sent, content });
                 }
             }
@@ -256,7 +313,7 @@ fn store_with_stalled_log_disk_loses_support_and_gives_none() {
     let mut world = World::new(3);
     world.run(2 * SUPPORT);
     world.stores.get_mut(&id(1)).unwrap().disk_stalls = true;
-    world.run(2 * SUPPORT);
+    world.run(2 * SUPPORT + INTERVAL);
     assert!(!world.gives(id(2), id(1)) && !world.gives(id(3), id(1)));
     assert!(!world.supported(id(2), id(1)), "a store that cannot sync its log must not extend support");
     assert!(world.supported(id(2), id(3)));
@@ -337,6 +394,113 @@ fn hints_report_withdrawn_support_to_other_stores() {
 }
 
 #[test]
+fn only_clients_cause_frequent_heartbeats_and_those_need_no_sync() {
+    fn traffic(world: &mut World) -> (u32, u32) {
+        (world.messages, world.writes) = (0, 0);
+        world.run(DEFAULT.bound_interval * 10);
+        (world.messages, world.writes)
+    }
+    let mut world = World::active();
+    let (messages, writes) = traffic(&mut world);
+    assert!(messages >= 6 * 2 * 50 && writes == 3 * 10, "{messages} messages and {writes} writes");
+    world.store(1).serves_clients = false;
+    world.run(DEFAULT.bound_interval * 15);
+    let (messages, writes) = traffic(&mut world);
+    assert!(messages <= 6 * 2 * 18 && writes == 3 * 10, "idle: {messages} messages and {writes} writes");
+    assert_eq!(world.withdrawals(), 0);
+}
+
+#[test]
+fn support_ends_within_a_second_but_never_early() {
+    // Store 2 serves no clients itself.
+    for (failed, witness) in [(1, 2), (2, 3)] {
+        let mut world = World::active();
+        world.store(failed).is_paused = true;
+        world.run(DEFAULT.support_duration - DEFAULT.heartbeat_interval - MS * 20);
+        assert!(world.gives(id(witness), id(failed)));
+        world.run(DEFAULT.heartbeat_interval + MS * 40);
+        assert!(!world.gives(id(witness), id(failed)));
+    }
+}
+
+#[test]
+fn idle_store_loses_its_support_almost_as_fast() {
+    for phase in 0..5 {
+        let mut world = World::with_config(3, DEFAULT);
+        world.run(DEFAULT.bound_lead + MS * 100 * phase);
+        world.store(1).is_paused = true;
+        world.run(MS * 680);
+        assert!(world.gives(id(2), id(1)));
+        world.run(MS * 490);
+        assert!(!world.gives(id(2), id(1)));
+    }
+}
+
+#[test]
+fn store_that_receives_nothing_loses_its_support_almost_as_fast() {
+    let mut world = World::active();
+    world.partitioned.insert((id(2), id(1)));
+    world.run(DEFAULT.support_duration + DEFAULT.heartbeat_interval + MS * 20);
+    assert!(!world.gives(id(2), id(1)));
+}
+
+#[test]
+fn stalls_of_disks_threads_and_the_whole_machine_cost_no_support() {
+    let stalls: [fn(&mut Store, bool); 3] =
+        [|it, on| it.disk_stalls = on, |it, on| it.raftstore_hangs = on, |it, on| it.is_paused = on];
+    for (is_active, stall) in [true, false].into_iter().flat_map(|is_active| stalls.map(|stall| (is_active, stall))) {
+        let mut world = World::with_config(3, DEFAULT);
+        world.store(1).serves_clients = is_active;
+        for phase in 0..4 {
+            world.run(DEFAULT.bound_lead * 2 + MS * 230 * phase);
+            world.stores.values_mut().for_each(|store| stall(store, true));
+            world.run(MS * 1500);
+            world.stores.values_mut().for_each(|store| stall(store, false));
+        }
+        world.run(DEFAULT.bound_lead);
+        assert_eq!(world.withdrawals(), 0, "active: {is_active}");
+    }
+}
+
+#[test]
+fn only_a_brief_loss_of_most_peers_lengthens_support() {
+    let seconds = |world: &World| [1, 2].map(|n| world.stores[&id(n)].liveness.support_duration(world.time).as_secs());
+    let mut world = World::active();
+    world.isolate_first(MS * 4000);
+    assert_eq!(seconds(&world), [1, 1], "no duration would have bridged that");
+    world.isolate_first(MS * 1500);
+    assert_eq!(seconds(&world), [2, 1]);
+    let lost_by_first = |world: &World| world.stores[&id(2)].withdrawn.len();
+    let before = lost_by_first(&world);
+    world.isolate_first(MS * 1500);
+    assert_eq!(lost_by_first(&world), before);
+    world.isolate_first(MS * 2300);
+    assert_eq!(seconds(&world), [3, 1]);
+    let later = world.time + Duration::from_secs(600);
+    world.store(1).liveness.set_last_client_request(Some(later));
+    assert_eq!(world.store(1).liveness.support_duration(later), DEFAULT.support_duration);
+}
+
+#[test]
+fn gateway_has_failed_only_if_nobody_supports_it() {
+    let failed_at =
+        |world: &World| world.stores[&id(2)].liveness.view(Timestamp::ZERO).failed_at(GatewayId { store: 1, boot: 1 });
+    let mut world = World::active();
+    world.partitioned.extend([(id(1), id(2)), (id(2), id(1))]);
+    world.run(MS * 2000);
+    assert!(!world.gives(id(2), id(1)) && failed_at(&world).is_none(), "store 3 still supports it");
+    world.store(1).is_paused = true;
+    world.run(MS * 1050);
+    assert!(failed_at(&world).is_some_and(|at| at < Timestamp::MAX));
+    world.store(1).is_paused = false;
+    world.run(MS * 1000);
+    assert_eq!(failed_at(&world), None);
+    world.restart(id(1), 0);
+    world.run(DEFAULT.bound_lead * 3);
+    assert_eq!(failed_at(&world), Some(Timestamp::MAX), "the earlier process is gone for good");
+}
+
+#[test]
 fn records_round_trip() {
     let record = SupportRecord { epoch: 3 << 32 | 7, active: true, support_duration: SUPPORT };
     assert_eq!(decode_support(&encode_support(&record)), Ok(record));
@@ -350,8 +514,9 @@ fn invariants_hold_in_random_runs() {
     let mut withdrawals = 0;
     for seed in 0..40 {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
-        let mut world = World::new(3);
-        for _ in 0..4000 {
+        let mut world = World::with_config(3, if seed % 2 == 0 { CONFIG } else { DEFAULT });
+        for round in 0..4000 {
+            world.store(1).serves_clients = round % 1500 < 500;
             let store = id(random.random_range(1..=3));
             match random.random_range(0..100) {
                 0..20 => world.time += Duration::from_millis(random.random_range(1..200)),

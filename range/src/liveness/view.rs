@@ -1,12 +1,25 @@
 //! The immutable view of store liveness that the raftstore reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{StoreId, Timestamp};
+use flotilla_types::{GatewayId, StoreId, Timestamp};
 
-use super::state::SupportHint;
+use super::failures::Failures;
 use crate::raft::{GivenSupport, Support};
+
+/// Reports whether the sender supports another store. Hints only pace elections and never affect safety
+/// (docs/design/leases.md, 2.9).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SupportHint {
+    /// The supported store.
+    pub store: StoreId,
+    /// The boot counter of that store, taken from the support epoch.
+    pub boot: u32,
+    /// Whether the support is still in force.
+    pub active: bool,
+}
 
 /// A point-in-time copy of a store's liveness state (docs/design/leases.md, 2.8). A stale view is safe, because it can
 /// only understate the support received and show support as given after it was withdrawn.
@@ -21,9 +34,11 @@ pub struct SupportView {
     /// The epoch and end of the support received from each peer.
     pub(super) received: BTreeMap<StoreId, (u64, Timestamp)>,
     /// The latest hints from each peer, and when they arrived.
-    pub(super) hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
+    pub(super) hints: BTreeMap<StoreId, (Timestamp, Arc<[SupportHint]>)>,
     /// Hints older than this are ignored.
     pub(super) hint_age_max: Duration,
+    /// The gateways that have failed.
+    pub(super) failures: Failures,
     /// Peers whose disks are nearly full, with their headroom in bytes.
     pub(super) full: BTreeMap<StoreId, u64>,
     /// Peers that serve many foreground requests.
@@ -42,9 +57,10 @@ impl SupportView {
             view.received.iter().map(|(store, (epoch, until))| (*store, *epoch, *until > view.as_of)).collect()
         };
         let hints = |view: &Self| -> Vec<_> {
+            let is_fresh = |when: &Timestamp| view.as_of.since(*when) <= view.hint_age_max;
             view.hints
                 .iter()
-                .map(|(store, (when, given))| (*store, view.as_of.since(*when) <= view.hint_age_max, given.clone()))
+                .map(|(store, (when, given))| (*store, is_fresh(when), Arc::as_ptr(given).addr()))
                 .collect()
         };
         given(self) == given(other) && received(self) == received(other) && hints(self) == hints(other)
@@ -73,6 +89,10 @@ impl Support for SupportView {
         let fresh = self.as_of.since(*when) <= self.hint_age_max;
         let boot = u32::try_from(epoch >> 32).unwrap_or(u32::MAX);
         fresh && given.iter().all(|hint| hint.store != of || !hint.active || hint.boot > boot)
+    }
+
+    fn failed_at(&self, gateway: GatewayId) -> Option<Timestamp> {
+        self.failures.failed_at(gateway)
     }
 
     fn full_disks(&self) -> &BTreeMap<StoreId, u64> {

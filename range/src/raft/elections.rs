@@ -2,11 +2,12 @@
 //!
 //! | situation | delay before campaigning |
 //! |---|---|
-//! | a quorum has withdrawn its support for the leader's store | rank × `rank_delay` + 0..50 ms |
+//! | a quorum has withdrawn its support for the leader's store | rank × `rank_delay` + 0..50 ms (rank 0: 0..10 ms) |
+//! | after rejecting the pre-vote of the voter before it for its shorter log | one `rank_delay` less |
 //! | after granting another voter's pre-vote in that situation | 500 ms + rank × `rank_delay` + 0..50 ms |
 //! | after voting, for itself or another replica | at least 500 ms × 1..2 |
 //! | while a candidate that can still win repeats its vote requests | 16 × 250 ms more |
-//! | no lead support, after the last leader message | `support_duration` × 1..1.5 |
+//! | no lead support, after the last leader message | `election_timeout` × 1..1.5 |
 //! | after failed attempt k | 500 ms × 2^k (at most 4 s) × 0.5..1.5 |
 //! | the same for a range that a split just created, while k < 6 | 15 ms × 2^k × 0.5..1.5 |
 //!
@@ -42,6 +43,8 @@ impl ElectionRng {
 }
 
 const RANK_JITTER: Duration = Duration::from_millis(50);
+/// The jitter of the first voter adds to every failover. It has a rival only if the voters disagree about who is live.
+const FIRST_JITTER: Duration = Duration::from_millis(10);
 /// How long an election in progress is left undisturbed: enough for a round trip between continents and a log sync.
 const CANDIDATE_GRACE: Duration = Duration::from_millis(500);
 /// Interval at which a candidate repeats its vote requests. It is below `CANDIDATE_GRACE`, so that its voters wait.
@@ -95,7 +98,7 @@ impl Elections {
 
     /// Resets the schedule after a leader's message. `supported` is whether this replica has active lead support, in
     /// which case no election is scheduled.
-    pub(crate) fn on_leader_message(&mut self, mono: Duration, support_duration: Duration, supported: bool) {
+    pub(crate) fn on_leader_message(&mut self, mono: Duration, election_timeout: Duration, supported: bool) {
         self.last_leader_contact = mono;
         self.repeats = 0;
         self.eager_tries_left = 0;
@@ -104,19 +107,20 @@ impl Elections {
         self.tries = 0;
         self.campaign_at = None;
         if !supported {
-            self.schedule_after_timeout(mono, support_duration);
+            self.schedule_after_timeout(mono, election_timeout);
         }
     }
 
-    /// Schedules an election after 1 to 1.5 support durations.
-    pub(crate) fn schedule_after_timeout(&mut self, mono: Duration, support_duration: Duration) {
-        self.campaign_at = Some(mono + support_duration + self.rng.below(support_duration / 2));
+    /// Schedules an election after 1 to 1.5 election timeouts.
+    pub(crate) fn schedule_after_timeout(&mut self, mono: Duration, election_timeout: Duration) {
+        self.campaign_at = Some(mono + election_timeout + self.rng.below(election_timeout / 2));
     }
 
     /// Schedules an election by rank, once the leader has lost its support and an election can be won. Never postpones
     /// a scheduled election.
     pub(crate) fn schedule_ranked(&mut self, mono: Duration, rank: u32, rank_delay: Duration) {
-        let at = mono + rank_delay * rank + self.rng.below(RANK_JITTER);
+        let jitter = if rank == 0 { FIRST_JITTER } else { RANK_JITTER };
+        let at = mono + rank_delay * rank + self.rng.below(jitter);
         self.campaign_at = Some(self.campaign_at.map_or(at, |planned| planned.min(at)));
     }
 

@@ -7,6 +7,8 @@
 //! Everything here only moves timers. Whether a replica may campaign or vote is decided by `tick`, `filter` and
 //! raft-rs, so a stale successor list or a wrong hint costs time but never safety.
 
+use std::time::Duration;
+
 use flotilla_storage::log::LeadSupport;
 use flotilla_types::{ReplicaId, StoreId};
 use raft::INVALID_ID;
@@ -14,6 +16,10 @@ use raft::eraftpb::Message;
 
 use super::group::Group;
 use super::support::Ctx;
+
+/// How long a voter that has won out of order serves before it hands over. The requests that have waited for the
+/// election reach it in this time, and would otherwise wait for the transfer as well.
+const HANDOVER_DELAY: Duration = Duration::from_millis(200);
 
 impl Group {
     /// Handles this store's durable withdrawal of support for `peer` in `epoch`. This replica's promise not to campaign
@@ -26,7 +32,7 @@ impl Group {
             }
             group.withdrawn_support = Some(Box::new(lead_support));
             group.forget_leader(ctx);
-            group.elections.schedule_after_timeout(ctx.mono, group.config.support_duration);
+            group.elections.schedule_after_timeout(ctx.mono, group.config.election_timeout);
             group.schedule_if_winnable(ctx, &lead_support);
         });
     }
@@ -44,12 +50,7 @@ impl Group {
     /// Schedules an early election once a quorum has withdrawn its support for the leader, judging by hints
     /// (docs/design/leases.md, 2.9). A flapping link therefore starts no election that cannot be won.
     fn schedule_if_winnable(&mut self, ctx: &Ctx<'_>, withdrawn: &LeadSupport) {
-        let has_withdrawn = |id| {
-            let store = self.stores.get(id);
-            let hinted = |store| ctx.support.hinted_withdrawn(store, withdrawn.leader_store, withdrawn.epoch);
-            id == self.me || store.is_some_and(hinted)
-        };
-        if !self.is_quorum(has_withdrawn) {
+        if !self.is_winnable(ctx, withdrawn) {
             return;
         }
         // Voters that still supported the old leader may have ignored the first pre-vote, so retry once without
@@ -60,6 +61,38 @@ impl Group {
         self.schedule_ranked_election(ctx, withdrawn.leader_replica);
     }
 
+    fn is_winnable(&self, ctx: &Ctx<'_>, withdrawn: &LeadSupport) -> bool {
+        let hinted = |store| ctx.support.hinted_withdrawn(store, withdrawn.leader_store, withdrawn.epoch);
+        self.is_quorum(|id| id == self.me || self.stores.get(id).is_some_and(hinted))
+    }
+
+    /// Returns the time that is left of the leader's support, if that is about to expire and this replica is the first
+    /// live successor (docs/design/leases.md, 8.7).
+    pub(crate) fn succeeds_leader_in(&self, ctx: &Ctx<'_>) -> Option<Duration> {
+        let supported = self.lead_support?;
+        let left = if self.lead_support_is_active(ctx) {
+            ctx.support.expires_in(supported.leader_store, ctx.now)?
+        } else {
+            // The view can show a withdrawal before `support_withdrawn` is called and forgets the leader.
+            (self.node.raft.leader_id == supported.leader_replica.0).then_some(Duration::ZERO)?
+        };
+        self.is_first_successor(ctx, supported.leader_replica).then_some(left)
+    }
+
+    /// Returns whether this replica is the first live successor of a failed leader, and is starting an election that
+    /// can be won.
+    pub(crate) fn is_taking_over(&self, ctx: &Ctx<'_>) -> bool {
+        self.withdrawn_support.as_deref().is_some_and(|withdrawn| {
+            self.elections.tries <= 1
+                && self.is_first_successor(ctx, withdrawn.leader_replica)
+                && self.is_winnable(ctx, withdrawn)
+        })
+    }
+
+    fn is_first_successor(&self, ctx: &Ctx<'_>, old_leader: ReplicaId) -> bool {
+        ctx.may_campaign && self.promotable() && !self.is_leader() && self.rank(ctx, old_leader) == 0
+    }
+
     /// Schedules an election with a delay by rank.
     pub(super) fn schedule_ranked_election(&mut self, ctx: &Ctx<'_>, old_leader: ReplicaId) {
         if self.promotable() && !self.is_leader() && !self.is_blocked(ctx) {
@@ -67,17 +100,25 @@ impl Group {
         }
     }
 
-    /// Postpones this replica's first campaign if it is about to grant `pre_vote`, because that candidate is a round
-    /// trip ahead. This happens once per failover, so a candidate that cannot win does not hold up the others for long.
-    pub(super) fn give_way_to_candidate(&mut self, ctx: &Ctx<'_>, pre_vote: &Message) {
+    /// Moves this replica's first campaign when another voter requests a pre-vote (docs/design/leases.md, 8.3 and 8.4).
+    ///
+    /// A candidate whose pre-vote is about to be granted is a round trip ahead, so this replica waits for it. That
+    /// happens once per failover, so a candidate that cannot win does not hold up the others for long. A candidate
+    /// with a shorter log is unlikely to win, so it no longer counts in this replica's rank.
+    pub(super) fn on_pre_vote(&mut self, ctx: &Ctx<'_>, pre_vote: &Message) {
         let raft = &self.node.raft;
-        let grants = pre_vote.term > raft.term && raft.raft_log.is_up_to_date(pre_vote.index, pre_vote.log_term);
-        if grants
-            && self.elections.tries == 0
-            && let Some(withdrawn) = self.withdrawn_support.take()
-        {
+        let Some(withdrawn) = self.withdrawn_support.as_deref().copied() else { return };
+        if self.elections.tries > 0 || pre_vote.term <= raft.term {
+            return;
+        }
+        if raft.raft_log.is_up_to_date(pre_vote.index, pre_vote.log_term) {
+            self.withdrawn_support = None;
             let rank = self.rank(ctx, withdrawn.leader_replica);
             self.elections.schedule_after_candidate(ctx.mono, rank, self.config.rank_delay);
+        } else if self.promotable() && self.is_winnable(ctx, &withdrawn) {
+            let others = self.voters_ahead(ctx, withdrawn.leader_replica).filter(|(id, _)| id.0 != pre_vote.from);
+            let rank = u32::try_from(others.count()).unwrap_or(u32::MAX);
+            self.elections.schedule_ranked(ctx.mono, rank, self.config.rank_delay);
         }
     }
 
@@ -98,15 +139,15 @@ impl Group {
         if leader == INVALID_ID { self.lease.replica } else { ReplicaId(leader) }
     }
 
-    /// Returns the voter that should have won instead, if a failover has just elected this replica out of order. If
-    /// there is none, or the election was too long ago, also ends the failover.
+    /// Returns the voter that should have won instead, if a failover has elected this replica out of order a moment
+    /// ago. If there is none, or the election was too long ago, also ends the failover.
     pub(crate) fn passed_over_voter(&mut self, ctx: &Ctx<'_>) -> Option<(ReplicaId, StoreId)> {
         let (old_leader, until) = self.leader.as_ref()?.failover?;
         let first = self.voters_ahead(ctx, old_leader).next().filter(|_| ctx.mono < until);
         if first.is_none() {
             self.end_failover();
         }
-        first
+        first.filter(|_| ctx.mono + self.config.election_timeout >= until + HANDOVER_DELAY)
     }
 
     /// Makes this leader keep its leadership, even if another voter precedes it in the election order.

@@ -17,6 +17,7 @@ use super::elections::{ElectionRng, Elections};
 use super::log::LogView;
 use super::support::Ctx;
 use super::types::{AfterEnd, GroupBoot, GroupConfig, Peer, QuarantineReason, Reader, Role, RoleState, SnapshotIn};
+use crate::read_lease::{RangeRenewals, ReadLeaseRule};
 use crate::util::lazy_box::{ConstDefault, LazyBox};
 use crate::util::max_by_replica::MaxByReplica;
 
@@ -65,6 +66,9 @@ pub(super) struct LeaderTerm {
     pub(super) lead_support_until: Timestamp,
     /// Whether `lead_support_until` has stopped advancing, because the term is ending or the leader is stuck.
     pub(super) frozen: bool,
+    /// The grants of read leases that the store renews. That extends the lease beyond `lead_support_until`, which is
+    /// exact again after `stop_renewals`.
+    pub(super) renewals: RangeRenewals,
     /// Whether `EndLease` was appended. The leader then serves nothing more in this term (docs/design/leases.md, 3.5).
     pub(super) ending: bool,
     /// Whether `LeaseStart` was proposed.
@@ -105,6 +109,7 @@ impl LeaderTerm {
             term,
             lead_support_until: Timestamp::ZERO,
             frozen: false,
+            renewals: RangeRenewals::NEW,
             ending: false,
             start_proposed: false,
             fortified: MaxByReplica::NEW,
@@ -122,9 +127,21 @@ impl LeaderTerm {
     }
 
     /// Stops serving and stops extending the lease, because `EndLease` is in the log.
-    pub(super) const fn end(&mut self) {
+    pub(super) fn end(&mut self) {
         self.ending = true;
+        self.freeze();
+    }
+
+    /// Stops extending the lease for the rest of the term.
+    pub(super) fn freeze(&mut self) {
         self.frozen = true;
+        self.stop_renewals();
+    }
+
+    /// Stops the renewal of read leases, and returns the end of the lease including those renewals.
+    pub(super) fn stop_renewals(&mut self) -> Timestamp {
+        self.lead_support_until = self.lead_support_until.max(self.renewals.stop_all());
+        self.lead_support_until
     }
 }
 
@@ -416,9 +433,11 @@ impl Group {
         if self.quarantined.is_some() {
             return;
         }
+        // Another shard may have renewed read leases with a later view of store liveness.
+        let renewed = self.stop_renewals();
         let led = self.leader.take().map(|leader| leader.term).or(self.former.hold.map(|(term, _)| term));
         if let Some(term) = led {
-            let until = ctx.support.own_bound();
+            let until = ctx.support.own_bound().max(renewed).max(self.hold().map_or(Timestamp::ZERO, |(_, at)| at));
             self.former.hold = Some((term, until));
             self.former.release = Some((term, until, ctx.mono));
         }
@@ -567,6 +586,16 @@ impl Group {
     /// Returns whether a split or a transfer replicates the unreplicated locks.
     pub(crate) fn hands_over_locks(&self) -> bool {
         self.config.hands_over_locks
+    }
+
+    /// Returns `GroupConfig::omitted_read_lease_rule`.
+    pub(crate) fn omitted_rule(&self) -> Option<ReadLeaseRule> {
+        self.config.omitted_read_lease_rule
+    }
+
+    /// Returns `true`, unless the simulator has switched `rule` off.
+    pub(crate) fn follows(&self, rule: ReadLeaseRule) -> bool {
+        self.omitted_rule() != Some(rule)
     }
 
     /// Returns the size of the entry cache in bytes.

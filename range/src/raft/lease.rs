@@ -9,8 +9,10 @@ use flotilla_types::{ReplicaId, StoreId, Term, Timestamp};
 use raft::{INVALID_ID, StateRole};
 
 use super::group::{Group, LeaderTerm, LeaseSeen};
-use super::support::Ctx;
+use super::support::{Ctx, Support};
 use super::types::AfterEnd;
+use crate::message::GrantId;
+use crate::read_lease::{Quorum, Renewals};
 
 /// How long the transferee has to take over before the old leader campaigns for the next term (docs/design/leases.md,
 /// 5.4).
@@ -20,6 +22,19 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) fn majority_value(mut values: Vec<Timestamp>) -> Timestamp {
     values.sort_unstable_by(|a, b| b.cmp(a));
     values.get(values.len() / 2).copied().unwrap_or(Timestamp::MAX)
+}
+
+/// Returns until when `quorum` supports a leader on the store `local` (docs/design/leases.md, 3.4).
+pub(crate) fn support_until(quorum: &Quorum, local: StoreId, support: &dyn Support) -> Timestamp {
+    let until = |(store, epoch): &(StoreId, u64)| match epoch {
+        _ if *store == local => support.own_bound(),
+        0 => Timestamp::ZERO,
+        _ => support.received_until(*store, *epoch),
+    };
+    let majority = |voters: &[(StoreId, u64)]| majority_value(voters.iter().map(until).collect());
+    // After a restart, supporters may confirm more than was requested. Cap the result at this store's HLC upper bound,
+    // because the wait after a restart of this store covers only that.
+    majority(&quorum.voters).min(majority(&quorum.outgoing)).min(support.own_bound())
 }
 
 impl Group {
@@ -84,6 +99,9 @@ impl Group {
             && epoch != 0
             && term == leader.term.0
         {
+            if leader.fortified.get(replica) < Some(epoch) {
+                leader.renewals.on_quorum_changed();
+            }
             leader.fortified.record(replica, epoch);
         }
     }
@@ -93,23 +111,50 @@ impl Group {
     /// the lease.
     #[must_use]
     pub fn quorum_support_until(&self, ctx: &Ctx<'_>) -> Timestamp {
-        let Some(leader) = &self.leader else { return Timestamp::ZERO };
-        let value = |id: &u64| {
+        self.quorum().map_or(Timestamp::ZERO, |quorum| support_until(&quorum, self.store, ctx.support))
+    }
+
+    /// Returns the voters of the applied configuration with their lead support, or `None` unless this replica leads.
+    fn quorum(&self) -> Option<Quorum> {
+        let leader = self.leader.as_ref()?;
+        let supporter = |id: &u64| {
             let replica = ReplicaId(*id);
-            if replica == self.me {
-                return ctx.support.own_bound();
-            }
-            match (self.stores.get(replica), leader.fortified.get(replica)) {
-                (Some(store), Some(epoch)) => ctx.support.received_until(store, epoch),
-                _ => Timestamp::ZERO,
-            }
+            let store = if replica == self.me { Some(self.store) } else { self.stores.get(replica) };
+            (store.unwrap_or_default(), leader.fortified.get(replica).unwrap_or_default())
+        };
+        let sorted = |ids: &[u64]| {
+            let mut supporters: Vec<_> = ids.iter().map(supporter).collect();
+            supporters.sort_unstable();
+            supporters
         };
         let conf = self.conf();
-        let incoming = majority_value(conf.voters.iter().map(value).collect());
-        let outgoing = majority_value(conf.voters_outgoing.iter().map(value).collect());
-        // After a restart, supporters may confirm more than was requested. Cap the result at this store's HLC upper
-        // bound, because the wait after a restart of this store covers only that.
-        incoming.min(outgoing).min(ctx.support.own_bound())
+        Some(Quorum { voters: sorted(&conf.voters), outgoing: sorted(&conf.voters_outgoing) })
+    }
+
+    /// Lets the store extend the grant `id` of the holder on `store` for as long as a quorum supports this leader. Does
+    /// nothing if the lease may no longer be extended.
+    pub(crate) fn start_renewing(&mut self, renewals: &Renewals, store: StoreId, id: GrantId) {
+        if let Some(quorum) = self.quorum()
+            && let Some(leader) = self.leader.as_mut().filter(|leader| !leader.frozen)
+        {
+            leader.renewals.start(renewals, store, self.range, id, quorum);
+        }
+    }
+
+    /// Returns whether the store renews a grant of the holder on `store`, based on the current quorum.
+    pub(crate) fn is_renewing(&self, store: StoreId) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.renewals.is_current(store))
+    }
+
+    /// Stops the renewals for the holder on `store`, and returns the highest `until` that they have carried.
+    pub(crate) fn stop_renewing(&mut self, store: StoreId) -> Timestamp {
+        self.leader.as_mut().map_or(Timestamp::ZERO, |leader| leader.renewals.stop(store))
+    }
+
+    /// Stops the renewals for all holders, and returns the end of the lease including them. Must precede every decision
+    /// that relies on the lease ending by some time.
+    pub(super) fn stop_renewals(&mut self) -> Timestamp {
+        self.leader.as_mut().map_or(Timestamp::ZERO, |leader| leader.stop_renewals())
     }
 
     /// Extends the lease as far as current support allows and returns its end, or zero if this replica is not the
@@ -220,7 +265,7 @@ impl Group {
         if voted && self.elections.campaign_at.is_none() {
             // The candidate may die before it sends anything, and no lead support remains whose withdrawal would
             // trigger an election.
-            self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
+            self.elections.schedule_after_timeout(ctx.mono, self.config.election_timeout);
         }
         let (led, leads) = (old_role == StateRole::Leader, role == StateRole::Leader);
         if led && (!leads || old_term != term) {
@@ -239,8 +284,8 @@ impl Group {
         // it could win an election with the votes of removed replicas.
         let announced_commit = self.committed();
         let replaced = Some(self.elections.replacing).filter(|old| old.0 != INVALID_ID && *old != self.me);
-        // Within one support duration, every voter that failed together with the old leader has lost its support.
-        let failover = replaced.map(|old| (old, ctx.mono + self.config.support_duration));
+        // Within one election timeout, every voter that failed together with the old leader has lost its support.
+        let failover = replaced.map(|old| (old, ctx.mono + self.config.election_timeout));
         let term = LeaderTerm::new(self.term_now(), tick_at, announced_commit);
         self.leader = Some(Box::new(LeaderTerm { failover, unwanted: !ctx.may_campaign, ..term }));
         // An earlier term may have ended during a split, with eager commit broadcasts still enabled.
@@ -260,6 +305,7 @@ impl Group {
     /// Drops the leader state. Unless its `EndLease` was applied, the replica is held until its lease expires. `term`
     /// is the replica's term after stepping down.
     fn on_stepped_down(&mut self, ctx: &Ctx<'_>, term: u64) {
+        self.stop_renewals();
         let Some(leader) = self.leader.take() else { return };
         let ended = self.lease.ended_in(leader.term);
         if !ended && leader.lead_support_until > Timestamp::ZERO {
@@ -268,7 +314,7 @@ impl Group {
         if !ended && term == leader.term.0 {
             self.former.release = Some((leader.term, leader.lead_support_until, ctx.mono));
         }
-        self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
+        self.elections.schedule_after_timeout(ctx.mono, self.config.election_timeout);
     }
 
     /// Handles an applied `LeaseStart` or `EndLease`. An `EndLease` clears the hold and the lead support of its term
@@ -294,7 +340,7 @@ impl Group {
         }
         let Some(leader) = &mut self.leader else {
             self.forget_leader(ctx);
-            self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
+            self.elections.schedule_after_timeout(ctx.mono, self.config.election_timeout);
             return;
         };
         leader.end();

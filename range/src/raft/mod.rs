@@ -45,7 +45,7 @@ mod types;
 pub(crate) mod wire;
 
 pub use group::Group;
-pub(crate) use lease::majority_value;
+pub(crate) use lease::{majority_value, support_until};
 pub(crate) use propose::CAUGHT_UP_LAG;
 pub use support::{Ctx, GivenSupport, Support};
 pub use types::{

@@ -206,6 +206,7 @@ impl Group {
         self.check_change(change)?;
         // Configurations that are two steps apart need not share a quorum, so the current one must support the whole
         // lease (docs/design/leases.md, 5.5).
+        self.stop_renewals();
         if self.quorum_support_until(ctx) < self.lead_support_until(ctx) {
             return Err(ProposeError::Unsupported);
         }
@@ -220,6 +221,8 @@ impl Group {
     /// on every replica.
     pub fn apply_conf_change(&mut self, ctx: &Ctx<'_>, change: &ConfChangeV2) -> Result<ConfState, String> {
         let applied = self.guard(ctx, |group| {
+            // The previous configuration must not extend the lease any further.
+            group.stop_renewals();
             let result = group.node.apply_conf_change(change).map_err(|e| e.to_string());
             if group.is_leader() && !group.node.raft.promotable() {
                 // raft-rs would let a removed leader lead forever without committing (raft-rs#584;

@@ -101,11 +101,15 @@ impl Group {
     }
 
     fn filter_state(&mut self, ctx: &Ctx<'_>) -> FilterState {
-        let until = self.lead_support_until(ctx);
+        let mut until = self.lead_support_until(ctx);
+        if until <= ctx.now {
+            // Another shard may have renewed read leases with a later view of store liveness.
+            until = self.stop_renewals();
+        }
         // An applied `EndLease` frees the leader as well as its followers (docs/design/leases.md, 3.7).
         let ended = self.lease.ended_in(self.term_now());
         let raft = &self.node.raft;
-        let silent = ctx.mono.saturating_sub(self.elections.last_leader_contact) >= self.config.support_duration;
+        let silent = ctx.mono.saturating_sub(self.elections.last_leader_contact) >= self.config.election_timeout;
         FilterState {
             initialised: self.initialised,
             role: raft.state,
@@ -159,7 +163,7 @@ impl Group {
             self.fortify(ReplicaId(sender), term, lead_epoch);
         }
         if kind == MessageType::MsgRequestPreVote {
-            self.give_way_to_candidate(ctx, &message);
+            self.on_pre_vote(ctx, &message);
         } else if kind == MessageType::MsgRequestVote {
             self.wait_for_candidate(ctx, sender, term);
         }
@@ -171,7 +175,7 @@ impl Group {
         if matches!(kind, MsgAppend | MsgHeartbeat | MsgSnapshot) && accepted {
             self.support_leader(ctx, from);
             let supported = self.lead_support_is_active(ctx);
-            self.elections.on_leader_message(ctx.mono, self.config.support_duration, supported);
+            self.elections.on_leader_message(ctx.mono, self.config.election_timeout, supported);
         }
     }
 }

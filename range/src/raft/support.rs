@@ -6,7 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{StoreId, Timestamp};
+use flotilla_types::{GatewayId, StoreId, Timestamp};
+
+/// A store is about to lose its support if that ends within this time. It has then missed several heartbeats. The time
+/// exceeds the router's longest backoff and the longest pause between two pushes, so each is repeated within it.
+const EXPIRING: Duration = Duration::from_millis(300);
 
 /// The support that this store gives to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +31,17 @@ pub trait Support {
     /// Returns whether this store currently supports `peer`.
     fn supports(&self, peer: StoreId) -> bool {
         self.given(peer).is_some_and(|given| given.active)
+    }
+    /// Returns the time that is left of this store's support for `peer`, if the peer is about to lose it.
+    fn expires_in(&self, peer: StoreId, now: Timestamp) -> Option<Duration> {
+        let given = self.given(peer).filter(|given| given.active)?;
+        Some(given.until.since(now)).filter(|left| *left < EXPIRING)
+    }
+    /// Returns since when `gateway` counts as failed, or `Timestamp::MAX` if its store has restarted
+    /// (docs/design/leases.md, 2.13). A store that shares no range with any other also has no support, so a later sign
+    /// of life overrides the result.
+    fn failed_at(&self, _gateway: GatewayId) -> Option<Timestamp> {
+        None
     }
     /// Returns until when `peer` supports this store in `epoch`, or zero if its current epoch differs
     /// (docs/design/leases.md, 3.4).

@@ -24,7 +24,7 @@ impl Group {
         if self.voters().len() == 1 {
             self.elections.campaign_at = Some(mono);
         } else {
-            self.elections.schedule_after_timeout(mono, self.config.support_duration);
+            self.elections.schedule_after_timeout(mono, self.config.election_timeout);
         }
     }
 
@@ -76,7 +76,7 @@ impl Group {
         }
     }
 
-    /// Detects a stuck leader. If its oldest entry does not commit for two support durations, it stops extending its
+    /// Detects a stuck leader. If its oldest entry does not commit for two election timeouts, it stops extending its
     /// lease, waits for the lease to expire, and steps down (docs/design/leases.md, 5.8).
     fn watch_progress(&mut self, ctx: &Ctx<'_>) {
         let (committed, last) = (self.committed().0, self.last().index.0);
@@ -97,13 +97,13 @@ impl Group {
             _ if last > committed => Some((committed + 1, ctx.mono)),
             _ => None,
         };
-        let timeout = self.config.support_duration * 2;
+        let timeout = self.config.election_timeout * 2;
         let late = leader.oldest_uncommitted.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= timeout);
         let paused_enough = self.former.stuck_at.is_none_or(|at| ctx.mono.saturating_sub(at) >= STUCK_PAUSE);
         if late && paused_enough {
             self.former.stuck_at = Some(ctx.mono);
             leader.stuck = true;
-            leader.frozen = true;
+            leader.freeze();
         }
     }
 
@@ -236,7 +236,7 @@ impl Group {
                 // Schedule an election even for a non-voter: after a restart, applying its log may promote it in this
                 // same iteration.
                 if group.elections.campaign_at.is_none() {
-                    group.elections.schedule_after_timeout(ctx.mono, group.config.support_duration);
+                    group.elections.schedule_after_timeout(ctx.mono, group.config.election_timeout);
                 }
             }
         });

@@ -12,6 +12,7 @@ use raft::eraftpb::ConfState;
 use thiserror::Error;
 
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
+use crate::read_lease::ReadLeaseRule;
 
 /// Reads log entries that are not in the group's entry cache.
 pub trait LogRead: Send + Sync {
@@ -34,8 +35,8 @@ pub trait LogRead: Send + Sync {
 pub struct GroupConfig {
     /// How often a leader ticks raft-rs and sends heartbeats.
     pub heartbeat_interval: Duration,
-    /// The support duration of store liveness. It is also the base election timeout of a replica without lead support.
-    pub support_duration: Duration,
+    /// The base election timeout of a replica without lead support. It is the longest support of store liveness.
+    pub election_timeout: Duration,
     /// The maximum offset between the clocks of two stores.
     pub max_offset: Duration,
     /// How much later each voter campaigns than the voter ranked before it. The first voter does not wait, so
@@ -48,6 +49,8 @@ pub struct GroupConfig {
     /// Whether a split or a transfer replicates the unreplicated locks. Only the simulator turns this off, so that
     /// locks are lost as in a crash, but far more often.
     pub hands_over_locks: bool,
+    /// A safety rule of read leases to break. Only the simulator sets this, to show that its checks notice.
+    pub omitted_read_lease_rule: Option<ReadLeaseRule>,
     /// Maximum bytes of the unreplicated locks of all ranges of a store. Further locks are replicated.
     pub store_lock_bytes_max: usize,
     /// The bytes that those locks occupy. Clones of this configuration share the counter.
@@ -77,12 +80,13 @@ impl Default for GroupConfig {
     fn default() -> Self {
         Self {
             heartbeat_interval: Duration::from_millis(500),
-            support_duration: Duration::from_millis(2500),
+            election_timeout: Duration::from_millis(2500),
             max_offset: Duration::from_millis(250),
             rank_delay: Duration::from_millis(300),
             seed: 0,
             verify_entries: true,
             hands_over_locks: true,
+            omitted_read_lease_rule: None,
             store_lock_bytes_max: 64 << 20,
             store_lock_bytes: Arc::default(),
             deleted_keys_min: 16,
@@ -174,6 +178,9 @@ pub enum ProposeError {
     /// The transferee is not a live voter with a nearly complete log (docs/design/leases.md, 5.3).
     #[error("the transferee is not a live, caught-up voter")]
     IneligibleTransferee,
+    /// The lease cannot end before the read leases that rest on it (docs/design/read-leases.md, R6).
+    #[error("read leases are being revoked")]
+    RevokingReadLeases,
     /// The replica is quarantined.
     #[error("the replica is quarantined")]
     Quarantined,

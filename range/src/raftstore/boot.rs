@@ -11,7 +11,7 @@ use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{
-    Applied, LeaseState, MergeState, Replacements, Thresholds, decode_replica_id, decode_successors, encode_replica_id,
+    Applied, LeaseState, MergeState, Replacements, Thresholds, decode_replica_id, decode_store_list, encode_replica_id,
 };
 use flotilla_types::{
     Generation, KeySpan, RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind, SplitExpiry,
@@ -223,9 +223,12 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
     let lease = LeaseState::decode(&record(engine, range, RangeRecord::Lease)?).map_err(failed)?;
     let thresholds = engine.get(&keys::range_record(range, RangeRecord::Thresholds))?;
     let thresholds = thresholds.map(|bytes| Thresholds::decode(&bytes)).transpose().map_err(failed)?;
-    let successors = engine.get(&keys::range_record(range, RangeRecord::Successors))?;
-    let successors = successors.map(|bytes| decode_successors(&bytes)).transpose().map_err(failed)?;
-    let (thresholds, successors) = (thresholds.unwrap_or_default(), successors.unwrap_or_default());
+    let thresholds = thresholds.unwrap_or_default();
+    let stores = |record| match engine.get(&keys::range_record(range, record))? {
+        Some(bytes) => decode_store_list(&bytes).map_err(failed),
+        None => Ok(Box::default()),
+    };
+    let (successors, read_lease_holders) = (stores(RangeRecord::Successors)?, stores(RangeRecord::ReadLeaseHolders)?);
     let replacements = engine.get(&keys::range_record(range, RangeRecord::Replacements))?;
     let replacements =
         replacements.map(|bytes| Replacements::decode(&bytes).map(Box::new)).transpose().map_err(failed)?;
@@ -234,7 +237,7 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
     let garbage = engine.get(&keys::range_record(range, RangeRecord::Garbage))?;
     let scan = engine.get(&keys::range_record(range, RangeRecord::GcScan))?;
     let gc = GcState::decode(garbage.as_deref(), scan.as_deref()).map_err(failed)?;
-    Ok(RangeState { descriptor, applied, lease, thresholds, gc, successors, replacements, merge })
+    Ok(RangeState { descriptor, applied, lease, thresholds, gc, successors, read_lease_holders, replacements, merge })
 }
 
 /// Reads a record that every initialized replica has.

@@ -26,6 +26,8 @@ pub(super) struct StoreHealth {
     requests: Arc<RequestCount>,
     /// The foreground requests of this iteration, which are not in `requests` yet.
     new_requests: u64,
+    /// Whether this iteration has received a request from a client.
+    has_client_request: bool,
 }
 
 /// Counts the foreground requests of all shards in periods. Times are monotonic, in nanoseconds. Shards that start a
@@ -35,6 +37,8 @@ pub(super) struct RequestCount {
     count: AtomicU64,
     period_end: AtomicU64,
     is_high_until: AtomicU64,
+    /// The time of the latest request from a client, or zero if there was none.
+    last_from_client: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -95,9 +99,21 @@ impl StoreHealth {
         self.new_requests += 1;
     }
 
+    pub(super) const fn record_client_request(&mut self) {
+        self.has_client_request = true;
+    }
+
+    pub(super) fn last_client_request(&self) -> Option<Duration> {
+        let at = self.requests.last_from_client.load(Ordering::Relaxed);
+        (at != 0).then(|| Duration::from_nanos(at))
+    }
+
     /// Adds the iteration's requests to those of the store.
     pub(super) fn finish_iteration(&mut self, mono: Duration) {
         let (requests, new) = (&self.requests, std::mem::take(&mut self.new_requests));
+        if std::mem::take(&mut self.has_client_request) {
+            requests.last_from_client.store(nanos(mono), Ordering::Relaxed);
+        }
         if new == 0 {
             return;
         }

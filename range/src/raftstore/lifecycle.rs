@@ -24,12 +24,14 @@ use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, Repli
 use super::appends::LogAppends;
 use super::boot::{self, BootError, Found};
 use super::cache_budget::CacheBudget;
+use super::closed::{ClosedStreams, ReceivedStreams};
 use super::destroy::{self, Destroyer};
 use super::disk_quota::DiskQuotas;
 use super::feeds::{Feeds, SharedOutboxes};
 use super::health::{RequestCount, StoreHealth};
 use super::mvcc_gc::{self, MvccGc};
 use super::peers::Peers;
+use super::read_leases::{BlockedReads, ReadLeases};
 use super::reporter::Reporter;
 use super::requests::FollowerReads;
 use super::scheduler::Scheduler;
@@ -93,8 +95,11 @@ impl RaftStore {
         let (requests, disk_quotas) = (Arc::new(RequestCount::default()), DiskQuotas::default());
         let (transfers, measurements) = (SharedCount::default(), SharedCount::default());
         let gc_limiter = Arc::default();
+        let read_leases = ReadLeases::new(store, boot);
+        let received = ReceivedStreams::default();
         let create = |shard: Shard| Self {
             sleep: SleepTracker::new(store, group.heartbeat_interval),
+            closed: ClosedStreams::new(shard.id().0, group.heartbeat_interval, received.clone()),
             cache_budget: CacheBudget::new(group.store_cache_bytes_max / shard.count()),
             replicas: ReplicaTable::new(store, Arc::clone(group), Arc::clone(log), peers.clone()),
             scheduler: Scheduler::default(),
@@ -109,6 +114,8 @@ impl RaftStore {
             gc: MvccGc::new(gc, Arc::clone(&gc_limiter), mono),
             reporter: Reporter::new(shard.id(), Arc::clone(&registry), measurements.clone(), mono),
             follower_reads: FollowerReads::default(),
+            read_leases: read_leases.clone(),
+            blocked_reads: BlockedReads::default(),
             feeds: Feeds::new(shard.id(), Arc::clone(&registry), Arc::clone(&outboxes)),
             verdicts: Verdicts::default(),
             shard,

@@ -21,6 +21,8 @@
 //! | `health`, `admission` | suspension, drain, disk space and load, and the requests rejected because of them |
 //! | `disk_quota`, `footprint` | the writes that a nearly full disk still admits, and their limits |
 //! | `sleep`, `sleepers` | putting idle ranges to sleep and waking them |
+//! | `closed` | the closed timestamps of ranges without writes |
+//! | `read_leases` | the renewal of read leases, and the reads that wait at a holder |
 //! | `snapshots` | sending, validating and ingesting snapshots |
 //! | `splits` | split children that wait for their parent's replay after a crash |
 //! | `merges` | the flush barrier of a merge, and removing the replica that it absorbs |
@@ -35,6 +37,7 @@ mod admission;
 mod appends;
 pub mod boot;
 mod cache_budget;
+mod closed;
 mod destroy;
 mod disk_quota;
 mod feeds;
@@ -44,6 +47,7 @@ mod lifecycle;
 mod merges;
 mod mvcc_gc;
 mod peers;
+mod read_leases;
 mod reporter;
 mod requests;
 mod scheduler;
@@ -77,14 +81,16 @@ use crate::stats::leader::SplitLimits;
 use crate::stats::measure::MeasureError;
 use appends::LogAppends;
 use cache_budget::CacheBudget;
+use closed::ClosedStreams;
 use destroy::Destroyer;
 use disk_quota::DiskQuotas;
 use feeds::Feeds;
 use health::StoreHealth;
 use mvcc_gc::MvccGc;
+use read_leases::{BlockedReads, ReadLeases};
 pub use reporter::MEASUREMENTS_MAX;
 use reporter::Reporter;
-use requests::FollowerReads;
+use requests::{Dispatched, FollowerReads};
 use scheduler::Scheduler;
 use shards::Shard;
 pub use shards::{Registry, ShardSet};
@@ -127,6 +133,7 @@ pub struct RaftStore {
     health: StoreHealth,
     disk_quotas: DiskQuotas,
     sleep: SleepTracker,
+    closed: ClosedStreams,
     snapshots: Snapshots,
     pending_splits: PendingSplits,
     destroyer: Destroyer,
@@ -135,6 +142,8 @@ pub struct RaftStore {
     gc: MvccGc,
     reporter: Reporter,
     follower_reads: FollowerReads,
+    read_leases: ReadLeases,
+    blocked_reads: BlockedReads<Dispatched>,
     feeds: Feeds,
     verdicts: Verdicts,
 }
@@ -161,6 +170,7 @@ impl RaftStore {
         for event in self.forward_foreign(events, &mut out) {
             self.handle_event(ctx, event, engine, &mut out);
         }
+        self.retry_blocked_reads(ctx, engine.cached, &mut out);
         self.run_store_timers(ctx, &mut out);
         for range in self.scheduler.take_ready(ctx.mono) {
             self.feeds.before_processing(range, &mut self.replicas);
@@ -168,6 +178,8 @@ impl RaftStore {
             self.feeds.after_processing(range, &mut self.replicas, &mut out.effects);
         }
         self.scheduler.start_after(out.last_bulk_range);
+        self.read_leases.renew_if_due(ctx, self.shard.id(), &mut out);
+        self.closed.send_if_due(ctx, &mut self.sleep, &mut self.replicas, self.health.is_suspended(), &mut out);
         self.feeds.finish_iteration(ctx, &mut self.replicas, &mut out);
         self.evict_entry_caches(&mut out);
         if self.snapshots.send_due(ctx, &mut self.replicas, &mut out) {
@@ -189,13 +201,20 @@ impl RaftStore {
     /// Returns whether the caller should step again immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        self.scheduler.has_ready() || self.has_work_for_siblings()
+        self.scheduler.has_ready() || self.blocked_reads.has_work() || self.has_work_for_siblings()
     }
 
     /// Returns whether the store has received many foreground requests shortly before the monotonic time `mono`.
     #[must_use]
     pub fn has_many_requests(&self, mono: Duration) -> bool {
         self.health.has_many_requests(mono)
+    }
+
+    /// Returns the monotonic time at which any shard last received a request from a client. The cluster's own polling
+    /// does not count.
+    #[must_use]
+    pub fn last_client_request(&self) -> Option<Duration> {
+        self.health.last_client_request()
     }
 
     /// Returns whether the caller should step as soon as another log append is durable. Otherwise the
@@ -211,9 +230,12 @@ impl RaftStore {
         let timers = [
             self.scheduler.next_wake(),
             self.follower_reads.next_wake(),
+            self.read_leases.next_wake(),
+            self.blocked_reads.next_wake(),
             self.feeds.next_wake(),
             self.snapshots.next_wake(),
             self.sleep.next_wake(),
+            self.closed.next_wake(),
             self.gc.next_wake(),
             self.reporter.next_wake(),
             self.health.next_wake(),
@@ -294,6 +316,8 @@ impl RaftStore {
             }
             Event::Drain => {
                 self.health.start_draining();
+                let boot = self.read_leases.boot();
+                out.messages.extend(self.replicas.iter_mut().filter_map(|it| it.resign_read_lease(ctx, boot)));
                 self.sleep.wake_leaders();
                 self.scheduler.enqueue_all(self.replicas.ranges());
             }
@@ -340,7 +364,12 @@ impl RaftStore {
                     group.receive_release(ctx, replica, term);
                 }
             }
+            PeerMessage::ReadLease(message) => {
+                message.range().into_iter().for_each(|range| self.blocked_reads.on_changed(range));
+                self.read_leases.receive(ctx, from, *message, &mut self.replicas, &mut self.scheduler, out);
+            }
             PeerMessage::Merge(message) => self.handle_merge_message(ctx, from, *message, out),
+            PeerMessage::Closed(message) => self.closed.receive(ctx, from, *message, out),
             PeerMessage::Removed { range, next } => self.destroy_if_older(ctx, range, next, out),
         }
     }
@@ -618,6 +647,7 @@ impl RaftStore {
                 self.descriptor_applied(ctx, range, &replicas_before, out);
             }
             out.applied.push(range);
+            self.blocked_reads.on_changed(range);
         }
     }
 
@@ -654,6 +684,7 @@ impl RaftStore {
         }
         let Some(replica) = self.replicas.get_mut(range) else { return self.cache_budget.record(range, 0) };
         replica.resume_confirmed_reads(ctx, &mut out.effects);
+        replica.send_grants(ctx, &self.read_leases.sent, out);
         self.snapshots.discard_if_rejected(range, out);
         destroy::look_up_if_leaderless(ctx, replica, out);
         let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, replica);

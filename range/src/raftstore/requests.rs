@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_types::{Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId, WorkClass};
+use flotilla_types::{Account, Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId, WorkClass};
 
 use super::{RaftStore, admission};
 use crate::event::{CallerId, Effect, Event, FinishedRead, PooledReads, Waiter};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
-use crate::replica::{FollowerRead, FollowerResult, is_bulk_work};
+use crate::replica::{FollowerRead, FollowerResult, LeasedRead, is_bulk_work};
 
 /// The follower reads that the read pool is evaluating.
 pub(super) type FollowerReads = PooledReads<Dispatched, FollowerResult>;
@@ -25,6 +25,10 @@ pub(super) struct Dispatched {
     replica: ReplicaId,
     /// Monotonic time at which the request fails.
     deadline: Duration,
+    /// Whether the replica has tried to serve it under a read lease.
+    is_leased: bool,
+    /// Monotonic time at which a read stops waiting at a holder. `None` unless it has been blocked.
+    blocked_until: Option<Duration>,
 }
 
 impl RaftStore {
@@ -69,6 +73,9 @@ impl RaftStore {
         let Some(replica) = self.replicas.get_mut(range) else {
             return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
         };
+        if request.origin.account != Account::CLUSTER || replica.is_user_range() {
+            self.health.record_client_request();
+        }
         let limits = self.reporter.limits(replica);
         if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono) {
             out.effects.push(Effect::Count("flotilla_range_backpressure_rejections_total", 1));
@@ -77,16 +84,75 @@ impl RaftStore {
         // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
         // is being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
-        let attempt = engine_matches.then(|| replica.try_follower_read(ctx, engine, &request));
+        let streamed = request.command.historical_timestamp().map(|_| self.closed.closed_for(replica));
+        let attempt =
+            engine_matches.then(|| replica.try_follower_read(ctx, engine, &request, streamed.unwrap_or_default()));
         let deadline = ctx.mono + request.timeout;
-        let dispatched = Dispatched { caller, gateway, request, replica: replica.id(), deadline };
+        let (replica, is_leased, blocked_until) = (replica.id(), false, None);
+        let dispatched = Dispatched { caller, gateway, request, replica, deadline, is_leased, blocked_until };
         match attempt {
-            Some(FollowerRead::Evaluated(result)) => self.finish_dispatch(ctx, dispatched, result, out),
-            Some(FollowerRead::NeedsPool(task, handle)) => {
+            None | Some(FollowerRead::NeedsLeaseholder | FollowerRead::Evaluated(Ok(None))) => {
+                self.try_leased_read(ctx, dispatched, engine, out);
+            }
+            Some(attempt) => self.continue_attempt(ctx, dispatched, attempt, out),
+        }
+    }
+
+    /// Serves a request under a read lease, lets it wait for that, or passes it to its replica.
+    fn try_leased_read(&mut self, ctx: &Ctx<'_>, mut read: Dispatched, engine: &dyn Reader, out: &mut IterationOutput) {
+        let range = read.request.range;
+        let replica = self.replicas.get_mut(range);
+        let Some(replica) =
+            replica.filter(|it| it.id() == read.replica && it.may_hold_lease_for(&read.request.command))
+        else {
+            return self.finish_dispatch(ctx, read, Ok(None), out);
+        };
+        let engine = (out.engine_is_current() && !self.snapshots.is_receiving(range)).then_some(engine);
+        match replica.try_leased_read(ctx, engine, &read.request, &self.read_leases.received) {
+            LeasedRead::Attempted(attempt) => {
+                return self.continue_attempt(ctx, Dispatched { is_leased: true, ..read }, attempt, out);
+            }
+            LeasedRead::Blocked(wait) => {
+                if read.blocked_until.is_none() {
+                    out.effects.push(Effect::Count("flotilla_read_lease_blocked_reads_total", 1));
+                }
+                // The read must have time left for the leader.
+                let until = *read.blocked_until.get_or_insert(ctx.mono + wait.min(read.request.timeout / 2));
+                if ctx.mono < until && self.blocked_reads.has_room(range) {
+                    return self.blocked_reads.insert(range, until, read);
+                }
+            }
+            LeasedRead::Expired => out.messages.extend(replica.request_grant(ctx, self.read_leases.boot())),
+        }
+        self.finish_dispatch(ctx, Dispatched { is_leased: true, ..read }, Ok(None), out);
+    }
+
+    /// Retries the reads that wait at a holder, if their range has changed or they have waited long enough.
+    pub(super) fn retry_blocked_reads(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, out: &mut IterationOutput) {
+        for read in self.blocked_reads.take_due(ctx.mono) {
+            match admission::check(&self.health, &self.replicas, &read.request) {
+                Ok(()) => self.try_leased_read(ctx, read, engine, out),
+                Err(error) => out.effects.push(Effect::Reply { caller: read.caller, result: Err(error) }),
+            }
+        }
+    }
+
+    /// Acts on an attempt to serve a read without the leader.
+    fn continue_attempt(
+        &mut self,
+        ctx: &Ctx<'_>,
+        dispatched: Dispatched,
+        attempt: FollowerRead,
+        out: &mut IterationOutput,
+    ) {
+        let Dispatched { caller, deadline, .. } = dispatched;
+        match attempt {
+            FollowerRead::Evaluated(result) => self.finish_dispatch(ctx, dispatched, result, out),
+            FollowerRead::NeedsPool(task, handle) => {
                 self.follower_reads.insert(caller, deadline, Box::new(dispatched), handle);
                 out.effects.push(Effect::Read(task.awaited_by(Waiter::FollowerRead(self.shard.id(), caller))));
             }
-            _ => self.finish_dispatch(ctx, dispatched, Ok(None), out),
+            FollowerRead::NeedsLeaseholder => self.finish_dispatch(ctx, dispatched, Ok(None), out),
         }
     }
 
@@ -98,12 +164,14 @@ impl RaftStore {
         result: FollowerResult,
         out: &mut IterationOutput,
     ) {
-        let Dispatched { caller, gateway, mut request, replica: id, deadline } = dispatched;
+        let Dispatched { caller, gateway, mut request, replica: id, deadline, is_leased, .. } = dispatched;
         let (range, store) = (request.range, self.replicas.store());
         let replica = self.replicas.get_mut(range).filter(|replica| replica.id() == id);
         let result = match (result, replica) {
             (Ok(Some(reply)), replica) => {
-                if replica.is_none_or(|replica| !replica.group().usable()) {
+                if is_leased {
+                    out.effects.push(Effect::Count("flotilla_read_lease_reads_total", 1));
+                } else if replica.is_none_or(|replica| !replica.group().usable()) {
                     out.effects.push(Effect::Count("flotilla_follower_reads_total", 1));
                 }
                 Ok(reply)
@@ -118,6 +186,9 @@ impl RaftStore {
                 Err(replica.handle_failure(ctx, failure))
             }
             (Ok(None), Some(replica)) => {
+                if is_leased {
+                    out.effects.push(Effect::Count("flotilla_read_lease_misses_total", 1));
+                }
                 request.timeout = deadline.saturating_sub(ctx.mono);
                 self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
                 replica.request(ctx, caller, gateway, request, &mut out.effects);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::{Command, RangeId, RangeRequest, StoreId};
+use flotilla_types::{Command, RangeId, RangeRequest, StoreId, Timestamp};
 
 use super::scheduler::Scheduler;
 use super::sleepers::Sleepers;
@@ -25,6 +25,8 @@ const IDLE_INTERVALS: u32 = 10;
 pub(super) struct SleepTracker {
     idle_after: Duration,
     awake: RangeSet,
+    /// The ranges that have fallen asleep or left the shard since the last `take_active`.
+    recently_awake: RangeSet,
     sleepers: Sleepers,
     /// Whether support changed since the sleeping ranges were last checked against it.
     support_changed: bool,
@@ -37,6 +39,7 @@ impl SleepTracker {
         Self {
             idle_after: heartbeat_interval * IDLE_INTERVALS,
             awake: RangeSet::default(),
+            recently_awake: RangeSet::default(),
             sleepers: Sleepers::new(store),
             support_changed: false,
             started: false,
@@ -93,7 +96,7 @@ impl SleepTracker {
         let must_wake = if replica.group().role().role == Role::Leader {
             !matches!(request.command, Command::Read { .. } | Command::Feed(_)) || !replica.can_serve_current_reads(ctx)
         } else {
-            self.sleepers.is_leaderless(request.range)
+            self.sleepers.is_leaderless(request.range) || replica.group().succeeds_leader_in(ctx).is_some()
         };
         if must_wake {
             self.wake(ctx, replica, scheduler);
@@ -156,7 +159,7 @@ impl SleepTracker {
             && let Some(support) = replica.group().lead_support()
         {
             replica.fall_asleep();
-            self.awake.remove(&replica.descriptor().range);
+            self.remove_awake(replica.descriptor().range);
             self.add_follower(replica, support.leader_store);
         }
         let asleep = replica.is_asleep() && replica.follower_can_sleep(ctx);
@@ -185,7 +188,7 @@ impl SleepTracker {
         } else if role == Role::Leader && replica.leader_can_sleep(ctx) && !keep_awake(replica) {
             replica.fall_asleep();
             self.sleepers.add_leader(range, replica.supporters(ctx), replica.is_user_range());
-            self.awake.remove(&range);
+            self.remove_awake(range);
             true
         } else {
             self.awake.insert(range);
@@ -220,7 +223,27 @@ impl SleepTracker {
     /// Stops tracking a replica that is destroyed or leaves the shard.
     pub(super) fn remove(&mut self, range: RangeId) {
         self.sleepers.remove(range);
+        self.remove_awake(range);
+    }
+
+    fn remove_awake(&mut self, range: RangeId) {
         self.awake.remove(&range);
+        self.recently_awake.insert(range);
+    }
+
+    /// Returns every range that has been awake, or has left the shard, since the last call.
+    pub(super) fn take_active(&mut self) -> impl Iterator<Item = RangeId> {
+        std::mem::take(&mut self.recently_awake).into_iter().chain(self.awake.iter().copied())
+    }
+
+    /// Returns whether [`Self::take_active`] would return a range.
+    pub(super) fn has_active(&self) -> bool {
+        !self.awake.is_empty() || !self.recently_awake.is_empty()
+    }
+
+    /// Returns the time until which the leases of all sleeping leaders last.
+    pub(super) fn leases_until(&self, ctx: &Ctx<'_>) -> Timestamp {
+        self.sleepers.leases_until(ctx.support)
     }
 
     pub(super) fn awake(&self) -> impl Iterator<Item = RangeId> {

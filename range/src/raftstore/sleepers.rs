@@ -262,6 +262,12 @@ impl Sleepers {
         }
     }
 
+    /// Returns the time until which a quorum supports every sleeping leader.
+    pub(super) fn leases_until(&self, support: &dyn Support) -> Timestamp {
+        let until = self.leading.keys().map(|key| quorum_support_until(&key.supporters, self.local_store, support));
+        until.min().unwrap_or(Timestamp::MAX)
+    }
+
     /// Returns the number of voters that were missing log entries when their leaders on this store fell asleep.
     pub(super) fn lagging_voters(&self) -> usize {
         let lagging =

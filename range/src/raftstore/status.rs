@@ -44,6 +44,8 @@ pub struct RangeStatus {
     pub size_bytes: Option<u64>,
     /// The applied successor list. See [`RangeDescriptor::election_order`].
     pub successors: Vec<StoreId>,
+    /// The stores that are named as holders of read leases.
+    pub read_lease_holders: Vec<StoreId>,
     /// The range's part in a merge that is in progress.
     pub merge: Option<MergeState>,
 }
@@ -66,6 +68,7 @@ impl RangeStatus {
             gc_threshold: replica.state().thresholds.gc,
             size_bytes: replica.size().bytes(),
             successors: replica.successors().to_vec(),
+            read_lease_holders: replica.state().read_lease_holders.to_vec(),
             merge: replica.state().merge.as_deref().cloned(),
         }
     }

@@ -206,6 +206,7 @@ impl Rewrite<'_> {
             thresholds: Thresholds { gc: threshold, dedup_floor_ms: self.at.wall / 1_000_000 },
             gc,
             successors: Box::default(),
+            read_lease_holders: Box::default(),
             // The job that took the source offline may have ended in the lost entries, and would never bring it back.
             replacements: Some(Box::new(Replacements { restore: None, history_start: self.at, recovered_at: self.at })),
             merge: None,

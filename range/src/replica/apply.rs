@@ -10,7 +10,7 @@ use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
 use flotilla_storage::state::{
-    Applied, LeaseState, MergeState, Replacements, Thresholds, encode_replica_id, encode_successors,
+    Applied, LeaseState, MergeState, Replacements, Thresholds, encode_replica_id, encode_store_list,
 };
 use flotilla_types::{
     CheckId, Key, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeId, ReplicaId, RequestId, RestoreState, StoreId,
@@ -42,6 +42,8 @@ pub(crate) struct RangeState {
     pub(crate) gc: GcState,
     /// The stores that campaign first when the range loses its leader, in order.
     pub(crate) successors: Box<[StoreId]>,
+    /// The stores to whose replicas the leader grants read leases, in ascending order.
+    pub(crate) read_lease_holders: Box<[StoreId]>,
     /// Boxed, because most ranges have been neither restored nor recovered.
     pub(crate) replacements: Option<Box<Replacements>>,
     /// Present while the range takes part in a merge. `merge::apply` has the transitions.
@@ -186,7 +188,10 @@ impl RangeState {
         }
         self.gc.write_records(self.descriptor.range, batch);
         if !self.successors.is_empty() {
-            batch.put(record(RangeRecord::Successors), encode_successors(&self.successors));
+            batch.put(record(RangeRecord::Successors), encode_store_list(&self.successors));
+        }
+        if !self.read_lease_holders.is_empty() {
+            batch.put(record(RangeRecord::ReadLeaseHolders), encode_store_list(&self.read_lease_holders));
         }
         if let Some(replacements) = &self.replacements {
             batch.put(record(RangeRecord::Replacements), replacements.encode());
@@ -315,6 +320,7 @@ impl RangeState {
             | Command::Gc { .. }
             | Command::AddGarbage(_)
             | Command::Close { .. }
+            | Command::SetReadLeaseHolders { .. }
             | Command::SetSuccessors { .. } => true,
             // A new descriptor is valid only inside a membership change entry.
             Command::ChangeReplicas { .. } => false,
@@ -391,6 +397,7 @@ impl RangeState {
                     thresholds: self.thresholds,
                     gc: self.gc.clone(),
                     successors: self.successors.clone(),
+                    read_lease_holders: self.read_lease_holders.clone(),
                     replacements: self.replacements.clone(),
                     merge: None,
                 };
@@ -428,10 +435,15 @@ impl RangeState {
             Command::SetSuccessors { stores } => {
                 batch.put(
                     keys::range_record(self.descriptor.range, RangeRecord::Successors),
-                    encode_successors(&stores),
+                    encode_store_list(&stores),
                 );
                 self.successors = stores;
                 outcome.successors_changed = true;
+            }
+            Command::SetReadLeaseHolders { stores } => {
+                let record = keys::range_record(self.descriptor.range, RangeRecord::ReadLeaseHolders);
+                batch.put(record, encode_store_list(&stores));
+                self.read_lease_holders = stores;
             }
             Command::SetRestoreState { state, at } => {
                 let replacements = self.replacements.get_or_insert_default();
@@ -486,6 +498,7 @@ mod tests {
             thresholds: Thresholds::default(),
             gc: GcState::default(),
             successors: Box::default(),
+            read_lease_holders: Box::default(),
             replacements: None,
             merge: None,
         }

@@ -111,11 +111,20 @@ impl ReplicaCore {
         let role = self.group.role();
         self.group.quarantine_reason().is_some()
             || self.group.usable()
-            || (role.role != Role::Leader && role.leader.is_some())
+            || (role.role != Role::Leader && role.leader.is_some() && !self.leader_wait.expects_failover)
     }
 
-    /// Returns whether a new request should wait for a leadership change to finish.
-    pub(super) fn awaits_leader(&self, ctx: &Ctx<'_>) -> bool {
+    /// Returns whether requests should wait for a leadership change to finish. Opens `leader_wait` if this replica
+    /// expects to replace a failed leader.
+    pub(super) fn awaits_leader(&mut self, ctx: &Ctx<'_>) -> bool {
+        let expires_in = self.group.succeeds_leader_in(ctx).filter(|_| self.group.quarantine_reason().is_none());
+        match expires_in {
+            // A store whose disk is stalled cannot withdraw its support, and must not hold requests for long.
+            Some(left) if !left.is_zero() => self.leader_wait.open_for_expiry(ctx.mono + left),
+            None if self.group.is_taking_over(ctx) => self.leader_wait.open(ctx.mono),
+            _ => {}
+        }
+        self.leader_wait.expects_failover = expires_in.is_some();
         self.leader_wait.is_open(ctx.mono) && !self.leader_is_known()
     }
 

@@ -1,7 +1,8 @@
 //! Follower reads: historical reads that any replica serves without the leaseholder (docs/design/transactions.md).
 //!
 //! The leader writes into the log a closed timestamp at or below which it will accept no further writes. A replica that
-//! has applied that entry holds every version up to that timestamp, except for the intents of open transactions.
+//! has applied that entry holds every version up to that timestamp, except for the intents of open transactions. A
+//! range without writes is closed by its store instead (`raftstore::closed`).
 //!
 //! A read that is long or misses the caches runs in the read pool. Its engine snapshot matches the closed timestamp and
 //! the GC threshold that were checked here, so its result is valid whatever happens to the replica afterwards.
@@ -33,18 +34,19 @@ pub(crate) enum FollowerRead {
     Evaluated(FollowerResult),
     /// The read has to be evaluated by this task.
     NeedsPool(ReadTask, ReadHandle<FollowerResult>),
-    /// The read needs this timestamp to be closed, and it is not closed yet.
-    NotClosed(Timestamp),
-    /// The request is not a historical read above the GC threshold, or this replica is unhealthy or offline.
+    /// The request is not a read between the GC threshold and the closed timestamp, or this replica is unhealthy or
+    /// offline.
     NeedsLeaseholder,
 }
 
 /// Evaluates `request` if it is a historical read whose result can no longer change. `engine` must not block.
+/// `streamed` is the timestamp that has been closed outside the log, or zero.
 pub(super) fn serve(
     core: &mut ReplicaCore,
     ctx: &Ctx<'_>,
     engine: &dyn Reader,
     request: &RangeRequest,
+    streamed: Timestamp,
 ) -> FollowerRead {
     let command = &request.command;
     let Some(oldest) = command.historical_timestamp() else { return FollowerRead::NeedsLeaseholder };
@@ -57,17 +59,15 @@ pub(super) fn serve(
         RangeCommand::Txn { header, .. } if header.can_forward => oldest.max(core.state.thresholds.gc.next()),
         _ => oldest,
     };
-    if oldest > core.state.applied.closed {
-        return FollowerRead::NotClosed(oldest);
-    }
-    if core.state.check_gc_threshold(oldest).is_err() {
+    let closed = core.state.applied.closed.max(streamed);
+    if oldest > closed || core.state.check_gc_threshold(oldest).is_err() {
         return FollowerRead::NeedsLeaseholder;
     }
     let may_have_locks = match core.may_have_locks(ctx, engine) {
         Ok(may_have_locks) => may_have_locks,
         Err(error) => return FollowerRead::Evaluated(Err(error.into())),
     };
-    let (closed, lag) = (core.state.applied.closed, CLOSE_INTERVAL * 2 + core.group.heartbeat_interval());
+    let lag = CLOSE_INTERVAL * 2 + core.group.heartbeat_interval();
     let read = ClosedRead { span, oldest, closed, lag, now: ctx.now, may_have_locks };
     let result = read.evaluate(&reads::if_short(engine), command);
     if !matches!(result, Err(EvalError::WouldBlock)) {

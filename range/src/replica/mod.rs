@@ -24,6 +24,7 @@ mod gc_scan;
 mod health;
 mod leader;
 mod leader_wait;
+mod leased_read;
 mod membership;
 mod merge;
 mod request;
@@ -37,6 +38,7 @@ pub(crate) use follower_read::{FollowerRead, FollowerResult};
 pub(crate) use gc_scan::PageStatus;
 pub use leader::LockStats;
 pub(crate) use leader::{ChangeTracker, MeteredReader};
+pub(crate) use leased_read::LeasedRead;
 pub(crate) use merge::FlushBarrier;
 pub(crate) use request::is_bulk_work;
 pub(crate) use sleep::Supporter;
@@ -65,6 +67,7 @@ use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, QuarantineReason, Role, RoleState};
+use crate::read_lease::HeldLease;
 use crate::stats::leader::{LeaderStats, SplitLimits};
 use crate::stats::size::SizeEstimate;
 use crate::util::lazy_box::LazyBox;
@@ -77,6 +80,8 @@ pub(crate) struct Replica {
     core: ReplicaCore,
     /// Present from the `role_changed` that reports an election until the next `role_changed`.
     leader: Option<Box<Leader>>,
+    /// Present once the replica has received or requested a read lease.
+    held: Option<Box<HeldLease>>,
     checksums: LazyBox<ApplyChecksums>,
     /// Set if a split created this replica since the process started.
     split: Option<Box<CreatedBySplit>>,
@@ -121,6 +126,7 @@ impl Replica {
         Self {
             core,
             leader: None,
+            held: None,
             checksums: LazyBox::default(),
             split: None,
             looked_up_at: Duration::ZERO,
@@ -250,12 +256,14 @@ impl Replica {
     // Requests.
 
     /// Attempts a historical read at or below the closed timestamp, which any replica can serve, or a read of stored
-    /// changes. `engine` must contain everything that this replica has applied.
+    /// changes. `engine` must contain everything that this replica has applied. `streamed` is the timestamp that has
+    /// been closed outside the log, or zero.
     pub(crate) fn try_follower_read(
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
         request: &RangeRequest,
+        streamed: Timestamp,
     ) -> FollowerRead {
         let command = &request.command;
         if let Some(changes) = command.as_changes() {
@@ -264,11 +272,14 @@ impl Replica {
                 Err(error) => FollowerRead::Evaluated(Err(error.into())),
             };
         }
-        let attempt = follower_read::serve(&mut self.core, ctx, engine, request);
-        if let (FollowerRead::NotClosed(timestamp), Some((leader, core))) = (&attempt, self.leading()) {
-            leader.request_closed_timestamp(core, ctx, *timestamp);
-        }
-        attempt
+        follower_read::serve(&mut self.core, ctx, engine, request, streamed)
+    }
+
+    /// Closes `at` without a log entry, if this replica leads, its lease covers `at`, and no command is in flight.
+    /// Returns the index that a follower must have applied in order to serve reads up to `at`.
+    pub(crate) fn close_if_idle(&mut self, ctx: &Ctx<'_>, at: Timestamp) -> Option<LogIndex> {
+        let (leader, core) = self.leading()?;
+        leader.close_if_idle(core, ctx, at)
     }
 
     /// Converts the failure of a follower read into the error for the caller. An engine error quarantines the replica.
@@ -342,7 +353,8 @@ impl Replica {
             RangeCommand::Admin(_) => None,
             command => self.core.validate(command).err(),
         };
-        effects.push(pending.reject(error.unwrap_or_else(|| self.core.not_leaseholder())));
+        let error = error.unwrap_or_else(|| self.redirect(&pending.request.command));
+        effects.push(pending.reject(error));
     }
 
     /// Returns whether requests are waiting for a leadership change to finish.
@@ -355,8 +367,8 @@ impl Replica {
         if let Some((leader, core)) = self.leading() {
             leader.update_breaker(core, ctx);
         }
-        let leader_is_known = self.core.leader_is_known();
-        for pending in self.core.leader_wait.take_due(leader_is_known, ctx.mono) {
+        let keeps_waiting = self.core.awaits_leader(ctx);
+        for pending in self.core.leader_wait.take_due(keeps_waiting, ctx.mono) {
             self.submit(ctx, pending, effects);
         }
         self.core.poll_commit_waits(ctx, effects);
@@ -676,6 +688,7 @@ impl Replica {
             load: stats.load(),
             gateways: stats.gateways(),
             successors: self.successors().to_vec(),
+            read_lease_holders: self.core.state.read_lease_holders.to_vec(),
             lagging: lagging.map(|follower| follower.store).collect(),
             split: stats.advice(self.size(), limits).cloned(),
             is_diverged: self.core.health.is_diverged(),
@@ -782,6 +795,7 @@ impl Replica {
     /// Puts the replica to sleep and releases the memory that an idle replica does not need.
     pub(crate) fn fall_asleep(&mut self) {
         self.core.fall_asleep();
+        self.held.iter_mut().for_each(|held| held.shrink(self.core.state.applied.pos.index));
         if let Some(leader) = &mut self.leader {
             leader.shrink();
         }

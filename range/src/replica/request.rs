@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BulkOp, Command, Key, LockedBy, RangeError, RangeId, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp,
-    TxnRejection, WorkClass, Write,
+    BulkOp, Command, Key, LockedBy, RangeError, RangeId, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnId,
+    TxnOp, TxnRejection, WorkClass, Write,
 };
+use parking_lot::Mutex;
 
 use crate::eval::txn::conflicts::PushedTxns;
 use crate::eval::txn::resolve::FoundLocks;
@@ -74,6 +75,10 @@ pub(super) struct PendingRequest {
     pub(super) proof: Option<LeadershipProof>,
     pub(super) lock_wait: LockWaitState,
     pub(super) pool: PoolState,
+    /// Keeps the holders of read leases from serving the keys that the request writes.
+    pub(super) block: Option<Block>,
+    /// Whether an evaluation has shown that the request writes, and was discarded because it had no `block`.
+    pub(super) is_known_to_write: bool,
 }
 
 impl PendingRequest {
@@ -87,12 +92,19 @@ impl PendingRequest {
             proof: None,
             lock_wait: LockWaitState::default(),
             pool: PoolState::default(),
+            block: None,
+            is_known_to_write: false,
         }
     }
 
     /// Discards everything that the request learned under the current leader. The deadline stays.
     pub(super) fn restarted(self) -> Self {
-        Self { window: None, proof: None, lock_wait: LockWaitState::default(), pool: PoolState::default(), ..self }
+        Self { deadline: self.deadline, ..Self::new(self.caller, self.request, Duration::ZERO) }
+    }
+
+    /// Returns the transaction that has sent the request, if it is an operation on keys.
+    pub(super) fn txn(&self) -> Option<TxnId> {
+        if let Command::Txn { header, .. } = &self.request.command { Some(header.meta.id) } else { None }
     }
 
     /// Returns the number of keys that the request locks, writes or resolves, if it is bulk work or they are many.
@@ -127,6 +139,44 @@ impl PendingRequest {
     /// Consumes the request and returns its error reply.
     pub(super) fn reject(self, error: RangeError) -> Effect {
         Effect::Reply { caller: self.caller, result: Err(error) }
+    }
+}
+
+/// Keeps the holders of read leases from serving some keys until it is dropped (see `leader::grants`). A write can end
+/// in many places, and none of them has to remember its block.
+#[derive(Debug)]
+pub(super) struct Block {
+    id: u64,
+    dropped: DroppedBlocks,
+}
+
+/// The ids of the [`Block`]s that have been dropped. Its clones share the list.
+#[derive(Debug, Clone, Default)]
+pub(super) struct DroppedBlocks(Arc<Mutex<Vec<u64>>>);
+
+impl Block {
+    pub(super) fn new(id: u64, dropped: &DroppedBlocks) -> Self {
+        Self { id, dropped: dropped.clone() }
+    }
+
+    pub(super) const fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn reports_to(&self, dropped: &DroppedBlocks) -> bool {
+        Arc::ptr_eq(&self.dropped.0, &dropped.0)
+    }
+}
+
+impl Drop for Block {
+    fn drop(&mut self) {
+        self.dropped.0.lock().push(self.id);
+    }
+}
+
+impl DroppedBlocks {
+    pub(super) fn take(&self) -> Vec<u64> {
+        std::mem::take(&mut *self.0.lock())
     }
 }
 

@@ -84,6 +84,7 @@ fn has_changed(old: &RangeReport, new: &RangeReport) -> bool {
         || (old.term, old.descriptor.generation) != (new.term, new.descriptor.generation)
         || (old.is_diverged, old.is_offline) != (new.is_diverged, new.is_offline)
         || (&old.successors, &old.lagging, &old.split) != (&new.successors, &new.lagging, &new.split)
+        || old.read_lease_holders != new.read_lease_holders
 }
 
 fn differs(old: f32, new: f32, tolerance: f32, negligible: f32) -> bool {
@@ -118,6 +119,7 @@ mod tests {
             load: Some(RangeLoad { requests: 100.0, written_bytes: 0.0 }),
             gateways: vec![(StoreId(1), 100.0)],
             successors: Vec::new(),
+            read_lease_holders: Vec::new(),
             lagging: Vec::new(),
             split: None,
             is_diverged: false,

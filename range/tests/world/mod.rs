@@ -53,8 +53,7 @@ use self::shards::ShardInput;
 pub const USER: RangeId = RangeId(5);
 pub const START: Duration = Duration::from_secs(1_000_000);
 const TICK: Duration = Duration::from_millis(5);
-const TIMES: LivenessConfig =
-    LivenessConfig { support_duration: Duration::from_millis(2500), heartbeat_interval: Duration::from_millis(500) };
+const TIMES: LivenessConfig = LivenessConfig::with_one_pace(Duration::from_millis(2500), Duration::from_millis(500));
 
 struct SharedLog(Arc<MemoryLog>);
 
@@ -206,7 +205,7 @@ pub struct World {
     pub hold_measurements: bool,
     /// The number of snapshots sent.
     pub snapshots: u32,
-    /// The number of range messages sent.
+    /// The number of range messages sent, without those that are sent per store: closed timestamps and renewals.
     pub range_messages: u32,
     /// The number of those that were batches of heartbeats.
     pub heartbeat_messages: u32,
@@ -321,10 +320,10 @@ impl World {
     fn boot(&mut self, store: StoreId, boot: u32) {
         self.reopen_engine(store);
         let (engine, log) = (&*self.engine(store), &self.disks[&store].1);
-        let LivenessConfig { support_duration, heartbeat_interval } = self.times;
+        let LivenessConfig { bound_lead: election_timeout, bound_interval: heartbeat_interval, .. } = self.times;
         let (seed, deleted_keys_min) = (store.0, self.deleted_keys_min);
         let group =
-            GroupConfig { seed, heartbeat_interval, support_duration, deleted_keys_min, ..GroupConfig::default() };
+            GroupConfig { seed, heartbeat_interval, election_timeout, deleted_keys_min, ..GroupConfig::default() };
         let config = RaftStoreConfig { store, boot, shards: self.shards, group: Arc::new(group), gc: self.gc };
         let reader: Arc<dyn LogRead> = Arc::new(SharedLog(Arc::clone(log)));
         let booted = RaftStore::boot(&config, engine, &reader, &log.heads(), self.time).unwrap();
@@ -413,6 +412,7 @@ impl World {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             let now = LivenessNow { hlc: node.clock.peek(wall), mono: self.time };
+            node.liveness.set_last_client_request(node.raftstore[ShardId(0)].last_client_request());
             for effect in node.liveness.step(event, now) {
                 match effect {
                     LivenessEffect::WriteLog(seq, ops) => {
@@ -479,7 +479,10 @@ impl World {
                         self.network.extend(acks);
                     }
                     Effect::Send { to, message } => {
-                        self.range_messages += 1;
+                        self.range_messages += u32::from(match &message {
+                            PeerMessage::ReadLease(message) => message.range().is_some(),
+                            message => !matches!(message, PeerMessage::Closed(_)),
+                        });
                         self.heartbeat_messages += u32::from(matches!(message, PeerMessage::RaftHeartbeats(_)));
                         self.network.push_back((store, to, hlc, Packet::Range(message)));
                     }

@@ -29,6 +29,7 @@ pub fn meta(world: &World, n: u32, anchor: &str) -> TxnMeta {
         isolation: Isolation::Serializable,
         priority: Priority::Normal,
         commit_id: id.into(),
+        gateway: flotilla_types::GatewayId::UNKNOWN,
     }
 }
 

@@ -48,7 +48,7 @@ pub use collection::{BackupId, Manifest, is_collection_path, observe};
 pub use encryption::{BackupKey, KeyId};
 pub use environment::{BackupConfig, BackupServices};
 pub use flotilla_types::BackupLocation;
-pub use payload::RestoreTarget;
+pub use payload::{RestoreOptions, RestoreTarget};
 pub use peers::BackupPeers;
 pub use schedule::{Schedule, ScheduleOptions, Schedules};
 pub use service::Backups;

@@ -80,10 +80,21 @@ impl fmt::Display for RestoreTarget {
     }
 }
 
+/// The optional arguments of a restore.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// The time to restore, or `None` for the end of the newest backup.
+    pub as_of: Option<Timestamp>,
+    /// Whether to leave out the regions of SQL databases and the localities of tables. Otherwise the restore fails if
+    /// the cluster cannot satisfy them.
+    pub without_localities: bool,
+}
+
 /// The arguments of a restore.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RestoreWork {
     pub(crate) target: RestoreTarget,
+    pub(crate) without_localities: bool,
     /// The id of the collection in which the request found `backup`.
     pub(crate) collection: String,
     /// The backup that covers `as_of`.

@@ -21,8 +21,8 @@ use crate::repair::RepairJob;
 use crate::restore::RestoreJob;
 use crate::verify::VerifyJob;
 use crate::{
-    BackupConfig, BackupId, BackupLocation, BackupServices, Manifest, RestoreTarget, Result, Schedule, ScheduleOptions,
-    Schedules, access, schedule, tasks,
+    BackupConfig, BackupId, BackupLocation, BackupServices, Manifest, RestoreOptions, RestoreTarget, Result, Schedule,
+    ScheduleOptions, Schedules, access, schedule, tasks,
 };
 
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(2);
@@ -141,7 +141,7 @@ impl Backups {
         self.start(request, &self.before(deadline, describe).await?, None, deadline).await
     }
 
-    /// Starts a restore of `target` as it was at `as_of`, or at the newest backup if that is `None`.
+    /// Starts a restore of `target` as it was at the time that `options` names.
     ///
     /// # Errors
     /// Returns `Invalid` for a span outside the application keys, and `Rejected` if no backup covers that time.
@@ -150,9 +150,10 @@ impl Backups {
         request: RequestId,
         location: impl Into<BackupLocation>,
         target: RestoreTarget,
-        as_of: Option<Timestamp>,
+        options: RestoreOptions,
         deadline: Duration,
     ) -> Result<Job> {
+        let RestoreOptions { as_of, without_localities } = options;
         validate_target(&target)?;
         let describe = async {
             let collection = self.open(location.into()).await?;
@@ -165,7 +166,8 @@ impl Backups {
             let origin = (manifest.cluster != self.env.cluster).then(|| format!(" of cluster {}", manifest.cluster));
             let (origin, time) = (origin.unwrap_or_default(), format_time(as_of));
             let description = format!("restore {target} from {url}{origin} as of {time}");
-            let work = RestoreWork { target, collection: manifest.collection, backup: manifest.id, as_of };
+            let backup = manifest.id;
+            let work = RestoreWork { target, without_localities, collection: manifest.collection, backup, as_of };
             new_job(RESTORE, description, collection.location(), work)
         };
         self.start(request, &self.before(deadline, describe).await?, None, deadline).await

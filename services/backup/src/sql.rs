@@ -32,6 +32,8 @@ pub struct SqlSource {
     /// The time as of which one table is restored, if the backup is this cluster's own. A role that was created later
     /// is not the role of the same name in `catalog`.
     pub own_as_of: Option<Timestamp>,
+    /// See [`RestoreOptions::without_localities`](crate::RestoreOptions::without_localities).
+    pub without_localities: bool,
 }
 
 /// Maps the keys that start with `from` to keys that start with `to`.
@@ -71,6 +73,22 @@ pub trait SqlCatalog: Send + Sync + 'static {
     /// # Errors
     /// Fails if the catalog in the backup cannot be decoded or lacks the table.
     fn plan(&self, source: &SqlSource, first_id: u32) -> Result<SqlPlan, SystemError>;
+
+    /// Stores the policies that follow from the localities of the objects, and returns whether the rows may be loaded.
+    /// That is false while a range for confined rows has replicas in other regions. The call waits for a few seconds.
+    fn place<'a>(
+        &'a self,
+        source: &'a SqlSource,
+        first_id: u32,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<bool, SystemError>>;
+
+    /// Removes the policies that [`Self::place`] has stored for the objects in `spans`, which will not be published.
+    fn remove_placement<'a>(
+        &'a self,
+        spans: &'a [KeySpan],
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<(), SystemError>>;
 
     /// Creates all descriptors in one transaction, and returns a note for each thing that had to be left out or
     /// changed. A repeated call returns the same notes and has no effect, even if the objects have been dropped since.

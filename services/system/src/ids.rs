@@ -42,6 +42,23 @@ impl IdAllocator {
         Ok(block.start - count..block.start)
     }
 
+    /// Reserves a block of `size` IDs if fewer than half as many are left. Other callers use the old block meanwhile.
+    ///
+    /// # Errors
+    /// Fails if a new block is needed and the counter's range is unavailable.
+    pub async fn reserve_ahead(&self, router: &Router, size: u64, deadline: Duration) -> Result<(), KvError> {
+        let old = self.block.lock().await.clone();
+        if old.end - old.start < size / 2 {
+            let new = self.reserve_block(router, size, deadline).await?;
+            let mut block = self.block.lock().await;
+            // A concurrent allocation may have reserved later IDs.
+            if new.start >= block.end {
+                *block = new;
+            }
+        }
+        Ok(())
+    }
+
     async fn reserve_block(&self, router: &Router, size: u64, deadline: Duration) -> Result<Range<u64>, KvError> {
         router.reserve_ids(&self.key, self.first, size, deadline).await
     }

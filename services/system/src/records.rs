@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{Backoff, KvError, Router, ScanRequest, Txn, TxnOptions};
 use flotilla_types::{Key, KeySpan, Priority, Row, Strength, Timestamp, Wait, keys};
-use futures::lock::Mutex;
+use futures::lock::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -180,8 +180,8 @@ where
 }
 
 /// One attempt of a transaction.
-struct Attempt {
-    txn: Txn,
+pub(crate) struct Attempt {
+    pub(crate) txn: Txn,
     on_commit: Vec<Box<dyn FnOnce() + Send>>,
 }
 
@@ -262,6 +262,11 @@ impl Transaction {
     /// Returns the read timestamp, which is zero before the first step. The transaction commits at or above it.
     pub(crate) async fn read_timestamp(&self) -> Timestamp {
         self.attempt.lock().await.txn.read_timestamp().unwrap_or_default()
+    }
+
+    /// Lends out the KV transaction, and returns its deadline.
+    pub(crate) async fn lock(&self) -> (MutexGuard<'_, Attempt>, Duration) {
+        (self.attempt.lock().await, self.deadline)
     }
 
     /// Returns a second handle, for a nested body.

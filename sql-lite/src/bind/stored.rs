@@ -65,7 +65,15 @@ pub(crate) fn bind_table(table: &Arc<Table>, env: &Environment) -> Result<BoundT
     let checks = checks.collect::<Result<_>>()?;
     let indexes =
         table.indexes.iter().map(|index| bind_index(index, table, env, &mut memory)).collect::<Result<_>>()?;
-    Ok(BoundTable { table: Arc::clone(table), defaults, generated, checks, indexes, memory })
+    Ok(BoundTable {
+        table: Arc::clone(table),
+        defaults,
+        generated,
+        checks,
+        indexes,
+        random_columns: Vec::new(),
+        memory,
+    })
 }
 
 fn bind_default(column: &Column, table: &Table, env: &Environment, memory: &mut Reservation) -> Result<Expr> {

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::keys;
 use super::locks::NodeLocks;
+use super::sequences::NodeSequences;
 use super::statistics::NodeStatistics;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
@@ -32,6 +33,9 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of object ids and of row ids that a node reserves at a time.
 const ID_BLOCK: u64 = 64;
 const ROW_ID_BLOCK: u64 = 1 << 16;
+/// The number of row ids that a node reserves in the background if the counter may be in another region. Half of them
+/// last for the longest cut-off period at 70,000 rows per second.
+const ROW_IDS_AHEAD: u64 = 1 << 28;
 /// Maximum number of ids in the list of one version. After a larger change, nodes scan all descriptors.
 pub(super) const CHANGED_IDS_MAX: usize = 64;
 /// Maximum number of versions whose changes a node looks up. It must be below the 256 that are stored.
@@ -66,11 +70,14 @@ struct Shared {
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
     locks: NodeLocks,
+    sequences: NodeSequences,
     statistics: NodeStatistics,
     /// See [`Catalog::job_turn`].
     job_turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
     ids: IdAllocator,
     row_ids: IdAllocator,
+    /// See [`Catalog::keep_row_ids_ahead`].
+    keeps_row_ids_ahead: AtomicBool,
     /// Whether `skip_lost_ids` has succeeded. Every process restarts after a recovery, so once is enough.
     has_checked_counters: AtomicBool,
     /// The id of the recovery plan that the node's store has applied last, if any.
@@ -91,8 +98,12 @@ pub(super) struct Version {
     pub(super) valid_until: Timestamp,
     /// The timestamp at which the state record was read.
     pub(super) read_at: Timestamp,
-    /// The start of the schema change window, if that was open or announced.
+    /// The start of the schema change window, if that was open or announced for the next few seconds.
     pub(super) window: Option<Timestamp>,
+    /// The stored cut-off period.
+    pub(super) period: Duration,
+    /// Whether that period, or an earlier one, delays the next window.
+    pub(super) is_delayed: bool,
 }
 
 impl Catalog {
@@ -106,7 +117,9 @@ impl Catalog {
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
             locks: NodeLocks::default(),
+            sequences: NodeSequences::default(),
             job_turns: Mutex::default(),
+            keeps_row_ids_ahead: AtomicBool::new(false),
             has_checked_counters: AtomicBool::new(false),
             applied_plan: OnceLock::new(),
             repaired_at: OnceLock::new(),
@@ -145,6 +158,15 @@ impl Catalog {
 
     pub(super) fn locks(&self) -> &NodeLocks {
         &self.0.locks
+    }
+
+    pub(super) fn sequences(&self) -> &NodeSequences {
+        &self.0.sequences
+    }
+
+    /// Returns the cut-off period of the cached version, without renewing that.
+    pub(super) fn cached_period(&self) -> Duration {
+        self.0.cached.lock().as_ref().map_or(Duration::ZERO, |cached| cached.period)
     }
 
     /// Returns the mutex that the sessions of `user` hold while they create a job. All jobs take their id from one
@@ -239,19 +261,29 @@ impl Catalog {
 
     /// Returns the catalog as of a past timestamp.
     pub(super) async fn version_at(&self, at: Timestamp, deadline: Duration) -> Result<Version> {
+        let covers = |cached: &Version| (cached.valid_from..=cached.valid_until).contains(&at);
+        let cached = self.0.cached.lock().clone().filter(covers);
+        if let Some(cached) = cached {
+            return Ok(cached);
+        }
         self.version_of(&self.router().get_at(keys::state(), at, deadline).await?, deadline).await
     }
 
     /// Returns the version that a read of the state record names.
     async fn version_of(&self, read: &GetResult, deadline: Duration) -> Result<Version> {
         let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
+        let (at, lead_time) = (read.timestamp, window::lead_time(self.router()));
+        // No lock can be requested in a window before its start, so a node need not follow a distant one.
+        let soon = at.plus(lead_time + window::LENGTH);
         Ok(Version {
             number: state.version,
             snapshot: self.snapshot(state.version, read.timestamp, deadline).await?,
             valid_from: read.row.as_ref().map(|row| row.timestamp).unwrap_or_default(),
-            valid_until: state.valid_until(read.timestamp, window::lead_time(self.router())),
+            valid_until: state.valid_until(at, lead_time),
             read_at: read.timestamp,
-            window: (read.timestamp <= state.end()).then(|| state.start()),
+            window: (at <= state.end() && state.start() <= soon).then(|| state.start()),
+            period: state.period(),
+            is_delayed: !state.period().is_zero() || state.next_start(at, lead_time) > soon,
         })
     }
 
@@ -402,6 +434,20 @@ impl Catalog {
         let id = |offset| u32::try_from(offset).ok()?.checked_add(Oid::FIRST_USER.0);
         let first = id(offsets.end).and(id(offsets.start));
         first.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
+    }
+
+    /// Makes the node reserve row ids in the background from now on, so that no statement waits for another region.
+    pub(crate) fn keep_row_ids_ahead(&self) {
+        self.0.keeps_row_ids_ahead.store(true, Ordering::Relaxed);
+    }
+
+    /// Does the work of [`Self::keep_row_ids_ahead`]. Sends no request while enough row ids are left.
+    pub(super) async fn reserve_row_ids_ahead(&self, deadline: Duration) -> Result<()> {
+        if self.0.keeps_row_ids_ahead.load(Ordering::Relaxed) {
+            self.check_counters(deadline).await?;
+            self.0.row_ids.reserve_ahead(self.router(), ROW_IDS_AHEAD, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Allocates `count` unused numbers for `Table::row_id`. They increase on each node.

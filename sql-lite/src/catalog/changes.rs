@@ -10,9 +10,9 @@ use flotilla_system::auth;
 use flotilla_types::KeySpan;
 
 use super::cache::Version;
-use super::dependencies;
 use super::locks::{Access, LockId, LockMode};
 use super::transaction::conflict;
+use super::{dependencies, placement};
 use crate::error::Result;
 use crate::schema::{Descriptor, Epochs, Index, IndexState, Oid, PUBLIC_ROLE, Snapshot, Table};
 
@@ -177,6 +177,10 @@ impl Changes {
         // Either side may have dropped or changed a relation on which the other side has added a dependency.
         dependencies::check(self.ids.iter().filter_map(|id| self.snapshot.get(*id)), base, &latest.snapshot)?;
         dependencies::check(latest.snapshot.changed_after(self.base.number), base, &self.snapshot)?;
+        // Either side may also have changed the regions of a database in which the other side has placed a table.
+        let (ours, theirs) = (&self.snapshot, &latest.snapshot);
+        placement::check_concurrent(self.ids.iter().filter_map(|id| ours.get(*id)), base, ours, theirs)?;
+        placement::check_concurrent(theirs.changed_after(self.base.number), base, theirs, ours)?;
         let mut snapshot = latest.snapshot.clone();
         // Remove all old versions first, so that one changed object can take the former name of another.
         self.ids.iter().for_each(|id| snapshot.remove(*id));
@@ -333,11 +337,12 @@ fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
 }
 
 /// Clears the fields that do not affect how rows are read or written: the comments of columns and indexes, the names of
-/// indexes, and whether constraints have been validated.
+/// indexes, whether constraints have been validated, and the home region.
 fn without_annotations(table: &Table) -> Table {
     let mut table = table.clone();
     table.columns.iter_mut().for_each(|column| column.comment = None);
     table.indexes.iter_mut().for_each(|index| (index.name, index.comment) = (String::new(), None));
+    table.locality.home = None;
     table.checks.iter_mut().for_each(|check| check.validated = false);
     table.foreign_keys.iter_mut().for_each(|key| key.validated = false);
     table

@@ -13,7 +13,7 @@ use flotilla_types::{Key, KeySpan, Strength, Timestamp, Wait};
 use super::cache::{CHANGED_IDS_MAX, Catalog, Version};
 use super::changes::Changes;
 use super::window::{self, State};
-use super::{guards, keys, size};
+use super::{guards, keys, placement, size};
 use crate::context::Transaction;
 use crate::error::{Result, error};
 use crate::schema::{Descriptor, Snapshot};
@@ -69,6 +69,10 @@ pub(super) async fn write_changes(
     let memory_bytes = catalog.memory().budget.limit();
     size::check_growth(&changes.base.snapshot, &changes.snapshot, &changes.ids, memory_bytes, txn.is_privileged())?;
     check_roles(txn, &changes, named_roles, read).await?;
+    let records = placement::changed_records(&changes.base.snapshot, &changes.snapshot, &changes.ids);
+    if !records.is_empty() {
+        txn.set_policies(&placement::to_policies(&records)).await?;
+    }
     let mut next = state.extended(now);
     next.version += 1;
     let mut writes = descriptor_writes(&changes, next.version)?;

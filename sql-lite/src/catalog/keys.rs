@@ -7,7 +7,7 @@ use flotilla_types::{Key, KeySpan, RequestId, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::relation_span;
+use crate::codec::{relation_span, storage_span};
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Oid, StorageId};
 
@@ -141,8 +141,10 @@ pub(super) fn row_id_counter() -> Key {
     key(b'r', &[])
 }
 
+/// Returns the key of an advisory lock. It never has a value. It lies under the database's id instead of the catalog's,
+/// so that it is led in the database's home region.
 pub(super) fn advisory_lock(database: Oid, lock: &[u8]) -> Key {
-    key(b'a', &[&database.0.to_be_bytes(), lock].concat())
+    Key::new([storage_span(database, StorageId(0)).start.as_bytes(), lock].concat())
 }
 
 /// Returns the key that records how a restore has ended. `first_id` is the first id that the restore reserved.

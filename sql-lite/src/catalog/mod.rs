@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `window` | the interval in which schema changes may commit, which is what makes caching safe |
 //! | `cache` | a node's copy of all descriptors |
+//! | `cut_off` | the period for which that copy stays valid on a node that is cut off |
 //! | `transaction` | one transaction's view of the descriptors |
 //! | `locks` | the table locks that make schema changes and the users of a table wait for each other |
 //! | `guards` | the checks that abort a transaction whose descriptors have become invalid all the same |
@@ -15,6 +16,7 @@
 //! | `commit` | the writes that commit them |
 //! | `dependencies` | the conflicts between a new view or expression and a change to what it refers to |
 //! | `size` | the limit on the memory of all descriptors, and each owner's share of it |
+//! | `placement` | the placement policies that follow from localities |
 //! | `history` | the successive versions of descriptors, for table watches |
 //! | `dependents` | the objects that refer to a role |
 //! | `sequences` | the values of sequences, which are not transactional |
@@ -26,6 +28,7 @@ mod advisory;
 mod cache;
 mod changes;
 mod commit;
+mod cut_off;
 mod dependencies;
 mod dependents;
 mod guards;
@@ -33,6 +36,7 @@ mod history;
 pub(crate) mod keys;
 mod locks;
 mod lost_ids;
+pub(crate) mod placement;
 mod sequences;
 mod size;
 mod staged;

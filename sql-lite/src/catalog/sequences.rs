@@ -8,19 +8,24 @@
 //! many values in quick succession therefore takes blocks. At its end it gives back the rest, which is impossible if
 //! another session has taken later values. So a block is small compared with what the statement has used, unless the
 //! number of its rows is known.
+//!
+//! Across regions, a round trip costs more than a gap or the order of values is worth. See [`Placement`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
 use flotilla_types::{Key, SequenceOp, Write, WriteResult};
+use futures::lock::Mutex as AsyncMutex;
+use parking_lot::Mutex;
 
 use super::Catalog;
 use super::transaction::conflict;
 use crate::codec::storage_span;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Sequence};
+use crate::schema::{Descriptor, Oid, Sequence, Snapshot, SurvivalGoal};
 
 /// Maximum number of values in a block, unless `CACHE` is larger.
 const BLOCK_MAX: i64 = 4096;
@@ -30,6 +35,53 @@ const SLOW_VALUE_TIME: Duration = Duration::from_millis(10);
 const SLOW_VALUE_ROUND_TRIPS: u32 = 8;
 /// The number of values that the leaseholder may reserve ahead, and that a leader change can skip, as in PostgreSQL.
 const RESERVED_VALUES: i64 = 32;
+/// The same if a reservation crosses regions. This is also the size of a node's first block.
+const RESERVED_ACROSS_REGIONS: i64 = 256;
+/// A node that uses up a block within this time takes one of twice the size next, up to [`NODE_BLOCK_MAX`] values.
+const NODE_BLOCK_TIME: Duration = Duration::from_secs(10);
+const NODE_BLOCK_MAX: i64 = 1 << 16;
+/// A block of a node, or a reservation across regions, takes at most one in this many of the sequence's values.
+const BLOCKS_MIN: i128 = 1024;
+
+/// Where a sequence's counter is, relative to its users.
+#[derive(Clone, Copy, Default)]
+struct Placement {
+    /// The database has regions, so a statement takes the values for all of its listed rows with one request.
+    has_regions: bool,
+    /// Writing the counter crosses regions, so its leaseholder always keeps values in reserve.
+    survives_region: bool,
+    /// The sequence's table is homed by row, and so is written in all regions. The sessions of a node share a block,
+    /// and values increase only on each node.
+    is_cached_per_node: bool,
+}
+
+impl Placement {
+    fn of(sequence: &Sequence, snapshot: &Snapshot) -> Self {
+        let Some(regions) = snapshot.regions_of(sequence.header.id) else { return Self::default() };
+        let table = sequence.owned_by.and_then(|owner| snapshot.table(owner.table));
+        Self {
+            has_regions: true,
+            survives_region: regions.survive == SurvivalGoal::Region,
+            // Other nodes' blocks would repeat values soon after a wrap-around. `CACHE` keeps its usual meaning.
+            is_cached_per_node: table.is_some_and(|it| it.homing.is_some()) && !sequence.cycle && sequence.cache == 1,
+        }
+    }
+}
+
+/// The blocks that the sessions of a node share. A session holds a block's mutex while it takes a new one.
+#[derive(Default)]
+pub(super) struct NodeSequences(Mutex<BTreeMap<Oid, Arc<AsyncMutex<Option<Block>>>>>);
+
+impl NodeSequences {
+    /// Returns the block of a sequence. Now and then, this drops those of the sequences that `snapshot` lacks.
+    fn block(&self, id: Oid, snapshot: &Snapshot) -> Arc<AsyncMutex<Option<Block>>> {
+        let mut blocks = self.0.lock();
+        if blocks.len().is_power_of_two() && !blocks.contains_key(&id) {
+            blocks.retain(|id, _| snapshot.get(*id).is_some());
+        }
+        Arc::clone(blocks.entry(id).or_default())
+    }
+}
 
 /// A session's use of sequences.
 pub(crate) struct Sequences {
@@ -41,19 +93,40 @@ pub(crate) struct Sequences {
     last: Option<Oid>,
 }
 
-/// Values that the session has taken from a counter.
+/// Values that a session or a node has taken from a counter.
 struct Block {
     key: Key,
     increment: i64,
     /// The counter's value for the last value that was used, and after the block was taken.
     used: i64,
     end: i64,
-    /// The number of values that the current statement has taken, in this block and earlier ones.
+    /// The number of values that the current statement has taken, in this block and earlier ones. For the block
+    /// of a node, its size.
     taken: i64,
     /// The monotonic time after which the statement counts as slow, if it has not used up the block.
     slow_after: Duration,
     /// Whether the block is kept for later statements.
     is_cached: bool,
+}
+
+impl Block {
+    fn is_of(&self, sequence: &Sequence, key: &Key) -> bool {
+        self.key == *key && self.increment == sequence.increment
+    }
+
+    /// Returns the counter's value for the next value in the block, if there is one.
+    fn take(&mut self) -> Option<i64> {
+        (self.used != self.end).then(|| {
+            self.used += self.increment;
+            self.used
+        })
+    }
+}
+
+/// Returns `wanted`, or less if a few blocks of that size would use up the sequence.
+fn limit_to_share(sequence: &Sequence, wanted: i64) -> i64 {
+    let values = (i128::from(sequence.max) - i128::from(sequence.min)) / i128::from(sequence.increment).abs();
+    i64::try_from(values / BLOCKS_MIN).unwrap_or(i64::MAX).clamp(1, wanted)
 }
 
 fn counter_key(sequence: &Sequence) -> Key {
@@ -79,10 +152,20 @@ impl Sequences {
     }
 
     /// Implements `nextval`. `expected` is the number of calls that the statement is likely to make, or 0.
-    pub(crate) async fn next_value(&mut self, sequence: &Sequence, expected: usize, deadline: Duration) -> Result<i64> {
-        let id = sequence.header.id;
+    pub(crate) async fn next_value(
+        &mut self,
+        sequence: &Sequence,
+        snapshot: &Snapshot,
+        expected: usize,
+        deadline: Duration,
+    ) -> Result<i64> {
+        let (id, placement) = (sequence.header.id, Placement::of(sequence, snapshot));
         loop {
-            let counter = self.next_counter(sequence, expected, deadline).await?;
+            let counter = if placement.is_cached_per_node {
+                self.next_counter_of_node(sequence, placement, snapshot, deadline).await?
+            } else {
+                self.next_counter(sequence, placement, expected, deadline).await?
+            };
             let value = i64::try_from(value_of(sequence, counter)).ok();
             if let Some(value) = value.filter(|value| (sequence.min..=sequence.max).contains(value)) {
                 self.current.insert(id, value);
@@ -107,39 +190,79 @@ impl Sequences {
         }
     }
 
-    async fn next_counter(&mut self, sequence: &Sequence, expected: usize, deadline: Duration) -> Result<i64> {
-        let key = counter_key(sequence);
-        let (mut size, mut taken, increment) = (sequence.cache, 0, sequence.increment);
-        let started = self.catalog.router().clock().mono();
-        let is_valid = |block: &&mut Block| block.key == key && block.increment == increment;
-        if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(is_valid) {
-            if block.used != block.end {
-                block.used += sequence.increment;
-                return Ok(block.used);
+    async fn next_counter(
+        &mut self,
+        sequence: &Sequence,
+        placement: Placement,
+        expected: usize,
+        deadline: Duration,
+    ) -> Result<i64> {
+        let (key, started) = (counter_key(sequence), self.catalog.router().clock().mono());
+        let (mut taken, mut is_fast) = (0, placement.has_regions);
+        if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(|block| block.is_of(sequence, &key)) {
+            if let Some(counter) = block.take() {
+                return Ok(counter);
             }
-            taken = block.taken;
-            if taken > 0 && started <= block.slow_after {
-                let left = i64::try_from(expected).unwrap_or(0) - taken;
-                let wanted = if left > 0 { left } else { taken / 2 };
-                size = size.max(wanted.min(BLOCK_MAX));
+            if block.taken > 0 {
+                (taken, is_fast) = (block.taken, started <= block.slow_after);
             }
         }
+        let left = i64::try_from(expected).unwrap_or(0) - taken;
+        let wanted = if left > 0 { left } else { taken / 2 };
+        let size = if is_fast { sequence.cache.max(wanted.min(BLOCK_MAX)) } else { sequence.cache };
+        let mut block = self.allocate(sequence, placement, size, deadline).await?;
+        let (now, used) = (self.catalog.router().clock().mono(), block.used);
+        let value_time = SLOW_VALUE_TIME + now.saturating_sub(started) * SLOW_VALUE_ROUND_TRIPS;
+        let size = u32::try_from(block.taken).unwrap_or(u32::MAX);
+        block.slow_after = now.saturating_add(value_time.saturating_mul(size));
+        block.taken = block.taken.saturating_add(taken);
+        self.blocks.insert(sequence.header.id, block);
+        Ok(used)
+    }
+
+    async fn next_counter_of_node(
+        &self,
+        sequence: &Sequence,
+        placement: Placement,
+        snapshot: &Snapshot,
+        deadline: Duration,
+    ) -> Result<i64> {
+        let (shared, key) = (self.catalog.sequences().block(sequence.header.id, snapshot), counter_key(sequence));
+        let mut slot = shared.lock().await;
+        let (now, mut size) = (self.catalog.router().clock().mono(), RESERVED_ACROSS_REGIONS);
+        if let Some(block) = slot.as_mut().filter(|block| block.is_of(sequence, &key)) {
+            if let Some(counter) = block.take() {
+                return Ok(counter);
+            }
+            if now <= block.slow_after {
+                size = (block.taken * 2).min(NODE_BLOCK_MAX);
+            }
+        }
+        let block = self.allocate(sequence, placement, limit_to_share(sequence, size), deadline).await?;
+        Ok(slot.insert(Block { slow_after: now + NODE_BLOCK_TIME, ..block }).used)
+    }
+
+    /// Takes up to `size` values from the counter. The first of them counts as used.
+    async fn allocate(
+        &self,
+        sequence: &Sequence,
+        placement: Placement,
+        size: i64,
+        deadline: Duration,
+    ) -> Result<Block> {
+        let (key, increment, always_reserves) = (counter_key(sequence), sequence.increment, placement.survives_region);
         // A large increment leaves no space in the counter for unused values.
-        let fits = |size: &i64| size.checked_mul(sequence.increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
+        let fits = |size: &i64| size.checked_mul(increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
         let size = Some(size).filter(fits).unwrap_or(1);
-        let ahead = Some(RESERVED_VALUES).filter(fits).unwrap_or(0) * increment;
-        let add = Write::Sequence { key: key.clone(), op: SequenceOp::Advance { by: size * increment, ahead } };
-        let WriteResult::Number(end) = self.write(add, deadline).await? else {
+        let across_regions = always_reserves.then(|| limit_to_share(sequence, RESERVED_ACROSS_REGIONS));
+        let ahead = Some(RESERVED_VALUES.max(across_regions.unwrap_or(0))).filter(fits).unwrap_or(0) * increment;
+        let op = SequenceOp::Advance { by: size * increment, ahead, always_reserves };
+        let WriteResult::Number(end) = self.write(Write::Sequence { key: key.clone(), op }, deadline).await? else {
             return Err(SqlError::internal("an increment returned no number"));
         };
         self.check_not_replaced(sequence, deadline).await?;
         let (used, is_cached) = (end - (size - 1) * increment, sequence.cache > 1);
-        let now = self.catalog.router().clock().mono();
-        let value_time = SLOW_VALUE_TIME + now.saturating_sub(started) * SLOW_VALUE_ROUND_TRIPS;
-        let slow_after = now.saturating_add(value_time.saturating_mul(u32::try_from(size).unwrap_or(u32::MAX)));
-        let block = Block { key, increment, used, end, taken: taken.saturating_add(size), slow_after, is_cached };
-        self.blocks.insert(sequence.header.id, block);
-        Ok(used)
+        Ok(Block { key, increment, used, end, taken: size, slow_after: Duration::ZERO, is_cached })
     }
 
     /// Applies a write to a counter.
@@ -201,6 +324,8 @@ impl Sequences {
         self.blocks.remove(&header.id);
         let put = Write::Put { key: counter_key(sequence), value: encode(counter) };
         self.write(put, deadline).await?;
+        // Other nodes use up their blocks, as other sessions do with `CACHE` in PostgreSQL.
+        self.catalog.sequences().0.lock().remove(&header.id);
         self.check_not_replaced(sequence, deadline).await?;
         if is_called {
             self.current.insert(header.id, value);
@@ -273,7 +398,8 @@ pub(crate) async fn advance_sequence(
 
 /// Reads the counter from its leaseholder's memory. The stored value may include reserved values.
 async fn read_counter(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<i64> {
-    let read = Write::Sequence { key: counter_key(sequence), op: SequenceOp::Advance { by: 0, ahead: 0 } };
+    let op = SequenceOp::Advance { by: 0, ahead: 0, always_reserves: false };
+    let read = Write::Sequence { key: counter_key(sequence), op };
     match router.write(router.request_id()?, read, deadline).await {
         Ok((WriteResult::Number(counter), _)) => Ok(counter),
         Ok(_) => Err(SqlError::internal("the read of a counter returned no number")),

@@ -205,6 +205,11 @@ impl TxnCatalog {
         snapshot
     }
 
+    /// Returns the descriptors without the transaction's own changes.
+    pub(crate) fn committed(&self) -> Snapshot {
+        self.0.view.lock().committed()
+    }
+
     /// Returns the catalog version, for the plan cache. Returns `None` if there are uncommitted schema changes.
     pub(crate) fn version(&self) -> Option<u64> {
         let view = self.0.view.lock();
@@ -503,7 +508,16 @@ impl TxnCatalog {
     pub(crate) fn announce_change(&self) {
         // Errors can be ignored, because the commit calls `window::open` again.
         let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
-        self.router().tasks().spawn(Box::pin(async move { drop(window::open(&router, deadline).await) }));
+        let announce = async move { drop(router.before(deadline, Box::pin(window::open(&router, deadline))).await) };
+        self.router().tasks().spawn(Box::pin(announce));
+    }
+
+    /// Waits for the schema change window, if the transaction has changes that a cut-off period delays.
+    pub(crate) async fn await_delayed_window(&self) -> Result<()> {
+        if self.0.view.lock().changes.is_some() {
+            Box::pin(self.0.catalog.await_delayed_window(self.router(), self.0.txn.deadline())).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether this transaction has created, truncated or rewritten `table`, so that no other can use its rows.
@@ -561,6 +575,8 @@ impl TxnCatalog {
             // The ranges of a large table have begun to follow its writes. From a later timestamp, the guard and the
             // scan can be refreshed without reading the rows again.
             txn.forward_to(window::now(self.router())?).await?;
+            // A search for the children of a foreign key may guard the same span, from an earlier timestamp.
+            txn.check_guards().await?;
             txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
         }
         Ok(())

@@ -22,11 +22,16 @@
 //!
 //! If no window is open, a schema change waits for the lead time, which is one second by default. The rules compare
 //! only MVCC timestamps, so neither clock skew nor a failed node can break them.
+//!
+//! The record also holds the *cut-off period* ([`super::cut_off`]), which is added to the lead time. Nodes may still
+//! rely on a longer period that they have read earlier, so a third rule applies:
+//!
+//! 3. A write that changes the period also stores when the old one ends, and no new window starts before that.
 
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, KeyWrite, Router, TxnOptions};
-use flotilla_types::{Purpose, Strength, Timestamp, Wait};
+use flotilla_types::{Purpose, Strength, Timestamp, Wait, nanoseconds};
 use serde::{Deserialize, Serialize};
 
 use super::keys;
@@ -41,8 +46,8 @@ const REMAINING_MIN: Duration = Duration::from_secs(3);
 /// window's start is chosen before the commit timestamp is known, so this time is added to the wait for the window.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Returns the minimum time between an announcement and the start of its window. This is also how long cached
-/// descriptors stay valid after a read of the record that finds no window.
+/// Returns the minimum time between an announcement and the start of its window, without the cut-off period. This is
+/// also how long cached descriptors stay valid after a read of the record that finds no window.
 ///
 /// A transaction can use the cache only if it is valid up to the transaction's uncertainty limit, which is the maximum
 /// clock offset ahead. The lead time must therefore be well above that offset. All nodes compute the same value,
@@ -59,6 +64,10 @@ pub(super) struct State {
     /// The first and last timestamp of the window, in nanoseconds since the Unix epoch.
     start: u64,
     end: u64,
+    /// The cut-off period, in nanoseconds.
+    period: u64,
+    /// No new window starts before this time, up to which nodes may rely on an earlier period.
+    start_min: u64,
 }
 
 impl State {
@@ -84,6 +93,21 @@ impl State {
         Timestamp::from_wall(self.end)
     }
 
+    pub(super) const fn period(self) -> Duration {
+        Duration::from_nanos(self.period)
+    }
+
+    /// Returns the earliest start of a window whose announcement commits at `at`.
+    pub(super) fn next_start(self, at: Timestamp, lead_time: Duration) -> Timestamp {
+        // The record stores only the wall time. One more nanosecond makes up for dropping the logical part.
+        Timestamp::from_wall(at.plus(lead_time + self.period() + Duration::from_nanos(1)).wall.max(self.start_min))
+    }
+
+    /// Returns the record with another cut-off period. The transaction that writes it must commit by `commit_by`.
+    pub(super) fn with_period(self, period: Duration, commit_by: Timestamp, lead_time: Duration) -> Self {
+        Self { period: nanoseconds(period), start_min: self.next_start(commit_by, lead_time).wall, ..self }
+    }
+
     /// Returns the record with a window that lasts until at least [`LENGTH`] after `now`. To extend a stored window,
     /// the transaction that writes the result must commit by the old end, `self.end()`. After that end, nodes may
     /// already rely on the window being closed.
@@ -93,22 +117,25 @@ impl State {
 
     /// Returns the timestamp up to which the catalog cannot change, given that the record was read at `read`.
     ///
-    /// After the window, that is `read` plus the lead time. Before an announced window, it is just below the window's
-    /// start. Within the window, it is only `read` itself.
+    /// After the window, that is `read` plus the lead time and the cut-off period. Before an announced window, it is
+    /// just below the window's start. Within the window, it is only `read` itself.
     pub(super) fn valid_until(self, read: Timestamp, lead_time: Duration) -> Timestamp {
-        if read > self.end() { read.plus(lead_time) } else { read.max(self.start().minus(Duration::from_nanos(1))) }
+        if read > self.end() {
+            return read.plus(lead_time + self.period());
+        }
+        read.max(self.start().minus(Duration::from_nanos(1)))
     }
 }
 
 /// Announces or extends the window if necessary, and waits until this node's clock is within it. At least
 /// [`REMAINING_MIN`] of the window is then left. Returns its start. `deadline` is on the monotonic clock, and limits
-/// the KV requests.
+/// the KV requests. The wait for the start of the window does not count.
 pub(super) async fn open(router: &Router, deadline: Duration) -> Result<Timestamp> {
     open_longer(router, Duration::ZERO, deadline).await
 }
 
 /// Like [`open`], and makes the window last for `extra` longer.
-pub(super) async fn open_longer(router: &Router, extra: Duration, deadline: Duration) -> Result<Timestamp> {
+pub(super) async fn open_longer(router: &Router, extra: Duration, mut deadline: Duration) -> Result<Timestamp> {
     let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
     let mut announcement_timeout = ANNOUNCEMENT_TIMEOUT;
     loop {
@@ -119,7 +146,9 @@ pub(super) async fn open_longer(router: &Router, extra: Duration, deadline: Dura
             if now >= state.start() {
                 return Ok(state.start());
             }
-            router.clock().sleep(state.start().since(now).max(Duration::from_millis(1))).await;
+            let wait = state.start().since(now).max(Duration::from_millis(1));
+            router.clock().sleep(wait).await;
+            deadline = deadline.saturating_add(wait);
             continue;
         }
         // The next iteration sees whether a write with an unknown outcome took effect.
@@ -158,8 +187,7 @@ async fn announce(router: &Router, timeout: Duration, extra: Duration, deadline:
     let (new, commit_deadline) = if commit_by <= state.end() {
         (state.extended(commit_by.plus(extra)), state.end())
     } else {
-        // The record stores only the wall time. One more nanosecond makes up for dropping the logical part.
-        let start = commit_by.plus(lead_time(router) + Duration::from_nanos(1));
+        let start = state.next_start(commit_by, lead_time(router));
         (State { start: start.wall, ..state }.extended(start.plus(extra)), commit_by)
     };
     txn.set_commit_deadline(commit_deadline).await?;
@@ -174,4 +202,22 @@ async fn announce(router: &Router, timeout: Duration, extra: Duration, deadline:
 
 pub(super) fn now(router: &Router) -> Result<Timestamp> {
     router.clock().now().map_err(|error| flotilla_kv::KvError::from(error).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_window_starts_while_a_node_may_rely_on_a_longer_period() {
+        let (lead_time, at) = (Duration::from_secs(1), |seconds: u64| Timestamp::from_wall(seconds * 1_000_000_000));
+        let long = State::default().with_period(Duration::from_secs(60), at(10), lead_time);
+        let relied_on = long.valid_until(at(20), lead_time);
+        assert_eq!(relied_on, at(81));
+        assert!(long.next_start(at(20), lead_time) > relied_on);
+        let shorter = long.with_period(Duration::from_secs(5), at(20), lead_time);
+        let none = shorter.with_period(Duration::ZERO, at(21), lead_time);
+        assert!(none.next_start(at(22), lead_time) > relied_on);
+        assert!(none.next_start(at(90), lead_time) < at(92));
+    }
 }

@@ -4,12 +4,15 @@
 //! two into the entries of an index. All of it is a stable on-disk format, of which `golden/` holds examples. Decoding
 //! never panics: bytes that no encoder produces fail with SQLSTATE XX001.
 //!
+//! `region` places the keys of a table that is homed by row.
+//!
 //! `sort_key` and `datum` extend the two encodings of values to every type, for rows that are never stored.
 
 mod datum;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod key;
+mod region;
 mod row;
 mod sort_key;
 #[cfg(test)]
@@ -18,6 +21,9 @@ mod value;
 
 pub(crate) use self::datum::{read_datum, read_row, write_datum, write_row};
 pub(crate) use self::key::check_key_type;
+pub(crate) use self::region::{
+    MOVE_MARKERS, after_region, in_region, region_of, region_span, span_in_region, without_region,
+};
 pub use self::row::data_span;
 pub(crate) use self::row::{
     IndexCodec, RowDecoder, display_key, existence, last_column_id, relation_of, relation_span, storage_of,

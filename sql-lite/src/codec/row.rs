@@ -8,7 +8,8 @@
 //! ```
 //!
 //! An entry of a unique index is *unique* unless it has a NULL that is distinct from other NULLs. Two rows that violate
-//! the index therefore have the same key. Table id 0 is reserved for the catalog.
+//! the index therefore have the same key. Table id 0 is reserved for the catalog. In a table that is homed by row, the
+//! row's region follows the storage id in all its keys, and two such rows have the same regionless key (see `region`).
 //!
 //! A value starts with the format version. Its columns are pairs of a column id and a field, in ascending order of id.
 //! They are the columns that the index covers, except those that can be restored exactly from the keys. A reader skips
@@ -24,6 +25,7 @@ use smallvec::SmallVec;
 
 use super::corrupt;
 use super::key::{self, KeyReader, Order, is_lossy};
+use super::region::{split_region, write_region};
 use super::value::{self, ValueReader};
 use crate::error::{Result, SqlError};
 use crate::schema::{Column, ColumnId, Index, IndexKey, KeyPart, Oid, StorageId, Table};
@@ -95,6 +97,9 @@ fn prefix_span(prefix: Vec<u8>) -> KeySpan {
 }
 
 /// Encodes and decodes the entries of one index. A *row* has one value for each of `Table::columns`.
+///
+/// In a table that is homed by row, the keys that are computed from a row are stored keys, and those that are computed
+/// from the values of key columns are regionless keys.
 pub(crate) struct IndexCodec<'a> {
     table: &'a Table,
     index: &'a Index,
@@ -116,6 +121,12 @@ impl<'a> IndexCodec<'a> {
     /// Returns the key of the only entry whose key columns equal `values`, or `None` if there can be several.
     pub(crate) fn unique_key(&self, values: &[Datum]) -> Result<Option<Key>> {
         self.is_unique(values).then(|| self.key_prefix(values).map(Key::new)).transpose()
+    }
+
+    /// Returns the region of the entries whose first key columns equal `prefix`, if those include the region column.
+    pub(crate) fn region_in<'v>(&self, prefix: &'v [Datum]) -> Option<&'v str> {
+        let value = prefix.get(self.table.homing.as_ref()?.key_position(self.index)?)?;
+        if let Datum::Text(region) = value { Some(region) } else { None }
     }
 
     /// Returns the span of the entries whose first key columns equal `prefix` (in which NULL matches NULL), and whose
@@ -171,7 +182,9 @@ impl<'a> IndexCodec<'a> {
     ) -> Result<()> {
         key.clear();
         value.clear();
-        self.write_key_prefix(key_values, key)?;
+        write_id_prefix(&[self.table.header.id.0, self.index.storage.0], key);
+        self.write_region_of(row, key)?;
+        self.write_key_values(key_values, key)?;
         let (is_primary, mut key_end) = (self.is_primary(), key.len());
         if !is_primary {
             self.write_primary_key(row, key)?;
@@ -187,7 +200,7 @@ impl<'a> IndexCodec<'a> {
         for (column, datum) in self.table.columns.iter().zip(row) {
             let is_implied = datum.is_null() && column.missing_value.is_none();
             let is_stored = !is_implied && (is_primary || self.table.covers(self.index, column.id));
-            if is_stored && self.key_slot(column).is_none() {
+            if is_stored && self.key_slot(column).is_none() && self.table.region_column() != Some(column.id) {
                 value::write_varint(column.id.0.into(), value);
                 value::write_field(datum, value)?;
             }
@@ -198,6 +211,7 @@ impl<'a> IndexCodec<'a> {
     /// Returns the primary index key of `row`.
     pub(crate) fn row_key(&self, row: &[Datum]) -> Result<Key> {
         let mut key = index_prefix(self.table, self.table.primary_index());
+        self.write_region_of(row, &mut key)?;
         self.write_primary_key(row, &mut key)?;
         Ok(Key::new(key))
     }
@@ -208,31 +222,35 @@ impl<'a> IndexCodec<'a> {
             return Ok(key.clone());
         }
         let (mut columns, _) = split_value(value)?;
+        let (region, mut reader) = key_reader(key.as_bytes(), &index_prefix(self.table, self.index))?;
         if columns.is_empty() {
-            let mut reader = key_reader(key.as_bytes(), &index_prefix(self.table, self.index))?;
             self.index.keys.iter().try_for_each(|key| reader.value(Order::of(key)).map(drop))?;
             columns = reader.rest();
         }
         let mut primary_key = index_prefix(self.table, self.table.primary_index());
+        if let Some(region) = region {
+            write_region(str::from_utf8(region).map_err(|_| corrupt("invalid region in a key"))?, &mut primary_key);
+        }
         primary_key.extend_from_slice(columns);
         Ok(Key::new(primary_key))
     }
 
     /// Returns the values of the index's key columns in `key`. Equal values, such as 1.0 and 1.00, have one form.
     pub(crate) fn key_values(&self, key: &Key) -> Result<Vec<Datum>> {
-        let mut reader = key_reader(key.as_bytes(), &index_prefix(self.table, self.index))?;
+        let (_, mut reader) = key_reader(key.as_bytes(), &index_prefix(self.table, self.index))?;
         self.index.keys.iter().map(|column| reader.value(Order::of(column))).collect()
     }
 
     /// Returns a decoder for the columns at `positions`, all of which the index must cover (see [`Table::covers`]).
     pub(crate) fn decoder(&self, positions: &[usize]) -> Result<RowDecoder> {
         let mut keys: Vec<_> = self.all_keys().map(|key| (Order::of(key), Outputs::new())).collect();
-        let mut fields: Vec<FieldDecoder> = Vec::new();
+        let (mut fields, mut region) = (Vec::<FieldDecoder>::new(), Outputs::new());
         for (output, position) in positions.iter().enumerate() {
             let column = self.table.columns.get(*position).filter(|column| self.table.covers(self.index, column.id));
             let column = column.ok_or_else(|| SqlError::internal("an index does not cover a column"))?;
             let id = column.id.0.into();
             match (self.key_slot(column), fields.binary_search_by_key(&id, |field| field.id)) {
+                _ if self.table.region_column() == Some(column.id) => region.push(output),
                 (Some(slot), _) => keys[slot].1.push(output),
                 (None, Ok(found)) => fields[found].outputs.push(output),
                 (None, Err(place)) => {
@@ -243,7 +261,8 @@ impl<'a> IndexCodec<'a> {
             }
         }
         while keys.pop_if(|(_, outputs)| outputs.is_empty()).is_some() {}
-        Ok(RowDecoder { prefix: index_prefix(self.table, self.index), own_keys: self.index.keys.len(), keys, fields })
+        let (prefix, own_keys) = (index_prefix(self.table, self.index), self.index.keys.len());
+        Ok(RowDecoder { prefix, region, own_keys, keys, fields })
     }
 
     fn is_primary(&self) -> bool {
@@ -263,12 +282,18 @@ impl<'a> IndexCodec<'a> {
     }
 
     fn key_prefix(&self, values: &[Datum]) -> Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(KEY_CAPACITY);
-        self.write_key_prefix(values, &mut bytes).map(|()| bytes)
+        let mut bytes = index_prefix(self.table, self.index);
+        self.write_key_values(values, &mut bytes).map(|()| bytes)
     }
 
-    fn write_key_prefix(&self, values: &[Datum], out: &mut Vec<u8>) -> Result<()> {
-        write_id_prefix(&[self.table.header.id.0, self.index.storage.0], out);
+    fn write_region_of(&self, row: &[Datum], out: &mut Vec<u8>) -> Result<()> {
+        if let Some(position) = self.table.region_position() {
+            write_region(row[position].as_str()?, out);
+        }
+        Ok(())
+    }
+
+    fn write_key_values(&self, values: &[Datum], out: &mut Vec<u8>) -> Result<()> {
         values.iter().zip(&self.index.keys).try_for_each(|(value, column)| key::encode(value, Order::of(column), out))
     }
 
@@ -281,8 +306,11 @@ impl<'a> IndexCodec<'a> {
     }
 }
 
-fn key_reader<'a>(key: &'a [u8], prefix: &[u8]) -> Result<KeyReader<'a>> {
-    key.strip_prefix(prefix).map(KeyReader::new).ok_or_else(|| corrupt("key outside its index"))
+/// Returns the region of a key, if it has one, and a reader for its columns.
+#[inline]
+fn key_reader<'a>(key: &'a [u8], prefix: &[u8]) -> Result<(Option<&'a [u8]>, KeyReader<'a>)> {
+    let (region, columns) = split_region(key.strip_prefix(prefix).ok_or_else(|| corrupt("key outside its index"))?);
+    Ok((region, KeyReader::new(columns)))
 }
 
 /// Splits a value into the primary key, which is empty unless the entry is a unique secondary one, and the columns.
@@ -309,6 +337,8 @@ type Outputs = SmallVec<[usize; 1]>;
 /// Decodes chosen columns from the entries of one index. It reads no further than the last of them.
 pub(crate) struct RowDecoder {
     prefix: Vec<u8>,
+    /// The outputs of the region column.
+    region: Outputs,
     /// The number of key columns before the primary key of a secondary entry.
     own_keys: usize,
     keys: Vec<(Order, Outputs)>,
@@ -363,7 +393,7 @@ impl RowDecoder {
         let field = |field: &FieldDecoder| list([field.id.cast_signed().into(), field.missing.clone()], &field.outputs);
         Datum::array(vec![
             Datum::Bytes(self.prefix[..].into()),
-            Datum::Int(self.own_keys as i64),
+            list([Datum::Int(self.own_keys as i64), Datum::Null], &self.region),
             Datum::array(self.keys.iter().map(key).collect()),
             Datum::array(self.fields.iter().map(field).collect()),
         ])
@@ -379,7 +409,8 @@ impl RowDecoder {
             let output = |it: &Datum| usize::try_from(it.as_int()?).ok().filter(|it| *it < count).ok_or_else(invalid);
             Ok((head, outputs.iter().map(output).collect::<Result<_>>()?))
         }
-        let [prefix, own_keys, keys, fields] = &value.as_array()?.elements[..] else { return Err(invalid()) };
+        let [prefix, region, keys, fields] = &value.as_array()?.elements[..] else { return Err(invalid()) };
+        let ([own_keys, _], region) = list(region, count)?;
         let key = |value: &Datum| -> Result<_> {
             let ([descending, nulls_first], outputs) = list(value, count)?;
             Ok((Order { descending: descending.as_bool()?, nulls_first: nulls_first.as_bool()? }, outputs))
@@ -390,6 +421,7 @@ impl RowDecoder {
         };
         Ok(Self {
             prefix: prefix.as_bytes()?.to_vec(),
+            region,
             own_keys: own_keys.as_int()? as usize,
             keys: keys.as_array()?.elements.iter().map(key).collect::<Result<_>>()?,
             fields: fields.as_array()?.elements.iter().map(field).collect::<Result<_>>()?,
@@ -433,11 +465,15 @@ impl RowDecoder {
         value: &'v [u8],
         mut set: impl FnMut(usize, Datum),
     ) -> Result<ValueReader<'v>> {
-        if self.keys.is_empty() && self.fields.is_empty() {
+        let uses_key = !self.keys.is_empty() || !self.region.is_empty();
+        if !uses_key && self.fields.is_empty() {
             return Ok(ValueReader(&[]));
         }
         let (primary_key, columns) = split_value(value)?;
-        let mut reader = if self.keys.is_empty() { KeyReader::new(&[]) } else { key_reader(key, &self.prefix)? };
+        let (region, mut reader) = if uses_key { key_reader(key, &self.prefix)? } else { (None, KeyReader::new(&[])) };
+        for output in &self.region {
+            set(*output, Datum::Text(value::text(region.ok_or_else(|| corrupt("missing region in a key"))?)?));
+        }
         for (slot, (order, outputs)) in self.keys.iter().enumerate() {
             if slot == self.own_keys && !primary_key.is_empty() {
                 reader = KeyReader::new(primary_key);
@@ -471,8 +507,9 @@ impl RowDecoder {
 /// Formats a key of `index` for people, such as `/42/"ann"`. The key may be a bound of a span. Bytes that do not decode
 /// are shown in hexadecimal, and a key outside the index is empty.
 pub(crate) fn display_key(table: &Table, index: &Index, key: &Key) -> String {
-    let mut text = String::new();
-    let mut rest = key.as_bytes().strip_prefix(&index_prefix(table, index)[..]).unwrap_or_default();
+    let columns = key.as_bytes().strip_prefix(&index_prefix(table, index)[..]).unwrap_or_default();
+    let (region, mut rest) = split_region(columns);
+    let mut text = region.map_or_else(String::new, |region| format!("/{:?}", String::from_utf8_lossy(region)));
     for column in IndexCodec::new(table, index).all_keys() {
         let ty = match &column.part {
             KeyPart::Column(id) => table.column(*id).map_or(Type::UNKNOWN, |column| column.ty),

@@ -103,6 +103,8 @@ pub(crate) fn table(order_bits: u8) -> Table {
         foreign_keys: Vec::new(),
         row_id_offset: 0,
         loaded_over: None,
+        homing: None,
+        locality: crate::schema::TableLocality::default(),
     }
 }
 

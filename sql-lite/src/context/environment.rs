@@ -74,6 +74,10 @@ pub(crate) enum SessionTable {
 pub(crate) trait SessionState: Send + Sync {
     /// Returns the number that identifies the session in `pg_stat_activity` and in cancel requests.
     fn process_id(&self) -> i32;
+    /// Returns the region of the node or gateway that runs the session, if its locality has one.
+    fn region(&self) -> Option<&str> {
+        None
+    }
     /// Fails if the running statement was canceled or terminated, or has timed out.
     fn check_canceled(&self) -> Result<()> {
         Ok(())
@@ -138,6 +142,11 @@ impl Environment {
     /// Changes what [`Self::begin_progress`] has shown. This takes a lock, so call it for batches of rows.
     pub(crate) fn report_progress(&self, change: &dyn Fn(&mut Progress)) {
         self.session.update_progress(&|shown| shown.iter_mut().for_each(change));
+    }
+
+    /// Returns the region of the node or gateway that runs the session. It need not be one of the database's.
+    pub(crate) fn gateway_region(&self) -> Option<&str> {
+        self.session.region()
     }
 
     pub(crate) fn database_name(&self) -> &str {

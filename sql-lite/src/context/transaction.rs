@@ -14,6 +14,7 @@ use flotilla_kv::{
     GetManyRequest, KeyWrite, KvError, Projection, RetryReason, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn,
     TxnOptions, WaitHandle,
 };
+use flotilla_system::policies::derived;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{Fence, Isolation, Key, KeySpan, Outcome, Purpose, Row, ScanOutput, Strength, Timestamp, Wait};
 use futures::future::{BoxFuture, Either, join_all, select};
@@ -21,7 +22,7 @@ use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::{KeyLock, MemoryBudget, Reservation};
-use crate::codec::storage_of;
+use crate::codec::{region_of, storage_of};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::{Oid, StorageId};
 
@@ -143,6 +144,9 @@ impl Step<'_> {
             Self::Get(request, only) => {
                 let rows = match (only, request.lock, wait) {
                     (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request.clone(), wait, deadline).await,
+                    (Some(_), ..) if has_several_regions(&request.keys) => {
+                        Box::pin(txn.lock_absent_distant(request.clone(), wait, deadline)).await
+                    }
                     (Some(_), ..) => txn.lock_absent(request.clone(), wait, deadline).await,
                     (None, None, Wait::Skip) => txn.get_candidates(request, deadline).await,
                     _ => txn.get_many(request.clone(), wait, deadline).await,
@@ -377,6 +381,12 @@ impl Transaction {
         self.0.state.lock().await.txn().map(|txn| txn.guard(span, valid_until))
     }
 
+    /// Makes the commit check that rows which the statement has just read are the same in `projection`. Returns `false`
+    /// if they are too many; see [`Txn::guard_rows`].
+    pub(crate) async fn guard_rows(&self, keys: &[Key], projection: Projection) -> Result<bool> {
+        self.0.state.lock().await.txn().map(|txn| txn.guard_rows(keys, projection))
+    }
+
     /// Makes the commit fail with SQLSTATE 55000 unless `fence` holds at the commit timestamp.
     pub(crate) async fn fence(&self, fence: Fence) -> Result<()> {
         check_size("lock name", fence.key.as_bytes().len(), KEY_BYTES_MAX)?;
@@ -571,6 +581,19 @@ impl Transaction {
         Ok(output)
     }
 
+    /// Requests the next result of `scan` without waiting for it; see [`Txn::request_chunk`].
+    pub(crate) async fn request_chunk(&self, scan: &mut SpanScan, limits: ChunkLimits, wait: Wait) -> Result<()> {
+        let mut state = self.0.state.lock().await;
+        let txn = state.txn()?;
+        let deadline = self.step_deadline(txn);
+        self.limited(pin!(txn.request_chunk(scan, limits, wait, deadline))).await
+    }
+
+    /// Places the transaction record at `key` if it has no place yet; see [`Txn::prefer_anchor`].
+    pub(crate) async fn prefer_anchor(&self, key: &Key) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.prefer_anchor(key))
+    }
+
     /// Applies any number of writes in order. Returns a key that had to be absent but exists. Some of the writes may
     /// then have been made, so the statement must fail. Checks the size limits of keys and rows (SQLSTATE 54000).
     pub(crate) async fn write_many(&self, writes: Vec<KeyWrite>) -> Result<Option<Key>> {
@@ -615,6 +638,12 @@ impl Transaction {
     /// Lets later reads see the writes of [`Self::stream_writes`].
     pub(crate) async fn show_writes(&self) -> Result<()> {
         self.0.state.lock().await.txn().map(Txn::show_writes)
+    }
+
+    /// Writes derived placement policies; see [`derived::set_in`].
+    pub(crate) async fn set_policies(&self, owners: &[derived::OwnerSpans]) -> Result<()> {
+        let mut state = self.0.state.lock().await;
+        Ok(derived::set_in(state.txn()?, owners, self.deadline()).await?)
     }
 
     /// Sends the buffered writes, which makes other transactions wait for their keys.
@@ -811,6 +840,12 @@ impl Transaction {
     pub(crate) fn round_trips(&self) -> u64 {
         self.0.round_trips.load(Ordering::Relaxed)
     }
+}
+
+/// Returns whether `keys` belong to tables that are homed by row, and lie in more than one region.
+fn has_several_regions(keys: &[Key]) -> bool {
+    let mut regions = keys.iter().filter_map(region_of);
+    regions.next().is_some_and(|first| regions.any(|region| region != first))
 }
 
 pub(super) fn size_of_rows(rows: &[Option<Row>]) -> u64 {

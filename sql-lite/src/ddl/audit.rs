@@ -9,7 +9,7 @@ use flotilla_system::auth::audit::{Action, Auditor};
 
 use super::tree;
 use crate::catalog::TxnCatalog;
-use crate::schema::{Descriptor, Header, quote_identifier};
+use crate::schema::{Descriptor, Header, Regions, quote_identifier};
 
 /// Starts the records of a transaction that is about to commit. The caller finishes them with the result.
 pub(crate) fn audit_commit(auditor: &Auditor, catalog: &TxnCatalog) -> Vec<Action> {
@@ -34,6 +34,12 @@ pub(crate) fn audit_commit(auditor: &Auditor, catalog: &TxnCatalog) -> Vec<Actio
                 Some(_) => {}
             }
         }
+        if let Descriptor::Database(database) = &after {
+            let old_regions = if let Some(Descriptor::Database(old)) = &before { old.regions.as_ref() } else { None };
+            if old_regions != database.regions.as_ref() {
+                add("SET REGIONS", format!("{object} {}", describe(database.regions.as_ref())));
+            }
+        }
         if old.is_some_and(|old| old.owner != new.owner) {
             add("ALTER OWNER", format!("{object} owner={}", new.owner));
         }
@@ -42,6 +48,11 @@ pub(crate) fn audit_commit(auditor: &Auditor, catalog: &TxnCatalog) -> Vec<Actio
         }
     }
     actions.into_values().collect()
+}
+
+fn describe(regions: Option<&Regions>) -> String {
+    let Some(Regions { names, survive, is_confined }) = regions else { return "regions=none".to_owned() };
+    format!("regions={} survive={} confined={is_confined}", names.join(","), survive.name())
 }
 
 /// Describes, for each grantee, the privileges that `has` gives and `lacks` does not.

@@ -162,6 +162,11 @@ pub(super) async fn objects(editor: &mut Editor<'_>, roots: Vec<Object>, cascade
         editor.env().work.yield_after_batch().await;
     }
     dependents.retain(|(dependent, _)| !automatic.contains(dependent) && !dependent.is_inside(&doomed));
+    for object in doomed.iter().filter(|object| !object.is_inside(&doomed)) {
+        if let Object::Column(id, column) = *object {
+            table::homing::check_is_not_region_column(&*editor.table(id)?, column, "drop")?;
+        }
+    }
     report(editor, &roots, &dependents, cascades)?;
     for object in &doomed {
         if !object.is_inside(&doomed) {

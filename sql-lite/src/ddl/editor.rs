@@ -29,6 +29,8 @@ pub(super) struct Editor<'a> {
     pub(super) new_table: Option<Oid>,
     /// The descriptors that the statement has added or replaced.
     pub(super) edited: BTreeSet<Oid>,
+    /// The storage that the statement has allocated since it last called `place_new_storage`.
+    pub(super) unplaced: Vec<(Oid, StorageId)>,
     pub(super) result: DdlResult,
     /// Takes the descriptions of the changes that the statement makes outside its transaction.
     pub(super) audit: Details,
@@ -55,6 +57,7 @@ impl<'a> Editor<'a> {
             position,
             new_table: None,
             edited: BTreeSet::new(),
+            unplaced: Vec::new(),
             result,
             audit,
             password_generation: None,
@@ -112,6 +115,7 @@ impl<'a> Editor<'a> {
     pub(super) async fn allocate_storage(&mut self, relation: Oid) -> Result<StorageId> {
         let storage = StorageId(self.allocate_oid().await?.0);
         self.allocations.insert((relation, storage));
+        self.unplaced.push((relation, storage));
         Ok(storage)
     }
 

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
-use flotilla_placement::{Member, Policy};
+use flotilla_placement::Policy;
 use flotilla_system::auth::{ADMIN, MONITOR};
-use flotilla_system::nodes::Memberships;
 use flotilla_system::policies::{self, SetError};
 use flotilla_types::{Key, KeySpan, RangeDescriptor, SplitExpiry, StoreId};
 use futures::{StreamExt, stream};
@@ -17,9 +16,9 @@ use serde_json::{Map, Value};
 
 use super::editor::Editor;
 use super::jobs::garbage;
-use super::{analyze, scan, table};
+use super::{analyze, database, scan, table};
 use crate::bind::{bind_standalone, bind_table};
-use crate::codec::{IndexCodec, display_key, relation_span, storage_span};
+use crate::codec::{IndexCodec, display_key, in_region, relation_span, storage_span};
 use crate::error::{Notice, Result, Severity, SqlError, error};
 use crate::exec::Execution;
 use crate::parse::{Ast, Extension};
@@ -48,6 +47,20 @@ pub(crate) fn result_columns(ast: &Ast) -> Option<Vec<(&'static str, Type)>> {
             ("entries", Type::INT8),
             ("missing", Type::INT8),
             ("dangling", Type::INT8),
+        ]),
+        Ast::Extension(Extension::ShowRegions) => Some(vec![
+            ("region", Type::TEXT),
+            ("nodes", Type::INT8),
+            ("datacenters", Type::INT8),
+            ("in_database", Type::BOOL),
+            ("is_default_home", Type::BOOL),
+        ]),
+        Ast::Extension(Extension::ShowPlacement) => Some(vec![
+            ("schema_name", Type::TEXT),
+            ("table_name", Type::TEXT),
+            ("home_region", Type::TEXT),
+            ("ranges", Type::INT8),
+            ("misplaced_ranges", Type::INT8),
         ]),
         // The names are CockroachDB's.
         Ast::Extension(Extension::ShowJobs) => Some(vec![
@@ -86,6 +99,8 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> R
             analyze::inject(editor, table, json).await.map(|()| "ALTER TABLE")
         }
         Extension::CheckTable(name) => check_table(editor, name).await.map(|()| "CHECK TABLE"),
+        Extension::ShowRegions => database::show::regions(editor).await.map(|()| "SHOW"),
+        Extension::ShowPlacement => database::show::placement(editor).await.map(|()| "SHOW"),
         Extension::ShowJobs => show_jobs(editor).await.map(|()| "SHOW"),
     }
 }
@@ -133,11 +148,11 @@ async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
     Ok(())
 }
 
-/// Finds a range's leaseholder with a read, which leaves it in the router's cache. Returns `None` if there is no reply.
+/// Finds a range's leaseholder. Returns `None` if there is no reply.
 async fn leaseholder(router: &Router, range: &RangeDescriptor) -> Option<StoreId> {
     // The start key may be that of a locked row.
     let key = range.span.start.next();
-    router.get(key.clone(), router.clock().mono() + LOOKUP_TIMEOUT).await.ok()?;
+    router.leaseholder_by(&key, router.clock().mono() + LOOKUP_TIMEOUT).await.ok()?;
     router.cached_leader(&key).filter(|(cached, _)| cached.range == range.range).map(|(_, store)| store)
 }
 
@@ -205,7 +220,8 @@ async fn evaluate_expiry(editor: &Editor<'_>, time: &NodeEnum) -> Result<SplitEx
     Ok(u64::try_from(i128::from(micros) * 1000).map_or(SplitExpiry::NEVER, SplitExpiry))
 }
 
-/// The keys that the rows of a query name. The values of each row are a prefix of an index key.
+/// The keys that the rows of a query name. The values of each row are a prefix of an index key. In a table that is
+/// homed by row, that starts with the region.
 struct SplitPoints<'a> {
     table: &'a Table,
     position: usize,
@@ -217,12 +233,13 @@ struct SplitPoints<'a> {
 impl<'a> SplitPoints<'a> {
     async fn start(editor: &Editor<'_>, table: &'a Arc<Table>, position: usize, query: &NodeEnum) -> Result<Self> {
         let keys = bind_table(table, editor.env())?.indexes.swap_remove(position).keys;
+        let keys: Vec<Type> = table.homing.iter().map(|_| Type::TEXT).chain(keys.iter().map(|key| key.ty)).collect();
         let (query, columns) = table::bind_query(editor, query)?;
         if columns.len() > keys.len() {
             let (values, keys) = (columns.len(), keys.len());
             return Err(error!(SYNTAX_ERROR, "a split point has {values} values, but the index key has only {keys}"));
         }
-        let types = columns.iter().zip(&keys).map(|(column, key)| (column.ty, key.ty)).collect();
+        let types = columns.iter().zip(&keys).map(|(column, key)| (column.ty, *key)).collect();
         let execution = Execution::start(query, Vec::new(), editor.context.clone()).await?;
         Ok(Self { table, position, types, execution })
     }
@@ -234,9 +251,15 @@ impl<'a> SplitPoints<'a> {
             prefix.push(cast(value, *from, *to, true, editor.env())?);
         }
         let codec = IndexCodec::new(self.table, &self.table.indexes[self.position]);
-        let span = codec.span(&prefix, Bound::Unbounded, Bound::Unbounded)?;
-        let span = span.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))?;
-        Ok(Some(span.start))
+        let start = |prefix: &[Datum]| codec.span(prefix, Bound::Unbounded, Bound::Unbounded).map(|it| Some(it?.start));
+        let key = match (&self.table.homing, &prefix[..]) {
+            (None, prefix) => start(prefix)?,
+            (Some(homing), [Datum::Text(region), rest @ ..]) if homing.contains(region) => {
+                start(rest)?.map(|key| in_region(&key, region))
+            }
+            (Some(_), _) => return Err(error!(INVALID_PARAMETER_VALUE, "the split point must start with a region")),
+        };
+        key.map(Some).ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))
     }
 }
 
@@ -252,10 +275,13 @@ async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>
 
     let fields: Map<String, Value> = serde_json::from_str(text).map_err(invalid_policy)?;
     with_fields(&Policy::default(), &fields)?;
-    let memberships = Memberships::read(router, deadline).await?;
-    let stores = (editor.services.stores)().into_iter();
-    let members: Vec<_> =
-        stores.map(|(store, locality)| Member { store, locality, membership: memberships.of(store) }).collect();
+    let has_regions = editor.snapshot().regions_of(editor.env().database).is_some();
+    if has_regions && fields.keys().any(|name| name != "gc_ttl") {
+        let message = "a table of a database with regions is placed by its locality";
+        return Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "{message}")
+            .with_hint("Use ALTER TABLE ... SET (home_region = 'name'). A policy can only set gc_ttl here."));
+    }
+    let members = database::regions::members(editor.services, router, deadline).await?;
     // The fields are independent, so this cannot fail after it has succeeded for the default policy.
     let change = |policy: &mut Policy| *policy = with_fields(policy, &fields).unwrap_or_else(|_| policy.clone());
     let stored = policies::set(router, &events, &members, Some(&span), change, deadline).await;

@@ -39,10 +39,12 @@ use pg_query::NodeEnum;
 
 pub(crate) use self::analyze::analyze_automatically;
 pub(crate) use self::audit::audit_commit;
+pub(crate) use self::database::regions::{check_possible, members};
 use self::editor::Editor;
 pub(crate) use self::extensions::result_columns;
 pub(crate) use self::jobs::garbage::reserve_storage;
-use self::jobs::{Allocations, garbage, index_build};
+pub(crate) use self::jobs::placement::store_and_wait;
+use self::jobs::{Allocations, garbage, index_build, placement};
 pub(crate) use self::jobs::{job_environment, register_jobs, storage_of_jobs};
 pub(crate) use self::scan::decode_rows;
 pub(crate) use self::scatter::split_and_scatter;
@@ -112,6 +114,7 @@ pub(crate) const fn is_read_only(ast: &Ast) -> bool {
         ast,
         Ast::Postgres(NodeEnum::VacuumStmt(_) | NodeEnum::LockStmt(_))
             | Ast::Extension(Extension::ShowRanges(_) | Extension::CheckTable(_) | Extension::ShowJobs)
+            | Ast::Extension(Extension::ShowRegions | Extension::ShowPlacement)
     )
 }
 
@@ -174,6 +177,8 @@ impl SchemaChanges {
             analyze::keep_after_rewrite(&editor, context)?;
         }
         context.catalog.charge_changes(&context.env.memory)?;
+        // This can take seconds, so it precedes the locks of a statement that has not taken them yet.
+        Box::pin(placement::place_new_storage(&mut editor)).await?;
         Box::pin(context.catalog.lock_changes()).await?;
         Ok(DdlResult { tag, ..editor.result })
     }
@@ -247,6 +252,9 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
     let tagged = |tag: &'static str| move |()| tag.to_owned();
     match statement {
         NodeEnum::CreatedbStmt(create) => database::create(editor, create).await.map(tagged("CREATE DATABASE")),
+        NodeEnum::AlterDatabaseStmt(alter) => {
+            Box::pin(database::regions::alter(editor, alter)).await.map(tagged("ALTER DATABASE"))
+        }
         NodeEnum::DropdbStmt(drop) => database::drop(editor, drop).await.map(tagged("DROP DATABASE")),
         NodeEnum::CreateSchemaStmt(create) => {
             database::create_schema(editor, create).await.map(tagged("CREATE SCHEMA"))

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
 
-use crate::codec::{IndexCodec, RowDecoder, storage_span};
+use crate::codec::{IndexCodec, RowDecoder, storage_span, without_region};
 use crate::context::{Environment, Phase, Progress, Reservation, Transaction};
 use crate::error::Result;
-use crate::exec::write::EntryBuffer;
+use crate::exec::write::{EntryBuffer, needs_claim};
 use crate::plan::BoundTable;
 use crate::schema::{Column, Index, Table};
 use crate::spill::Sorter;
@@ -163,10 +163,37 @@ pub(crate) fn decode_rows<'a>(
 #[derive(Clone, Copy, Default)]
 pub(super) struct Comparison {
     pub(super) entries: i64,
-    /// The number of rows whose entry is absent or wrong.
+    /// The number of rows whose entry is absent or wrong, or whose unique key a row in another region has too.
     pub(super) missing: i64,
     /// The number of entries that belong to no row.
     pub(super) dangling: i64,
+}
+
+/// Sorts the keys of a unique index without their regions. It is `None` if no key can be in several regions.
+struct RegionlessKeys(Option<Box<Sorter>>);
+
+impl RegionlessKeys {
+    fn new(table: &Table, position: usize, env: &Environment) -> Self {
+        Self(needs_claim(table, position, &[]).then(|| Box::new(Sorter::new(env))))
+    }
+
+    async fn add(&mut self, key: &Key) -> Result<()> {
+        let Some(sorter) = &mut self.0 else { return Ok(()) };
+        sorter.push(without_region(key).as_bytes(), &[])?;
+        sorter.flush().await
+    }
+
+    /// Returns the number of keys that equal an earlier one.
+    async fn count_duplicates(self) -> Result<i64> {
+        let Some(sorter) = self.0 else { return Ok(0) };
+        let (mut sorted, mut last, mut count) = ((*sorter).finish().await?, Vec::<u8>::new(), 0);
+        while let Some((key, _)) = sorted.peek() {
+            count += i64::from(last == key);
+            key.clone_into(&mut last);
+            sorted.advance().await?;
+        }
+        Ok(count)
+    }
 }
 
 /// Compares the indexes at `positions` with the rows, which it reads once. The result has an element for each index of
@@ -183,7 +210,9 @@ pub(super) async fn compare_indexes(
     secondary.sort_by_key(|position| table.indexes[*position].storage);
     let (progress, mut entry) = (Progress::new("CHECK TABLE", table.header.id), EntryBuffer::default());
     let mut scan = Scan::new(txn, table, RowBuffer::new(table, &|_| true)?, progress, env);
+    let mut regionless = RegionlessKeys::new(table, 0, env);
     while let Some((key, row)) = scan.next().await? {
+        regionless.add(&key).await?;
         // The encoding of a row depends on the columns that the table had when it was written, but not its key.
         let is_wrong = i64::from(IndexCodec::new(table, table.primary_index()).row_key(row)? != key);
         let Comparison { entries, missing, dangling } = results[0];
@@ -194,13 +223,16 @@ pub(super) async fn compare_indexes(
         sorter.flush().await?;
     }
     drop(scan);
+    results[0].missing += regionless.count_duplicates().await?;
     let total = sorter.len();
     env.report_progress(&|progress| (progress.phase, progress.entries_total) = (Phase::Comparing, total));
     let mut expected = sorter.finish().await?;
     for position in secondary {
         let (span, result) = (storage_span(table.header.id, table.indexes[position].storage), &mut results[position]);
         let mut entries = Entries::new(txn, span.clone(), |progress| &mut progress.entries_done, env);
+        let mut regionless = RegionlessKeys::new(table, position, env);
         while let Some((key, value)) = entries.next().await? {
+            regionless.add(&key).await?;
             let mut has_row = false;
             while let Some(entry) = expected.peek().filter(|(other, _)| *other <= key.as_bytes()) {
                 let matches = !has_row && entry == (key.as_bytes(), &value[..]);
@@ -215,6 +247,7 @@ pub(super) async fn compare_indexes(
             result.missing += 1;
             expected.advance().await?;
         }
+        result.missing += regionless.count_duplicates().await?;
     }
     Ok(results)
 }

@@ -68,6 +68,8 @@ pub(super) fn option_text(option: &DefElem) -> Result<String> {
         Some(NodeEnum::Integer(number)) => Ok(number.ival.to_string()),
         Some(NodeEnum::Float(number)) => Ok(number.fval.clone()),
         Some(NodeEnum::Boolean(value)) => Ok(value.boolval.to_string()),
+        // In a list of storage parameters, the grammar takes a word that is not reserved for the name of a type.
+        Some(NodeEnum::TypeName(name)) => Ok(strings(&name.names).join(".")),
         _ => Err(error!(SYNTAX_ERROR, "{} requires a parameter", option.defname)),
     }
 }

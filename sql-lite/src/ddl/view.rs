@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use pg_query::protobuf::{ViewCheckOption, ViewStmt};
-use pg_query::{DeparseOptions, Node, NodeEnum};
+use pg_query::{DeparseOptions, Node};
 
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
@@ -70,8 +70,6 @@ fn change_options(mut options: ViewOptions, list: &[Node], resets: bool) -> Resu
             Some((_, value)) => {
                 let text = match tree::child(&option.arg).ok() {
                     None => "true".to_owned(),
-                    // The grammar takes a word that is not reserved, such as `off`, for the name of a type.
-                    Some(NodeEnum::TypeName(word)) => tree::strings(&word.names).join("."),
                     Some(_) => tree::option_text(option)?,
                 };
                 let invalid = || error!(INVALID_PARAMETER_VALUE, "invalid value for boolean option \"{name}\": {text}");

@@ -12,6 +12,7 @@ mod explain;
 mod moves;
 mod operators;
 mod output;
+pub(crate) mod regions;
 pub(crate) mod write;
 
 use std::sync::Arc;

@@ -6,6 +6,8 @@
 //!  08 table 0  old-row-key  time  new-row-key
 //! ```
 //!
+//! In a table that is homed by row, a change of the region is a move too, and the marker is kept in the old region.
+//!
 //! The key never has a value, so no scan returns it, and garbage collection removes its tombstone. A statement that
 //! finds a row changed or gone searches for a tombstone under the row's key that is newer than its snapshot.
 //!
@@ -14,7 +16,7 @@
 
 use flotilla_types::{Key, KeySpan, Row, Strength, Timestamp, Wait};
 
-use crate::codec::{data_span, relation_of};
+use crate::codec::{MOVE_MARKERS, region_of, region_span, relation_of, storage_span};
 use crate::context::{KeyLock, Transaction};
 use crate::error::{Result, SqlError};
 use crate::schema::Oid;
@@ -32,7 +34,11 @@ pub(super) fn marker(old: &Key, new: &Key, at: Timestamp) -> Option<Key> {
 
 /// Returns the span of the markers for moves away from `key`, or `None` if it is too long to have any.
 fn markers(table: Oid, key: &Key) -> Option<KeySpan> {
-    let prefix = || Key::new([data_span(&[table.0, 0]).start.as_bytes(), key.as_bytes()].concat());
+    let all = match region_of(key) {
+        Some(region) => region_span(table, MOVE_MARKERS, region),
+        None => storage_span(table, MOVE_MARKERS),
+    };
+    let prefix = || Key::new([all.start.as_bytes(), key.as_bytes()].concat());
     (key.as_bytes().len() <= ROW_KEY_BYTES_MAX).then(|| KeySpan::prefix(prefix()))
 }
 

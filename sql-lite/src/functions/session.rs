@@ -5,7 +5,7 @@ use rand::RngCore;
 use super::declared::*;
 use super::{Args, Body, Declared, Effect, Function};
 use crate::context::unknown_setting;
-use crate::error::Result;
+use crate::error::{Result, error};
 use crate::schema::Oid;
 use crate::value::{Datum, Type};
 
@@ -34,6 +34,8 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("current_setting", &[TEXT], TEXT, current_setting).stable(),
     Function::scalar("current_setting", &[TEXT, BOOL], TEXT, current_setting).stable(),
     Function::scalar("pg_backend_pid", &[], INT4, |args| Ok(args.env.session.process_id().into())).stable(),
+    Function::scalar("gateway_region", &[], TEXT, gateway_region).stable(),
+    Function::scalar("default_region", &[], TEXT, default_region).stable(),
     Function::scalar("pg_is_in_recovery", &[], BOOL, |_| Ok(false.into())).stable(),
     Function::scalar("pg_client_encoding", &[], NAME, |_| Ok("UTF8".into())).stable(),
     Function::scalar("getdatabaseencoding", &[], NAME, |_| Ok("UTF8".into())).stable(),
@@ -84,6 +86,21 @@ fn version(_: Args<'_>) -> Result<Datum> {
 
 fn user(args: Args<'_>) -> Result<Datum> {
     Ok(Datum::Text(args.env.user.clone()))
+}
+
+fn gateway_region(args: Args<'_>) -> Result<Datum> {
+    args.env.gateway_region().map(Datum::from).ok_or_else(|| {
+        error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "the node of this session is in no region")
+            .with_hint("Start it with --locality region=NAME, or use default_region().")
+    })
+}
+
+/// Returns the gateway's region if the database has it, and otherwise the database's default home.
+fn default_region(args: Args<'_>) -> Result<Datum> {
+    let regions = args.env.snapshot.regions_of(args.env.database).ok_or_else(|| {
+        error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "database \"{}\" has no regions", args.env.database_name())
+    })?;
+    Ok(args.env.gateway_region().filter(|own| regions.contains(own)).unwrap_or_else(|| regions.default_home()).into())
 }
 
 fn current_schema(args: Args<'_>) -> Result<Datum> {

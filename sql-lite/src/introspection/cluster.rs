@@ -37,6 +37,21 @@ pub(super) fn pg_database(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
+/// Returns the regions of all databases. PostgreSQL has no such view.
+pub(super) fn flotilla_regions(env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for database in children(Oid::NONE, env).map(Descriptor::header) {
+        let Some(regions) = env.snapshot.regions_of(database.id) else { continue };
+        rows.extend(regions.names.iter().map(|name| {
+            row! {
+                datname: database.name.as_str(), region: name.as_str(), is_default_home: name == regions.default_home(),
+                survive: regions.survive.name(), confined: regions.is_confined,
+            }
+        }));
+    }
+    Ok(rows)
+}
+
 pub(super) fn pg_shdescription(env: &Environment) -> Result<Vec<Row>> {
     let rows = children(Oid::NONE, env).map(Descriptor::header).filter_map(|database| {
         Some(row! { objoid: database.id, classoid: PG_DATABASE, description: database.comment.as_deref()? })

@@ -26,6 +26,40 @@ fn view_options(mut options: ViewOptions) -> Datum {
     if elements.is_empty() { Datum::Null } else { Datum::array(elements) }
 }
 
+/// Like [`view_options`], for a table. `pg_dump` repeats them in its `CREATE TABLE`.
+fn table_options(table: &Table) -> Result<Datum> {
+    let options = [
+        ("locality", table.locality.is_global.then_some("global")),
+        ("home_region", table.locality.home.as_deref()),
+        ("region_column", region_column(table)?),
+    ];
+    let texts = options.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+    let elements: Vec<_> = texts.map(Datum::from).collect();
+    Ok(if elements.is_empty() { Datum::Null } else { Datum::array(elements) })
+}
+
+fn region_column(table: &Table) -> Result<Option<&str>> {
+    table.region_column().map(|id| Ok(table.column(id)?.name.as_str())).transpose()
+}
+
+/// Returns the localities of the tables, if their database has regions. PostgreSQL has no such view.
+pub(super) fn flotilla_localities(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let Some(regions) = env.snapshot.regions_of(env.database) else { return Ok(Vec::new()) };
+    let row = |table: &Table| {
+        let home = table.locality.home.as_deref().unwrap_or_else(|| regions.default_home());
+        let (locality, home) = match table.homing {
+            Some(_) => ("by row", None),
+            None => (if table.locality.is_global { "global" } else { "regional" }, Some(home)),
+        };
+        Ok(row! {
+            relid: table.header.id, schemaname: env.schema_name(table.header.parent),
+            tablename: table.header.name.as_str(), locality: locality, home_region: home,
+            region_column: region_column(table)?,
+        })
+    };
+    user_tables(classes).map(row).collect()
+}
+
 fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
     let mut row = row! {
         oid: class.id(), relname: class.name(), relnamespace: class.schema(), relowner: role_oid(class.owner()),
@@ -38,7 +72,7 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
         Relation::Table(table) => row! {
             relam: HEAP, relfilenode: table.primary_index().storage.0, relchecks: table.checks.len() as i64,
             relhasindex: table.visible_indexes().next().is_some(), relhastriggers: has_triggers(table, env),
-            relacl: access_list(&table.header, "arwdDxt"),
+            relacl: access_list(&table.header, "arwdDxt"), reloptions: table_options(table)?,
         },
         Relation::View(view) => row! {
             relhasrules: true, relacl: access_list(&view.header, "arwdDxt"), reloptions: view_options(view.options),

@@ -183,6 +183,12 @@ const POPULATED: &[VirtualTable] = tables! {
         pid: INT4, datid: OID, datname: NAME, relid: OID, index_relid: OID, command: TEXT, phase: TEXT,
         tuples_done: INT8, tuples_total: INT8, entries_done: INT8, entries_total: INT8, bytes_processed: INT8,
     }
+    12902 flotilla_regions = cluster::flotilla_regions {
+        datname: NAME, region: TEXT, is_default_home: BOOL, survive: TEXT, confined: BOOL,
+    }
+    12903 flotilla_localities = relations::flotilla_localities [relid: Id, tablename: Name in schemaname] {
+        relid: OID, schemaname: NAME, tablename: NAME, locality: TEXT, home_region: TEXT, region_column: NAME,
+    }
     12309 pg_stat_progress_create_index = cluster::pg_stat_progress_create_index {
         pid: INT4, datid: OID, datname: NAME, relid: OID, index_relid: OID, command: TEXT, phase: TEXT,
         lockers_total: INT8, lockers_done: INT8, current_locker_pid: INT8, blocks_total: INT8, blocks_done: INT8,

@@ -110,6 +110,8 @@ impl Pass<'_, '_> {
         scan.lock.is_none()
             && scan.early_lock.is_none()
             && scan.wait == Wait::Block
+            && !scan.is_merged()
+            && !scan.is_local_first()
             && (self.is_forced() || (!is_one_row() && is_large()))
             && scan.is_covering()
     }

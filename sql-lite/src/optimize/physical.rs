@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use flotilla_types::Wait;
 
-use super::access::{AccessPath, Order, is_point};
+use super::access::{AccessPath, Order};
 use super::estimate::Estimator;
 use super::joins::{cross_join, is_join_group};
 use super::rewrite::Rewriter;
@@ -315,7 +315,8 @@ impl<'a> Planner<'a> {
 ///
 /// Such a scan also locks the rows that its filter rejects, and those that are newer than the statement. So it replaces
 /// the `Lock` only if it reads one key and has no other condition. Otherwise it gets a `Scan::early_lock`, if it reads
-/// one key, or if it has neither another condition nor a `LIMIT`.
+/// one key, or if it has neither another condition nor a `LIMIT`. In a table that is homed by row, READ COMMITTED
+/// needs the `Lock` to follow a row that moves to another region.
 fn lock(mut input: Plan, targets: Vec<LockTarget>, is_limited: bool) -> Plan {
     let (mut source, mut conditions) = (&mut input, 0);
     loop {
@@ -328,13 +329,13 @@ fn lock(mut input: Plan, targets: Vec<LockTarget>, is_limited: bool) -> Plan {
             }
             Plan::Scan(scan) => {
                 let ([target], [range]) = (&targets[..], &scan.ranges[..]) else { break };
-                if scan.index != 0 || scan.lock.is_some() || !is_point(scan.table.primary_index(), range) {
+                if scan.index != 0 || scan.lock.is_some() || !range.is_point(scan.table.primary_index()) {
                     break;
                 }
                 let is_one_row = range.prefix.iter().all(|values| matches!(values, KeyValues::Equal(_)));
                 // Each column of the key comes from a condition of its own.
                 let is_exact = conditions == range.prefix.len();
-                if is_one_row && is_exact && target.changes_key.is_none() {
+                if is_one_row && is_exact && target.changes_key.is_none() && scan.table.homing.is_none() {
                     (scan.lock, scan.wait) = (Some(target.strength), target.wait);
                     return input;
                 }

@@ -8,7 +8,7 @@ use pg_query::protobuf::{RangeVar, TransactionStmtKind, a_const};
 
 use super::tokens::{self, Token};
 use super::{Ast, Extension, Parsed, parse_expr, parse_one, parse_postgres};
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, SqlError, SqlState, error};
 
 /// Maximum number of extension statements in a query string. Each costs a few calls of the parser.
 const STATEMENTS_MAX: usize = 256;
@@ -54,6 +54,29 @@ pub(super) fn parse(sql: &str, original: &str) -> Result<Option<Vec<Parsed>>> {
     statements.append(&mut extensions);
     statements.sort_by_key(|(end, _)| *end);
     Ok(Some(statements.into_iter().map(|(_, statement)| statement).collect()))
+}
+
+/// Adds the equivalent syntax to a syntax error in `sql`, if that has one of CockroachDB's clauses for regions.
+pub(super) fn with_locality_hint(error: SqlError, sql: &str) -> SqlError {
+    const TABLE: &str = "Use WITH (locality = 'global'), WITH (home_region = 'name') or WITH (region_column = 'name') \
+                         in CREATE TABLE, and the same parameters with SET in ALTER TABLE.";
+    const DATABASE: &str = "Use ALTER DATABASE name WITH regions = 'us,eu,asia' survive = 'region' confined = false. \
+                            The list replaces the former one, and its first region is the default home.";
+    let tokens = (error.state == SqlState::SYNTAX_ERROR).then(|| tokens::scan(sql)).flatten().unwrap_or_default();
+    let has = |first: &[&str], second: &[&str]| {
+        let is_any = |token: &Token<'_>, words: &[&str]| words.iter().any(|word| token.is(word));
+        tokens.windows(2).any(|pair| is_any(&pair[0], first) && is_any(&pair[1], second))
+    };
+    let is_about_regions = has(&["add", "drop", "primary"], &["region"])
+        || has(&["region", "zone"], &["failure"])
+        || has(&["placement"], &["restricted"]);
+    if has(&["locality"], &["global", "regional"]) {
+        error.with_hint(TABLE)
+    } else if is_about_regions && has(&["alter", "create"], &["database"]) {
+        error.with_hint(DATABASE)
+    } else {
+        error
+    }
 }
 
 /// Removes the query of the `SPLIT AT` statement that ends at `end`. It is parsed with the rest of the string, because

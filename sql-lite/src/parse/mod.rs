@@ -70,6 +70,10 @@ pub(crate) enum Extension {
     CheckTable(RangeVar),
     /// `SHOW JOBS`.
     ShowJobs,
+    /// `SHOW REGIONS`.
+    ShowRegions,
+    /// `SHOW PLACEMENT`.
+    ShowPlacement,
 }
 
 /// Parses a query string. It has no statements if it consists of spaces, comments and semicolons. The caller
@@ -110,7 +114,7 @@ pub(crate) fn check_syntax(sql: &str, budget: &MemoryBudget) -> Result<()> {
 fn parse_blanked(sql: &str, original: &str) -> Result<Vec<Parsed>> {
     match parse_postgres(sql, original) {
         Ok(statements) => Ok(statements.into_iter().map(|(_, statement)| statement).collect()),
-        Err(error) => extension::parse(sql, original)?.ok_or(error),
+        Err(error) => extension::parse(sql, original)?.ok_or_else(|| extension::with_locality_hint(error, sql)),
     }
 }
 
@@ -150,8 +154,10 @@ fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
         let offset = start + text.len() - text.trim_ascii_start().len();
         let text = text.trim_ascii().to_owned();
         let ast = match raw.stmt?.node? {
-            // The grammar takes this for a setting, which PostgreSQL does not have.
+            // The grammar takes these for settings, which PostgreSQL does not have.
             NodeEnum::VariableShowStmt(show) if show.name == "jobs" => Ast::Extension(Extension::ShowJobs),
+            NodeEnum::VariableShowStmt(show) if show.name == "regions" => Ast::Extension(Extension::ShowRegions),
+            NodeEnum::VariableShowStmt(show) if show.name == "placement" => Ast::Extension(Extension::ShowPlacement),
             node => Ast::Postgres(node),
         };
         Some((end, Parsed { text, offset, ast, as_of: None }))

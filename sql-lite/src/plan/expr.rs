@@ -262,6 +262,12 @@ impl Expr {
     pub(crate) fn and(mut conditions: Vec<Self>) -> Option<Self> {
         if conditions.len() <= 1 { conditions.pop() } else { Some(Self::new(ExprKind::And(conditions), Type::BOOL)) }
     }
+
+    /// Returns whether each evaluation gives a new UUID with 122 random bits.
+    pub(crate) fn is_random_uuid(&self) -> bool {
+        let ExprKind::Call(call) = &self.kind else { return false };
+        matches!(call.function.name, "gen_random_uuid" | "uuid_generate_v4")
+    }
 }
 
 /// Splits conditions at their `AND`s.

@@ -65,6 +65,9 @@ impl Scan {
         if self.table.primary_index().keys.iter().all(is_listed) {
             return vars.iter().all(|var| self.columns.iter().any(|(_, column)| column == var));
         }
+        if self.has_several_regions() && !self.is_ordered {
+            return false;
+        }
         // A key that has one value in all rows does not affect their order.
         let prefix = if let [range] = &self.ranges[..] { &range.prefix[..] } else { &[] };
         let is_fixed = |position: usize| matches!(prefix.get(position), Some(KeyValues::Equal(_) | KeyValues::Null));

@@ -33,7 +33,8 @@ impl Plan {
         loop {
             plan = match plan {
                 Self::Scan(scan) => {
-                    let is_filtered = conditions > scan.ranges.iter().flat_map(KeyRange::exprs).count();
+                    let used = scan.ranges.iter().flat_map(KeyRange::exprs).count() + scan.regions.iter().count();
+                    let is_filtered = conditions > used;
                     return Some(LeadingScan { plan, scan, wanted, is_filtered });
                 }
                 Self::Compute { input, exprs } => match (&**input, &exprs[..]) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use flotilla_types::{Isolation, Strength, Wait};
 
 use super::{Call, Expr, Modify, ValueRows, Var};
-use crate::schema::{Oid, Table};
+use crate::schema::{Index, Oid, Table};
 
 /// A tree that yields rows. Unless stated otherwise, a node yields the variables of its input and keeps its order.
 #[derive(Debug, Clone, PartialEq)]
@@ -180,7 +180,7 @@ impl KeyTest {
 }
 
 /// Reads a table through one of its indexes, in the order of that index. If the index does not cover `columns`, the
-/// rows are fetched from the primary index.
+/// rows are fetched from the primary index. A table that is homed by row has that order only with `is_ordered`.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Scan {
     pub(crate) table: Arc<Table>,
@@ -192,7 +192,12 @@ pub(crate) struct Scan {
     /// The scan reads the union of these, and yields each row once. They may contain more rows than the query wants,
     /// so the conditions from which they were derived remain in a filter or a join.
     pub(crate) ranges: Vec<KeyRange>,
+    /// The regions to read if the table is homed by row, or `None` for all. Like a range, this is evaluated when the
+    /// scan starts, and its condition remains.
+    pub(crate) regions: Option<KeyValues>,
     pub(crate) reverse: bool,
+    /// Whether the plan relies on the order of the rows.
+    pub(crate) is_ordered: bool,
     /// The lock to take while reading. Only for the primary index, and only if every range gives all key columns.
     pub(crate) lock: Option<Strength>,
     /// Like `lock`, but it does the work of a `Lock` node above the scan, and only above READ COMMITTED. It also locks
@@ -211,7 +216,9 @@ impl Scan {
             columns,
             index: 0,
             ranges,
+            regions: None,
             reverse: false,
+            is_ordered: false,
             lock: None,
             early_lock: None,
             wait: Wait::Block,
@@ -224,6 +231,23 @@ impl Scan {
         let lists = |range: &KeyRange| range.prefix.iter().filter(|it| matches!(it, KeyValues::AnyOf(_))).count();
         let is_early = || isolation != Isolation::ReadCommitted && self.ranges.iter().all(|range| lists(range) <= 1);
         self.lock.or_else(|| self.early_lock.filter(|_| is_early()))
+    }
+
+    /// Returns whether the scan may read more than one region of a table that is homed by row.
+    pub(crate) fn has_several_regions(&self) -> bool {
+        self.table.homing.is_some() && !matches!(self.regions, Some(KeyValues::Equal(_)))
+    }
+
+    /// Returns whether the scan has to merge several regions into the order of the index.
+    pub(crate) fn is_merged(&self) -> bool {
+        self.is_ordered && self.has_several_regions()
+    }
+
+    /// Returns whether the scan looks up unique keys whose regions are unknown. It then asks other regions only for
+    /// the keys that the gateway's region does not have.
+    pub(crate) fn is_local_first(&self) -> bool {
+        let is_point = |range: &KeyRange| range.is_point(&self.table.indexes[self.index]);
+        self.table.homing.is_some() && self.regions.is_none() && self.ranges.iter().all(is_point)
     }
 
     /// Returns whether the index has all columns that the scan reads.
@@ -248,6 +272,12 @@ impl KeyRange {
     /// Returns whether the range is the whole index.
     pub(crate) fn is_full(&self) -> bool {
         self.prefix.is_empty() && !self.has_bounds()
+    }
+
+    /// Returns whether the range consists of point lookups: it gives non-NULL values for all keys of a unique index.
+    /// With `= ANY`, there can be several lookups.
+    pub(crate) fn is_point(&self, index: &Index) -> bool {
+        index.unique && self.prefix.len() == index.keys.len() && !self.prefix.contains(&KeyValues::Null)
     }
 
     pub(crate) const fn has_bounds(&self) -> bool {
@@ -418,7 +448,8 @@ pub(crate) struct Recursive {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LockTarget {
     pub(crate) table: Arc<Table>,
-    /// The variables of the primary index's key columns, in the order of the index.
+    /// The variables of the primary index's key columns, in the order of the index, followed by that of the region
+    /// column if the table is homed by row.
     pub(crate) key: Vec<Var>,
     pub(crate) strength: Strength,
     /// For an `UPDATE`, whether it changes a key column of the row, which is then locked with `Strength::Removal`. The

@@ -81,6 +81,15 @@ impl ValueRows {
         types
     }
 
+    /// Returns whether each row has an expression that satisfies `test` in a column. A packed constant does not.
+    pub(crate) fn has_only(&self, column: usize, test: fn(&Expr) -> bool) -> bool {
+        self.plain.iter().all(|row| test(&row[column]))
+            && self.packed.as_ref().is_none_or(|packed| {
+                let mut codes = packed.codes[column..].iter().step_by(self.width());
+                codes.all(|code| code & CONSTANT == 0 && test(&packed.exprs[*code as usize]))
+            })
+    }
+
     /// Appends a row. If it is packed, returns the memory that it then takes, in bytes. `is_same` says whether two
     /// expressions are interchangeable.
     pub(crate) fn push(&mut self, row: Vec<Expr>, is_same: IsSame, env: &Environment) -> Option<usize> {

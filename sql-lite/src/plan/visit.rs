@@ -88,6 +88,9 @@ macro_rules! children {
                         exprs.extend(rows.packed.$iter().flat_map(|packed| &$($mut)? packed.exprs));
                     }
                     Self::Scan(scan) => {
+                        if let Some(KeyValues::Equal(expr) | KeyValues::AnyOf(expr)) = &$($mut)? scan.regions {
+                            exprs.push(expr);
+                        }
                         for range in &$($mut)? scan.ranges {
                             for values in &$($mut)? range.prefix {
                                 if let KeyValues::Equal(expr) | KeyValues::AnyOf(expr) = values {

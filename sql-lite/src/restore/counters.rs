@@ -18,7 +18,7 @@ use flotilla_system::jobs::JobId;
 use flotilla_types::{KeySpan, Row, counter};
 use futures::future::try_join_all;
 
-use crate::codec::{IndexCodec, storage_span};
+use crate::codec::{IndexCodec, span_in_region, storage_span};
 use crate::context::Subject;
 use crate::error::{Result, SqlError};
 use crate::schema::{
@@ -169,10 +169,18 @@ impl Reader<'_> {
         let Some(index) = searchable_index(table, position) else { return Ok(None) };
         let (codec, low, high) = (IndexCodec::new(table, index), Datum::from(from.min(to)), Datum::from(from.max(to)));
         let Some(span) = codec.span(&[], Bound::Included(&low), Bound::Included(&high))? else { return Ok(None) };
-        let Some(row) = self.first_row(span).await? else { return Ok(None) };
-        let mut value = Datum::Null;
-        codec.decoder(&[position])?.decode(&row.key, &row.value, |_, decoded| value = decoded)?;
-        value.as_int().map(Some)
+        let spans: Vec<KeySpan> = match &table.homing {
+            Some(homing) => homing.regions.iter().map(|region| span_in_region(&span, region)).collect(),
+            None => vec![span],
+        };
+        for span in spans {
+            if let Some(row) = self.first_row(span).await? {
+                let mut value = Datum::Null;
+                codec.decoder(&[position])?.decode(&row.key, &row.value, |_, decoded| value = decoded)?;
+                return value.as_int().map(Some);
+            }
+        }
+        Ok(None)
     }
 
     async fn first_row(&self, mut span: KeySpan) -> Result<Option<Row>> {

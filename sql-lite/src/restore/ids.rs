@@ -77,7 +77,7 @@ fn visit(descriptor: &mut Descriptor, visitor: Visitor<'_>) {
     visitor(&mut parent.0);
     match descriptor {
         Descriptor::Database(database) => {
-            let Database { header: _ } = **database;
+            let Database { header: _, regions: _ } = **database;
         }
         Descriptor::Schema(schema) => {
             let Schema { header: _ } = **schema;
@@ -89,8 +89,18 @@ fn visit(descriptor: &mut Descriptor, visitor: Visitor<'_>) {
 }
 
 fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
-    let Table { columns, indexes, checks, foreign_keys, loaded_over, header: _, next_column_id: _, row_id_offset: _ } =
-        table;
+    let Table {
+        columns,
+        indexes,
+        checks,
+        foreign_keys,
+        loaded_over,
+        locality: _,
+        homing: _,
+        header: _,
+        next_column_id: _,
+        row_id_offset: _,
+    } = table;
     // This storage no longer exists, and a restore may give its id to another.
     *loaded_over = None;
     for Column { default, id: _, name: _, ty: _, not_null: _, missing_value: _, comment: _ } in columns {

@@ -9,6 +9,7 @@
 //! | `selection` | chooses the objects, and removes the parts that cannot be restored | the backup |
 //! | `ids` | replaces all OIDs and storage ids | the reserved ids |
 //! | `target` | finds a schema, unused names and existing roles | the cluster's catalog |
+//! | `localities` | checks that the regions exist, and places the ranges | the cluster's catalog and nodes |
 //! | `counters` | moves row ids and sequences past the values in use | the restored rows |
 //!
 //! `repair` scans tables that are online. It advances the remaining sequences after a restore, and repairs all SQL
@@ -20,16 +21,19 @@
 
 mod counters;
 mod ids;
+mod localities;
 mod name;
 mod repair;
 mod selection;
 mod target;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_backup::{SqlCatalog, SqlPlan, SqlSource};
 use flotilla_kv::{KeyWrite, KvError, TxnOptions};
 use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::policies::derived;
 use flotilla_system::repair::{Repair, Step};
 use flotilla_system::{SystemError, auth, records};
 use flotilla_types::{KeySpan, Purpose, Strength, Wait};
@@ -42,12 +46,18 @@ use self::ids::IdMap;
 pub(crate) use self::repair::RepairJob;
 use self::repair::{Scope, SqlRepair};
 use self::selection::Selection;
+use crate::catalog::placement::relation_of_record;
 use crate::catalog::{Catalog, TxnCatalog, keys};
+use crate::codec::relation_span;
 use crate::context::{TimeLimits, Transaction};
+use crate::ddl::{self, DdlServices};
 use crate::error::{Result, SqlError, SqlState, error};
+use crate::schema::{Descriptor, Snapshot};
 
 /// Maximum number of stored warnings about objects that a restore skipped or changed. Further ones are only logged.
 const NOTES_MAX: usize = 100;
+/// Time without progress after which [`SqlCatalog::place`] returns, so that the job can report that it is waiting.
+const PLACEMENT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How a restore has ended.
 #[derive(Serialize, Deserialize)]
@@ -59,6 +69,7 @@ enum Outcome {
 /// Implements [`SqlCatalog`] on a node's catalog.
 pub(crate) struct RestoreCatalog {
     catalog: Catalog,
+    services: DdlServices,
 }
 
 impl SqlCatalog for RestoreCatalog {
@@ -73,6 +84,39 @@ impl SqlCatalog for RestoreCatalog {
     fn plan(&self, source: &SqlSource, first_id: u32) -> Result<SqlPlan, SystemError> {
         let descriptors = Selection::new(source).map_err(system_error)?.descriptors;
         Ok(IdMap::new(&descriptors, first_id).plan(&descriptors))
+    }
+
+    fn place<'a>(
+        &'a self,
+        source: &'a SqlSource,
+        first_id: u32,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<bool, SystemError>> {
+        let place = async move {
+            let (cluster, selection) = (self.catalog.current(deadline).await?, Selection::new(source)?);
+            let has_regions = |it: &Descriptor| matches!(it, Descriptor::Database(it) if it.regions.is_some());
+            if !cluster.descriptors().chain(&selection.descriptors).any(has_regions) {
+                return Ok(true);
+            }
+            let (descriptors, _) = adapted(selection, source, first_id, &cluster)?;
+            let records = localities::records(&with_descriptors(cluster, &descriptors), &descriptors);
+            ddl::store_and_wait(&self.services, self.catalog.router(), &records, PLACEMENT_PATIENCE).await
+        };
+        place.map_err(system_error).boxed()
+    }
+
+    fn remove_placement<'a>(
+        &'a self,
+        spans: &'a [KeySpan],
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<(), SystemError>> {
+        Box::pin(async move {
+            let router = self.catalog.router();
+            let is_own = |id: &u64| spans.iter().any(|span| span.covers(&relation_span(relation_of_record(*id))));
+            let records = derived::owners(router, deadline).await?.into_iter().filter(is_own);
+            let removals: Vec<_> = records.map(|id| (id, Vec::new())).collect();
+            if removals.is_empty() { Ok(()) } else { derived::set(router, &removals, deadline).await }
+        })
     }
 
     fn publish<'a>(
@@ -115,18 +159,18 @@ impl SqlCatalog for RestoreCatalog {
 }
 
 impl RestoreCatalog {
-    pub(crate) const fn new(catalog: Catalog) -> Self {
-        Self { catalog }
+    pub(crate) const fn new(catalog: Catalog, services: DdlServices) -> Self {
+        Self { catalog, services }
     }
 
     async fn reserve_ids(&self, source: &SqlSource, deadline: Duration) -> Result<u32> {
         let selection = Selection::new(source)?;
         let cluster = self.catalog.current(deadline).await?;
-        match &selection.destination {
-            Some(name) => target::schema_for(&cluster, name).map(drop)?,
-            None => target::check_empty(&cluster)?,
-        }
-        self.catalog.allocate_ids(self.catalog.router(), ids::count(&selection.descriptors).max(1), deadline).await
+        let count = ids::count(&selection.descriptors).max(1);
+        let first_id = self.catalog.allocate_ids(self.catalog.router(), count, deadline).await?;
+        let (descriptors, _) = adapted(selection, source, first_id, &cluster)?;
+        let members = ddl::members(&self.services, self.catalog.router(), deadline).await?;
+        localities::check(&with_descriptors(cluster, &descriptors), &descriptors, &members).map(|()| first_id)
     }
 
     /// Commits the descriptors, unless the restore already has an outcome.
@@ -137,6 +181,7 @@ impl RestoreCatalog {
         job: JobId,
         deadline: Duration,
     ) -> Result<Vec<String>> {
+        let deadline = deadline + self.catalog.await_delayed_window(self.catalog.router(), deadline).await?;
         let txn = Transaction::begin(self.catalog.router(), TxnOptions::default())?;
         txn.set_limits(TimeLimits { deadline: Some(deadline), lock_timeout: None });
         let catalog = self.catalog.attach(txn.clone(), None);
@@ -161,6 +206,29 @@ async fn read_roles(catalog: &TxnCatalog) -> Result<auth::Catalog> {
     Ok(auth::decode_catalog(stored.as_deref())?)
 }
 
+/// Returns the selected descriptors with the ids, names and regions that they get in `cluster`, and the notes.
+fn adapted(
+    selection: Selection,
+    source: &SqlSource,
+    first_id: u32,
+    cluster: &Snapshot,
+) -> Result<(Vec<Descriptor>, Vec<String>)> {
+    let Selection { mut descriptors, destination, was_confined, mut notes } = selection;
+    IdMap::new(&descriptors, first_id).apply(&mut descriptors);
+    let Some(name) = destination else { return target::check_empty(cluster).map(|()| (descriptors, notes)) };
+    target::place_table(&mut descriptors, &name, cluster, &mut notes)?;
+    if let Some(Descriptor::Table(table)) = descriptors.first_mut() {
+        localities::adapt_table(Arc::make_mut(table), cluster, was_confined, !source.without_localities)?;
+    }
+    Ok((descriptors, notes))
+}
+
+/// Returns the catalog as it will be when `descriptors` are published.
+fn with_descriptors(mut cluster: Snapshot, descriptors: &[Descriptor]) -> Snapshot {
+    descriptors.iter().for_each(|descriptor| cluster.insert(descriptor.clone()));
+    cluster
+}
+
 /// Adds the restored descriptors to the changes of a transaction, and returns the notes.
 async fn put_descriptors(
     catalog: &TxnCatalog,
@@ -170,15 +238,10 @@ async fn put_descriptors(
     deadline: Duration,
 ) -> Result<Vec<String>> {
     let (txn, cluster) = (catalog.txn(), catalog.snapshot());
-    let Selection { mut descriptors, destination, mut notes } = Selection::new(source)?;
-    IdMap::new(&descriptors, first_id).apply(&mut descriptors);
-    match destination {
-        Some(name) => target::place_table(&mut descriptors, &name, &cluster, &mut notes)?,
-        None => {
-            target::check_empty(&cluster)?;
-            // The backup has its own versions of the initial database and schema, unless they were dropped.
-            cluster.descriptors().for_each(|initial| catalog.remove(initial.header().id));
-        }
+    let (mut descriptors, mut notes) = adapted(Selection::new(source)?, source, first_id, &cluster)?;
+    if source.table.is_none() {
+        // The backup has its own versions of the initial database and schema, unless they were dropped.
+        cluster.descriptors().for_each(|initial| catalog.remove(initial.header().id));
     }
     let roles = read_roles(catalog).await?;
     counters::advance(&mut descriptors, &roles, txn.router(), job, deadline, &mut notes).await?;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use flotilla_backup::{SqlSource, TableName};
 use flotilla_types::Row;
 
+use super::localities;
 use super::name::FullName;
 use crate::catalog::keys;
 use crate::error::{Result, SqlError, error};
@@ -28,6 +29,8 @@ pub(super) struct Selection {
     pub(super) descriptors: Vec<Descriptor>,
     /// The name under which the one table is restored, or `None` for all databases.
     pub(super) destination: Option<FullName>,
+    /// Whether the rows of the one table were confined to their regions.
+    pub(super) was_confined: bool,
     pub(super) notes: Vec<String>,
 }
 
@@ -37,9 +40,15 @@ impl Selection {
         let backup = decode_catalog(&source.catalog)?;
         let mut selection = match &source.table {
             Some(table) => Self::of_table(&backup, table)?,
-            None => Self { descriptors: backup.descriptors().cloned().collect(), destination: None, notes: Vec::new() },
+            None => {
+                let descriptors = backup.descriptors().cloned().collect();
+                Self { descriptors, destination: None, was_confined: false, notes: Vec::new() }
+            }
         };
         selection.prune(&backup)?;
+        if source.without_localities {
+            localities::remove(&mut selection.descriptors, &mut selection.notes);
+        }
         Ok(selection)
     }
 
@@ -56,7 +65,8 @@ impl Selection {
         // The schema is not restored. `target` finds one by its name.
         descriptors.iter_mut().for_each(|descriptor| descriptor.header_mut().parent = Oid::NONE);
         let notes = describe_dependents(backup, table.header.id);
-        Ok(Self { descriptors, destination: new_name.or(Some(name)), notes })
+        let was_confined = localities::is_confined(backup, table.header.id);
+        Ok(Self { descriptors, destination: new_name.or(Some(name)), was_confined, notes })
     }
 
     fn prune(&mut self, backup: &Snapshot) -> Result<()> {

@@ -4,6 +4,7 @@
 //! JSON, so a field that is added later needs `#[serde(default)]` and a new cluster version.
 
 mod expression;
+mod locality;
 mod names;
 mod objects;
 mod reads;
@@ -13,6 +14,7 @@ mod statistics;
 mod table;
 
 pub(crate) use self::expression::{Fragment, StoredExpr};
+pub(crate) use self::locality::{Regions, SurvivalGoal, TableLocality};
 pub(crate) use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
 pub(crate) use self::objects::{
     Database, Descriptor, Epochs, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId,
@@ -25,5 +27,5 @@ pub(crate) use self::statistics::{
 };
 pub(crate) use self::table::{
     Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart, LoadedOver,
-    ReferentialAction, Table,
+    ReferentialAction, RowHoming, Table,
 };

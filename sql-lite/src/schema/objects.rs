@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ColumnId, Table};
+use super::{ColumnId, Regions, Table};
 use crate::error::{SqlError, error};
 use crate::value::{Datum, Type};
 
@@ -104,6 +104,9 @@ impl Header {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Database {
     pub(crate) header: Header,
+    /// `None` leaves the placement of the database's tables to the cluster's policies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) regions: Option<Regions>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -32,6 +32,7 @@ fn table_bytes(table: &Table) -> usize {
         + table.indexes.iter().map(index_bytes).sum::<usize>()
         + table.checks.iter().map(|check| PART_BYTES + expr_bytes(&check.expr)).sum::<usize>()
         + table.foreign_keys.len() * 2 * PART_BYTES
+        + table.homing.iter().flat_map(|homing| &homing.regions).map(|it| size_of::<String>() + it.len()).sum::<usize>()
 }
 
 fn column_bytes(column: &Column) -> usize {

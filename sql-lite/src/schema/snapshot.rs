@@ -2,6 +2,7 @@
 //! over all of them.
 
 use std::any::Any;
+use std::ops::Range;
 use std::sync::Arc;
 
 use flotilla_system::auth::ADMIN;
@@ -9,8 +10,8 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::reads::{Read, ReadLog};
 use super::{
-    ColumnDefault, Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence,
-    StoredExpr, Table, View, quote_identifier,
+    ColumnDefault, Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Regions, Schema,
+    Sequence, StoredExpr, Table, View, quote_identifier,
 };
 
 /// The database that a new cluster has.
@@ -134,7 +135,7 @@ impl Snapshot {
             header.grants.insert(PUBLIC_ROLE.to_owned(), [privilege].into());
             header
         };
-        let database = Database { header: header(5, Oid::NONE, DEFAULT_DATABASE, Privilege::Connect) };
+        let database = Database { header: header(5, Oid::NONE, DEFAULT_DATABASE, Privilege::Connect), regions: None };
         let schema = Schema { header: header(2200, database.header.id, "public", Privilege::Usage) };
         let mut snapshot = Self::default();
         snapshot.insert(Descriptor::Database(Arc::new(database)));
@@ -277,6 +278,12 @@ impl Snapshot {
         self.0.descriptors.values()
     }
 
+    /// Returns the descriptors whose ids are in `ids`, in that order.
+    pub(crate) fn descriptors_in(&self, ids: Range<Oid>) -> impl DoubleEndedIterator<Item = &Descriptor> {
+        self.record(|| Read::Listing);
+        self.0.descriptors.range(ids).map(|(_, descriptor)| descriptor)
+    }
+
     /// Returns the descriptors that were last changed by a later catalog version than `version`.
     pub(crate) fn changed_after(&self, version: u64) -> impl Iterator<Item = &Descriptor> {
         self.record(|| Read::Listing);
@@ -332,6 +339,17 @@ impl Snapshot {
         let mut parts: Vec<_> = path.take(3).map(|descriptor| quote_identifier(&descriptor.header().name)).collect();
         parts.reverse();
         if parts.is_empty() { id.to_string() } else { parts.join(".") }
+    }
+
+    /// Returns the database that is, or contains, the descriptor `id`.
+    pub(crate) fn database_of(&self, id: Oid) -> Option<&Arc<Database>> {
+        let path = std::iter::successors(self.get(id), |child| self.get(child.header().parent));
+        path.take(3).find_map(|found| if let Descriptor::Database(database) = found { Some(database) } else { None })
+    }
+
+    /// Returns the regions of [`Self::database_of`], if it has any.
+    pub(crate) fn regions_of(&self, id: Oid) -> Option<&Regions> {
+        self.database_of(id)?.regions.as_ref()
     }
 
     pub(crate) fn table(&self, id: Oid) -> Option<&Arc<Table>> {

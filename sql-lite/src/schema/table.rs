@@ -3,7 +3,7 @@
 use flotilla_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Header, Oid, StorageId, StoredExpr};
+use super::{Header, Oid, StorageId, StoredExpr, TableLocality};
 use crate::error::{Result, SqlError};
 use crate::value::Type;
 
@@ -34,6 +34,34 @@ pub(crate) struct Table {
     /// Describes the last load into the empty table, which tells a load from `TRUNCATE` or a rewrite.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) loaded_over: Option<LoadedOver>,
+    /// Anything but the default needs a database with regions.
+    #[serde(default, skip_serializing_if = "TableLocality::is_default")]
+    pub(crate) locality: TableLocality,
+    /// Set if the table is homed by row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) homing: Option<RowHoming>,
+}
+
+/// Divides each index of a table into one span for each region (docs/design/sql.md, "Tables homed by row").
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RowHoming {
+    /// The `NOT NULL` text column that names the region of a row. It precedes the keys of every index in its entries,
+    /// but is not among [`Index::keys`] unless the user has listed it.
+    pub(crate) column: ColumnId,
+    /// The regions of the database. They are repeated here, so that a change of them is one of the table's definition,
+    /// and no transaction can commit that has checked a unique key in too few regions.
+    pub(crate) regions: Vec<String>,
+}
+
+impl RowHoming {
+    pub(crate) fn contains(&self, region: &str) -> bool {
+        self.regions.iter().any(|name| name == region)
+    }
+
+    /// Returns the position of the region column among the keys of `index`, if it is one of them.
+    pub(crate) fn key_position(&self, index: &Index) -> Option<usize> {
+        index.keys.iter().position(|key| key.part == KeyPart::Column(self.column))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -236,17 +264,28 @@ impl Table {
     }
 
     /// Returns the positions of the *key columns*: those of the unique indexes that a foreign key could refer to. Only
-    /// an update that changes one of them conflicts with `FOR KEY SHARE`. A position may be repeated.
+    /// an update that changes one of them conflicts with `FOR KEY SHARE`. A position may be repeated. The region column
+    /// counts too, because a row that changes it leaves its keys.
     pub(crate) fn key_positions(&self) -> impl Iterator<Item = usize> {
         let indexes = self.indexes.iter().filter(|index| index.unique && index.expressions().next().is_none());
-        indexes.flat_map(Index::key_columns).filter_map(|id| self.position(id).ok())
+        indexes.flat_map(Index::key_columns).chain(self.region_column()).filter_map(|id| self.position(id).ok())
+    }
+
+    /// Returns the region column, if the table is homed by row.
+    pub(crate) fn region_column(&self) -> Option<ColumnId> {
+        self.homing.as_ref().map(|homing| homing.column)
+    }
+
+    /// Returns the position of [`Self::region_column`].
+    pub(crate) fn region_position(&self) -> Option<usize> {
+        self.position(self.region_column()?).ok()
     }
 
     /// Returns whether the entries of `index` contain the column, so that reading it needs no primary index lookup.
     pub(crate) fn covers(&self, index: &Index, column: ColumnId) -> bool {
         let primary = self.primary_index();
         let mut stored = index.key_columns().chain(primary.key_columns()).chain(index.include.iter().copied());
-        index.id == primary.id || stored.any(|stored| stored == column)
+        index.id == primary.id || self.region_column() == Some(column) || stored.any(|stored| stored == column)
     }
 }
 

@@ -62,7 +62,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             check_writable(env, "nextval()")?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             let (expected, deadline) = (context.listed_rows, context.txn().deadline());
-            Ok(session.sequences.lock().await.next_value(sequence, expected, deadline).await?.into())
+            Ok(session.sequences.lock().await.next_value(sequence, &env.snapshot, expected, deadline).await?.into())
         }
         (Effect::CurrVal, [id]) => {
             let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Select], env)?;

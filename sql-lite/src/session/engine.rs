@@ -83,6 +83,8 @@ pub struct EngineServices {
     pub range_ids: Arc<RangeIds>,
     /// Lists the cluster's stores, against which a placement policy is checked.
     pub stores: Arc<dyn Fn() -> Vec<(StoreId, Locality)> + Send + Sync>,
+    /// The locality of this node or gateway.
+    pub locality: Locality,
     /// The temporary file for rows that do not fit in memory.
     pub spill: Arc<dyn SpillDisk>,
 }
@@ -114,6 +116,7 @@ pub struct Engine(Arc<NodeState>);
 pub(super) struct NodeState {
     pub(super) router: Router,
     pub(super) roles: Arc<dyn Roles>,
+    pub(super) locality: Locality,
     pub(super) catalog: Catalog,
     pub(super) ddl: DdlServices,
     pub(super) memory: NodeMemory,
@@ -132,7 +135,7 @@ impl Engine {
     /// runs a statement.
     #[must_use]
     pub fn new(services: EngineServices, config: EngineConfig) -> Self {
-        let EngineServices { router, roles, jobs, events, range_ids, stores, spill } = services;
+        let EngineServices { router, roles, jobs, events, range_ids, stores, locality, spill } = services;
         // The sessions' generators are seeded from stream 0.
         let mut hash_rng = ChaCha12Rng::from_seed(config.seed);
         hash_rng.set_stream(1);
@@ -145,6 +148,7 @@ impl Engine {
             catalog: Catalog::new(router.clone(), memory.clone(), Scheduler::new(config.release_thread)),
             router,
             roles,
+            locality,
             ddl: DdlServices { jobs, events, range_ids, stores, admit_own_change },
             plans: Arc::new(PlanCache::new(memory.budget.clone())),
             memory,
@@ -177,10 +181,17 @@ impl Engine {
         ddl::analyze_automatically(self.0.catalog.clone(), is_enabled)
     }
 
+    /// Returns the task that puts the cluster setting `sql.cut_off_period` into effect. `setting` returns the node's
+    /// copy of it. The task never ends, and needs a thread with [`STACK_BYTES`](crate::STACK_BYTES).
+    #[must_use]
+    pub fn follow_cut_off_period(&self, setting: Box<dyn Fn() -> Duration + Send + Sync>) -> BoxFuture<'static, ()> {
+        Box::pin(self.0.catalog.clone().follow_cut_off_period(setting))
+    }
+
     /// Returns the interface through which a restore job creates SQL objects.
     #[must_use]
     pub fn restore_catalog(&self) -> Arc<dyn SqlCatalog> {
-        Arc::new(RestoreCatalog::new(self.0.catalog.clone()))
+        Arc::new(RestoreCatalog::new(self.0.catalog.clone(), self.0.ddl.clone()))
     }
 
     /// Returns the handle through which the node runs the programs that come with scans of its ranges.
@@ -276,6 +287,9 @@ impl Engine {
             let error = error!(INSUFFICIENT_PRIVILEGE, "permission denied for database \"{name}\"");
             shared.audit_denial(&error);
             return Err(error.with_detail("User does not have CONNECT privilege."));
+        }
+        if snapshot.regions_of(database.header().id).is_some() {
+            node.catalog.keep_row_ids_ahead();
         }
         node.sessions.lock().insert(shared.process_id, Arc::downgrade(&shared));
         metrics::gauge!("flotilla_sql_sessions").increment(1);

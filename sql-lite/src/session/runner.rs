@@ -427,7 +427,11 @@ async fn commit_work(
     if !work.changed_roles {
         work.writer_roles.check(session)?;
     }
-    session.interruptible(limits.deadline, pin!(work.schema_changes.before_commit(&context))).await?;
+    let prepare = async {
+        context.catalog.await_delayed_window().await?;
+        work.schema_changes.before_commit(&context).await
+    };
+    session.interruptible(limits.deadline, pin!(prepare)).await?;
     session.check_interrupts().await?;
     // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
     let audited = audit_commit(&session.login.auditor, &context.catalog);

@@ -252,6 +252,10 @@ impl SessionState for Shared {
         self.process_id
     }
 
+    fn region(&self) -> Option<&str> {
+        self.node.locality.region_name()
+    }
+
     fn check_canceled(&self) -> Result<()> {
         if self.temporaries.charge().is_err() {
             self.cancel.evict_statement();

@@ -3,7 +3,7 @@
 use flotilla_kv::WatchEvent;
 use flotilla_types::Key;
 
-use crate::codec::{IndexCodec, RowDecoder};
+use crate::codec::{IndexCodec, RowDecoder, region_of};
 use crate::error::{Result, error};
 use crate::functions::{write_json, write_json_string};
 use crate::schema::{Column, ColumnId, Table};
@@ -104,7 +104,10 @@ pub(super) struct LineFormat<'a> {
 impl<'a> LineFormat<'a> {
     pub(super) fn new(name: &'a str, table: &'a Table, previous_values: bool) -> Result<Self> {
         let codec = IndexCodec::new(table, table.primary_index());
-        let key_columns = table.primary_index().key_columns().map(|id| table.column(id)).collect::<Result<_>>()?;
+        // A row that moves is deleted and inserted at one timestamp, in either order, so the two need different keys.
+        let region = table.homing.as_ref().filter(|homing| homing.key_position(table.primary_index()).is_none());
+        let key_columns = table.primary_index().key_columns().chain(region.map(|homing| homing.column));
+        let key_columns = key_columns.map(|id| table.column(id)).collect::<Result<_>>()?;
         let (positions, columns): (Vec<_>, Vec<_>) = table.visible_columns().unzip();
         Ok(Self { name, decoder: codec.decoder(&positions)?, codec, key_columns, columns, previous_values })
     }
@@ -126,7 +129,9 @@ impl<'a> LineFormat<'a> {
         line.push_string(self.name)?;
         [r#","op":""#, op, r#"","key":"#].into_iter().for_each(|text| line.push(text));
         // A deletion has only its key. Using the key for all changes gives 1.0 and 1.00, which are one row, one form.
-        write_object(&self.key_columns, &self.codec.key_values(&change.key)?, &mut line)?;
+        let mut key = self.codec.key_values(&change.key)?;
+        key.extend(region_of(&change.key).map(Datum::from));
+        write_object(&self.key_columns, &key, &mut line)?;
         if self.previous_values {
             line.push(r#","before":"#);
             self.write_row(&change.key, previous.as_deref(), &mut line)?;

@@ -15,8 +15,8 @@ use flotilla_types::{
 
 use crate::keys::{self, RangeRecord};
 use crate::state::{
-    Applied, LeaseState, Replacements, Thresholds, Verdict, decode_restore_state, decode_successors,
-    encode_restore_state, encode_successors,
+    Applied, LeaseState, Replacements, Thresholds, Verdict, decode_restore_state, decode_store_list,
+    encode_restore_state, encode_store_list,
 };
 
 const RANGE: RangeId = RangeId(7);
@@ -42,7 +42,7 @@ pub fn check(input: &[u8]) -> bool {
         | round_trip(input, Applied::decode, Applied::encode)
         | round_trip(input, LeaseState::decode, LeaseState::encode)
         | round_trip(input, Thresholds::decode, Thresholds::encode)
-        | round_trip(input, decode_successors, |stores| encode_successors(stores))
+        | round_trip(input, decode_store_list, |stores| encode_store_list(stores))
         | round_trip(input, decode_restore_state, |state| encode_restore_state(*state))
         | round_trip(input, Replacements::decode, Replacements::encode)
         | round_trip(input, Verdict::decode, Verdict::encode)
@@ -116,6 +116,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         isolation: Isolation::Snapshot,
         priority: Priority::Normal,
         commit_id: RequestId([8; 16]),
+        gateway: flotilla_types::GatewayId::UNKNOWN,
     };
     let lock = LockRecord::intent(meta.clone(), at, Seq(7), Some(Bytes::from_static(b"value")));
     let ignored = vec![SeqRange { from: Seq(2), to: Seq(4) }];
@@ -140,7 +141,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Applied::default().encode(),
         LeaseState::default().encode(),
         Thresholds::default().encode(),
-        encode_successors(&[StoreId(2), StoreId(1)]),
+        encode_store_list(&[StoreId(2), StoreId(1)]),
     ];
     let physical = [
         keys::version(&key, at),

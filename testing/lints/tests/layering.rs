@@ -20,7 +20,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("backup", &["coordination", "kv", "placement", "system", "types"]),
     ("sql-lite", &["backup", "kv", "placement", "security", "system", "types"]),
     ("client", &["proto", "security", "types"]),
-    ("cli", &["client", "proto", "security", "sql-lite", "types"]),
+    ("proxy", &[]),
+    ("cli", &["client", "proto", "proxy", "security", "sql-lite", "types"]),
     (
         "node",
         &[
@@ -41,7 +42,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("check", &[]),
     ("sim", &["backup", "coordination", "sql-lite", "kv", "range", "placement", "storage", "system", "check", "types"]),
-    ("bench", &["client", "check", "security", "types"]),
+    ("bench", &["client", "check", "proxy", "security", "types"]),
     ("lints", &[]),
 ];
 

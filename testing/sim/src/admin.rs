@@ -1,8 +1,8 @@
 //! The simulated administrator, who acts through the production functions of `flotilla_system`, one request at a time.
 //!
-//! In every run the administrator replaces a fenced machine and decommissions its store. In some runs the administrator
-//! also changes policies and settings, scatters ranges, and adds, drains and decommissions nodes. A request may fail,
-//! be refused, or be lost in a crash.
+//! In every run the administrator replaces a fenced machine and decommissions its store, and gives each region read
+//! leases if there are regions. In some runs the administrator also changes policies and settings, scatters ranges, and
+//! adds, drains and decommissions nodes. A request may fail, be refused, or be lost in a crash.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -20,7 +20,7 @@ use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
 use crate::services::Services;
-use crate::setup::{datacenter, draw_setting};
+use crate::setup::{Sites, draw_setting};
 use crate::world::World;
 
 /// No node is added to a cluster of this size, except as a replacement.
@@ -68,6 +68,9 @@ impl Request {
 pub(crate) struct Administrator {
     /// The probability of a random request in each second.
     activity: f64,
+    sites: Option<Sites>,
+    /// The default policy that is set before anything else.
+    first_policy: Option<Policy>,
     /// Whether a healthy store may be decommissioned.
     may_decommission: bool,
     /// The only healthy store that is ever decommissioned, once one has been chosen.
@@ -80,9 +83,19 @@ pub(crate) struct Administrator {
 
 impl Administrator {
     /// `has_damage` says whether a store will lose data in this run. No second store is then taken away.
-    pub(crate) fn new(random: &mut ChaCha8Rng, has_damage: bool) -> Self {
+    pub(crate) fn new(random: &mut ChaCha8Rng, sites: Option<Sites>, has_damage: bool) -> Self {
         let activity = [0.0, 0.1, 0.4][random.random_range(0..3)];
-        Self { activity, may_decommission: !has_damage, leaving: None, replaced: BTreeSet::new(), in_flight: None }
+        let global =
+            |regions: Sites| Policy { read_leases: (0..3).map(|n| regions.get(n)).collect(), ..Policy::default() };
+        Self {
+            activity,
+            sites,
+            first_policy: sites.filter(|sites| *sites == Sites::Regions).map(global),
+            may_decommission: !has_damage,
+            leaving: None,
+            replaced: BTreeSet::new(),
+            in_flight: None,
+        }
     }
 
     /// Possibly starts a request. Called once a second. While the run is `ending`, it only cleans up.
@@ -94,6 +107,8 @@ impl Administrator {
         // The delay leaves the driver time to find out by itself that the fenced store is dead.
         let request = if ending || (!self.replaced.is_empty() && world.random.random_bool(0.05)) {
             Some(Request::CleanUp { fenced: self.replaced.clone(), end_drains: ending })
+        } else if let Some(policy) = self.first_policy.take_if(|_| world.driver().is_some()) {
+            Some(Request::SetPolicy(None, policy))
         } else if world.random.random_bool(self.activity) {
             self.draw(world)
         } else {
@@ -129,12 +144,12 @@ impl Administrator {
     /// Chooses a random request, or adds a node, which needs none.
     fn draw(&mut self, world: &mut World) -> Option<Request> {
         let hosts: Vec<_> = world.hosts.values().collect();
-        let (random, has_datacenters) = (&mut world.random, world.wan.is_some());
+        let random = &mut world.random;
         let host = *hosts.choose(random)?;
         let prefix = keys::user(PREFIXES.choose(random)?);
         let span = KeySpan { end: prefix.prefix_end(), start: prefix };
         Some(match random.random_range(0..100) {
-            0..35 => Request::SetPolicy(random.random_bool(0.6).then_some(span), draw_policy(random, has_datacenters)),
+            0..35 => Request::SetPolicy(random.random_bool(0.6).then_some(span), draw_policy(random, self.sites)),
             35..40 => Request::RemovePolicy(span),
             40..50 => Request::Set(draw_setting(random)),
             50..62 => Request::Scatter(span),
@@ -159,20 +174,26 @@ fn add_store(world: &mut World, locality: Locality) {
 }
 
 /// Chooses a policy with at least three voters, so that no data is lost with one store. It may be impossible.
-fn draw_policy(random: &mut ChaCha8Rng, has_datacenters: bool) -> Policy {
+fn draw_policy(random: &mut ChaCha8Rng, sites: Option<Sites>) -> Policy {
     let (policy, first) = (Policy::default(), random.random_range(0..3));
-    match random.random_range(0..if has_datacenters { 12 } else { 6 }) {
+    let site = |n| sites.map_or_else(Locality::default, |sites| sites.get(n));
+    let policy = match random.random_range(0..if sites.is_some() { 12 } else { 6 }) {
         0 => policy,
         1 => Policy { replicas: 4, ..policy },
         2 | 3 => Policy { replicas: 5, ..policy },
         4 | 5 => Policy { non_voters: random.random_range(1..=2), ..policy },
-        6 => Policy { leaders: LeaderPolicy::Pinned(vec![datacenter(first)]), ..policy },
-        7 => Policy { leaders: LeaderPolicy::Pinned(vec![datacenter(first), datacenter(first + 1)]), ..policy },
+        6 => Policy { leaders: LeaderPolicy::Pinned(vec![site(first)]), ..policy },
+        7 => Policy { leaders: LeaderPolicy::Pinned(vec![site(first), site(first + 1)]), ..policy },
         8 => Policy { leaders: LeaderPolicy::FollowLoad, ..policy },
-        9 => Policy { deny: vec![datacenter(first)], ..policy },
-        10 => Policy { voters_in: vec![Minimum { locality: datacenter(first), count: 2 }], ..policy },
+        9 => Policy { deny: vec![site(first)], ..policy },
+        10 => Policy { voters_in: vec![Minimum { locality: site(first), count: 2 }], ..policy },
         _ => Policy { survive: Some(FailureDomain::Datacenter), ..policy },
-    }
+    };
+    // The probability of a read lease in each site.
+    let share = sites.map_or(0.0, |sites| if sites == Sites::Regions { 0.75 } else { 0.2 });
+    let read_leases =
+        (0..3).map(site).filter(|site| random.random_bool(share) && !policy.deny.contains(site)).collect();
+    Policy { read_leases, ..policy }
 }
 
 fn describe(request: &Request) -> String {

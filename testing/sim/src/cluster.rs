@@ -8,17 +8,22 @@ use bytes::Bytes;
 use flotilla_coordination::Coordinator;
 use flotilla_kv::{KvError, Router, TxnConfig, WatchConfig};
 use flotilla_placement::{ClusterSnapshot, Status};
+use flotilla_range::liveness::LivenessConfig;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_range::recovery::{self as quorum_recovery, NodeSurvey, Plan};
 use flotilla_sql_lite::Engine;
+use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, Key, KeySpan, Locality, RangeError, RangeId, StoreId, Timestamp, Write, WriteResult};
+use flotilla_types::{
+    ClusterId, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreId, Timestamp, Write, WriteResult,
+};
 use parking_lot::Mutex;
 
+use crate::node::LIVENESS;
 use crate::run::final_checks::recovery;
 use crate::runtime::disk::Disk;
 use crate::runtime::network::Traffic;
@@ -80,6 +85,18 @@ impl Cluster {
         Self::warmed_up(world)
     }
 
+    /// Starts a cluster like [`Cluster::new`], in which a leader that is cut off keeps its lease for two seconds. If
+    /// `txn` is set, every node uses that transaction configuration.
+    #[must_use]
+    pub fn with_long_leases(seed: u64, stores: u64, txn: Option<TxnConfig>) -> Self {
+        let liveness = LivenessConfig::with_one_pace(LIVENESS.bound_lead, LIVENESS.bound_interval);
+        let mut world = World::new(seed, &Setup::without_driver(stores));
+        for host in world.hosts.values_mut() {
+            (host.txn, host.liveness) = (txn, liveness);
+        }
+        Self::warmed_up(world)
+    }
+
     /// Starts a cluster like [`Cluster::with_txn_config`], in which every node has the given limits on watches, and
     /// the leader of the system range expires sessions.
     #[must_use]
@@ -121,6 +138,43 @@ impl Cluster {
         Self { next_range: 1 << 32, ..Self::warmed_up(World::new(seed, &setup)) }
     }
 
+    /// Starts a cluster that runs the placement driver in three regions, with the given cluster settings.
+    ///
+    /// Stores 1, 4 and 7 are in `region=us`, 2, 5 and 8 in `region=eu`, and 3, 6 and 9 in `region=asia`, each in a
+    /// datacenter of its own, such as `dc=us-2`. A message takes exactly 0.1 ms within a region and `one_way` longer
+    /// between two, and the disks are fast, so the latency of a request measures its round trips over the WAN.
+    ///
+    /// # Panics
+    /// Panics if a setting is invalid.
+    #[must_use]
+    pub fn over_regions(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
+        let settings = settings.iter().map(|(name, value)| Assignment::set(name, value).expect("a valid setting"));
+        let (wan, settings) = (Some(one_way), Some(settings.collect()));
+        let mut world = World::new(seed, &Setup { wan, has_regions: true, settings, ..Setup::without_driver(stores) });
+        world.network.fixed = Some(Duration::from_micros(100));
+        for host in world.hosts.values_mut() {
+            host.has_read_faults = false;
+            host.disk.sync_max = Disk::SYNC_MIN;
+            host.txn = Some(TxnConfig::default());
+        }
+        Self { next_range: 1 << 32, ..Self::warmed_up(world) }
+    }
+
+    /// Returns the requests that have crossed the WAN since the last call, each with its sender. The first call starts
+    /// to collect them.
+    pub fn take_wan_requests(&mut self) -> Vec<(StoreId, RangeRequest)> {
+        self.world.wan_requests.replace(Vec::new()).unwrap_or_default()
+    }
+
+    /// Drops all messages between the region of `store` and the other regions, until [`Cluster::heal`] is called.
+    pub fn isolate_region(&mut self, store: u64) {
+        let stores = self.world.hosts.keys().copied();
+        let (outside, inside): (Vec<_>, Vec<_>) = stores.partition(|it| self.world.crosses_wan(StoreId(store), *it));
+        for (from, to) in inside.iter().flat_map(|from| outside.iter().map(move |to| (*from, *to))) {
+            self.world.network.cut.extend([(from, to), (to, from)]);
+        }
+    }
+
     fn warmed_up(world: World) -> Self {
         let mut cluster = Self { world, next_range: 100 };
         cluster.run_for(Duration::from_secs(6));
@@ -141,7 +195,8 @@ impl Cluster {
         let (events, event_writer) = EventLog::new(router.clone(), store.into());
         let jobs = Jobs::new(router.clone(), events.clone());
         let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
-        let engine = new_engine(router, jobs, events, Arc::default(), &mut runner, store.0);
+        let place = (store, Arc::clone(&self.world.directory));
+        let engine = new_engine(router, jobs, events, Arc::default(), place, &mut runner, store.0);
         self.world.set_scan_processor(store, engine.scan_processor());
         self.world.executor.spawn(store, event_writer.run());
         self.world.executor.spawn(store, runner.run());
@@ -359,6 +414,21 @@ impl Cluster {
         }
     }
 
+    /// Freezes a store's process for the given time. It sends nothing, and the messages to it wait.
+    pub fn pause(&mut self, store: u64, time: Duration) {
+        let until = self.world.now() + time;
+        if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
+            host.paused_until = until;
+        }
+    }
+
+    /// Drops all messages to and from a store, until [`Cluster::heal`] is called.
+    pub fn isolate(&mut self, store: u64) {
+        let store = StoreId(store);
+        let others = self.world.hosts.keys().filter(|other| **other != store);
+        self.world.network.cut.extend(others.flat_map(|other| [(store, *other), (*other, store)]));
+    }
+
     /// Makes each iteration of every raftstore take `time`, which must not be zero. Store liveness is not affected.
     pub fn overload(&mut self, time: Duration) {
         self.world.hosts.values_mut().for_each(|host| host.iteration_time = Some(time));
@@ -411,6 +481,24 @@ impl Cluster {
         });
         scanned.expect("the locks are readable");
         keys
+    }
+
+    /// Returns the stores whose engine has `bytes` in any key or value, including locks and old versions.
+    ///
+    /// # Panics
+    /// Panics if an engine cannot be read.
+    #[must_use]
+    pub fn stores_with(&self, bytes: &[u8]) -> Vec<u64> {
+        let has = |data: &[u8]| data.windows(bytes.len()).any(|window| window[0] == bytes[0] && window == bytes);
+        let search = |engine: &dyn Reader| {
+            let mut cursor = engine.cursor(&[], &[0xff; 8]);
+            let mut is_valid = cursor.seek(&[]).expect("the engine is readable");
+            while is_valid && !has(cursor.key()) && !has(cursor.value()) {
+                is_valid = cursor.next().expect("the engine is readable");
+            }
+            is_valid
+        };
+        self.world.hosts.iter().filter(|(_, host)| search(&host.disk.engine)).map(|(store, _)| store.0).collect()
     }
 
     /// Steps a store's wall clock by `by_ms` milliseconds, backwards if negative.

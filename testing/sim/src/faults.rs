@@ -7,7 +7,8 @@ use flotilla_types::{Locality, StoreId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::setup::datacenter;
+use crate::runtime::network::Disturbance;
+use crate::setup::Sites;
 use crate::world::World;
 use crate::world::crash_trigger::{CrashTrigger, Step};
 
@@ -16,7 +17,7 @@ use crate::world::crash_trigger::{CrashTrigger, Step};
 pub(crate) enum Fault {
     /// The machines crash, lose their unsynced data, and restart when the fault ends.
     Crash(Vec<StoreId>),
-    /// All machines of a datacenter crash, and restart when the fault ends.
+    /// All machines of a datacenter or region crash, and restart when the fault ends.
     DatacenterCrash(Locality),
     /// These stores are partitioned from all others in both directions.
     Partition(Vec<StoreId>),
@@ -46,6 +47,8 @@ pub(crate) enum Fault {
     DamagedEntry(StoreId),
     /// A node crashes at a specific step of a transaction.
     CrashTrigger(CrashTrigger),
+    /// One kind of message to the store is lost, repeated or late.
+    Disturb(StoreId, Disturbance),
 }
 
 /// The fault settings of one seed.
@@ -53,8 +56,8 @@ pub(crate) enum Fault {
 pub(crate) struct Profile {
     /// Whether clock skew may exceed the configured maximum offset.
     pub(crate) excessive_skew: bool,
-    /// Whether the stores are in datacenters.
-    pub(crate) datacenters: bool,
+    /// `None` if the stores have no localities.
+    pub(crate) sites: Option<Sites>,
     /// Whether one store loses synced data during the run.
     pub(crate) damage: bool,
     /// Base probability that a transactional request is duplicated or delayed.
@@ -64,11 +67,11 @@ pub(crate) struct Profile {
 }
 
 impl Profile {
-    pub(crate) fn draw(random: &mut ChaCha8Rng, datacenters: bool) -> Self {
+    pub(crate) fn draw(random: &mut ChaCha8Rng, sites: Option<Sites>) -> Self {
         let interval = Duration::from_millis(random.random_range(700..5000));
         let duplicate_rate = [0.0, 0.02, 0.1, 0.3][random.random_range(0..4)];
         let (excessive_skew, damage) = (random.random_bool(0.25), random.random_bool(0.3));
-        Self { excessive_skew, datacenters, damage, duplicate_rate, interval }
+        Self { excessive_skew, sites, damage, duplicate_rate, interval }
     }
 }
 
@@ -81,8 +84,10 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
     let duration = Duration::from_millis(random.random_range(100..7000));
     let target = random_store(random, stores);
     let fault = match random.random_range(0..100) {
-        0..4 if profile.datacenters => Fault::DatacenterCrash(datacenter(random.random_range(0..3))),
-        0..10 => Fault::Crash(vec![target]),
+        roll @ 0..10 => match profile.sites.filter(|_| roll < 4) {
+            Some(sites) => Fault::DatacenterCrash(sites.get(random.random_range(0..3))),
+            None => Fault::Crash(vec![target]),
+        },
         10..22 => {
             let step = [Step::Written, Step::Staged, Step::Ended][random.random_range(0..3)];
             Fault::CrashTrigger(CrashTrigger { step, kills_gateway: random.random_bool(0.5) })
@@ -123,6 +128,27 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
     (fault, if may_last && random.random_bool(0.3) { duration * 4 } else { duration })
 }
 
+/// Chooses faults that strike together at the `leader` of a range and the `holder` of one of its read leases, and their
+/// duration. It may be shorter or longer than a lease.
+pub(crate) fn draw_for_read_lease(random: &mut ChaCha8Rng, leader: StoreId, holder: StoreId) -> (Vec<Fault>, Duration) {
+    let lose = Fault::Disturb(holder, Disturbance::LoseGrants);
+    let replay = Fault::Disturb(holder, Disturbance::ReplayGrants);
+    let lag = Fault::Disturb(holder, Disturbance::DelayLog(Duration::from_millis(random.random_range(10..600))));
+    let faults = match random.random_range(0..10) {
+        0 | 1 => vec![lose],
+        2 => vec![lag],
+        3 => vec![replay, lag],
+        4 => vec![replay, Fault::Crash(vec![holder])],
+        5 => vec![Fault::Pause(holder)],
+        // The holder's clock reaches the end of its lease later than the leader's.
+        6 => vec![Fault::Step(holder, -random.random_range(1..100)), Fault::Partition(vec![holder])],
+        7 => vec![Fault::OneWay(holder, leader)],
+        8 => vec![lose, Fault::Crash(vec![leader])],
+        _ => vec![Fault::Partition(vec![leader, holder])],
+    };
+    (faults, Duration::from_millis(random.random_range(100..3500)))
+}
+
 /// Chooses a fault that destroys synced data, and its duration. A run injects at most one, because two damaged stores
 /// could hold the only copies of a committed entry.
 pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault, Duration) {
@@ -149,7 +175,7 @@ impl World {
             Fault::DatacenterCrash(locality) => {
                 self.trace.count("crashes of a datacenter");
                 for store in all {
-                    if self.hosts[&store].locality == *locality {
+                    if self.hosts[&store].locality.matches(locality) {
                         self.crash(store);
                         self.restart(store, duration);
                     }
@@ -207,6 +233,14 @@ impl World {
             }
             Fault::LostTail(store) => self.update_host(*store, |host| host.disk.save()),
             Fault::CrashTrigger(crash_trigger) => self.crash_trigger = Some(*crash_trigger),
+            Fault::Disturb(store, disturbance) => {
+                self.trace.count(match disturbance {
+                    Disturbance::LoseGrants => "holders that lost their grants",
+                    Disturbance::ReplayGrants => "holders with replayed grants",
+                    Disturbance::DelayLog(_) => "holders with a late log",
+                });
+                self.network.disturbances.push((*store, *disturbance));
+            }
             Fault::DamagedEntry(store) => {
                 self.crash(*store);
                 let hit = self.hosts.get(store).and_then(|host| host.disk.corrupt_entry(None));
@@ -248,6 +282,7 @@ impl World {
                 self.restart(*store, Duration::from_millis(500));
             }
             Fault::CrashTrigger(_) => self.crash_trigger = None,
+            Fault::Disturb(store, disturbance) => self.network.disturbances.retain(|it| *it != (*store, *disturbance)),
             Fault::Crash(_)
             | Fault::DatacenterCrash(_)
             | Fault::Pause(_)

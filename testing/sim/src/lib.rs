@@ -8,6 +8,7 @@
 //!
 //! - [`run()`] executes one seed. It runs random workloads under random faults, heals the cluster, checks the results
 //!   and returns a [`Report`].
+//! - [`ReadLeaseScenario`] aims faults at the holders of read leases, with all safety rules or without one.
 //! - [`Cluster`] lets a test inject chosen faults and send chosen requests.
 //! - [`MessageCounts`] measures the messages per operation in a cluster of any size.
 //!
@@ -16,7 +17,7 @@
 //!    ├► workload   random clients: key-value operations, transactions, watches, coordination and SQL
 //!    ├► faults     crashes, partitions, clock skew, disk faults
 //!    ├► admin      the administrator: policies, settings, adding and removing nodes
-//!    ├► checks     linearizability, and the history of all written versions
+//!    ├► checks     linearizability, the history of all written versions, and the reads of holders
 //!    └► world      the event queue, which connects the nodes, and the invariants across nodes
 //!        ├► setup    the initial stores, localities and settings
 //!        ├► services the placement driver, jobs and settings of one node
@@ -46,11 +47,16 @@ mod services;
 mod setup;
 mod sql;
 mod trace;
+mod wan;
 mod workload;
 mod world;
 
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
+pub use flotilla_range::read_lease::ReadLeaseRule;
+pub use run::read_lease_scenarios::ReadLeaseScenario;
 pub use run::{Options, Report, SqlSeeds, run};
 pub use scale_out::MessageCounts;
+pub use setup::REGIONS;
 pub use sql::{IS_SPILL_DISK_FULL, Recorder, SMALL_THRESHOLDS, THREAD_BYTES, with_stack};
+pub use wan::{RegionalCluster, WanRoundTrips};

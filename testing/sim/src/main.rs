@@ -3,7 +3,8 @@
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
 //! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split or merge,
 //! replica move, leader transfer, successor change or driver failover, has no merge in one of the workloads, or lacks
-//! one of the main events of the coordination or SQL workload. `lib.rs` describes how the simulator works.
+//! one of the main events of read leases or of the coordination or SQL workload. `lib.rs` describes how the simulator
+//! works.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -11,7 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use flotilla_sim::{MessageCounts, Options, Report, SqlSeeds, run};
+use flotilla_sim::{
+    MessageCounts, Options, ReadLeaseRule, ReadLeaseScenario, RegionalCluster, Report, SqlSeeds, run, with_stack,
+};
 use parking_lot::Mutex;
 
 /// With the system allocator, about a fifth of a seed's CPU time goes to allocation.
@@ -46,10 +49,26 @@ struct Args {
     /// Turn off the detection of lost in-memory locks, to check that seeds with SQL then fail.
     #[arg(long)]
     ignore_lost_locks: bool,
+    /// Leave out a safety rule of read leases, to check that seeds with regions then fail.
+    #[arg(long, value_name = "RULE", value_parser = read_lease_rule)]
+    omit_rule: Option<ReadLeaseRule>,
+    /// Run no random workloads. Instead, run each scenario of read leases with every seed, and check that the omission
+    /// of each safety rule is detected. With --omit-rule, check only that rule.
+    #[arg(long)]
+    read_lease_scenarios: bool,
     /// Run no seeds. Instead, count the messages per operation in clusters with these numbers of stores, for example
     /// 10,100, and fail if they grow by a quarter.
     #[arg(long, value_name = "STORES", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(3..=1000))]
     scale_out: Vec<u64>,
+    /// Run no seeds. Instead, print the round trips between regions that SQL statements take, and fail if one differs
+    /// from its expected number.
+    #[arg(long)]
+    wan_round_trips: bool,
+}
+
+fn read_lease_rule(name: &str) -> Result<ReadLeaseRule, String> {
+    let found = ReadLeaseRule::ALL.into_iter().find(|rule| rule.name() == name);
+    found.ok_or_else(|| format!("the rules are {}", ReadLeaseRule::ALL.map(ReadLeaseRule::name).join(", ")))
 }
 
 /// The driver's counters, as (key in the result line, name). None may be zero after `COVERAGE_SEEDS` full-length seeds.
@@ -88,6 +107,15 @@ const SQL_COUNTERS: [(&str, &str); 6] = [
     ("sql_unknown_outcomes", "SQL errors 40003 (unknown outcome)"),
     ("index_builds_resumed", "SQL index builds resumed on another node"),
 ];
+/// The same for read leases, of which only the seeds with regions count.
+const READ_LEASE_COUNTERS: [(&str, &str); 6] = [
+    ("holder_reads_checked", "reads of holders and followers checked"),
+    ("kv_holder_reads", "holder reads in the key-value workload"),
+    ("txn_holder_reads", "holder reads in the transaction workload"),
+    ("coordination_holder_reads", "holder reads in the coordination workload"),
+    ("system_holder_reads", "holder reads of system ranges"),
+    ("holder_timeouts", "flotilla_read_lease_timeouts_total"),
+];
 const COVERAGE_SEEDS: u64 = 20;
 
 #[derive(Default)]
@@ -104,6 +132,12 @@ struct Totals {
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
 fn main() -> ExitCode {
     let args = Args::parse();
+    if args.wan_round_trips {
+        return count_round_trips();
+    }
+    if args.read_lease_scenarios {
+        return run_scenarios(&args);
+    }
     if !args.scale_out.is_empty() {
         return count_messages(&args.scale_out);
     }
@@ -121,6 +155,7 @@ fn main() -> ExitCode {
         sql: args.sql,
         ignore_lost_locks: args.ignore_lost_locks,
         omit_request_ids: false,
+        omitted_rule: args.omit_rule,
     };
     let (next, totals) = (AtomicU64::new(args.first), Mutex::new(Totals::default()));
     std::thread::scope(|scope| {
@@ -153,6 +188,8 @@ fn main() -> ExitCode {
         (&MERGE_COUNTERS[..], args.seeds / 5),
         (&COORDINATION_COUNTERS[..], args.seeds),
         (&SQL_COUNTERS[..], count_of("seeds with SQL")),
+        (&READ_LEASE_COUNTERS[..], count_of("seeds with regions")),
+        (&[("sql_holder_reads", "holder reads in the SQL workload")][..], count_of("seeds with SQL and regions")),
     ] {
         for (key, name) in counters {
             coverage += &format!(" {key}={}", count_of(*name));
@@ -170,6 +207,34 @@ fn main() -> ExitCode {
         args.seeds
     );
     if failed == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs the scenarios of read leases with all rules, and then without each.
+#[allow(clippy::print_stdout, reason = "the result is for standard output")]
+fn run_scenarios(args: &Args) -> ExitCode {
+    let (mut runs, mut failed) = (0, 0);
+    for scenario in ReadLeaseScenario::ALL.into_iter().filter(|_| args.omit_rule.is_none()) {
+        for seed in args.first..args.first + args.seeds {
+            runs += 1;
+            if let Err(failure) = scenario.run(seed, None, args.trace) {
+                failed += 1;
+                println!("FAILED: {scenario:?} with seed {seed} and all rules: {failure}");
+            }
+        }
+    }
+    let rules = args.omit_rule.map_or_else(|| ReadLeaseRule::ALL.to_vec(), |rule| vec![rule]);
+    for rule in &rules {
+        let (name, scenario) = (rule.name(), ReadLeaseScenario::aimed_at(*rule));
+        match ReadLeaseScenario::detect(*rule, args.trace) {
+            Some((seed, violation)) => println!("without {name:21} {scenario:?} fails with seed {seed}: {violation}"),
+            None => {
+                failed += 1;
+                println!("FAILED: {scenario:?} does not detect the omission of {name}");
+            }
+        }
+    }
+    println!("result scenario_runs={runs} omitted_rules={} failed={failed}", rules.len());
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Measures a cluster of each size, and compares the others with the first.
@@ -191,6 +256,21 @@ fn count_messages(sizes: &[u64]) -> ExitCode {
     let has_failed = growth >= MessageCounts::GROWTH_MAX;
     println!("result failed={} growth_percent={:.1}", u8::from(has_failed), growth * 100.0);
     if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// Prints the table of round trips between regions.
+#[allow(clippy::print_stdout, reason = "the result is for standard output")]
+fn count_round_trips() -> ExitCode {
+    let failures = match with_stack(|| RegionalCluster::start()?.count_round_trips()) {
+        Ok(table) => {
+            println!("{table}");
+            table.failures
+        }
+        Err(error) => vec![error],
+    };
+    failures.iter().for_each(|failure| println!("FAILED: {failure}"));
+    println!("result failed={}", failures.len());
+    if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.
@@ -217,5 +297,6 @@ fn add_report(totals: &Mutex<Totals>, report: &Report, options: Options) {
     report.tail.iter().for_each(|line| println!("    {line}"));
     let (seconds, sql) = (options.seconds, format!("{:?}", options.sql).to_lowercase());
     let (seed, bug) = (report.seed, if options.ignore_lost_locks { " --ignore-lost-locks" } else { "" });
-    println!("  replay: flotilla-sim --first {seed} --seeds 1 --seconds {seconds} --sql {sql}{bug} --trace");
+    let rule = options.omitted_rule.map(|rule| format!(" --omit-rule {}", rule.name())).unwrap_or_default();
+    println!("  replay: flotilla-sim --first {seed} --seeds 1 --seconds {seconds} --sql {sql}{bug}{rule} --trace");
 }

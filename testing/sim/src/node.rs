@@ -22,6 +22,7 @@ use flotilla_range::liveness::{
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::{GroupConfig, LogRead};
 use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet};
+use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
@@ -49,9 +50,12 @@ use crate::runtime::time::{NodeClock, Time, WallClock};
 use crate::runtime::transport::{Outbox, SimTransport};
 use crate::services::Services;
 
-/// Store liveness timing. Shorter than the production defaults, so that more leases expire in a run.
-pub(crate) const LIVENESS: LivenessConfig =
-    LivenessConfig { support_duration: Duration::from_millis(2500), heartbeat_interval: Duration::from_millis(500) };
+/// Store liveness timing. The bound is shorter than in production, so that more leases expire in a run.
+pub(crate) const LIVENESS: LivenessConfig = LivenessConfig {
+    bound_lead: Duration::from_millis(2500),
+    bound_interval: Duration::from_millis(500),
+    ..LivenessConfig::DEFAULT
+};
 /// Maximum time between raftstore iterations. An idle raftstore must still report progress to store liveness.
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of steps in one iteration. A raftstore that needs more is considered to be livelocked.
@@ -92,6 +96,8 @@ pub(crate) enum HostOutput {
         range: RangeId,
         reason: String,
     },
+    /// Tells the transports that the store has withdrawn its support from this peer.
+    SupportWithdrawn(StoreId),
     /// Adds a version that the store has written to the true history.
     Version(Change),
     /// Adds to the named counter.
@@ -188,7 +194,7 @@ pub(crate) struct Node {
     pub(crate) unpublished: Arc<Mutex<BTreeMap<RangeId, RangeDescriptor>>>,
     pub(crate) clock_monitor: ClockMonitor,
     /// The latest store liveness state, from which the raftstore derives its leases.
-    view: Arc<SupportView>,
+    pub(crate) view: Arc<SupportView>,
     ingesting: BTreeMap<SnapshotId, Ingestion>,
     /// The results of measurements that have not been reported to the raftstore yet.
     measured: VecDeque<Event>,
@@ -229,8 +235,15 @@ pub(crate) struct Host {
     pub(crate) hands_over_locks: bool,
     /// Whether the random transaction configuration has a tiny limit for the locks that are known exactly.
     pub(crate) condenses_locks: bool,
+    /// Whether reads miss the cache and are delayed at random. Most scripted tests choose their own faults instead.
+    pub(crate) has_read_faults: bool,
     /// Whether the node expires sessions while it leads the system range.
     pub(crate) expires_sessions: bool,
+    /// The first key whose versions the store adds to the true history, or `None` if it adds none.
+    pub(crate) history_from: Option<Key>,
+    pub(crate) liveness: LivenessConfig,
+    /// A safety rule of read leases that the store does not follow.
+    pub(crate) omitted_rule: Option<ReadLeaseRule>,
 }
 
 /// The context of one call into a host: the true time, the random number generator, and the outputs produced.
@@ -267,7 +280,11 @@ impl Host {
             watch: WatchConfig::default(),
             hands_over_locks: true,
             condenses_locks: false,
+            has_read_faults: runs_services,
             expires_sessions: runs_services,
+            history_from: runs_services.then_some(flotilla_types::keys::COORDINATION),
+            liveness: LIVENESS,
+            omitted_rule: None,
         }
     }
 
@@ -287,7 +304,7 @@ impl Host {
     /// (docs/design/leases.md, 2.7).
     pub(crate) fn hlc_upper_bound(&self) -> Result<Timestamp, String> {
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: Duration::ZERO };
-        let restored = Liveness::restore(LIVENESS, 0, Duration::ZERO, &self.disk.log.metas(), now);
+        let restored = Liveness::restore(self.liveness, 0, Duration::ZERO, &self.disk.log.metas(), now);
         restored.map(|liveness| liveness.bound()).map_err(|error| error.to_string())
     }
 
@@ -313,6 +330,7 @@ impl Host {
         let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
         let hands_over_locks = self.hands_over_locks;
         let mut group = GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() };
+        group.omitted_read_lease_rule = self.omitted_rule;
         // The workloads have few keys. Half of the seeds treat them like a long queue and like large transactions.
         if seed / 9 % 2 == 1 {
             (group.deleted_keys_min, group.intent_spans_max) = (1, 2);
@@ -327,8 +345,9 @@ impl Host {
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: env.time };
         let phase = Duration::from_millis(env.random.random_range(0..500));
         let liveness =
-            Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
+            Liveness::restore(self.liveness, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
+        outbox.set_boot(self.store, boot);
         let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone() });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
         // Enable each commit optimisation independently, so that all combinations are tested.
@@ -362,8 +381,7 @@ impl Host {
             view,
             ingesting: BTreeMap::new(),
             measured: VecDeque::new(),
-            // Scripted tests, which run no services, choose their own faults.
-            reads: ReadPool::new(boot_seed, self.runs_services),
+            reads: ReadPool::new(boot_seed, self.has_read_faults),
             liveness_at: None,
             flush_at: None,
         });
@@ -584,8 +602,8 @@ impl Host {
                 if engine.write(&batch).is_ok() {
                     node.shards[shard.index()].written += 1;
                 }
-                if self.runs_services {
-                    env.outputs.extend(versions_in(&batch, engine).into_iter().map(HostOutput::Version));
+                if let Some(from) = &self.history_from {
+                    env.outputs.extend(versions_in(&batch, engine, from).into_iter().map(HostOutput::Version));
                 }
                 let soon = Duration::from_millis(env.random.random_range(300..3000));
                 self.schedule_flush(env, soon);
@@ -754,6 +772,7 @@ impl Host {
             let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
             node.liveness.set_disk_headroom(self.disk_headroom);
             node.liveness.set_has_many_requests(node.raftstore[ShardId(0)].has_many_requests(env.time));
+            node.liveness.set_last_client_request(node.raftstore[ShardId(0)].last_client_request());
             for effect in node.liveness.step(event, now) {
                 match effect {
                     LivenessEffect::WriteLog(seq, ops) => self.submit(env, ops, Submitter::Liveness(seq)),
@@ -764,7 +783,7 @@ impl Host {
                     }
                     LivenessEffect::Send(to, message) => self.send_liveness(env, to, message),
                     LivenessEffect::SupportWithdrawn(peer, epoch) => {
-                        env.outputs.push(HostOutput::Count("support withdrawals", 1));
+                        env.outputs.push(HostOutput::SupportWithdrawn(peer));
                         self.send_event(env, Event::SupportWithdrawn { peer, epoch });
                     }
                     LivenessEffect::ViewChanged => changed = true,
@@ -774,8 +793,10 @@ impl Host {
         let Some(node) = &mut self.node else { return };
         let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
         if changed {
-            node.view = node.liveness.view(now.hlc);
-            self.send_event(env, Event::SupportChanged);
+            let previous = std::mem::replace(&mut node.view, node.liveness.view(now.hlc));
+            if !node.view.is_equivalent(&previous) {
+                self.send_event(env, Event::SupportChanged);
+            }
         }
         let Some(node) = &mut self.node else { return };
         let at = node.liveness.next_wake(now).max(env.time + Duration::from_millis(1));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use flotilla_kv::WatchConfig;
+use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{Locality, StoreId, Tier};
 use rand::seq::IndexedRandom;
@@ -11,6 +12,8 @@ use rand_chacha::ChaCha8Rng;
 
 /// The names of the datacenters of a cluster that has any. Stores are assigned to them in turn.
 const DATACENTERS: [&str; 3] = ["east", "central", "west"];
+/// The names of the regions of a cluster that has any. Stores are assigned to them in turn.
+pub const REGIONS: [&str; 3] = ["us", "eu", "asia"];
 
 /// The settings that a seed varies, each with equally likely values. They are chosen so that stores die, and ranges
 /// split, merge and move, within a minute.
@@ -34,6 +37,9 @@ pub(crate) struct Setup {
     pub(crate) stores: u64,
     /// If set, the stores are in three datacenters, and a message between two of them takes this much longer.
     pub(crate) wan: Option<Duration>,
+    /// Whether the stores are in [`REGIONS`] instead, each in a datacenter of its own. `wan` then applies only between
+    /// regions.
+    pub(crate) has_regions: bool,
     /// The initial cluster settings. If `None`, the nodes run no placement driver and no other system service.
     pub(crate) settings: Option<Vec<Assignment>>,
     /// Whether the SQL workload runs.
@@ -46,6 +52,27 @@ pub(crate) struct Setup {
     pub(crate) condenses_locks: bool,
     /// The number of raftstore threads of each store. With several, replicas also move between them at random.
     pub(crate) shards: u8,
+    /// Whether the reads of holders and followers are compared with the true history of all keys.
+    pub(crate) checks_holder_reads: bool,
+    /// A safety rule of read leases that no store follows.
+    pub(crate) omitted_rule: Option<ReadLeaseRule>,
+}
+
+/// The three localities between which messages take longer, and which faults and policies name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sites {
+    Datacenters,
+    Regions,
+}
+
+impl Sites {
+    /// Returns the `n`th site, wrapping around after the last.
+    pub(crate) fn get(self, n: u64) -> Locality {
+        match self {
+            Self::Datacenters => datacenter(n),
+            Self::Regions => region(n),
+        }
+    }
 }
 
 impl Setup {
@@ -55,31 +82,70 @@ impl Setup {
         Self {
             stores,
             wan: None,
+            has_regions: false,
             settings: None,
             has_sql: false,
             watch,
             hands_over_locks: true,
             condenses_locks: false,
             shards: 1,
+            checks_holder_reads: false,
+            omitted_rule: None,
         }
     }
 
-    /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters.
+    /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters or
+    /// regions.
     pub(crate) fn draw(seed: u64, has_sql: bool) -> Self {
         // The complement keeps these choices independent of the world's first ones.
         let random = &mut ChaCha8Rng::seed_from_u64(!seed);
-        let wan = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..8)));
-        let stores = 3 + seed % 3 + u64::from(wan.is_some() && random.random_bool(0.5));
+        let sites = [None, Some(Sites::Datacenters), Some(Sites::Regions)][random.random_range(0..3)];
+        let (wan, has_regions) =
+            (sites.map(|_| Duration::from_millis(random.random_range(0..8))), sites == Some(Sites::Regions));
+        let stores = match sites.filter(|_| random.random_bool(0.5)) {
+            None => 3 + seed % 3,
+            Some(Sites::Datacenters) => 4 + seed % 3,
+            // A database can survive the loss of a region only with two stores in each.
+            Some(Sites::Regions) => 6,
+        };
         let settings = SETTINGS.map(|setting| draw_value(random, setting));
         let (watch, hands_over_locks) = (draw_watch_config(random), random.random_bool(0.5));
         let condenses_locks = random.random_bool(0.4);
         let shards = random.random_range(1..=4);
-        Self { stores, wan, settings: Some(settings.into()), has_sql, watch, hands_over_locks, condenses_locks, shards }
+        Self {
+            stores,
+            wan,
+            has_regions,
+            settings: Some(settings.into()),
+            has_sql,
+            watch,
+            hands_over_locks,
+            condenses_locks,
+            shards,
+            checks_holder_reads: true,
+            omitted_rule: None,
+        }
+    }
+
+    pub(crate) fn sites(&self) -> Option<Sites> {
+        self.wan.map(|_| if self.has_regions { Sites::Regions } else { Sites::Datacenters })
     }
 
     pub(crate) fn locality(&self, store: StoreId) -> Locality {
+        if self.has_regions {
+            let (mut locality, n) = (region(store.0 - 1), store.0 - 1);
+            let value = format!("{}-{}", locality.tiers[0].value, n / REGIONS.len() as u64 + 1);
+            locality.tiers.push(Tier { name: "dc".to_owned(), value });
+            return locality;
+        }
         self.wan.map_or_else(Locality::default, |_| datacenter(store.0 - 1))
     }
+}
+
+/// Returns the locality of the `n`th region, wrapping around after the last.
+pub(crate) fn region(n: u64) -> Locality {
+    let name = REGIONS[n as usize % REGIONS.len()];
+    Locality { tiers: vec![Tier { name: "region".to_owned(), value: name.to_owned() }] }
 }
 
 /// Returns the locality of the `n`th datacenter, wrapping around after the last.

@@ -17,6 +17,7 @@ use flotilla_sql_lite::{
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
+use flotilla_types::{Locality, StoreId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
@@ -59,13 +60,16 @@ pub(crate) fn new_engine(
     jobs: Jobs,
     events: EventLog,
     range_ids: Arc<RangeIds>,
+    (store, directory): (StoreId, Arc<Mutex<BTreeMap<StoreId, Locality>>>),
     runner: &mut JobRunner,
     seed: u64,
 ) -> Engine {
     let cached = Mutex::new(Arc::new(auth::Catalog::builtin()));
     let roles = Arc::new(StoredRoles { router: router.clone(), cached });
     let spill = Arc::new(SpillFile::default());
-    let services = EngineServices { router, roles, jobs, events, range_ids, stores: Arc::new(Vec::new), spill };
+    let locality = directory.lock().get(&store).cloned().unwrap_or_default();
+    let stores = Arc::new(move || directory.lock().clone().into_iter().collect());
+    let services = EngineServices { router, roles, jobs, events, range_ids, stores, locality, spill };
     let seed = ChaCha8Rng::seed_from_u64(seed).random();
     let thread_bytes = || THREAD_BYTES.get()();
     let (memory_bytes, spill_bytes) = (MEMORY_BYTES, SPILL_BYTES);

@@ -21,6 +21,7 @@ fn histories() -> impl Iterator<Item = &'static History> {
                 sql: SqlSeeds::None,
                 ignore_lost_locks: false,
                 omit_request_ids: false,
+                omitted_rule: None,
             },
         );
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}", report.failures);

@@ -308,7 +308,8 @@ fn at_every_step(fault: Fault) {
             responded += u64::from(case.run(step));
             step += 1;
         }
-        assert!(step > EXTRA_STEPS + 4, "{path:?} took {step} steps: too few to test faults during the commit");
+        // The shortest commit takes four messages: the request, an append, its acknowledgement and the response.
+        assert!(step >= EXTRA_STEPS + 4, "{path:?} took {step} steps: too few to test faults during the commit");
     }
 }
 

@@ -59,6 +59,29 @@ fn writes_to_a_slow_store_are_neither_repeated_nor_relayed() {
 }
 
 #[test]
+fn closed_loop_on_a_live_store_does_not_multiply_its_requests() {
+    const WRITES: u32 = 8;
+    let mut cluster = cluster(1);
+    cluster.overload(Duration::from_millis(700));
+    let clients = [1, 2, 3, 1, 2, 3].into_iter().zip(0..).map(|(gateway, n): (u64, u8)| {
+        let client = cluster.start(gateway, TIMEOUT * WRITES, move |router, deadline| async move {
+            let mut attempts = 0;
+            for _ in 0..WRITES {
+                let write = Write::Put { key: keys::user(&[n]), value: Bytes::new() };
+                let (written, trace) = Trace::collect(pin!(router.write(router.request_id()?, write, deadline))).await;
+                attempts += written.map(|_| trace.attempts)?;
+            }
+            Ok(attempts)
+        });
+        client.unwrap()
+    });
+    for client in clients.collect::<Vec<_>>() {
+        let attempts = cluster.wait(&client, TIMEOUT * WRITES).unwrap().result.unwrap();
+        assert!(attempts <= WRITES * 2, "{attempts} attempts for {WRITES} writes");
+    }
+}
+
+#[test]
 fn read_that_waits_for_a_resolution_on_a_slow_store_reports_the_lock() {
     let mut cluster = cluster(1);
     let leader = cluster.leader(&key("a")).unwrap();

@@ -135,6 +135,7 @@ fn no_request_is_relayed_to_a_store_that_no_node_reaches() {
         cluster.cut(other, 1);
     }
     assert_eq!(cluster.put(4, &key("a"), "new", TIMEOUT).unwrap().result, Ok(()));
+    cluster.run_for(Duration::from_secs(1));
     assert!(cluster.count("relayed probes") > probes);
     assert_eq!(cluster.count("relayed requests"), requests);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, ScanRequest};
 use flotilla_placement::ClusterSnapshot;
-use flotilla_placement::whatif::{Loss, Outcome, predict};
+use flotilla_placement::whatif::{Loss, Outcome, Parameters, predict};
 use flotilla_sim::{Cluster, MessageCounts};
 use flotilla_types::{ConfTarget, KeySpan, Locality, StoreId, Write, keys};
 
@@ -177,7 +177,7 @@ fn leaders_of_a_lost_datacenter_go_where_what_if_predicts() {
         }
 
         let lost: Locality = lost.parse().unwrap();
-        let prediction = predict(&view, &[Loss::Locality(lost.clone())], |_, _| None).unwrap();
+        let prediction = predict(&view, &[Loss::Locality(lost.clone())], &Parameters::default()).unwrap();
         assert_eq!(leaders_per_store(&cluster), predicted_per_store(&prediction.before));
         assert_eq!(prediction.after.ranges_unavailable, 0);
         assert_even(&prediction.before, ranges);
@@ -188,11 +188,12 @@ fn leaders_of_a_lost_datacenter_go_where_what_if_predicts() {
             cluster.crash(store.store.0, 3600 * SECOND);
         }
         let limit = cluster.now() + 6 * SECOND;
-        while (cluster.leaders().len() as u64) < ranges {
-            assert!(cluster.now() < limit, "only {} of {ranges} ranges have a leader", cluster.leaders().len());
+        // A later successor can win an election. It serves briefly, and then transfers to the first.
+        let predicted = predicted_per_store(&prediction.after);
+        while leaders_per_store(&cluster) != predicted && cluster.now() < limit {
             cluster.run_for(SECOND / 10);
         }
-        assert_eq!(leaders_per_store(&cluster), predicted_per_store(&prediction.after), "seed {seed}");
+        assert_eq!(leaders_per_store(&cluster), predicted, "seed {seed}");
         assert_eq!(cluster.count("driver leader transfers"), transfers, "the elections alone must achieve this");
 
         let survivor = view.stores.iter().find(|store| store.locality != lost).unwrap().store.0;

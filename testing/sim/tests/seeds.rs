@@ -2,10 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_sim::{Options, SqlSeeds, run};
+use flotilla_sim::{Options, ReadLeaseRule, ReadLeaseScenario, SqlSeeds, run};
 
-const MINUTE: Options =
-    Options { seconds: 60, trace: false, sql: SqlSeeds::None, ignore_lost_locks: false, omit_request_ids: false };
+const MINUTE: Options = Options {
+    seconds: 60,
+    trace: false,
+    sql: SqlSeeds::None,
+    ignore_lost_locks: false,
+    omit_request_ids: false,
+    omitted_rule: None,
+};
 
 #[test]
 fn sample_seeds_pass_and_cover_main_faults() {
@@ -65,6 +71,14 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "replica-balance",
         "quorum-at-risk",
     ];
+    let read_leases = [
+        "holder reads in the key-value workload",
+        "holder reads in the transaction workload",
+        "holder reads in the coordination workload",
+        "holder reads of system ranges",
+        "faults aimed at a read lease",
+        "flotilla_read_lease_timeouts_total",
+    ];
     let read_pool = ["point reads in the read pool", "scans in the read pool", "flotilla_prefetches_total"];
     let coordination = [
         "watch events checked",
@@ -90,7 +104,9 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "messages consumed",
         "stale claims and cursors rejected",
     ];
-    for name in [&["versions garbage-collected"][..], &historical_scans, &placement, &read_pool, &coordination].concat()
+    for name in
+        [&["versions garbage-collected"][..], &historical_scans, &placement, &read_leases, &read_pool, &coordination]
+            .concat()
     {
         assert!(counts.get(name).is_some_and(|count| *count > 0), "no {name} in {operations} operations: {counts:?}");
     }
@@ -101,6 +117,20 @@ fn coordination_workload_fails_without_request_ids() {
     let options = Options { seconds: 20, omit_request_ids: true, ..MINUTE };
     let has_wrong_state = |seed| run(seed, options).failures.iter().any(|failure| failure.contains("R1: "));
     assert!((1..=20).any(has_wrong_state), "no seed has found a duplicate that took effect");
+}
+
+#[test]
+fn read_lease_scenarios_pass_with_all_rules() {
+    for scenario in ReadLeaseScenario::ALL {
+        assert_eq!(scenario.run(0, None, false), Ok(()), "{scenario:?}");
+    }
+}
+
+#[test]
+fn each_omitted_rule_of_read_leases_is_detected() {
+    let undetected: Vec<_> =
+        ReadLeaseRule::ALL.into_iter().filter(|rule| ReadLeaseScenario::detect(*rule, false).is_none()).collect();
+    assert_eq!(undetected, []);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use flotilla_kv::KvError;
 use flotilla_sim::Cluster;
 use flotilla_types::{Key, RangeError, keys};
 
-/// The simulator's support duration: the longest time that a lease lasts without renewal.
+/// The lead of the simulator's HLC upper bound: the longest time that a lease lasts without renewal.
 const LEASE: Duration = Duration::from_millis(2500);
 const SOON: Duration = Duration::from_secs(5);
 const LONG: Duration = Duration::from_secs(15);

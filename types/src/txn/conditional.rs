@@ -72,6 +72,12 @@ impl ConditionalTxn {
     /// message.
     pub const READ_BYTES_MAX: usize = 32 << 20;
 
+    /// Returns whether neither branch writes.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        !self.success.iter().chain(&self.failure).any(ConditionalOp::writes)
+    }
+
     /// Returns the branch to run for the given result of the comparisons.
     #[must_use]
     pub fn branch(&self, succeeded: bool) -> &[ConditionalOp] {

@@ -351,12 +351,14 @@ mod tests {
             isolation: crate::Isolation::Serializable,
             priority: crate::Priority::Normal,
             commit_id: crate::RequestId([1; 16]),
+            gateway: crate::GatewayId::UNKNOWN,
         };
         let lock = LockRecord::intent(txn, Timestamp::ZERO, Seq(1), Some("value".into()));
         assert_eq!(lock.encode().len(), 1 + lock.encoded_bytes());
         assert_eq!(lock.encode().len(), 65);
 
-        let txn = TxnMeta { commit_id: crate::RequestId([2; 16]), anchored_at: Timestamp::MAX, ..lock.txn };
+        let gateway = crate::GatewayId { store: 3, boot: u32::MAX };
+        let txn = TxnMeta { commit_id: crate::RequestId([2; 16]), anchored_at: Timestamp::MAX, gateway, ..lock.txn };
         let writes = vec![(Seq(1), Some(Bytes::new())), (Seq(200), None), (Seq(70_000), Some(vec![7; 300].into()))];
         let (external, acquired_at) = ([(Seq(1), 1 << 20)].into(), Timestamp::from_wall(1 << 40));
         let lock = LockRecord::new(txn, Timestamp::from_wall(9), Seq(70_000), Strength::Removal);

@@ -22,7 +22,7 @@ pub use request::{
 };
 pub use scan::{PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
 
-use crate::{Key, RecordError, RecordReader, RecordWriter, RequestId, Timestamp, TxnId};
+use crate::{Key, RecordError, RecordReader, RecordWriter, RequestId, StoreId, Timestamp, TxnId};
 
 /// The sequence number of an operation within a transaction. Increases, and is never reused under one transaction id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -88,6 +88,36 @@ pub enum Wait {
     Skip,
 }
 
+/// Identifies one run of the process that coordinates a transaction, so that its locks can expire as soon as it has
+/// failed (docs/design/transactions.md, "The record").
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct GatewayId {
+    /// The id of the node's store, or 0 for a dedicated gateway. It is narrow because every lock contains it.
+    pub store: u32,
+    /// The store's boot counter, or the random number that a dedicated gateway draws when it starts.
+    pub boot: u32,
+}
+
+impl GatewayId {
+    /// A process that never counts as failed. Its transactions expire only when their heartbeats stop.
+    pub const UNKNOWN: Self = Self { store: 0, boot: 0 };
+
+    /// Returns the id of the process that runs `store`, or [`Self::UNKNOWN`] if the store's id does not fit.
+    #[must_use]
+    pub fn new(store: StoreId, boot: u32) -> Self {
+        u32::try_from(store.0).map_or(Self::UNKNOWN, |store| Self { store, boot })
+    }
+
+    /// Returns the process's store, which is [`StoreId::GATEWAY`] for a dedicated gateway.
+    #[must_use]
+    pub fn store(self) -> StoreId {
+        StoreId(self.store.into())
+    }
+}
+
+/// Set in the stored priority of a [`TxnMeta`] if a [`GatewayId`] follows.
+const HAS_GATEWAY: u8 = 0x80;
+
 /// The transaction metadata that is stored in every lock and in the transaction record.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TxnMeta {
@@ -108,6 +138,8 @@ pub struct TxnMeta {
     /// The deduplication id: at most one transaction commits per id. For a one-shot transaction, which the gateway
     /// retries under new transaction ids, this is the client's request id. Otherwise it equals `id`.
     pub commit_id: RequestId,
+    /// The process that coordinates the transaction.
+    pub gateway: GatewayId,
 }
 
 impl TxnMeta {
@@ -134,13 +166,19 @@ impl TxnMeta {
         self.is_one_shot().then_some(&self.commit_id.0[..])
     }
 
+    /// Returns the fields of the gateway's id, which are stored only if it is known.
+    fn stored_gateway(&self) -> Option<[u64; 2]> {
+        (self.gateway != GatewayId::UNKNOWN).then(|| [self.gateway.store.into(), self.gateway.boot.into()])
+    }
+
     /// Returns the number of bytes that `write` appends.
     pub(crate) fn encoded_bytes(&self) -> usize {
         // A timestamp, the isolation level and the priority.
         const FIXED_BYTES: usize = 14;
         let strings = [Some(&self.id.0[..]), Some(self.anchor.as_bytes()), self.stored_commit_id()];
         let anchored_at = RecordWriter::timestamp_near_size(self.anchored_at, self.min_ts);
-        FIXED_BYTES + anchored_at + strings.into_iter().map(RecordWriter::compact_size).sum::<usize>()
+        let gateway = self.stored_gateway().into_iter().flatten().map(RecordWriter::varint_size).sum::<usize>();
+        FIXED_BYTES + anchored_at + gateway + strings.into_iter().map(RecordWriter::compact_size).sum::<usize>()
     }
 
     pub(crate) fn write(&self, record: RecordWriter) -> RecordWriter {
@@ -156,7 +194,11 @@ impl TxnMeta {
         };
         let record = record.compact(Some(&self.id.0[..])).compact(Some(self.anchor.as_bytes()));
         let record = record.timestamp(self.min_ts).timestamp_near(self.anchored_at, self.min_ts);
-        record.u8(isolation).u8(priority).compact(self.stored_commit_id())
+        let record = match self.stored_gateway() {
+            Some([store, boot]) => record.u8(isolation).u8(priority | HAS_GATEWAY).varint(store).varint(boot),
+            None => record.u8(isolation).u8(priority),
+        };
+        record.compact(self.stored_commit_id())
     }
 
     pub(crate) fn read(record: &mut RecordReader<'_>) -> Result<Self, RecordError> {
@@ -171,7 +213,14 @@ impl TxnMeta {
             3 => Isolation::Serializable,
             _ => return record.reject("unknown isolation level"),
         };
-        let priority = match record.u8()? {
+        let (priority, mut gateway) = (record.u8()?, GatewayId::UNKNOWN);
+        if priority & HAS_GATEWAY != 0 {
+            gateway = GatewayId { store: record.varint_u32()?, boot: record.varint_u32()? };
+            if gateway == GatewayId::UNKNOWN {
+                return record.reject("the gateway's id is malformed");
+            }
+        }
+        let priority = match priority & !HAS_GATEWAY {
             1 => Priority::Low,
             2 => Priority::Normal,
             3 => Priority::High,
@@ -182,7 +231,7 @@ impl TxnMeta {
             Some(Ok(commit_id)) if commit_id != id => RequestId(commit_id),
             Some(_) => return record.reject("the commit id is malformed"),
         };
-        Ok(Self { id: TxnId(id), anchor, anchored_at, min_ts, isolation, priority, commit_id })
+        Ok(Self { id: TxnId(id), anchor, anchored_at, min_ts, isolation, priority, commit_id, gateway })
     }
 }
 

@@ -257,6 +257,7 @@ mod tests {
             isolation: Isolation::Snapshot,
             priority: Priority::Normal,
             commit_id: RequestId([8; 16]),
+            gateway: crate::GatewayId::UNKNOWN,
         }
     }
 

@@ -65,6 +65,8 @@ pub struct TxnHeader {
     /// Whether the transaction is SERIALIZABLE and has reads that no lock protects, so that a higher commit timestamp
     /// may make it fail. This is only a hint, which makes watches leave such transactions time to commit.
     pub has_unlocked_reads: bool,
+    /// Whether the transaction may have locks in the range, so that the holder of a read lease must not serve its read.
+    pub needs_leader: bool,
     /// Makes a `Batch` or an `Increment` in the anchor's range also stage the record, in the same Raft command.
     pub staging: Option<Box<Staging>>,
 }
@@ -588,6 +590,7 @@ impl TxnHeader {
             staging: None,
             has_unreplicated_locks: false,
             has_unlocked_reads: false,
+            needs_leader: false,
         }
     }
 

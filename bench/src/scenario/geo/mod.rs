@@ -106,7 +106,7 @@ async fn cells(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
     let mut clients = Vec::new();
     for address in servers.args().host {
         let local_link = Link::new(Duration::from_secs_f64(LOCAL_ROUND_TRIP / 1e3));
-        let address = proxies.start_proxy(address, move |_| Some(Arc::clone(&local_link))).await?;
+        let address = proxies.start_proxy(address, local_link).await?;
         clients.push(Client::open_one(&address, &servers.args()).await?);
     }
     let mut cells = Vec::new();

@@ -68,6 +68,7 @@ fn range(range: &v1::Range, redactor: &Redactor) -> Value {
     json!({
         "descriptor": range.descriptor.as_ref().map(|range| descriptor(range, redactor)),
         "leader": range.leaseholder, "bytes": range.stats.as_ref().and_then(|stats| stats.bytes),
+        "read_leases": range.stats.as_ref().map(|stats| &stats.read_lease_holders),
     })
 }
 
@@ -119,6 +120,7 @@ fn policy(entry: &v1::SpanPolicy, redactor: &Redactor) -> Value {
         "span": entry.span.as_ref().map(|span| redactor.span(span)),
         "replicas": policy.replicas, "non_voters": policy.non_voters, "allow": policy.allow, "deny": policy.deny,
         "voters_in": array(&policy.voters_in, minimum), "non_voters_in": array(&policy.non_voters_in, minimum),
+        "replicas_in": policy.replicas_in, "read_leases": policy.read_leases, "derived_spans": entry.derived_spans,
         "survive": policy.survive().as_str_name(),
         "leaders": leaders.mode().as_str_name(), "pin_leaders": leaders.pinned, "gc_ttl_ms": policy.gc_ttl_ms,
         "unsatisfiable": redactor.text(entry.unsatisfiable()),

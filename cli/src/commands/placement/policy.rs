@@ -65,6 +65,8 @@ fn change(options: PolicyOptions) -> Result<(v1::Policy, Vec<&'static str>), Fai
         (!options.deny.is_empty(), Some(PolicyField::Deny)),
         (!options.voters_in.is_empty(), Some(PolicyField::VotersIn)),
         (!options.non_voters_in.is_empty(), Some(PolicyField::NonVotersIn)),
+        (!options.replicas_in.is_empty(), Some(PolicyField::ReplicasIn)),
+        (!options.read_leases.is_empty(), Some(PolicyField::ReadLeases)),
         (options.survive.is_some(), Some(PolicyField::Survive)),
         (options.leaders.is_some() || !options.pin_leaders.is_empty(), Some(PolicyField::Leaders)),
         (options.gc_ttl.is_some(), Some(PolicyField::GcTtl)),
@@ -101,6 +103,8 @@ fn change(options: PolicyOptions) -> Result<(v1::Policy, Vec<&'static str>), Fai
         deny: options.deny,
         voters_in: options.voters_in,
         non_voters_in: options.non_voters_in,
+        replicas_in: options.replicas_in,
+        read_leases: options.read_leases,
         survive: survive.into(),
         leaders: Some(v1::Leaders { mode: mode.into(), pinned: options.pin_leaders }),
         gc_ttl_ms: options.gc_ttl.map_or(0, |ttl| milliseconds(ttl.get())),
@@ -115,6 +119,8 @@ const fn field_name(field: PolicyField) -> &'static str {
         PolicyField::Deny => "deny",
         PolicyField::VotersIn => "voters_in",
         PolicyField::NonVotersIn => "non_voters_in",
+        PolicyField::ReplicasIn => "replicas_in",
+        PolicyField::ReadLeases => "read_leases",
         PolicyField::Survive => "survive",
         PolicyField::Leaders => "leaders",
         PolicyField::GcTtl => "gc_ttl_ms",
@@ -129,12 +135,15 @@ fn object(entry: &v1::SpanPolicy) -> Value {
     };
     json!({
         "span": policy_span(entry.span.as_ref()),
+        "derived_spans": entry.derived_spans,
         "replicas": policy.replicas,
         "non_voters": policy.non_voters,
         "allow": policy.allow,
         "deny": policy.deny,
         "voters_in": minimums(&policy.voters_in),
         "non_voters_in": minimums(&policy.non_voters_in),
+        "replicas_in": policy.replicas_in,
+        "read_leases": policy.read_leases,
         "survive": survive_name(policy.survive()),
         "leaders": mode_name(leaders.mode()),
         "pin_leaders": leaders.pinned,
@@ -154,11 +163,18 @@ fn row(entry: &v1::SpanPolicy) -> Vec<String> {
         ("deny", policy.deny.clone()),
         ("voters-in", minimums(&policy.voters_in)),
         ("non-voters-in", minimums(&policy.non_voters_in)),
+        ("replicas-in", policy.replicas_in.clone()),
+        ("read-leases", policy.read_leases.clone()),
     ];
     let constraints = constraints.iter().filter(|(_, values)| !values.is_empty());
     let constraints: Vec<String> = constraints.map(|(name, values)| format!("{name} {}", values.join(" "))).collect();
+    let span = policy_span(entry.span.as_ref());
     vec![
-        policy_span(entry.span.as_ref()),
+        match entry.derived_spans {
+            0 => span,
+            1 => format!("{span} (SQL locality)"),
+            spans => format!("{span} and {} more (SQL locality)", spans - 1),
+        },
         policy.replicas.to_string(),
         policy.non_voters.to_string(),
         survive_name(policy.survive()).unwrap_or("-").to_owned(),

@@ -1,5 +1,6 @@
 //! `flotilla placement status`.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use flotilla_client::json::field::{is_settled, policy_span, whole};
@@ -41,6 +42,7 @@ pub(super) async fn run(client: &Client, wait: bool, output: &mut Output<'_>) ->
 /// Formats the summary, followed by the tables that have rows.
 fn text(status: &v1::PlacementStatusResponse) -> String {
     let mut sections = vec![summary(status), datacenters(&status.datacenters), nodes(&status.nodes)];
+    sections.extend(round_trips(&status.round_trips));
     if !status.operators.is_empty() {
         sections.push(operators(&status.operators));
     }
@@ -75,11 +77,16 @@ fn summary(status: &v1::PlacementStatusResponse) -> String {
 }
 
 fn datacenters(datacenters: &[v1::DatacenterPlacement]) -> String {
+    let read_leases = |dc: &v1::DatacenterPlacement| dc.totals.unwrap_or_default().read_leases;
+    let has_read_leases = datacenters.iter().any(|dc| read_leases(dc) > 0);
     let row = |dc: &v1::DatacenterPlacement| {
-        [vec![or_dash(&dc.datacenter), dc.nodes.to_string(), dc.nodes_live.to_string()], totals_cells(dc.totals)]
-            .concat()
+        let mut row = vec![or_dash(&dc.datacenter), dc.nodes.to_string(), dc.nodes_live.to_string()];
+        row.extend(totals_cells(dc.totals).into_iter().chain(has_read_leases.then(|| read_leases(dc).to_string())));
+        row
     };
-    table_text(&[&["datacenter", "nodes", "live"][..], &TOTALS_COLUMNS].concat(), datacenters.iter().map(row))
+    let mut header = [&["datacenter", "nodes", "live"][..], &TOTALS_COLUMNS].concat();
+    header.extend(has_read_leases.then_some("read leases"));
+    table_text(&header, datacenters.iter().map(row))
 }
 
 fn nodes(nodes: &[v1::NodePlacement]) -> String {
@@ -90,6 +97,18 @@ fn nodes(nodes: &[v1::NodePlacement]) -> String {
     };
     let header = [&["node", "locality", "state"][..], &TOTALS_COLUMNS, &["disk free"]].concat();
     table_text(&header, nodes.iter().map(row))
+}
+
+/// Formats a matrix with a row and a column per region, or returns `None` if there are fewer than two.
+fn round_trips(pairs: &[v1::RegionRoundTrip]) -> Option<String> {
+    let regions: BTreeSet<_> = pairs.iter().flat_map(|pair| [pair.first.as_str(), pair.second.as_str()]).collect();
+    let cell = |a: &str, b: &str| {
+        let mut matching = pairs.iter().filter(|pair| [(a, b), (b, a)].contains(&(&*pair.first, &*pair.second)));
+        matching.next().map_or_else(|| "-".to_owned(), |pair| format!("{:.1} ms", pair.round_trip_ms))
+    };
+    let header: Vec<_> = ["round trip"].into_iter().chain(regions.iter().copied()).collect();
+    let row = |&from: &&str| [from.to_owned()].into_iter().chain(regions.iter().map(|&to| cell(from, to))).collect();
+    (regions.len() > 1).then(|| table_text(&header, regions.iter().map(row)))
 }
 
 fn operators(operators: &[v1::Operator]) -> String {
@@ -129,6 +148,7 @@ mod tests {
             leaders: 4,
             requests_per_second: 99.6,
             outgoing_bytes_per_second: 2048.0,
+            read_leases: 0,
         });
         let status = v1::PlacementStatusResponse {
             driver_node_id: 2,
@@ -151,6 +171,13 @@ mod tests {
                 examples: vec![8, 9],
             }],
             unsatisfiable: vec![v1::UnsatisfiablePolicy { span: None, reason: "too few nodes".into() }],
+            round_trips: [("region=eu", 0.5), ("region=us", 70.04)]
+                .map(|(to, round_trip_ms)| v1::RegionRoundTrip {
+                    first: "region=eu".into(),
+                    second: to.into(),
+                    round_trip_ms,
+                })
+                .to_vec(),
         };
         let expected = "\
 driver  node 2, not settled, 1 operator running
@@ -161,6 +188,10 @@ dc=a            2     1        4        12  3.0 MiB         100     2.0 KiB
 
 node  locality  state  leaders  replicas     size  requests/s  outgoing/s  disk free
    2         -  up           4        12  3.0 MiB         100     2.0 KiB          -
+
+round trip  region=eu  region=us
+region=eu      0.5 ms    70.0 ms
+region=us     70.0 ms          -
 
 range  reason      age  operator        waiting for
     7  dead-store  2s   move a replica            -

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_client::json::field::time;
-use flotilla_client::{BackupKind, Client, RestoreTarget, ScheduleOptions};
+use flotilla_client::{BackupKind, Client, RestoreOptions, RestoreTarget, ScheduleOptions};
 use flotilla_proto::v1::{self, JobState};
 use serde_json::{Value, json};
 
@@ -43,7 +43,8 @@ pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<
         },
         _ => RestoreTarget::Span(args.encoding.span(&args.span)?),
     };
-    report_job(client, &client.restore(args.location, target, args.as_of).await?, args.no_wait, output).await
+    let options = RestoreOptions { as_of: args.as_of, without_localities: args.without_localities };
+    report_job(client, &client.restore(args.location, target, options).await?, args.no_wait, output).await
 }
 
 /// Prints a job that has just started, or waits for it and prints its result.

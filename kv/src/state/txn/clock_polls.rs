@@ -15,6 +15,8 @@ const DELAY: Duration = Duration::from_millis(2);
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(5);
 /// The number of polls that may follow each other without that interval.
 const BURST: u32 = 16;
+/// For how long the result of [`ClockPolls::cross_wan`] is reused.
+const WAN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One reading of all stores' clocks. It starts after all of its holders have joined it.
 pub(crate) struct ClockPoll {
@@ -46,6 +48,9 @@ struct Schedule {
     next: Option<Arc<ClockPoll>>,
     /// The monotonic time from which the rate limit allows another poll.
     allowed_at: Duration,
+    /// Whether a poll would cross a WAN, and the monotonic time at which to determine that again.
+    crosses_wan: bool,
+    check_at: Duration,
 }
 
 impl ClockPolls {
@@ -59,6 +64,16 @@ impl ClockPolls {
         let poll = Arc::new(ClockPoll { limit: OnceLock::new(), ended: ended.shared() });
         schedule.next = Some(Arc::clone(&poll));
         (poll, Some(NewPoll { delay: schedule.allowed_at.saturating_sub(mono).max(DELAY), running }))
+    }
+
+    /// Returns a recent result of `check`, which determines whether a poll would cross a WAN.
+    pub(crate) fn cross_wan(&self, mono: Duration, check: impl FnOnce() -> bool) -> bool {
+        let mut schedule = self.0.lock();
+        if mono >= schedule.check_at {
+            schedule.crosses_wan = check();
+            schedule.check_at = mono + WAN_CHECK_INTERVAL;
+        }
+        schedule.crosses_wan
     }
 
     /// Closes the next poll to further transactions. Returns it, unless none of them holds it any more. `peers` is the

@@ -63,6 +63,7 @@ mod tests {
             isolation: Isolation::default(),
             priority: Priority::default(),
             commit_id: RequestId([1; 16]),
+            gateway: flotilla_types::GatewayId::UNKNOWN,
         };
         let queue = CollectQueue::default();
         for _ in 0..2 {

@@ -81,6 +81,13 @@ impl LockSet {
         self.exact_bytes() + self.spans.iter().map(|span| OVERHEAD_BYTES + key_bytes(span)).sum::<usize>()
     }
 
+    /// Returns whether a key in `span` may be locked.
+    pub(crate) fn overlaps(&self, span: &KeySpan) -> bool {
+        let condensed = self.spans.get(self.spans.partition_point(|other| other.end <= span.start));
+        self.keys.range::<Key, _>(&span.start..).next().is_some_and(|key| *key < span.end)
+            || condensed.is_some_and(|other| other.overlaps(span))
+    }
+
     pub(crate) fn insert(&mut self, key: Key) {
         let bytes = key.as_bytes().len();
         if self.keys.insert(key) {

@@ -212,6 +212,7 @@ mod tests {
             isolation: Isolation::default(),
             priority: Priority::default(),
             commit_id: RequestId([n; 16]),
+            gateway: flotilla_types::GatewayId::UNKNOWN,
         }
     }
 

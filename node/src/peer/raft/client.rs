@@ -104,6 +104,7 @@ async fn receive(peers: &Peers, link: &FramedLink, from: ReadHalf<Stream>) -> St
             Err(_) if responses.read_buffer().len() > buffered => {
                 let (mono, before) = (peers.clock.mono(), buffered);
                 (silence, buffered) = (Duration::ZERO, responses.read_buffer().len());
+                link.silence.record_response(mono);
                 // The incomplete response may be for any request, or ahead of its response.
                 link.made_progress(mono, 0);
                 // In the first interval, the response may only just have begun.
@@ -136,6 +137,7 @@ fn handle_response(peers: &Peers, link: &FramedLink, response: wire::RaftFrameRe
     if response.clock_ahead {
         peers.metrics(link.peer).clock_ahead.increment(1);
     }
+    link.silence.record_response(peers.clock.mono());
     link.acknowledged(response.acknowledged);
     if response.receiving {
         // The incomplete frame does not delay the requests that have already arrived.

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::writer::IdleWriter;
 use crate::peer::class::ConnectionClass;
+use crate::peer::failures::Silence;
 use crate::peer::outbox::{ByteSize, Outbox};
 use crate::store::{RangeMemory, ResultOwner};
 
@@ -41,6 +42,8 @@ pub(in crate::peer) enum RaftItem {
     Release { range: RangeId, replica: ReplicaId, term: Term },
     Removed { range: RangeId, next: ReplicaId },
     Merge(bytes::Bytes),
+    ReadLease(bytes::Bytes),
+    Closed(bytes::Bytes),
     Request(Box<ForwardedRequest>),
     Cancel { request: u64 },
     Flush,
@@ -51,7 +54,7 @@ impl ByteSize for RaftItem {
         match self {
             Self::Envelope(envelope) => 48 + envelope.message.len(),
             Self::Release { .. } | Self::Removed { .. } | Self::Cancel { .. } | Self::Flush => 48,
-            Self::Merge(message) => 48 + message.len(),
+            Self::Merge(message) | Self::ReadLease(message) | Self::Closed(message) => 48 + message.len(),
             Self::Request(request) => 48 + request.encoded_len(),
         }
     }
@@ -102,6 +105,7 @@ pub(in crate::peer) struct FramedLink {
     pub(in crate::peer) peer: StoreId,
     pub(in crate::peer) class: ConnectionClass,
     pub(in crate::peer) queue: Outbox<RaftItem>,
+    pub(in crate::peer) silence: Silence,
     pub(super) idle_writer: IdleWriter,
     /// Size of `queue` above which requests are no longer forwarded. The remainder is reserved for Raft messages.
     requests_bytes_max: usize,
@@ -120,6 +124,7 @@ impl FramedLink {
             peer,
             class,
             queue: Outbox::new(RAFT_ITEMS_MAX, bytes_max),
+            silence: Silence::default(),
             idle_writer: IdleWriter::default(),
             requests_bytes_max: bytes_max / 2,
             next_request: AtomicU64::new(1),

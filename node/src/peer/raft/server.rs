@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_kv::SendError;
 use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
-use flotilla_range::message::{MergeMessage, PeerMessage};
+use flotilla_range::message::{ClosedMessage, MergeMessage, PeerMessage, ReadLeaseMessage};
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term, Timestamp};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
@@ -342,6 +342,15 @@ impl Connection {
             range: RangeId(removed.range_id),
             next: ReplicaId(removed.next_replica_id),
         }));
+        for bytes in frame.closed_timestamps {
+            let message = ClosedMessage::decode(&bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            messages.push(PeerMessage::Closed(Box::new(message)));
+        }
+        for bytes in frame.read_leases {
+            let message =
+                ReadLeaseMessage::decode(&bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            messages.push(PeerMessage::ReadLease(Box::new(message)));
+        }
         for bytes in frame.merges {
             let message = MergeMessage::decode(&bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
             messages.push(PeerMessage::Merge(Box::new(message)));

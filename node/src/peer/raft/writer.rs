@@ -127,7 +127,9 @@ pub(super) fn frame_of(items: impl IntoIterator<Item = RaftItem>) -> wire::RaftF
             RaftItem::Removed { range, next } => {
                 frame.removed.push(wire::Removed { range_id: range.0, next_replica_id: next.0 });
             }
+            RaftItem::ReadLease(message) => frame.read_leases.push(message),
             RaftItem::Merge(message) => frame.merges.push(message),
+            RaftItem::Closed(message) => frame.closed_timestamps.push(message),
             RaftItem::Request(request) => frame.requests.push(*request),
             RaftItem::Cancel { request } => frame.cancelled.push(request),
             RaftItem::Flush => {}

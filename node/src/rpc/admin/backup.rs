@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_backup::{
-    BackupId, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreTarget, Schedule, ScheduleOptions, TableName,
+    BackupId, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreOptions, RestoreTarget, Schedule,
+    ScheduleOptions, TableName,
 };
 use flotilla_proto::v1::backups_client::BackupsClient;
 use flotilla_proto::v1::restore_backup_request::Target;
@@ -132,8 +133,9 @@ impl backups_server::Backups for BackupService {
         let target = self.parse_target(request.get_ref().target.clone())?;
         let local = |backups: Backups, request: v1::RestoreBackupRequest, on: OnDriver| {
             let (target, as_of) = (target.clone(), request.as_of.map(Into::into));
+            let options = RestoreOptions { as_of, without_localities: request.without_localities };
             let location = BackupLocation { url: request.url, key_file: request.key_file };
-            async move { backups.restore(id, location, target, as_of, on.deadline).await.map(job_message) }
+            async move { backups.restore(id, location, target, options, on.deadline).await.map(job_message) }
         };
         self.run(request, local, |mut stub, r| async move { stub.restore(r).await }).await
     }

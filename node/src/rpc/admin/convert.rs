@@ -36,6 +36,7 @@ pub(crate) fn range(range: &RangeDescriptor, leader: Option<&(NodeId, ReplicaVie
         applied_index: replica.applied.0,
         term: replica.term.0,
         bytes: replica.bytes,
+        read_lease_holders: replica.read_lease_holders.iter().map(|store| store.0).collect(),
     });
     v1::Range { descriptor: Some(range.into()), leaseholder: store, stats }
 }

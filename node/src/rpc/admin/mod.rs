@@ -192,6 +192,11 @@ impl Admin for AdminService {
             let message = format!("{} ends where a policy starts or ends: remove the policy first", left.range);
             return Err(error_status(Reason::Invalid, &message));
         }
+        let derived = policies::derived::read(router, deadline).await.map_err(|error| system_status(&error))?;
+        if derived.policies.is_boundary(boundary) {
+            let message = format!("{} ends where the locality of SQL data changes", left.range);
+            return Err(error_status(Reason::Invalid, &message));
+        }
         if flotilla_types::keys::is_mergeable(boundary) {
             let right = router.owner(boundary, deadline).await.map_err(|error| kv_status(&error))?;
             self.check_not_leaving(&right, &left.conf_target())?;

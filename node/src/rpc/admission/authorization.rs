@@ -20,7 +20,7 @@ pub(crate) struct Unauthorized(Admitted);
 impl Unauthorized {
     /// Wraps an admitted request, and makes its writes count against its user's quota on a nearly full disk.
     pub(super) fn new(mut admitted: Admitted) -> Self {
-        admitted.router = admitted.router.for_user(admitted.principal.user());
+        admitted.router = admitted.router.for_user(admitted.principal.user()).failing_when_cut_off();
         Self(admitted)
     }
 

@@ -229,10 +229,11 @@ impl Admission {
         if self.context.gateway_address().is_some() {
             return None;
         }
-        let key = key?;
-        let (range, leader) = router.cached_leader(&keys::user(key))?;
+        let (key, logical) = key.map(|key| (key, keys::user(key)))?;
+        let (range, leader) = router.cached_leader(&logical)?;
         let ((_, local), leader) = (self.context.identity()?, NodeId::from(leader));
-        if leader == local {
+        // The client would take its reads to the leader as well, although a read lease can serve them here.
+        if leader == local || router.has_near_holder(&logical) {
             return None;
         }
         let all = keys::user_span();

@@ -11,7 +11,7 @@ use flotilla_proto::v1::placement_client::PlacementClient;
 use flotilla_proto::v1::set_policy_request::Target;
 use flotilla_proto::v1::{self, placement_server::Placement};
 use flotilla_system::events::EventLog;
-use flotilla_system::policies::{self, SetError};
+use flotilla_system::policies::{self, SetError, derived};
 use flotilla_types::KeySpan;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -116,18 +116,24 @@ impl Placement for PlacementService {
             let problems = on.handle.status(on.deadline).await.map_err(driver_status)?.unsatisfiable;
             let set = policies::read(&on.router, on.deadline).await.map_err(|error| system_status(&error))?;
             let spans = set.spans().iter().map(|entry| (Some(entry.span.clone()), &entry.policy));
-            let policies = [(None, &set.default)].into_iter().chain(spans).map(|(span, policy)| {
+            let message = |(span, policy): (Option<KeySpan>, &Policy)| {
                 let problem = problems.iter().find(|problem| problem.span == span);
                 policy::message(span, policy, problem.map(|problem| problem.reason.clone()))
-            });
-            Ok(v1::PoliciesResponse { policies: policies.collect() })
+            };
+            let mut policies: Vec<_> = [(None, &set.default)].into_iter().chain(spans).map(message).collect();
+            let derived = derived::read(&on.router, on.deadline).await.map_err(|error| system_status(&error))?;
+            for (policy, first, derived_spans) in derived.policies.summary() {
+                policies.push(v1::SpanPolicy { derived_spans, ..message((Some(first), policy)) });
+            }
+            Ok(v1::PoliciesResponse { policies })
         };
         self.driver.run(request, local, |channel, r| async move { self.client(channel).policies(r).await }).await
     }
 
     async fn what_if(&self, request: Request<v1::WhatIfRequest>) -> RpcResult<v1::WhatIfResponse> {
         let remote = |channel, r| async move { self.client(channel).what_if(r).await };
-        self.driver.run(request, whatif::predict, remote).await
+        let local = |on, request| whatif::predict(on, request, whatif::configured(&*self.driver.admission.context));
+        self.driver.run(request, local, remote).await
     }
 }
 

@@ -10,13 +10,15 @@ use flotilla_types::{GcTtl, KeySpan, Locality, milliseconds};
 type CopyField = fn(&mut Policy, &Policy);
 
 /// The fields of a policy, by their names in `SetPolicyRequest.fields`.
-const FIELDS: [(&str, CopyField); 9] = [
+const FIELDS: [(&str, CopyField); 11] = [
     ("replicas", |to, from| to.replicas = from.replicas),
     ("non_voters", |to, from| to.non_voters = from.non_voters),
     ("allow", |to, from| to.allow.clone_from(&from.allow)),
     ("deny", |to, from| to.deny.clone_from(&from.deny)),
     ("voters_in", |to, from| to.voters_in.clone_from(&from.voters_in)),
     ("non_voters_in", |to, from| to.non_voters_in.clone_from(&from.non_voters_in)),
+    ("replicas_in", |to, from| to.replicas_in.clone_from(&from.replicas_in)),
+    ("read_leases", |to, from| to.read_leases.clone_from(&from.read_leases)),
     ("survive", |to, from| to.survive = from.survive),
     ("leaders", |to, from| to.leaders.clone_from(&from.leaders)),
     ("gc_ttl_ms", |to, from| to.gc_ttl = from.gc_ttl),
@@ -67,6 +69,8 @@ fn parse_policy(policy: v1::Policy) -> Result<Policy, String> {
         deny: parse_localities(&policy.deny)?,
         voters_in: policy.voters_in.iter().map(parse_minimum).collect::<Result<_, _>>()?,
         non_voters_in: policy.non_voters_in.iter().map(parse_minimum).collect::<Result<_, _>>()?,
+        replicas_in: parse_localities(&policy.replicas_in)?,
+        read_leases: parse_localities(&policy.read_leases)?,
         survive,
         leaders,
         gc_ttl: (policy.gc_ttl_ms > 0).then(|| GcTtl::new(Duration::from_millis(policy.gc_ttl_ms))).transpose()?,
@@ -117,11 +121,13 @@ pub(super) fn message(span: Option<KeySpan>, policy: &Policy, unsatisfiable: Opt
         deny: localities(&policy.deny),
         voters_in: policy.voters_in.iter().map(minimum).collect(),
         non_voters_in: policy.non_voters_in.iter().map(minimum).collect(),
+        replicas_in: localities(&policy.replicas_in),
+        read_leases: localities(&policy.read_leases),
         survive: survive.into(),
         leaders: Some(v1::Leaders { mode: mode.into(), pinned }),
         gc_ttl_ms: policy.gc_ttl.map_or(0, |ttl| milliseconds(ttl.get())),
     };
-    v1::SpanPolicy { span: span.map(Into::into), policy: Some(policy), unsatisfiable }
+    v1::SpanPolicy { span: span.map(Into::into), policy: Some(policy), unsatisfiable, derived_spans: 0 }
 }
 
 #[cfg(test)]
@@ -137,6 +143,8 @@ mod tests {
             deny: vec![at("c")],
             voters_in: vec![Minimum { locality: at("a"), count: 2 }],
             non_voters_in: vec![Minimum { locality: at("b"), count: 1 }],
+            replicas_in: vec![at("a")],
+            read_leases: vec![at("b")],
             survive: Some(FailureDomain::Rack),
             leaders: LeaderPolicy::Pinned(vec![at("b"), at("a")]),
             gc_ttl: GcTtl::new(GcTtl::MIN).ok(),

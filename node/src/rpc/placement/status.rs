@@ -34,6 +34,11 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         ranges: blocked.ranges,
         examples: blocked.examples.iter().map(|range| range.0).collect(),
     });
+    let round_trips = status.round_trips.into_iter().map(|((first, second), round_trip)| v1::RegionRoundTrip {
+        first: first.to_string(),
+        second: second.to_string(),
+        round_trip_ms: round_trip.as_micros() as f64 / 1e3,
+    });
     let unsatisfiable = status.unsatisfiable.into_iter();
     v1::PlacementStatusResponse {
         driver_node_id: driver.0,
@@ -44,6 +49,7 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         nodes: nodes.collect(),
         operators: operators.collect(),
         blocked: blocked.collect(),
+        round_trips: round_trips.collect(),
         unsatisfiable: unsatisfiable
             .map(|policy| v1::UnsatisfiablePolicy { span: policy.span.map(Into::into), reason: policy.reason })
             .collect(),
@@ -57,6 +63,7 @@ const fn totals(totals: Totals) -> v1::PlacementTotals {
         leaders: totals.leaders,
         requests_per_second: totals.requests,
         outgoing_bytes_per_second: totals.outgoing_bytes,
+        read_leases: totals.read_leases,
     }
 }
 

@@ -222,6 +222,7 @@ impl RaftStoreLoop {
             events.push(Event::Backlog(backlog));
             events.extend(state.busy_changed().map(Event::Busy));
             self.has_many_requests.store(self.raftstore.has_many_requests(self.clock.mono()), Ordering::Relaxed);
+            self.totals.set_last_client_request(self.raftstore.last_client_request());
         }
         for event in &*events {
             if let Event::ReadFinished(read) = event {

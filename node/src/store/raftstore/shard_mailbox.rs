@@ -381,6 +381,7 @@ fn message_size(message: &PeerMessage) -> usize {
         PeerMessage::Raft(envelope) => 64 + envelope.message.len(),
         PeerMessage::RaftHeartbeats(heartbeats) => 64 * heartbeats.len(),
         PeerMessage::RaftHeartbeatResponses(replies) => 72 * replies.len(),
+        PeerMessage::ReadLease(message) => message.approximate_bytes(),
         _ => 64,
     }
 }

@@ -17,6 +17,8 @@ pub(crate) struct Totals {
     iterated: AtomicU64,
     all_shards: u64,
     rounds: AtomicU64,
+    /// See [`RaftStore::last_client_request`].
+    last_client_request: Mutex<Option<Duration>>,
     leaderless: Mutex<Vec<Leaderless>>,
     stats: Mutex<Vec<ShardStats>>,
 }
@@ -38,6 +40,7 @@ impl Totals {
             iterated: AtomicU64::new(0),
             all_shards: (1 << shards) - 1,
             rounds: AtomicU64::new(0),
+            last_client_request: Mutex::default(),
             leaderless: Mutex::new(vec![Leaderless::default(); shards]),
             stats: Mutex::new(vec![ShardStats::default(); shards]),
         }
@@ -55,6 +58,14 @@ impl Totals {
     /// Returns a number that rises each time that every shard has iterated, and so stops if any thread is stuck.
     pub(crate) fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_last_client_request(&self, at: Option<Duration>) {
+        *self.last_client_request.lock() = at;
+    }
+
+    pub(crate) fn last_client_request(&self) -> Option<Duration> {
+        *self.last_client_request.lock()
     }
 
     pub(super) fn set_leaderless(&self, shard: ShardId, leaderless: Leaderless) {

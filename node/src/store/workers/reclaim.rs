@@ -566,6 +566,7 @@ mod tests {
             isolation: Isolation::Serializable,
             priority: Priority::Normal,
             commit_id: RequestId([1; 16]),
+            gateway: flotilla_types::GatewayId::UNKNOWN,
         };
         let lock = LockRecord::intent(txn.clone(), THRESHOLD, Seq(1), Some(vec![7u8; 1 << 20].into()));
         let (mut intents, mut releases) = (WriteBatch::default(), WriteBatch::default());

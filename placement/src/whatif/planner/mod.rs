@@ -3,20 +3,24 @@
 //! For each candidate layout, the real driver places the replicas, leaders and successors in a model of the cluster.
 //! The plan therefore shows what a cluster with that policy would do, and not what an ideal one could do.
 
+mod layouts;
 #[cfg(test)]
 mod tests;
 mod topology;
+mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_types::{Locality, StoreHealth, StoreId};
+use flotilla_types::{Locality, RangeLoad, StoreHealth};
 
-use self::topology::BYTES_PER_MIB;
-pub use self::topology::{PlanError, Topology};
-use super::loss::Loss;
+use self::layouts::{Candidate, Part};
+pub use self::topology::Topology;
+pub use self::validate::PlanError;
+use super::loss::{Loss, LossError};
 use super::predict;
-use super::prediction::{Outcome, Prediction};
-use crate::{ClusterSnapshot, Member, Membership, Policy, model};
+use super::prediction::Prediction;
+use super::protocols::{Comparison, compare};
+use crate::{ClusterSnapshot, model};
 
 /// All planned nodes are alike, so their size does not affect the result.
 const NODE_CPUS: u32 = 8;
@@ -31,18 +35,22 @@ pub struct LayoutPlan {
     pub warnings: Vec<String>,
     /// One prediction per failure. There is at least one.
     pub predictions: Vec<Prediction>,
+    /// If requested, one comparison of protocols for the normal state and one for each failure.
+    pub comparisons: Vec<Comparison>,
 }
 
 /// Plans each layout of a topology.
 ///
 /// If `losses` is empty, predicts the normal state, then the loss of each datacenter, and then that of each region with
-/// several datacenters. Otherwise makes one prediction, in which all of `losses` happen at once.
+/// several datacenters. Otherwise makes one prediction, in which all of `losses` happen at once. With
+/// `compares`, also predicts the latency of other consensus protocols.
 ///
 /// # Errors
-/// Fails if the sites cannot satisfy the policy of a layout, or if a loss does not apply to them.
-pub fn plan(topology: &Topology, losses: &[Loss]) -> Result<Vec<LayoutPlan>, PlanError> {
+/// Fails if a loss or the capacity of a link does not apply to the sites.
+pub fn plan(topology: &Topology, losses: &[Loss], compares: bool) -> Result<Vec<LayoutPlan>, PlanError> {
     let failures = if losses.is_empty() { default_failures(&topology.nodes) } else { vec![losses.to_vec()] };
-    topology.layouts.iter().map(|(name, policy)| plan_layout(topology, name, policy, &failures)).collect()
+    let plans = topology.layouts.iter().map(|layout| plan_layout(topology, layout, &failures, compares));
+    plans.collect::<Result<_, _>>().map_err(|error| PlanError(error.to_string()))
 }
 
 fn default_failures(nodes: &[Locality]) -> Vec<Vec<Loss>> {
@@ -58,25 +66,33 @@ fn default_failures(nodes: &[Locality]) -> Vec<Vec<Loss>> {
 
 fn plan_layout(
     topology: &Topology,
-    name: &str,
-    policy: &Policy,
+    layout: &Candidate,
     failures: &[Vec<Loss>],
-) -> Result<LayoutPlan, PlanError> {
-    let member = |(locality, id)| Member { store: StoreId(id), locality, membership: Membership::Active };
-    let members: Vec<_> = topology.nodes.iter().cloned().zip(1..).map(member).collect();
-    let mut warnings = policy.check(&members).map_err(|error| PlanError(format!("layout '{name}': {error}")))?;
-    let snapshot = lay_out(topology, policy);
-    warnings.extend(shared_datacenter_warning(&snapshot));
+    compares: bool,
+) -> Result<LayoutPlan, LossError> {
+    let snapshot = lay_out(topology, &layout.parts);
+    let predictions = failures.iter().map(|losses| predict(&snapshot, losses, &topology.parameters));
+    let predictions = predictions.collect::<Result<Vec<_>, _>>()?;
 
-    let capacity = |from: &Locality, to: &Locality| topology.capacities.get(&(from.clone(), to.clone())).copied();
-    let predictions: Result<Vec<_>, _> = failures.iter().map(|losses| predict(&snapshot, losses, capacity)).collect();
-    let predictions = predictions.map_err(|error| PlanError(error.to_string()))?;
-    warnings.extend(overload_warnings(&predictions));
-    Ok(LayoutPlan { name: name.to_owned(), warnings, predictions })
+    let mut warnings = layout.warnings.clone();
+    warnings.extend(shared_datacenter_warning(&snapshot));
+    // Every prediction repeats the warnings about the normal state.
+    let mut seen = BTreeSet::new();
+    let overloads = predictions.iter().flat_map(|prediction| &prediction.warnings);
+    warnings.extend(overloads.filter(|warning| seen.insert(*warning)).cloned());
+
+    let mut comparisons = Vec::new();
+    if compares {
+        let failures = failures.iter().map(Vec::as_slice).filter(|losses| !losses.is_empty());
+        for losses in std::iter::once(&[][..]).chain(failures) {
+            comparisons.push(compare(&snapshot, losses, topology.conflict_rate)?);
+        }
+    }
+    Ok(LayoutPlan { name: layout.name.clone(), warnings, predictions, comparisons })
 }
 
-/// Returns the cluster as the driver would arrange it under `policy`.
-fn lay_out(topology: &Topology, policy: &Policy) -> ClusterSnapshot {
+/// Returns the cluster as the driver would arrange it. The driver places each part by itself.
+fn lay_out(topology: &Topology, parts: &[Part]) -> ClusterSnapshot {
     let health = StoreHealth {
         cpus: NODE_CPUS,
         capacity_bytes: NODE_DISK_BYTES,
@@ -84,18 +100,47 @@ fn lay_out(topology: &Topology, policy: &Policy) -> ClusterSnapshot {
         log_sync: topology.log_sync,
         ..StoreHealth::default()
     };
-    let stores = topology.nodes.iter().map(|locality| (locality.clone(), health)).collect();
-    let mut snapshot = model::settle(stores, policy, topology.ranges, topology.load);
-    snapshot.round_trips = topology.round_trips.clone();
-    let gateway = |(site, share): &(Locality, f32)| {
-        let node = snapshot.stores.iter().find(|store| store.locality.datacenter() == *site)?;
-        Some((node.store, share * topology.load.requests))
-    };
-    let gateways: Vec<_> = topology.clients.iter().filter_map(gateway).collect();
-    for range in &mut snapshot.ranges {
-        range.gateways.clone_from(&gateways);
+    let mut cluster = ClusterSnapshot { round_trips: topology.round_trips.clone(), ..ClusterSnapshot::default() };
+    for (position, part) in parts.iter().enumerate() {
+        let ranges = topology.ranges.saturating_sub(position).div_ceil(parts.len()).max(1);
+        let clients = topology.clients.iter();
+        let shares: Vec<_> =
+            clients.map(|(site, share)| (site, share * part_share(topology, parts, part, site))).collect();
+        // The load of a range of this part, relative to the mean over all ranges.
+        let scale = topology.ranges as f32 / ranges as f32;
+        let relative = if parts.len() == 1 { 1.0 } else { scale * shares.iter().map(|(_, share)| share).sum::<f32>() };
+        let RangeLoad { requests, written_bytes } = topology.load;
+        let load = RangeLoad { requests: requests * relative, written_bytes: written_bytes * relative };
+
+        let stores = topology.nodes.iter().map(|locality| (locality.clone(), health)).collect();
+        let settled = model::settle(stores, &part.policy, ranges, load);
+        let gateway = |(site, share): (&Locality, f32)| {
+            let node = settled.stores.iter().find(|store| store.locality.datacenter() == *site)?;
+            Some((node.store, share * scale * requests))
+        };
+        let gateways: Vec<_> = shares.into_iter().filter_map(gateway).collect();
+        let ids_before = cluster.ranges.iter().map(|range| range.descriptor.range.0).max().unwrap_or(0);
+        for mut range in settled.ranges {
+            range.descriptor.range.0 += ids_before;
+            (range.policy, range.size_bytes, range.gateways) = (position, topology.range_bytes, gateways.clone());
+            cluster.ranges.push(range);
+        }
+        cluster.stores = settled.stores;
+        cluster.policies.push(part.policy.clone());
     }
-    snapshot
+    cluster
+}
+
+/// Returns the share of the requests from `site` that go to `part`.
+fn part_share(topology: &Topology, parts: &[Part], part: &Part, site: &Locality) -> f32 {
+    let is_local = |part: &Part| part.home.as_deref() == site.region_name();
+    if parts.len() == 1 || !parts.iter().any(is_local) {
+        1.0 / parts.len() as f32
+    } else if is_local(part) {
+        1.0 - topology.remote_share
+    } else {
+        topology.remote_share / (parts.len() - 1) as f32
+    }
 }
 
 fn shared_datacenter_warning(snapshot: &ClusterSnapshot) -> Option<String> {
@@ -117,31 +162,4 @@ fn shared_datacenter_warning(snapshot: &ClusterSnapshot) -> Option<String> {
             shared.join("; ")
         )
     })
-}
-
-/// Returns one warning for each state in which a link carries more than its capacity.
-fn overload_warnings(predictions: &[Prediction]) -> Vec<String> {
-    let normal = predictions.first().and_then(|prediction| overload("in the normal state", &prediction.before));
-    let failures = predictions.iter().filter(|prediction| !prediction.losses.is_empty()).filter_map(|prediction| {
-        let losses: Vec<_> = prediction.losses.iter().map(Loss::to_string).collect();
-        overload(&format!("after the loss of {}", losses.join(" and ")), &prediction.after)
-    });
-    normal.into_iter().chain(failures).collect()
-}
-
-fn overload(when: &str, outcome: &Outcome) -> Option<String> {
-    let limited = outcome.links.iter().filter_map(|link| Some((link, link.capacity?)));
-    let overloaded: Vec<_> = limited.filter(|(link, capacity)| link.bytes > *capacity).collect();
-    let (worst, capacity) = overloaded.iter().max_by(|(a, x), (b, y)| (a.bytes / x).total_cmp(&(b.bytes / y)))?;
-    let others = match overloaded.len() {
-        1 => String::new(),
-        all => format!(" (the worst of {all} overloaded links)"),
-    };
-    Some(format!(
-        "{when}, the link from {} to {} needs {:.1} MiB/s and has {:.1} MiB/s{others}",
-        worst.from,
-        worst.to,
-        worst.bytes / BYTES_PER_MIB,
-        capacity / BYTES_PER_MIB
-    ))
 }

@@ -1,28 +1,24 @@
 //! The topology file: its TOML schema, and its validation into a [`Topology`].
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::ops::RangeInclusive;
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
 use flotilla_types::{Locality, RangeLoad, Tier};
 use serde::Deserialize;
 
-use crate::{FailureDomain, LeaderPolicy, Minimum, Policy};
+use super::layouts::{Candidate, Layout};
+use super::validate::{PlanError, distinct, milliseconds, within};
+use crate::whatif::Parameters;
+use crate::whatif::links::{BYTES_PER_MIB, LinkCapacity};
 
 /// The planner runs the driver on every range and node, so their numbers bound its running time.
 const RANGES_MAX: usize = 10_000;
 const NODES_MAX: usize = 1_000;
-/// Far above anything real. The limits keep the arithmetic finite.
-const MILLISECONDS_MAX: f64 = 60_000.0;
+/// Far above anything real. The limit keeps the arithmetic finite.
 const RATE_MAX: f64 = 1e9;
-pub(super) const BYTES_PER_MIB: f64 = 1024.0 * 1024.0;
-
-/// A topology is invalid, or cannot be planned. The message says what to change.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct PlanError(pub(super) String);
+/// The sizes of all replicas must add up within 64 bits.
+const DATA_GIB_MAX: f64 = 1e7;
 
 /// A validated description of a cluster that does not exist yet. Parse it from TOML with [`str::parse`]; the format is
 /// documented in docs/guides/planning.md.
@@ -32,16 +28,20 @@ pub struct Topology {
     pub(super) nodes: Vec<Locality>,
     /// Has one of the two directions for every pair of datacenters, and every datacenter paired with itself.
     pub(super) round_trips: BTreeMap<(Locality, Locality), Duration>,
-    /// Bytes per second from one datacenter to another.
-    pub(super) capacities: BTreeMap<(Locality, Locality), f64>,
+    pub(super) parameters: Parameters,
     pub(super) log_sync: Duration,
     pub(super) ranges: usize,
     /// The load of each range.
     pub(super) load: RangeLoad,
+    /// The size of each range.
+    pub(super) range_bytes: u64,
+    /// The share of the requests to a table homed by row that are for rows of other regions.
+    pub(super) remote_share: f32,
+    /// The share of the commits that conflict with a concurrent one.
+    pub(super) conflict_rate: f64,
     /// The datacenters that have clients, with their shares of the requests. The shares add up to 1.
     pub(super) clients: Vec<(Locality, f32)>,
-    /// The candidate layouts, with their names.
-    pub(super) layouts: Vec<(String, Policy)>,
+    pub(super) layouts: Vec<Candidate>,
 }
 
 #[derive(Deserialize)]
@@ -49,6 +49,8 @@ pub struct Topology {
 struct File {
     log_sync_ms: f64,
     local_round_trip_ms: f64,
+    snapshot_max_rate_mib_per_second: Option<f64>,
+    support_duration_ms: Option<f64>,
     sites: Vec<Site>,
     #[serde(default)]
     links: Vec<Link>,
@@ -79,30 +81,15 @@ struct Workload {
     ranges: usize,
     requests_per_second: f64,
     written_mib_per_second: f64,
+    #[serde(default)]
+    data_gib: f64,
+    #[serde(default)]
+    remote_share: f64,
+    #[serde(default)]
+    conflict_rate: f64,
     /// Relative weights by site name. Empty means equal weights.
     #[serde(default)]
     clients: BTreeMap<String, f64>,
-}
-
-/// A [`Policy`] with a name. Unlike a stored policy, it rejects unknown fields.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Layout {
-    name: String,
-    replicas: u8,
-    #[serde(default)]
-    non_voters: u8,
-    #[serde(default)]
-    allow: Vec<Locality>,
-    #[serde(default)]
-    deny: Vec<Locality>,
-    #[serde(default)]
-    voters_in: BTreeMap<Locality, u8>,
-    #[serde(default)]
-    non_voters_in: BTreeMap<Locality, u8>,
-    survive: Option<FailureDomain>,
-    #[serde(default)]
-    leaders: LeaderPolicy,
 }
 
 impl FromStr for Topology {
@@ -117,15 +104,21 @@ impl FromStr for Topology {
         let requests = within("workload.requests_per_second", workload.requests_per_second, 1.0..=RATE_MAX)?;
         let written = within("workload.written_mib_per_second", workload.written_mib_per_second, 0.0..=RATE_MAX)?;
         let per_range = |total: f64| (total / ranges as f64) as f32;
+        let data = within("workload.data_gib", workload.data_gib, 0.0..=DATA_GIB_MAX)? * 1024.0 * BYTES_PER_MIB;
+        let nodes = file.nodes()?;
+        distinct("layout", "name", file.layouts.iter().map(|layout| &layout.name))?;
         Ok(Self {
-            nodes: file.nodes()?,
             round_trips: file.round_trips()?,
-            capacities: file.capacities()?,
+            parameters: file.parameters()?,
             log_sync: milliseconds("log_sync_ms", file.log_sync_ms)?,
             ranges,
             load: RangeLoad { requests: per_range(requests), written_bytes: per_range(written * BYTES_PER_MIB) },
+            range_bytes: (data / ranges as f64) as u64,
+            remote_share: within("workload.remote_share", workload.remote_share, 0.0..=1.0)? as f32,
+            conflict_rate: within("workload.conflict_rate", workload.conflict_rate, 0.0..=1.0)?,
             clients: file.clients()?,
-            layouts: layouts(file.layouts)?,
+            layouts: file.layouts.into_iter().map(|layout| layout.validate(&nodes)).collect::<Result<_, _>>()?,
+            nodes,
         })
     }
 }
@@ -154,37 +147,51 @@ impl File {
     }
 
     fn round_trips(&self) -> Result<BTreeMap<(Locality, Locality), Duration>, PlanError> {
-        let local = milliseconds("local_round_trip_ms", self.local_round_trip_ms)?;
-        let mut round_trips: BTreeMap<_, _> =
-            self.sites.iter().map(|site| ((site.locality.clone(), site.locality.clone()), local)).collect();
+        let mut stated = BTreeMap::new();
         for link in &self.links {
             let round_trip =
                 milliseconds(&format!("round_trip_ms of the link {:?}", link.between), link.round_trip_ms)?;
-            if round_trips.insert(self.ends(link)?, round_trip).is_some() {
+            if stated.insert(self.ends(link)?, round_trip).is_some() {
                 return Err(PlanError(format!("the link {:?} is listed twice: remove one", link.between)));
             }
         }
+        let local = milliseconds("local_round_trip_ms", self.local_round_trip_ms)?;
+        let mut round_trips = BTreeMap::new();
         for (a, b) in self.sites.iter().flat_map(|a| self.sites.iter().map(move |b| (a, b))) {
-            if a.locality < b.locality && !round_trips.contains_key(&(a.locality.clone(), b.locality.clone())) {
-                let between = [&a.name, &b.name];
-                return Err(PlanError(format!(
-                    "a round trip is missing: add {{ between = {between:?}, round_trip_ms = ... }} to links"
-                )));
+            let (first, second) = (&a.locality, &b.locality);
+            if first == second {
+                round_trips.insert((first.clone(), second.clone()), local);
+            } else if first < second {
+                let round_trip = stated.get(&[first.clone(), second.clone()]);
+                let round_trip =
+                    round_trip.or_else(|| stated.get(&[first.region(), second.region()])).ok_or_else(|| {
+                        let between = [&a.name, &b.name];
+                        PlanError(format!(
+                            "a round trip is missing: add {{ between = {between:?}, round_trip_ms = ... }} to links"
+                        ))
+                    })?;
+                round_trips.insert((first.clone(), second.clone()), *round_trip);
             }
         }
         Ok(round_trips)
     }
 
-    fn capacities(&self) -> Result<BTreeMap<(Locality, Locality), f64>, PlanError> {
-        let mut capacities = BTreeMap::new();
+    fn parameters(&self) -> Result<Parameters, PlanError> {
+        let mut parameters = Parameters::default();
         for link in &self.links {
             let Some(capacity) = link.capacity_mib_per_second else { continue };
             let field = format!("capacity_mib_per_second of the link {:?}", link.between);
             let bytes = within(&field, capacity, 0.001..=RATE_MAX)? * BYTES_PER_MIB;
-            let (a, b) = self.ends(link)?;
-            capacities.extend([((a.clone(), b.clone()), bytes), ((b, a), bytes)]);
+            parameters.link_capacities.push(LinkCapacity { between: self.ends(link)?, bytes });
         }
-        Ok(capacities)
+        if let Some(rate) = self.snapshot_max_rate_mib_per_second {
+            parameters.snapshot_rate =
+                within("snapshot_max_rate_mib_per_second", rate, 1.0..=RATE_MAX)? * BYTES_PER_MIB;
+        }
+        if let Some(duration) = self.support_duration_ms {
+            parameters.support_duration = milliseconds("support_duration_ms", duration)?;
+        }
+        Ok(parameters)
     }
 
     fn clients(&self) -> Result<Vec<(Locality, f32)>, PlanError> {
@@ -203,15 +210,25 @@ impl File {
         Ok(weights.into_iter().map(|(site, weight)| (site.clone(), (weight / total) as f32)).collect())
     }
 
-    /// Returns the datacenters that a link connects, in ascending order.
-    fn ends(&self, link: &Link) -> Result<(Locality, Locality), PlanError> {
-        match &link.between[..] {
-            [a, b] if a != b => {
-                let (a, b) = (self.site(a, "links")?, self.site(b, "links")?);
-                Ok((a.min(b).clone(), a.max(b).clone()))
-            }
-            other => Err(PlanError(format!("the link {other:?} must be between two different sites"))),
-        }
+    /// Returns the two datacenters or regions that a link connects, in ascending order.
+    fn ends(&self, link: &Link) -> Result<[Locality; 2], PlanError> {
+        let region = |name: &str| {
+            let mut localities = self.sites.iter().map(|site| &site.locality);
+            localities.find(|locality| locality.region_name() == Some(name)).map(Locality::region)
+        };
+        let invalid = || {
+            PlanError(format!("the link {:?} must be between two different sites, or between regions", link.between))
+        };
+        let [a, b] = &link.between[..] else { return Err(invalid()) };
+        let mut ends = match (self.site(a, "links"), self.site(b, "links"), region(a).zip(region(b))) {
+            (Ok(a), Ok(b), _) if a != b => [a.clone(), b.clone()],
+            (.., Some((a, b))) => [a, b],
+            (Err(unknown), ..) if region(a).is_none() => return Err(unknown),
+            (_, Err(unknown), _) if region(b).is_none() => return Err(unknown),
+            _ => return Err(invalid()),
+        };
+        ends.sort_unstable();
+        Ok(ends)
     }
 
     /// Returns the locality of the site that is called `name` in `field`.
@@ -221,46 +238,4 @@ impl File {
             PlanError(format!("unknown site '{name}' in {field}: the sites are {}", names.join(", ")))
         })
     }
-}
-
-fn layouts(layouts: Vec<Layout>) -> Result<Vec<(String, Policy)>, PlanError> {
-    distinct("layout", "name", layouts.iter().map(|layout| &layout.name))?;
-    let minimums = |counts: BTreeMap<_, _>| counts.into_iter().map(|(locality, count)| Minimum { locality, count });
-    let named_policy = |layout: Layout| {
-        let Layout { name, replicas, non_voters, allow, deny, voters_in, non_voters_in, survive, leaders } = layout;
-        if leaders == LeaderPolicy::FollowLoad {
-            return Err(PlanError(format!(
-                "layout '{name}': follow_load cannot be planned, because a topology does not say which clients use \
-                 which ranges: pin the leaders to the site with the most clients instead"
-            )));
-        }
-        let (voters_in, non_voters_in) = (minimums(voters_in).collect(), minimums(non_voters_in).collect());
-        Ok((
-            name,
-            Policy { replicas, non_voters, allow, deny, voters_in, non_voters_in, survive, leaders, gc_ttl: None },
-        ))
-    };
-    layouts.into_iter().map(named_policy).collect()
-}
-
-/// Checks that there is at least one item, and that no two have the same value of `field`.
-fn distinct<T: Ord + Display>(item: &str, field: &str, values: impl Iterator<Item = T>) -> Result<(), PlanError> {
-    let mut seen = BTreeSet::new();
-    for value in values {
-        if let Some(value) = seen.replace(value) {
-            return Err(PlanError(format!("two {item}s have the {field} '{value}': change one of them")));
-        }
-    }
-    if seen.is_empty() { Err(PlanError(format!("{item}s is empty: add at least one {item}"))) } else { Ok(()) }
-}
-
-fn within<T: PartialOrd + Display>(field: &str, value: T, valid: RangeInclusive<T>) -> Result<T, PlanError> {
-    if valid.contains(&value) {
-        return Ok(value);
-    }
-    Err(PlanError(format!("{field} is {value}, but must be between {} and {}", valid.start(), valid.end())))
-}
-
-fn milliseconds(field: &str, value: f64) -> Result<Duration, PlanError> {
-    Ok(Duration::from_secs_f64(within(field, value, 0.0..=MILLISECONDS_MAX)? / 1000.0))
 }

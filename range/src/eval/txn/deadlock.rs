@@ -67,6 +67,7 @@ mod tests {
             isolation: Isolation::default(),
             priority: Priority::default(),
             commit_id: RequestId([holder; 16]),
+            gateway: flotilla_types::GatewayId::UNKNOWN,
         };
         WaitsFor { key: holder.anchor.clone(), holder, kind: PushKind::End }
     }

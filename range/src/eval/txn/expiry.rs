@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use flotilla_types::{Timestamp, TxnId, TxnRecord};
 
-/// No transaction counts as abandoned until this long after its last heartbeat.
+/// A transaction counts as abandoned this long after its last heartbeat, unless its gateway is known to have failed.
 pub(super) const EXPIRY: Duration = Duration::from_secs(5);
 /// The expiry of a long transaction, counted from its last heartbeat or the start of the lease, whichever is later.
 pub(super) const LONG_EXPIRY: Duration = Duration::from_secs(30);

@@ -553,7 +553,16 @@ mod tests {
     fn txn(n: u8) -> TxnMeta {
         let (id, at) = ([n; 16], Timestamp::from_wall(7));
         let (isolation, priority, commit_id) = (Isolation::Serializable, Priority::Normal, RequestId(id));
-        TxnMeta { id: TxnId(id), anchor: key(0), anchored_at: at, min_ts: at, isolation, priority, commit_id }
+        TxnMeta {
+            id: TxnId(id),
+            anchor: key(0),
+            anchored_at: at,
+            min_ts: at,
+            isolation,
+            priority,
+            commit_id,
+            gateway: flotilla_types::GatewayId::UNKNOWN,
+        }
     }
 
     fn intent(txn: TxnMeta, value: Option<&'static str>) -> LockRecord {

@@ -55,6 +55,8 @@ pub(crate) struct RecordContext {
     pub(crate) lease_start: Timestamp,
     /// For how long the transaction has blocked requests since its last heartbeat, if it is long.
     pub(crate) blocking_time: Duration,
+    /// Since when the transaction's gateway counts as failed, if it does.
+    pub(crate) gateway_failed_at: Option<Timestamp>,
 }
 
 /// The result of an operation on a transaction record.
@@ -344,8 +346,8 @@ impl RecordContext {
         self.propose(vec![record], Reply::Alive)
     }
 
-    /// Decides a push. The pushee is aborted if its heartbeat has expired. It is also aborted if the pusher needs it to
-    /// end, and it has a lower priority or is a deadlock victim. A staged pushee needs recovery instead.
+    /// Decides a push. The pushee is aborted if its heartbeat has expired or its gateway has failed, or if the pusher
+    /// needs it to end and it has a lower priority or is a deadlock victim. A staged pushee needs recovery instead.
     fn push(&self, push: &PushTxn, records: Records) -> Result<Decision, EvalError> {
         let pushee = &push.pushee;
         let final_result =
@@ -359,13 +361,18 @@ impl RecordContext {
         }
         let staged = records.open.as_ref().and_then(staged);
         let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
-        let last_active = last_active.max(pushee.anchored_at).max(push.lock_acquired_at);
+        let last_active = last_active.max(pushee.anchored_at);
+        // A lock is no sign of life here: its request may have been waiting since before the failure.
+        let has_failed = self.gateway_failed_at.is_some_and(|failed_at| last_active < failed_at);
+        let last_active = last_active.max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.force;
         // A stream of readers would overtake every attempt to commit, so they wait for the second one. Only a forced
         // push that names its pusher breaks a deadlock.
         let is_forced = push.force && (push.pusher.is_some() || self.rejected_commits < REJECTED_COMMITS_MAX);
         let yields = self.rejected_commits == 0 || is_forced;
-        let expired = self.now.since(last_active) > EXPIRY;
+        // A gateway may come back after a pause, so its transactions end early only if they block a request.
+        let is_blocking = push.lock_acquired_at != Timestamp::ZERO;
+        let expired = self.now.since(last_active) > EXPIRY || (has_failed && is_blocking);
         if let Some(staged) = staged {
             // A staged transaction may already be implicitly committed, at the staged timestamp or above.
             return match push.kind {
@@ -382,7 +389,7 @@ impl RecordContext {
         }
         let is_long = records.open.as_ref().is_some_and(expiry::is_long);
         let is_overdue = self.now.since(last_active.max(self.lease_start)) > LONG_EXPIRY;
-        let is_timed = is_long && push.lock_acquired_at != Timestamp::ZERO;
+        let is_timed = is_long && is_blocking;
         let expired = expired && (!is_long || is_overdue || self.blocking_time >= BLOCKING_MAX);
         match push.kind {
             _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, records),

@@ -156,7 +156,16 @@ mod tests {
         id[..8].copy_from_slice(&n.to_be_bytes());
         let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
         let (id, commit_id) = (TxnId(id), RequestId(id));
-        let txn = TxnMeta { id, anchor: key.clone(), anchored_at: at, min_ts: at, isolation, priority, commit_id };
+        let txn = TxnMeta {
+            id,
+            anchor: key.clone(),
+            anchored_at: at,
+            min_ts: at,
+            isolation,
+            priority,
+            commit_id,
+            gateway: flotilla_types::GatewayId::UNKNOWN,
+        };
         LockRecord::new(txn, at, Seq(1), Strength::Shared)
     }
 

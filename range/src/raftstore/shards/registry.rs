@@ -169,6 +169,13 @@ impl Registry {
                     deliver(shard, PeerMessage::RaftHeartbeatResponses(part));
                 }
             }
+            // Any shard can store an update, but a response is for the shard that has sent the update.
+            PeerMessage::Closed(closed) => {
+                deliver(ShardId(closed.shard % self.count() as u8), PeerMessage::Closed(closed));
+            }
+            PeerMessage::ReadLease(message) if message.range().is_none() => {
+                deliver(ShardId(0), PeerMessage::ReadLease(message));
+            }
             message => deliver(self.owner(message.range().expect("only batches have no range")), message),
         }
     }

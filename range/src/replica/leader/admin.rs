@@ -1,9 +1,10 @@
-//! Admin commands that take no latches: membership changes, leadership transfers, successor lists and consistency
-//! checks.
+//! Admin commands that take no latches: membership changes, leadership transfers, lists of successors and of read lease
+//! holders, and consistency checks.
 //!
 //! A transfer ends the lease early by proposing `EndLease` (docs/design/leases.md, 5.3 and 5.4). From that moment the
 //! leader serves no requests in this term. The command carries the highest timestamp that was served, so the next
-//! leader can write above it without waiting for the lease to expire.
+//! leader can write above it without waiting for the lease to expire. Read leases are revoked first, so that the
+//! timestamp includes their reads.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use super::txn_state::TxnState;
 use crate::codec::command::Command;
 use crate::event::{CallerId, Effect};
 use crate::raft::{AfterEnd, CAUGHT_UP_LAG, Ctx, ProposeError};
+use crate::read_lease::ReadLeaseRule;
 use crate::replica::core::{ReplicaCore, internal};
 use crate::replica::membership::{self, Step};
 use crate::replica::sleep::is_live;
@@ -75,6 +77,8 @@ pub(super) struct RangeAdmin {
     proposed: BTreeMap<LogIndex, (Term, CallerId)>,
     /// The store to which leadership is being transferred.
     transferee: Option<StoreId>,
+    /// An end of the lease that waits for the revocation of read leases, and the caller that has requested it.
+    ending: Option<(AfterEnd, Option<CallerId>)>,
     /// The applied index that each follower has reported in this term.
     follower_applied: MaxByReplica<LogIndex>,
 }
@@ -85,7 +89,7 @@ impl RangeAdmin {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.proposed.is_empty() && self.transferee.is_none()
+        self.proposed.is_empty() && self.transferee.is_none() && self.ending.is_none()
     }
 
     /// Frees the node that the emptied map keeps allocated.
@@ -95,7 +99,7 @@ impl RangeAdmin {
 
     /// Returns all callers that still wait for a reply.
     pub(super) fn into_callers(self) -> impl Iterator<Item = CallerId> {
-        self.proposed.into_values().map(|(_, caller)| caller)
+        self.proposed.into_values().map(|(_, caller)| caller).chain(self.ending.and_then(|(_, caller)| caller))
     }
 
     /// Returns a `NotLeaseholder` error that points to the transferee during a transfer.
@@ -131,13 +135,22 @@ impl RangeAdmin {
         let proposed = match admin {
             Admin::Split { .. } => unreachable!("a split is sequenced like a write"),
             Admin::Merge { .. } => unreachable!("a merge has its own coordinator"),
-            Admin::TransferLeader { to } => self.transfer(core, handover, ctx, *to)?,
+            Admin::TransferLeader { to } => match (self.transfer(core, handover, ctx, *to), &mut self.ending) {
+                (Err(_), Some((AfterEnd::Transfer(transferee), waiting @ None)))
+                    if core.state.descriptor.replica(*transferee).is_some_and(|replica| replica.store == *to) =>
+                {
+                    *waiting = Some(caller);
+                    return Ok(None);
+                }
+                (result, _) => result?,
+            },
             Admin::ChangeReplicas { generation, target } => {
                 self.change_replicas(core, handover, ctx, *generation, target)?
             }
             Admin::SetSplitExpiry { generation, expiry } => set_split_expiry(core, ctx, *generation, *expiry)?,
             Admin::Check { check } => Some(propose(core, ctx, &Command::Check { check: *check })?),
             Admin::SetSuccessors { stores } => self.set_successors(core, ctx, stores)?,
+            Admin::SetReadLeaseHolders { stores } => self.set_read_lease_holders(core, ctx, stores)?,
         };
         let Some(pos) = proposed else { return Ok(Some(descriptor_reply(core, ctx))) };
         self.proposed.insert(pos.index, (pos.term, caller));
@@ -184,6 +197,24 @@ impl RangeAdmin {
             return Ok(None);
         }
         propose(core, ctx, &Command::SetSuccessors { stores: stores.into() }).map(Some)
+    }
+
+    /// Proposes a new list of read lease holders. Returns `None` if the range already has that list.
+    fn set_read_lease_holders(
+        &self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        stores: &[StoreId],
+    ) -> Result<Option<LogPos>, RangeError> {
+        let max = RangeDescriptor::READ_LEASE_HOLDERS_MAX;
+        if stores.len() > max || !stores.is_sorted_by(|a, b| a < b) {
+            let message = format!("the read lease holders {stores:?} are not at most {max} stores in ascending order");
+            return Err(RangeError::Invalid { message });
+        }
+        if self.proposed.is_empty() && *core.state.read_lease_holders == *stores {
+            return Ok(None);
+        }
+        propose(core, ctx, &Command::SetReadLeaseHolders { stores: stores.into() }).map(Some)
     }
 
     /// Proposes the next step towards `target`. Returns `None` if the range already has those replicas.
@@ -346,12 +377,36 @@ impl RangeAdmin {
         ctx: &Ctx<'_>,
         command: &Command,
     ) -> Result<LogPos, ProposeError> {
+        if core.group.follows(ReadLeaseRule::RevokeMerge) && !sequencer.revoke_read_leases(ctx.mono) {
+            return Err(ProposeError::RevokingReadLeases);
+        }
         // The clock covers the resolved timestamps of idle watch segments, which are not recorded as reads yet.
         let end = Command::EndLease { floor: core.max_served().max(ctx.now) };
         let data = encode_with_locks(core, txns, core.span(), &[command, &end]);
         self.propose_end(core, sequencer, ctx, data, AfterEnd::SelfTransfer)
     }
 
+    /// Repeats an end of the lease that has waited for the revocation of read leases.
+    pub(super) fn resume_ending(
+        &mut self,
+        core: &mut ReplicaCore,
+        handover: Handover<'_>,
+        ctx: &Ctx<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some((then, caller)) = self.ending.take() else { return };
+        match (self.end_lease(core, handover, ctx, then), caller) {
+            (Err(ProposeError::RevokingReadLeases), _) => self.ending = Some((then, caller)),
+            (Ok(pos), Some(caller)) => drop(self.proposed.insert(pos.index, (pos.term, caller))),
+            (Err(error), Some(caller)) => {
+                let error = self.check_lease(core).err().unwrap_or_else(|| not_ready(core, error.to_string()));
+                effects.push(Effect::Reply { caller, result: Err(error) });
+            }
+            (_, None) => {}
+        }
+    }
+
+    /// Proposes `EndLease`. If read leases have to be revoked first, `resume_ending` does so later.
     fn end_lease(
         &mut self,
         core: &mut ReplicaCore,
@@ -359,6 +414,15 @@ impl RangeAdmin {
         ctx: &Ctx<'_>,
         then: AfterEnd,
     ) -> Result<LogPos, ProposeError> {
+        match then {
+            AfterEnd::Transfer(to) => core.group.can_transfer(ctx, to)?,
+            AfterEnd::SelfTransfer if !core.group.usable() => return Err(ProposeError::NotUsable),
+            AfterEnd::SelfTransfer => {}
+        }
+        if core.group.follows(ReadLeaseRule::RevokeTransfer) && !sequencer.revoke_read_leases(ctx.mono) {
+            self.ending.get_or_insert((then, None));
+            return Err(ProposeError::RevokingReadLeases);
+        }
         let data = encode_with_locks(core, txns, core.span(), &[&Command::EndLease { floor: core.max_served() }]);
         self.propose_end(core, sequencer, ctx, data, then)
     }

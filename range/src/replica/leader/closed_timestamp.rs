@@ -1,7 +1,7 @@
 //! The leader's side of closed timestamps. `replica::follower_read` uses them.
 //!
-//! The leader closes a timestamp by evaluating no more writes at or below it, and then appends a `Close` command to the
-//! log. The command normally shares an entry with writes, so a busy range needs no extra entries.
+//! The leader closes a timestamp by evaluating no more writes at or below it. It then adds a `Close` command to its
+//! next entry. Without writes there is no entry, and `raftstore::closed` informs the followers instead.
 
 use std::time::Duration;
 
@@ -12,26 +12,20 @@ use crate::codec::entry::EntryCommand;
 use crate::replica::core::internal;
 use crate::replica::follower_read::CLOSE_INTERVAL;
 
-/// An awake leader without writes proposes a `Close` of its own after this many heartbeat intervals. That is twice the
-/// idle time before sleep, so a range that is about to sleep, or woke only for a heartbeat, appends nothing.
-const IDLE_CLOSE_HEARTBEATS: u32 = 20;
-
 /// The timestamp that the leader has closed, and whether a `Close` command for it has been proposed.
 #[derive(Debug)]
 pub(super) struct ClosedTimestampState {
-    /// Advances only before an iteration evaluates requests, so every write that follows a `Close` in the log is above
+    /// Never advances while an iteration evaluates requests, so every write that follows a `Close` in the log is above
     /// it. Later leases start above the closed timestamp in their log (docs/design/leases.md, 3.5).
     closed: Timestamp,
     proposed: bool,
-    /// A follower read was not possible only because its timestamp was not closed yet.
-    requested: bool,
-    /// When the applied closed timestamp last advanced, or the range woke.
+    /// When the followers' closed timestamp last advanced, or the range woke.
     advanced_at: Duration,
 }
 
 impl ClosedTimestampState {
     pub(super) const fn new(mono: Duration) -> Self {
-        Self { closed: Timestamp::ZERO, proposed: false, requested: false, advanced_at: mono }
+        Self { closed: Timestamp::ZERO, proposed: false, advanced_at: mono }
     }
 
     /// Returns the timestamp at or below which no write may be evaluated.
@@ -47,6 +41,14 @@ impl ClosedTimestampState {
         }
     }
 
+    /// Closes `at`, which the followers learn of outside the log.
+    pub(super) fn close(&mut self, at: Timestamp, mono: Duration) {
+        if at > self.closed {
+            (self.closed, self.proposed) = (at, false);
+        }
+        self.reset_stall(mono);
+    }
+
     /// Returns the command to add to the next entry, if the log does not have the current closed timestamp yet.
     pub(super) fn unproposed(&self) -> Option<EntryCommand> {
         (!self.proposed).then(|| internal(&Command::Close { at: self.closed }))
@@ -56,24 +58,12 @@ impl ClosedTimestampState {
         self.proposed = true;
     }
 
-    /// Requests a `Close` without waiting for a write, if `timestamp` is old enough to be closed.
-    pub(super) fn request(&mut self, timestamp: Timestamp, now: Timestamp) {
-        self.requested |= timestamp <= now.minus(CLOSED_TIMESTAMP_LAG);
-    }
-
-    /// Returns whether the closed timestamp should be proposed although there is no write. Consumes a pending
-    /// `request`.
-    pub(super) fn needs_own_entry(&mut self, mono: Duration, heartbeat_interval: Duration) -> bool {
-        let idle = self.stall(mono) >= heartbeat_interval * IDLE_CLOSE_HEARTBEATS;
-        !self.proposed && (std::mem::take(&mut self.requested) || idle)
-    }
-
     /// Returns the time since the last `reset_stall`.
     pub(super) const fn stall(&self, mono: Duration) -> Duration {
         mono.saturating_sub(self.advanced_at)
     }
 
-    /// Records that the applied closed timestamp advanced, or that the range woke.
+    /// Records that the followers' closed timestamp advanced.
     pub(super) const fn reset_stall(&mut self, mono: Duration) {
         self.advanced_at = mono;
     }

@@ -530,6 +530,7 @@ impl Evaluator<'_> {
             rejected_commits: self.caches.txns.min_commit_ts.rejected_commits(txn),
             lease_start: self.core.state.lease.start,
             blocking_time: self.caches.txns.blocking_times.blocked_for(txn),
+            gateway_failed_at: None,
         }
     }
 
@@ -540,7 +541,8 @@ impl Evaluator<'_> {
         proof: Option<LeadershipProof>,
         effects: &mut Vec<Effect>,
     ) -> Result<Evaluated, EvalError> {
-        let rules = self.record_context(op.meta().id);
+        let gateway_failed_at = self.ctx.support.failed_at(op.meta().gateway);
+        let rules = RecordContext { gateway_failed_at, ..self.record_context(op.meta().id) };
         let (ctx, meta, txns) = (self.ctx, op.meta(), &mut self.caches.txns);
         let pushed = |result| Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) });
         if matches!(op, RecordOp::Heartbeat { .. }) {

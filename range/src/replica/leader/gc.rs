@@ -334,6 +334,7 @@ mod tests {
             isolation: Isolation::Serializable,
             priority: Priority::Normal,
             commit_id: RequestId([1; 16]),
+            gateway: flotilla_types::GatewayId::UNKNOWN,
         };
         let lock = LockRecord::intent(txn, Timestamp::from_wall(900), Seq(1), None);
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());

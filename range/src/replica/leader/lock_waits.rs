@@ -43,6 +43,8 @@ const ROW_LOCK_PUSH_PAUSES_MS: [u64; 2] = [100, 250];
 /// A push is not postponed beyond this time after the previous one. A waiter may also be blocked on other keys, and
 /// the list of lock waits that operators see is built from pushes.
 const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
+/// The longest pause while the gateway of a holder has failed or is about to, so that its locks expire promptly.
+const FAILURE_PUSH_PAUSE: Duration = Duration::from_millis(40);
 /// Longest wait for the result of a push before it is repeated.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// NOWAIT and SKIP LOCKED wait for a staged holder for this many pushes, which take less than a second. The limit is
@@ -500,7 +502,7 @@ impl LockWaits {
         &mut self,
         push_id: u64,
         result: Option<&PushResult>,
-        now: Timestamp,
+        ctx: &Ctx<'_>,
     ) -> Option<LockWaitOutcome> {
         let arrival = self.pushers.remove(&push_id)?;
         let waiter = self.waiters.get_mut(&arrival)?;
@@ -542,16 +544,25 @@ impl LockWaits {
             PushResult::Waiting { .. } | PushResult::Indeterminate(_) if is_nowait(&waiter.pending) => {
                 let key = waiter.blockers.iter().find(|blocker| blocker.txn.id == txn)?.key.clone();
                 let pending = self.remove(arrival)?;
-                let result = nowait_result(&pending, LockedBy { key, holder: txn }, now);
+                let result = nowait_result(&pending, LockedBy { key, holder: txn }, ctx.now);
                 Some(LockWaitOutcome::Finished(pending, result))
             }
             // For a staged pushee, the node that runs the push also runs recovery and then reports the outcome.
-            PushResult::Waiting { .. } | PushResult::Indeterminate(_) => None,
+            PushResult::Waiting { .. } | PushResult::Indeterminate(_) => {
+                let push_at = ctx.mono + FAILURE_PUSH_PAUSE;
+                let is_failing = waiter.blockers(&self.queues).any(|blocker| gateway_is_failing(&blocker.txn, ctx));
+                if is_failing && waiter.pushes.is_empty() && push_at < waiter.push_at {
+                    self.push_timers.remove(&(std::mem::replace(&mut waiter.push_at, push_at), arrival));
+                    self.push_timers.insert((push_at, arrival));
+                }
+                None
+            }
         }
     }
 
     /// Fails the waiters whose deadline has passed and sends the pushes that are due.
-    pub(super) fn poll(&mut self, range: RangeId, now: Timestamp, mono: Duration, effects: &mut Vec<Effect>) {
+    pub(super) fn poll(&mut self, range: RangeId, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        let mono = ctx.mono;
         while let Some(&(deadline, arrival)) = self.deadlines.first()
             && deadline <= mono
         {
@@ -563,7 +574,7 @@ impl LockWaits {
         {
             self.push_timers.pop_first();
             if !self.postpone_push(arrival, mono) {
-                self.push_blockers(range, arrival, now, mono, effects);
+                self.push_blockers(range, arrival, ctx, effects);
             }
         }
     }
@@ -607,14 +618,8 @@ impl LockWaits {
     }
 
     /// Sends one push to each transaction that blocks the waiter, and schedules the next round.
-    fn push_blockers(
-        &mut self,
-        range: RangeId,
-        arrival: Arrival,
-        now: Timestamp,
-        mono: Duration,
-        effects: &mut Vec<Effect>,
-    ) {
+    fn push_blockers(&mut self, range: RangeId, arrival: Arrival, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        let (now, mono) = (ctx.now, ctx.mono);
         let first_push_id = self.next_number(mono);
         let Some(waiter) = self.waiters.get_mut(&arrival) else { return };
         waiter.pending.lock_wait.pushes += 1;
@@ -710,6 +715,12 @@ fn push_pauses_ms(pending: &PendingRequest) -> &'static [u64] {
         return &ROW_LOCK_PUSH_PAUSES_MS;
     }
     if may_hold_locks(pending) { &DEADLOCK_PUSH_PAUSES_MS } else { &LIVENESS_PUSH_PAUSES_MS }
+}
+
+/// Returns whether the gateway of `txn` is about to lose its support, or has failed while `txn` was open.
+fn gateway_is_failing(txn: &TxnMeta, ctx: &Ctx<'_>) -> bool {
+    ctx.support.expires_in(txn.gateway.store(), ctx.now).is_some()
+        || ctx.support.failed_at(txn.gateway).is_some_and(|failed_at| txn.anchored_at < failed_at)
 }
 
 fn push_pause(pending: &PendingRequest) -> Duration {

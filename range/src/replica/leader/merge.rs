@@ -29,6 +29,7 @@ use crate::event::{CallerId, Effect};
 use crate::iteration::IterationOutput;
 use crate::message::{MergeBody, MergeMessage, MergeRequest, MergeResponse};
 use crate::raft::Ctx;
+use crate::read_lease::ReadLeaseRule;
 use crate::replica::apply::AppliedEntry;
 use crate::replica::core::ReplicaCore;
 use crate::replica::merge::apply::common_gc_threshold;
@@ -243,6 +244,10 @@ impl Leader {
                 match request {
                     MergeRequest::Probe { gc } if gc > core.state.thresholds.gc => {
                         self.request_gc_threshold(gc, ctx.mono)
+                    }
+                    // The commit needs this, and the right range should not stay frozen for another round trip.
+                    MergeRequest::Freeze { .. } if core.group.follows(ReadLeaseRule::RevokeMerge) => {
+                        self.sequencer.revoke_read_leases(ctx.mono);
                     }
                     // The right range may have left these stores, or may no longer exist.
                     MergeRequest::Unfreeze { .. } => {

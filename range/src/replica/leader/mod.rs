@@ -4,6 +4,7 @@
 //!  submit ──► admit ──► Sequencer ──► Evaluator ──► Proposals ──► Raft ──► on_applied ──► reply
 //!               ▲       (latches)         │
 //!               │                         ├──► reply              reads, and writes that change nothing
+//!               ├────── Grantor ◄─────────┤                       holders of read leases still serve the keys
 //!               ├────── LockWaits ◄───────┤                       a lock is in the way
 //!               ├────── ReadWaits ◄───────┤                       the lease does not cover the read
 //!               └────── read pool ◄───────┘                       the read is long, or needs the disk
@@ -32,6 +33,7 @@ mod dedup_gc;
 mod deleted_spans;
 mod evaluator;
 mod gc;
+mod grants;
 mod invariants;
 mod large_spans;
 mod lock_ops;
@@ -59,8 +61,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
-    Admin, Command as RangeCommand, KeySpan, LogIndex, Origin, PushResult, RangeError, RangeId, RangeReply,
-    RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
+    Admin, CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, LogIndex, Origin, PushResult, RangeError, RangeId,
+    RangeReply, RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -91,6 +93,7 @@ use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
 use crate::raft::{Ctx, ProposeError};
+use crate::read_lease::ReadLeaseRule;
 use crate::stats::leader::LeaderStats;
 
 /// Bytes that one range may read and propose in one iteration before the other ranges are served.
@@ -117,6 +120,8 @@ pub(super) struct Leader {
     admin: RangeAdmin,
     /// Present while this range tries to absorb its right neighbour.
     merge: Option<Box<MergeCoordinator>>,
+    /// The sequence number of the last grant of a read lease. It continues if the range loses and regains its holders.
+    last_grant: u64,
     caches: LeaseCaches,
     closed: ClosedTimestampState,
     pub(super) garbage: GarbageTracker,
@@ -141,6 +146,7 @@ impl Leader {
             proposals: Proposals::default(),
             admin: RangeAdmin::default(),
             merge: None,
+            last_grant: 0,
             caches,
             closed: ClosedTimestampState::new(mono),
             garbage: GarbageTracker::new(mono),
@@ -197,13 +203,14 @@ impl Leader {
     /// Admits a request and queues it for its latches, or replies with the reason for rejecting it.
     pub(super) fn submit(
         &mut self,
-        core: &ReplicaCore,
+        core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         pending: PendingRequest,
         effects: &mut Vec<Effect>,
     ) {
         match self.admit(core, ctx, &pending) {
             Ok(spans) => {
+                let Some(pending) = self.block_keys(core, ctx, pending, &spans) else { return };
                 let batching = self.batching_of(ctx, &pending.request);
                 self.sequencer.enqueue(spans, pending, batching, ctx.mono);
             }
@@ -359,8 +366,7 @@ impl Leader {
         {
             entry.push_internal(report);
         }
-        let can_close = !core.sleep.is_asleep() && core.group.usable() && self.proposals.is_empty();
-        if !entry.is_empty() || (can_close && self.closed.needs_own_entry(ctx.mono, core.group.heartbeat_interval())) {
+        if !entry.is_empty() {
             self.propose(core, ctx, &mut entry, &mut out.effects);
         }
     }
@@ -425,7 +431,14 @@ impl Leader {
                 effects.push(Effect::Read(task));
             }
             Err(EvalError::WouldBlock) => group.stop_at(pending),
-            Err(failure) => effects.push(pending.reject(core.handle_failure(ctx, failure))),
+            Err(failure) => {
+                if let Some(((grants, txn), block)) =
+                    self.sequencer.grants.as_mut().zip(pending.txn()).zip(pending.block.take())
+                {
+                    grants.retain(txn, block, ctx.mono);
+                }
+                effects.push(pending.reject(core.handle_failure(ctx, failure)));
+            }
         }
         None
     }
@@ -512,6 +525,10 @@ impl Leader {
         (command, reply, pending): (Command, RangeReply, Box<PendingRequest>),
         effects: &mut Vec<Effect>,
     ) {
+        let is_empty = matches!(&command, Command::Write(versions) if versions.changes.is_empty());
+        if !is_empty && self.lacks_block(core, &pending) {
+            return self.submit(core, ctx, PendingRequest { is_known_to_write: true, ..*pending }, effects);
+        }
         invariants::assert_may_propose(&core.state, self.closed.closed(), self.sequencer.latches(), latch, &command);
         let body = command.encode();
         // An entry that followers cannot receive would never commit, and would block all entries behind it.
@@ -527,7 +544,8 @@ impl Leader {
             }
             self.propose(core, ctx, entry, effects);
         }
-        let PendingRequest { caller, request, deadline, .. } = *pending;
+        let PendingRequest { caller, request, deadline, block, .. } = *pending;
+        let _block = block.filter(|_| core.group.follows(ReadLeaseRule::BlockedUntilApplied));
         let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
         self.caches.record_writes(id, &command, ctx.mono);
         self.caches.txns.on_evaluated(&command);
@@ -536,7 +554,10 @@ impl Leader {
         if let Some(changes) = &mut self.changes {
             changes.on_evaluated(&command);
         }
-        entry.push(EntryCommand { request: id, body }, Proposal { caller: Some(caller), latch, reply, deadline });
+        entry.push(
+            EntryCommand { request: id, body },
+            Proposal { caller: Some(caller), latch, reply, deadline, _block },
+        );
     }
 
     /// Proposes the commands collected in `entry`, together with the closed timestamp if it has advanced.
@@ -578,12 +599,17 @@ impl Leader {
         pending: PendingRequest,
         effects: &mut Vec<Effect>,
     ) -> bool {
+        if self.lacks_block(core, &pending) {
+            self.submit(core, ctx, pending, effects);
+            return false;
+        }
         let RangeCommand::Admin(admin) = &pending.request.command else {
             unreachable!("the caller checked the command")
         };
         match self.admin.check_lease(core).and_then(|()| split::propose(core, &mut self.caches.txns, ctx, admin)) {
             Ok((pos, reply)) => {
-                let proposal = Proposal { caller: Some(pending.caller), latch, reply, deadline: pending.deadline };
+                let PendingRequest { caller, deadline, block: _block, .. } = pending;
+                let proposal = Proposal { caller: Some(caller), latch, reply, deadline, _block };
                 self.proposals.insert(pos, ctx.mono, vec![proposal]);
                 if let Some(changes) = &mut self.changes {
                     changes.on_split_proposed(pos.index);
@@ -663,7 +689,7 @@ impl Leader {
         if self.proposals.is_empty() {
             self.sequencer.release_batch();
         }
-        for Proposal { caller, latch, reply, deadline } in proposals {
+        for Proposal { caller, latch, reply, deadline, .. } in proposals {
             match caller {
                 Some(caller) if term == pos.term && accepted => core.reply(ctx, caller, reply, deadline, replies),
                 // Another entry replaced this one, or the lease had ended. The command has no effect and never will.
@@ -678,7 +704,7 @@ impl Leader {
 
     /// Fails the requests whose deadline has passed, resubmits those whose wait is over, and sends the pushes that are
     /// due.
-    pub(super) fn poll_requests(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+    pub(super) fn poll_requests(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         let range = core.range();
         for caller in self.proposals.take_expired(ctx.mono) {
             let reason = "the command was proposed but did not commit before the deadline".to_owned();
@@ -686,6 +712,9 @@ impl Leader {
         }
         let expired = self.sequencer.poll(ctx.mono).into_iter();
         effects.extend(expired.map(|pending| pending.expire(range)));
+
+        self.poll_blocked_writes(core, ctx, effects);
+        self.admin.resume_ending(core, (&mut self.sequencer, &self.caches.txns), ctx, effects);
 
         let reads = self.sequencer.read_waits.take_due(ctx);
         for pending in reads.reached {
@@ -695,11 +724,11 @@ impl Leader {
 
         let heads = self.sequencer.lock_waits.take_queue_heads();
         self.end_lock_waits(core, ctx, heads, effects);
-        self.sequencer.lock_waits.poll(range, ctx.now, ctx.mono, effects);
+        self.sequencer.lock_waits.poll(range, ctx, effects);
     }
 
     /// Gives back the values that idle sequences have reserved. A request that fails only leaves a gap.
-    pub(super) fn poll_sequences(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+    pub(super) fn poll_sequences(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         let served = self.caches.sequences.take_served();
         if served > 0 {
             effects.push(Effect::Count("flotilla_sequence_requests_from_memory_total", served));
@@ -719,7 +748,7 @@ impl Leader {
     /// Resubmits requests that have left the lock wait queues.
     fn end_lock_waits(
         &mut self,
-        core: &ReplicaCore,
+        core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         requests: Vec<PendingRequest>,
         effects: &mut Vec<Effect>,
@@ -732,13 +761,13 @@ impl Leader {
 
     pub(super) fn on_push_result(
         &mut self,
-        core: &ReplicaCore,
+        core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         push_id: u64,
         result: Option<&PushResult>,
         effects: &mut Vec<Effect>,
     ) {
-        match self.sequencer.lock_waits.on_push_result(push_id, result, ctx.now) {
+        match self.sequencer.lock_waits.on_push_result(push_id, result, ctx) {
             Some(LockWaitOutcome::Retry(pending)) => self.end_lock_waits(core, ctx, vec![pending], effects),
             Some(LockWaitOutcome::Finished(pending, result)) => {
                 effects.push(lock_waits::wait_time(&pending, ctx.mono));
@@ -756,7 +785,7 @@ impl Leader {
         rounds.iter().for_each(|(id, index)| self.sequencer.read_waits.confirm_round(*id, *index));
     }
 
-    pub(super) fn resume_confirmed_reads(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+    pub(super) fn resume_confirmed_reads(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         for pending in self.sequencer.read_waits.take_confirmed(core.state.applied.pos.index) {
             self.submit(core, ctx, pending, effects);
         }
@@ -846,12 +875,14 @@ impl Leader {
         if core.has_no_replicated_locks() { LockStats::default() } else { self.abandoned_locks.stats() }
     }
 
-    /// Records that a follower read failed because `timestamp` is not closed yet. If it is old enough to be closed, the
-    /// leader then proposes the closed timestamp without waiting for a write.
-    pub(super) fn request_closed_timestamp(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, timestamp: Timestamp) {
-        if core.group.usable() {
-            self.closed.request(timestamp, ctx.now);
-        }
+    /// Closes `at` without a log entry, if the lease covers it and no command is in flight. Returns the applied index.
+    pub(super) fn close_if_idle(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, at: Timestamp) -> Option<LogIndex> {
+        let applied = core.state.applied.pos.index;
+        let is_idle = core.group.usable() && self.proposals.is_empty() && core.group.last().index == applied;
+        (is_idle && core.group.lease_covers(ctx, at)).then(|| {
+            self.closed.close(at, ctx.mono);
+            applied
+        })
     }
 
     pub(super) fn closed_timestamp_stall(&self, mono: Duration) -> Duration {
@@ -884,8 +915,7 @@ impl Leader {
         idle_after: Duration,
         sending_snapshot: bool,
     ) {
-        // Every node polls the system range, which would never sleep if reads counted as activity. In other ranges they
-        // do count, because follower reads need the closed timestamp of an awake range.
+        // Every node polls the system range, which would never sleep if reads counted as activity.
         let is_only_polled = core.state.descriptor.range == RangeId::SYSTEM && self.sequencer.has_only_reads();
         let is_idle = (is_only_polled || self.sequencer.is_empty()) && self.is_idle_except_for_queued_requests(core);
         let idle_time = self.sleep.idle_time(core.group.last().index, !is_idle, ctx.mono);
@@ -909,7 +939,7 @@ impl Leader {
     pub(super) fn shrink(&mut self) {
         assert!(self.sequencer.is_empty(), "a leader fell asleep with requests that were not evaluated");
         assert!(self.proposals.is_empty() && self.admin.is_idle(), "a leader fell asleep with commands in flight");
-        self.sequencer = Sequencer::default();
+        self.sequencer.shrink();
         self.proposals = Proposals::default();
         self.abandoned_locks = AbandonedLocks::default();
         self.admin.shrink();
@@ -919,7 +949,8 @@ impl Leader {
 
     pub(super) fn wake(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, idle_since: Duration) {
         self.sleep = SleepOffer::new(core.group.last().index, idle_since);
-        self.closed.reset_stall(ctx.mono);
+        // The store has closed timestamps up to this one while the range slept (docs/design/leases.md, 7.6).
+        self.closed.close(ctx.now.minus(CLOSED_TIMESTAMP_LAG), ctx.mono);
     }
 }
 

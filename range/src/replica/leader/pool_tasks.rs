@@ -212,6 +212,7 @@ impl DetachedRequest {
             rejected_commits: 0,
             lease_start: Timestamp::ZERO,
             blocking_time: std::time::Duration::ZERO,
+            gateway_failed_at: None,
         };
         match &self.command {
             RangeCommand::Txn { header, op: TxnOp::Commit(commit) } => {

@@ -12,6 +12,7 @@ use flotilla_types::{LogIndex, RangeReply, Term};
 use crate::codec::entry::EntryCommand;
 use crate::concurrency::latches::LatchId;
 use crate::event::CallerId;
+use crate::replica::request::Block;
 
 /// Maximum bytes of commands in one entry. A single larger command gets an entry of its own.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
@@ -24,6 +25,8 @@ pub(super) struct Proposal {
     /// The reply to send if the command takes effect.
     pub(super) reply: RangeReply,
     pub(super) deadline: Duration,
+    /// Keeps the holders of read leases from serving the written keys until the command is applied.
+    pub(super) _block: Option<Block>,
 }
 
 /// Collects the commands for the next Raft entry.
@@ -156,7 +159,13 @@ mod tests {
         let mut due_at = |second| {
             let reply = RangeReply { timestamp: Timestamp::ZERO, reply: Reply::Protected };
             let (latch, _) = latches.acquire(Vec::new());
-            Proposal { caller: Some(CallerId(second)), latch, reply, deadline: Duration::from_secs(second) }
+            Proposal {
+                caller: Some(CallerId(second)),
+                latch,
+                reply,
+                deadline: Duration::from_secs(second),
+                _block: None,
+            }
         };
         let at = |index| LogPos { index: LogIndex(index), term: Term(1) };
         let mut proposals = Proposals::default();

@@ -2,7 +2,7 @@
 //!
 //! A request declares the spans that it reads and writes, and is evaluated only when it holds latches on all of them.
 //! The sequencer owns every request that has not been proposed yet, including those that have released their latches to
-//! wait in [`LockWaits`], in [`ReadWaits`] or for the read pool.
+//! wait in [`LockWaits`], in [`ReadWaits`] or for the read pool, and the writes that wait for read lease holders.
 //!
 //! A non-transactional write shares the latch of the last write of its keys, if that one needs the same latches and has
 //! not been evaluated yet. They form a *write group* (see `write_group`). The new write may thereby overtake reads and
@@ -17,6 +17,7 @@ use flotilla_types::{
     RestoreOp, TxnMeta, TxnOp, WorkClass, Write,
 };
 
+use super::grants::Grantor;
 use super::lock_waits::LockWaits;
 use super::pool_tasks::{PoolResult, Prefetched};
 use super::read_waits::ReadWaits;
@@ -102,6 +103,8 @@ pub(super) struct Sequencer {
     pub(super) read_waits: ReadWaits,
     /// Reads that the read pool is evaluating. They hold no latches.
     pub(super) pooled: PooledReads<PendingRequest, PoolResult>,
+    /// Present while the range has read leases. The writes that wait there hold no latches.
+    pub(super) grants: Option<Box<Grantor>>,
 }
 
 impl Sequencer {
@@ -287,17 +290,33 @@ impl Sequencer {
         requests.extend(self.pooled.take_all());
         requests.extend(self.read_waits.take_all());
         requests.extend(self.lock_waits.take_all());
+        requests.extend(self.grants.iter_mut().flat_map(|grants| grants.take_all()));
         requests
     }
 
     /// Returns the number of its requests that count against the range's queue limit. Lock waiters have a limit of
     /// their own, because they must not keep out the requests that release their locks.
     pub(super) fn queued(&self) -> usize {
-        self.latched.len() + self.read_waits.len() + self.pooled.len()
+        self.latched.len() + self.read_waits.len() + self.pooled.len() + self.awaiting_holders()
+    }
+
+    fn awaiting_holders(&self) -> usize {
+        self.grants.as_ref().map_or(0, |grants| grants.len())
+    }
+
+    /// Releases the memory of the empty queues.
+    pub(super) fn shrink(&mut self) {
+        *self = Self { grants: self.grants.take(), ..Self::default() };
+        self.grants.iter_mut().for_each(|grants| grants.shrink());
+    }
+
+    /// Revokes all read leases, and returns whether they have ended. See [`Grantor::revoke_all`].
+    pub(super) fn revoke_read_leases(&mut self, mono: Duration) -> bool {
+        self.grants.as_mut().is_none_or(|grants| grants.revoke_all(mono))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.latched.is_empty() && self.pooled.is_empty() && self.read_waits.is_empty() && self.lock_waits.is_empty()
+        self.queued() == 0 && self.read_waits.is_empty() && self.lock_waits.is_empty()
     }
 
     /// Returns whether all requests, if any, are non-transactional reads that wait for nothing but their evaluation.
@@ -307,17 +326,19 @@ impl Sequencer {
             && self.pooled.requests().all(|pending| is_read(&pending.request.command))
             && self.read_waits.is_empty()
             && self.lock_waits.is_empty()
+            && self.awaiting_holders() == 0
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.granted.is_empty() || self.lock_waits.has_work()
+        !self.granted.is_empty() || self.lock_waits.has_work() || self.grants.as_ref().is_some_and(|it| it.has_work())
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let batches = [self.behind_proposals.next_wake(), self.until_awaited.next_wake()];
         let waits = [deadline, self.read_waits.next_wake(), self.lock_waits.next_wake(), self.pooled.next_wake()];
-        batches.into_iter().chain(waits).flatten().min()
+        let grants = self.grants.as_ref().and_then(|grants| grants.next_wake());
+        batches.into_iter().chain(waits).chain([grants]).flatten().min()
     }
 }
 

@@ -118,7 +118,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
                 wait_for_clock(env, context, work.backup.timestamp()).await?;
             }
             let view = BackupView::open(collection, work.backup, work.as_of, &env.metadata).await?;
-            Restore::prepare(env, context, view, &work.target, stored).await?.run().await?
+            Restore::prepare(env, context, view, &work, stored).await?.run().await?
         }
     };
     loading::end(context).await?;
@@ -178,6 +178,11 @@ async fn roll_back(env: &Environment, context: &JobContext) -> Result<()> {
     let destination = checkpoint.destination(env, context);
     if must_clear {
         destination.clear().await?;
+    }
+    if checkpoint.first_sql_id.is_some() && (must_clear || checkpoint.stage == Stage::TakingOffline) {
+        env.sql.remove_placement(&checkpoint.destinations, env.deadline()).await?;
+    }
+    if must_clear {
         let update = checkpoint.advanced(Stage::BringingOnline, Vec::new())?;
         context.update(update.progress(0.0, "deleted the keys that had been restored")).await?;
     }
@@ -196,8 +201,9 @@ struct Metadata {
 }
 
 impl Metadata {
-    /// Reads only the records that `target` needs, so that damage elsewhere in the backup does not matter.
-    async fn read(env: &Environment, view: &mut BackupView, target: &RestoreTarget) -> Result<Self> {
+    /// Reads only the records that the target needs, so that damage elsewhere in the backup does not matter.
+    async fn read(env: &Environment, view: &mut BackupView, work: &RestoreWork) -> Result<Self> {
+        let RestoreWork { ref target, without_localities, .. } = *work;
         let (mut metadata, is_cluster) = (Self::default(), *target == RestoreTarget::Cluster);
         let table = if let RestoreTarget::Table(table) = target { Some(table.clone()) } else { None };
         if is_cluster {
@@ -208,7 +214,8 @@ impl Metadata {
         }
         if is_cluster || table.is_some() {
             let own_as_of = (table.is_some() && view.cluster == env.cluster).then_some(view.at);
-            metadata.sql = Some(SqlSource { catalog: view.rows(env.sql.catalog_span()).await?, table, own_as_of });
+            let catalog = view.rows(env.sql.catalog_span()).await?;
+            metadata.sql = Some(SqlSource { catalog, table, own_as_of, without_localities });
             metadata.policies = view.value(policies::key()).await?.as_deref().map(policies::decode).transpose()?;
         }
         Ok(metadata)
@@ -238,12 +245,12 @@ impl<'a> Restore<'a> {
         env: &'a Environment,
         context: &'a JobContext,
         mut view: BackupView,
-        target: &'a RestoreTarget,
+        work: &'a RestoreWork,
         stored: Option<Checkpoint>,
     ) -> Result<Self> {
         let concurrency = env.reload_settings().await?.backup_concurrency as usize;
         let _worker = env.workers.take(context, 1).await?;
-        let metadata = Metadata::read(env, &mut view, target).await?;
+        let (target, metadata) = (&work.target, Metadata::read(env, &mut view, work).await?);
         let first_sql_id = match (&stored, &metadata.sql) {
             (Some(stored), _) => stored.first_sql_id,
             (None, Some(source)) => Some(env.sql.reserve(source, env.deadline()).await?),
@@ -322,6 +329,12 @@ impl<'a> Restore<'a> {
     }
 
     async fn take_offline(&self) -> Result<()> {
+        if let Some((source, first_id)) = self.metadata.sql.as_ref().zip(self.checkpoint.first_sql_id) {
+            while !self.env.sql.place(source, first_id, self.env.deadline()).await? {
+                let status = "waiting for the ranges of confined tables to move to their regions";
+                self.store(Stage::TakingOffline, VERIFY_FRACTION, status).await?;
+            }
+        }
         let destination = self.checkpoint.destination(self.env, self.context);
         match destination.take_offline().await {
             // The splits at the ends of the destination expire, so a long pause can have let its ranges merge with

@@ -1,6 +1,7 @@
 //! Reads the driver's configuration from the system keyspace.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -8,10 +9,18 @@ use flotilla_placement::{Config, Member, Membership};
 use flotilla_types::{Locality, StoreId};
 
 use super::Host;
+use crate::policies::derived;
 use crate::{SystemError, nodes, policies, settings};
 
 /// Reads the members, the policies and the settings. They are independent, so they need not come from one snapshot.
-pub(super) async fn read(host: &dyn Host, router: &Router, deadline: Duration) -> Result<Config, SystemError> {
+/// `derived` is the result of the previous read, which is replaced only if it is outdated.
+pub(super) async fn read(
+    host: &dyn Host,
+    router: &Router,
+    derived: &mut derived::Snapshot,
+    deadline: Duration,
+) -> Result<Config, SystemError> {
+    *derived = derived.refreshed(router, deadline).await?;
     let members = members(host, router, deadline).await?;
     let mut policies = policies::read(router, deadline).await?;
     let settings = settings::read(router, deadline).await?;
@@ -20,7 +29,7 @@ pub(super) async fn read(host: &dyn Host, router: &Router, deadline: Duration) -
     if settings.single_node && members.len() <= 1 {
         policies.set_default_replicas(1);
     }
-    Ok(Config { members, policies, settings: settings.placement() })
+    Ok(Config { members, policies, derived: Arc::clone(&derived.policies), settings: settings.placement() })
 }
 
 /// Reads the members, ordered by store id.

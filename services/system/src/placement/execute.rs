@@ -75,6 +75,7 @@ impl Executor {
             Command::ChangeReplicas { generation, target } => Admin::ChangeReplicas { generation, target },
             Command::TransferLeader(to) => Admin::TransferLeader { to },
             Command::SetSuccessors(stores) => Admin::SetSuccessors { stores },
+            Command::SetHolders(stores) => Admin::SetReadLeaseHolders { stores },
             // Every attempt of a split gets a new id, because an earlier attempt may have used its own.
             Command::Split { generation, key, expiry } => {
                 let right = self.next_id(deadline).await;

@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use super::{Host, config, until};
 use crate::SystemError;
+use crate::policies::derived;
 
 /// Maximum number of requests that wait for the runner.
 const QUEUE_MAX: usize = 64;
@@ -97,7 +98,7 @@ impl PlacementHandle {
     /// # Errors
     /// Fails if the system range is unavailable or a record is corrupt.
     pub async fn config(&self, deadline: Duration) -> Result<Config, SystemError> {
-        config::read(self.host.as_ref(), &self.router, deadline).await
+        config::read(self.host.as_ref(), &self.router, &mut derived::Snapshot::default(), deadline).await
     }
 
     /// Reads the current members, ordered by store id. Works on any node.

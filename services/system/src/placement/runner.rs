@@ -18,6 +18,7 @@ use super::handle::{PlacementHandle, Query, Reloaded, Request};
 use super::telemetry::{self, Gauges};
 use super::{Host, config, until};
 use crate::events::EventLog;
+use crate::policies::derived;
 use crate::{RangeIds, SystemError};
 
 /// Interval at which a node without the driver checks whether it leads the system range.
@@ -124,7 +125,7 @@ async fn leadership(executor: &Executor) -> Option<Term> {
 /// The result of a request that was in flight.
 enum Completion {
     Event(Event),
-    Config(Box<Result<Config, SystemError>>),
+    Config(Box<Result<Config, SystemError>>, derived::Snapshot),
     /// The addressing records were pruned. The value is whether markers remain.
     Pruned(bool),
 }
@@ -134,6 +135,8 @@ enum Completion {
 struct ConfigReads {
     /// The configuration that the driver has.
     current: Option<Config>,
+    /// The derived policies that were read last.
+    derived: derived::Snapshot,
     /// If a read is in flight, the callers that wait for it.
     in_flight: Option<Vec<Reloaded>>,
     /// If another read is wanted, the callers that wait for it.
@@ -248,7 +251,11 @@ impl Session {
         }
         self.config.in_flight = self.config.wanted.take();
         let (Executor { host, router, .. }, deadline) = (self.executor.clone(), self.executor.now() + CONFIG_TIMEOUT);
-        let read = async move { Completion::Config(Box::new(config::read(host.as_ref(), &router, deadline).await)) };
+        let mut derived = self.config.derived.clone();
+        let read = async move {
+            let result = config::read(host.as_ref(), &router, &mut derived, deadline).await;
+            Completion::Config(Box::new(result), derived)
+        };
         self.in_flight.push(read.boxed());
     }
 
@@ -263,7 +270,10 @@ impl Session {
                 any = true;
                 match completion {
                     Completion::Event(event) => self.events.push(event),
-                    Completion::Config(result) => self.config_read(*result),
+                    Completion::Config(result, derived) => {
+                        self.config.derived = derived;
+                        self.config_read(*result);
+                    }
                     Completion::Pruned(true) => self.pruning.expect_markers(self.executor.now()),
                     Completion::Pruned(false) => {}
                 }

@@ -15,6 +15,7 @@ pub(super) fn record(notice: &Notice, log: &EventLog) {
         NoticeKind::ReplicasChanged(reason) => (Some("range.replicas_changed"), Some((reason, "done"))),
         NoticeKind::LeaderTransferred(reason) => (Some("range.leader_transferred"), Some((reason, "done"))),
         NoticeKind::SuccessorsChanged => (None, Some((Reason::Succession, "done"))),
+        NoticeKind::HoldersChanged => (None, Some((Reason::ReadLeases, "done"))),
         NoticeKind::OperatorFailed(reason) => (Some("range.operator_failed"), Some((reason, "failed"))),
         NoticeKind::Unsplittable => (Some("range.unsplittable"), None),
         NoticeKind::StoreState => (Some("node.state_changed"), None),

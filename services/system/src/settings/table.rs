@@ -150,6 +150,10 @@ settings! {
 
     /// Whether SQL tables are analyzed in the background after loads, schema changes and large changes.
     "sql.auto_analyze" => auto_analyze: bool = true, None;
+
+    /// How long a node that is cut off from the SQL catalog keeps serving SQL, on the data that it can reach. Schema
+    /// changes wait for this long before they commit.
+    "sql.cut_off_period" => cut_off_period: Duration = Duration::ZERO, Some(Duration::ZERO..=minutes(30));
 }
 
 impl ClusterSettings {

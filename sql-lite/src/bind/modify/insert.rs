@@ -3,6 +3,8 @@
 //! The values are converted to the types of their columns directly, without first finding a common type for each column
 //! of `VALUES`. Defaults are added for the columns that the statement omits.
 
+use std::sync::Arc;
+
 use pg_query::NodeEnum;
 use pg_query::protobuf::{InsertStmt, Node, OverridingKind, SelectStmt};
 
@@ -27,6 +29,17 @@ struct Destination<'a> {
 }
 
 impl Destination<'_> {
+    /// Computes `BoundTable::random_columns` for a statement that gives `width` columns. `values` is its `VALUES` list.
+    fn random_columns(&self, values: Option<&Plan>, width: usize) -> Vec<usize> {
+        let (bound, given) = (&self.target.bound, &self.positions[..width]);
+        let is_random = |position: &usize| match (given.iter().position(|other| other == position), values) {
+            (None, _) => bound.defaults[*position].is_random_uuid(),
+            (Some(column), Some(Plan::Values { rows, .. })) => rows.has_only(column, Expr::is_random_uuid),
+            (Some(_), _) => false,
+        };
+        (0..bound.defaults.len()).filter(|position| bound.table.homing.is_some() && is_random(position)).collect()
+    }
+
     fn check_width(&self, width: usize) -> Result<()> {
         if width > self.positions.len() {
             Err(error!(SYNTAX_ERROR, "INSERT has more expressions than target columns"))
@@ -40,7 +53,7 @@ impl Destination<'_> {
 
 impl Binder<'_> {
     pub(crate) fn insert(&mut self, node: &InsertStmt) -> Result<Query> {
-        let target = self.target_table(&node.relation, Privilege::Insert)?;
+        let mut target = self.target_table(&node.relation, Privilege::Insert)?;
         let positions = listed_positions(target.table(), &node.cols)?;
         let destination =
             Destination { target: &target, positions, is_listed: !node.cols.is_empty(), overriding: node.r#override() };
@@ -51,7 +64,13 @@ impl Binder<'_> {
             }
             Some(query) => self.inserted_query(&destination, query)?,
         };
+        let query = ast::optional(&node.select_stmt);
+        let is_values = matches!(query, Some(NodeEnum::SelectStmt(select)) if is_plain_values(select));
+        let random_columns = destination.random_columns(is_values.then_some(&source), given.len());
         let (input, new) = self.add_defaults(&destination, source, &given)?;
+        if let Some(bound) = Arc::get_mut(&mut target.bound) {
+            bound.random_columns = random_columns;
+        }
 
         let existing = self.row_vars(target.table());
         self.scope.enter();

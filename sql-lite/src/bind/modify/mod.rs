@@ -45,7 +45,8 @@ impl TargetTable<'_> {
 
     /// Returns a plan that locks the rows that `input` yields in the variables `row`.
     fn lock(&self, input: Plan, row: &[Var], strength: Strength, changes_key: Option<Expr>) -> Result<Plan> {
-        let (table, key) = (Arc::clone(self.table()), self.item(row)?.key);
+        let (table, mut key) = (Arc::clone(self.table()), self.item(row)?.key);
+        key.extend(table.region_position().map(|position| row[position]));
         let target = LockTarget { table, key, strength, changes_key, wait: Wait::Block };
         Ok(Plan::Lock { input: Box::new(input), targets: vec![target] })
     }

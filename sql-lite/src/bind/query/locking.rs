@@ -31,7 +31,7 @@ pub(crate) enum Lockable {
 #[derive(Clone)]
 pub(crate) struct LockableTable {
     pub(super) table: Arc<Table>,
-    /// The variables that hold the primary key columns.
+    /// See [`LockTarget::key`].
     pub(super) key: Vec<Var>,
     /// The privileges required to lock rows: `UPDATE` on the table and on each view through which it is accessed.
     pub(super) needs: Vec<Access>,

@@ -140,7 +140,7 @@ impl Binder<'_> {
             Relation::Table(table) => {
                 let row = self.row_vars(table);
                 let mut item = table_item(table, None, &row)?;
-                let key = item.key.clone();
+                let key = item.key.iter().copied().chain(table.region_position().map(|at| row[at])).collect();
                 item.lockable =
                     Lockable::Tables(vec![LockableTable { table: Arc::clone(table), key, needs: vec![update] }]);
                 Ok((full_scan(table, alias, &row), item))

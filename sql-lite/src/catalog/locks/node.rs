@@ -4,6 +4,7 @@
 //! looks for a new window several times within the lead time, so it has joined before any request can be stored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use super::LockId;
 use super::request::{self, Progress, RequestIds, Requests};
 use super::transaction::{Locks, transfer};
+use crate::catalog::cache::Version;
 use crate::catalog::{Catalog, window};
 use crate::error::Result;
 use crate::schema::Oid;
@@ -40,11 +42,14 @@ pub(in crate::catalog) struct NodeLocks {
     id: OnceLock<RequestId>,
     /// Dropping this ends the pause before the next poll.
     pause: Mutex<Option<oneshot::Sender<()>>>,
+    /// Whether the next poll is due at once. Unlike `pause`, this also reaches a task that has yet to start.
+    is_due: AtomicBool,
 }
 
 impl NodeLocks {
-    /// Starts the next poll at once, so that a request of this node does not wait for [`POLL_INTERVAL`].
+    /// Starts the next poll at once, so that a request or an acknowledgement does not wait for [`POLL_INTERVAL`].
     pub(super) fn poll_now(&self) {
+        self.is_due.store(true, Ordering::SeqCst);
         *self.pause.lock() = None;
     }
 
@@ -119,17 +124,24 @@ pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<()> {
         return Ok(());
     }
     let _polling = node.polling.lock().await;
-    if is_known() { Ok(()) } else { read_requests(catalog, deadline).await.map(drop) }
+    if !is_known() {
+        read_requests(catalog, deadline).await?;
+        if is_known() {
+            node.poll_now();
+        }
+    }
+    Ok(())
 }
 
 async fn poll_while_needed(catalog: Catalog) {
     let (node, clock) = (catalog.locks(), catalog.router().clock());
     let (mut has_more, mut wake_up) = (false, node.next_wake_up());
     loop {
-        if !has_more {
+        if !has_more && !node.is_due.load(Ordering::SeqCst) {
             let _ = catalog.router().before(clock.mono() + POLL_INTERVAL, &mut wake_up).await;
         }
         wake_up = node.next_wake_up();
+        node.is_due.store(false, Ordering::SeqCst);
         {
             let mut registry = node.registry.lock();
             if registry.txns.is_empty() && registry.joined.is_none() {
@@ -158,7 +170,8 @@ async fn poll(catalog: &Catalog, deadline: Duration) -> Result<bool> {
     let (batch, postponed) = choose_transfers(&txns, &requested);
     let transfers: Vec<_> = batch.iter().map(|(txn, id)| transfer(txn, id, deadline)).collect();
     let has_transferred = join_all(transfers).await.contains(&true);
-    let progress = Progress { newest, incomplete: requests_for(&postponed, &requests) };
+    let store = catalog.router().gateway_id().store;
+    let progress = Progress { newest, incomplete: requests_for(&postponed, &requests), store };
     if acknowledged.as_ref() != Some(&progress) {
         acknowledge(catalog, window, progress, deadline).await?;
     }
@@ -194,7 +207,12 @@ fn requests_for(locks: &BTreeSet<LockId>, requests: &[(Timestamp, Vec<LockId>)])
 /// Updates [`Registry::joined`], and returns the requests. The caller holds [`NodeLocks::polling`].
 async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests> {
     let (registry, now) = (&catalog.locks().registry, window::now(catalog.router())?);
-    let window = match catalog.cached().filter(|cached| now.since(cached.read_at) < WINDOW_INTERVAL) {
+    // With a cut-off period, the cache may show that no window starts soon, however old it is.
+    let soon = now.plus(window::lead_time(catalog.router()));
+    let is_recent = |cached: &Version| {
+        now.since(cached.read_at) < WINDOW_INTERVAL || (cached.window.is_none() && cached.valid_until > soon)
+    };
+    let window = match catalog.cached().filter(is_recent) {
         Some(cached) => cached.window,
         None => catalog.read(deadline).await?.window,
     };
@@ -207,11 +225,6 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
         registry.requested()
     };
     let Some(window) = window else { return Ok(Vec::new()) };
-    if known.is_none() {
-        // Reads must go on while nothing can be written. The next poll repeats the write.
-        let limit = deadline.min(catalog.router().clock().mono() + POLL_TIMEOUT);
-        let _ = acknowledge(catalog, window, Progress::default(), limit).await;
-    }
     let requests = request::read_all(catalog.router(), window, deadline).await?;
     let requested: BTreeSet<LockId> = requests.iter().flat_map(|request| &request.1).cloned().collect();
     let newest = requests.iter().map(|request| request.0).max().unwrap_or_default();

@@ -1,8 +1,9 @@
 //! The records through which a transaction has the nodes transfer their shared locks.
 //!
 //! A *request* lists the locks that a transaction is about to take exclusively. An *acknowledgement* belongs to a node,
-//! and says for which requests the node has transferred the locks ([`Progress`]). A node stores one before it
-//! first reads the requests of a window. A later request therefore either waits for that node, or is seen by it.
+//! and says for which requests the node has transferred the locks ([`Progress`]). A node stores one right after
+//! it first reads the requests of a window. No statement waits for that write, which may cross regions. A later request
+//! waits instead, for a few times as long as its own write has taken, before it relies on having found all nodes.
 //!
 //! Both kinds of record belong to one window. The announcement of the next one deletes those that are left.
 
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use flotilla_kv::{Router, ScanRequest};
 use flotilla_types::budget::Consumer;
-use flotilla_types::{KeySpan, Purpose, RequestId, Row, Timestamp, Write};
+use flotilla_types::{KeySpan, Purpose, RequestId, Row, StoreId, Timestamp, Write};
 use serde::{Deserialize, Serialize};
 
 use super::LockId;
@@ -21,6 +22,11 @@ use crate::error::{Result, SqlError, error};
 
 /// Time after which a node that has not acknowledged a request is assumed to have failed.
 const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for a node that has lost its store liveness support. It may still reach the catalog in a partial partition.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that a request allows for the first acknowledgement of a node, in multiples of the time for its own write.
+const REGISTRATION_WRITES: u32 = 3;
+const REGISTRATION_TIME_MAX: Duration = Duration::from_secs(2);
 /// Bounds of the interval at which a request checks the acknowledgements.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(10);
@@ -39,6 +45,8 @@ pub(super) struct Progress {
     pub(super) newest: Timestamp,
     /// The requests up to that one for which the node still has locks to transfer.
     pub(super) incomplete: Vec<Timestamp>,
+    /// The id of the node's store, or 0 for a dedicated gateway.
+    pub(super) store: u32,
 }
 
 /// The ids in the keys of a node's requests. They are used again, so that the polls meet few deleted keys. Each user
@@ -81,19 +89,24 @@ pub(super) struct Request {
     /// The start of the window.
     window: Timestamp,
     stored_at: Timestamp,
+    /// The monotonic time by which every node that has read the requests without this one has an acknowledgement.
+    registered_by: Duration,
 }
 
 impl Request {
     /// Waits for the schema change window, and stores a request in it. The caller must keep the window open.
     pub(super) async fn store(catalog: &Catalog, txn: &Transaction, locks: &[LockId]) -> Result<Self> {
-        let (deadline, user) = (txn.deadline(), txn.consumer());
-        let window = window::open(txn.router(), deadline).await?;
+        let window = window::open(txn.router(), txn.deadline()).await?;
+        let (deadline, user, began) = (txn.deadline(), txn.consumer(), txn.router().clock().mono());
         let (router, unused) = (txn.router().for_purpose(Purpose::FreeSpace), txn.router().request_id()?);
         let id = catalog.locks().request_ids.lock().take(&user, unused)?;
         // This comes before the write, which may take effect even if it fails or is dropped.
-        let mut request = Self { catalog: catalog.clone(), router, user, id, window, stored_at: Timestamp::ZERO };
+        let (stored_at, registered_by) = (Timestamp::ZERO, began);
+        let mut request = Self { catalog: catalog.clone(), router, user, id, window, stored_at, registered_by };
         let put = Write::Put { key: keys::lock_request(window, id), value: keys::encode(&locks)? };
         request.stored_at = write(&request.router, put, deadline).await?;
+        let now = txn.router().clock().mono();
+        request.registered_by = now + (now.saturating_sub(began) * REGISTRATION_WRITES).min(REGISTRATION_TIME_MAX);
         catalog.locks().poll_now();
         Ok(request)
     }
@@ -101,20 +114,26 @@ impl Request {
     /// Waits until every node has transferred its locks, or has failed to do so in time.
     pub(super) async fn wait_for_nodes(&self, deadline: Duration) -> Result<()> {
         let clock = self.router.clock();
-        let (give_up_at, mut interval) = (clock.mono() + ACKNOWLEDGEMENT_TIMEOUT, CHECK_INTERVAL_MIN);
+        let (began, mut interval) = (clock.mono(), CHECK_INTERVAL_MIN);
+        clock.sleep(self.registered_by.saturating_sub(clock.mono())).await;
         loop {
-            let (mut late, mut is_complete) = (Vec::new(), true);
+            let (mut late, mut is_complete, mut timeout) = (Vec::new(), true, UNREACHABLE_TIMEOUT);
             for row in scan(&self.router, keys::acknowledgements(self.window), deadline).await? {
                 let progress: Progress = keys::decode(&row.value)?;
-                is_complete &= !progress.incomplete.contains(&self.stored_at);
-                if progress.newest < self.stored_at {
+                let is_late = progress.newest < self.stored_at;
+                let is_busy = progress.incomplete.contains(&self.stored_at);
+                is_complete &= !is_busy;
+                if (is_late || is_busy) && !self.router.is_out_of_reach(StoreId(progress.store.into())) {
+                    timeout = ACKNOWLEDGEMENT_TIMEOUT;
+                }
+                if is_late {
                     late.push(row.key);
                 }
             }
             if late.is_empty() && is_complete {
                 return Ok(());
             }
-            if clock.mono() >= give_up_at {
+            if clock.mono() >= began + timeout {
                 // Later requests do not wait for these nodes again. One that is alive stores a new acknowledgement.
                 ::metrics::counter!("flotilla_sql_table_lock_unresponsive_total").increment(late.len() as u64);
                 for key in late {

@@ -599,7 +599,8 @@ async fn maintain(locks: Weak<Locks>, router: Router) {
         let extend = async {
             if extends {
                 // If the window ends, other transactions ignore the requests, and one side may have to restart.
-                let _ = window::open(&router, clock.mono() + window::LENGTH).await;
+                let deadline = clock.mono() + window::LENGTH;
+                let _ = router.before(deadline, Box::pin(window::open(&router, deadline))).await;
             }
         };
         let report = async {

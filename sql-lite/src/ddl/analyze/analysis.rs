@@ -8,6 +8,7 @@ use flotilla_types::{KeySpan, Row, Timestamp, Wait, WorkClass};
 
 use super::distribution::{Distribution, Sketch, mix};
 use crate::bind::bind_table;
+use crate::catalog::placement::home_of_table;
 use crate::codec::{IndexCodec, RowDecoder, storage_span};
 use crate::context::{Environment, NodeMemory, Reservation, Transaction};
 use crate::error::Result;
@@ -213,6 +214,14 @@ impl<'a> Analysis<'a> {
             }
             statistics.indexes.push((index.id, IndexStatistics { entries, prefix_distinct, expressions }));
             self.env.work.yield_after_batch().await;
+        }
+        if self.env.snapshot.regions_of(table.header.id).is_some_and(|it| home_of_table(it, table).is_confined) {
+            // Every node keeps the statistics. Of the values in confined rows, only their regions may be known there.
+            let columns = statistics.columns.iter_mut().filter(|(id, _)| Some(*id) != table.region_column());
+            let expressions = statistics.indexes.iter_mut().flat_map(|(_, it)| it.expressions.iter_mut().flatten());
+            for values in columns.map(|(_, values)| values).chain(expressions) {
+                (values.common, values.histogram) = (Vec::new(), Vec::new());
+            }
         }
         let label = if origin == Origin::Automatic { "automatic" } else { "manual" };
         metrics::counter!("flotilla_sql_analyze_total", "kind" => label).increment(1);

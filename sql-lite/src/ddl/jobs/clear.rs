@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, Router, ScanRequest};
 use flotilla_system::jobs::{JobContext, JobKind, JobState, JobUpdate, NewJob, counted};
+use flotilla_system::policies::derived;
 use flotilla_system::{SystemError, policies, records};
 use flotilla_types::{Key, KeySpan, Purpose, Row, Timestamp, Write};
 use futures::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
 
 use super::{deadline, is_used, unavailable};
+use crate::catalog::placement::record_id;
 use crate::catalog::{Catalog, keys};
 use crate::codec::{relation_span, storage_span};
 use crate::schema::{Oid, StorageId};
@@ -66,14 +68,25 @@ pub(super) async fn remove_policies(context: &JobContext, tables: &[Oid]) -> Res
         return Ok(());
     }
     let router = context.router();
-    let policies = policies::read(router, deadline(router)).await?;
+    let (policies, mut unused) = (policies::read(router, deadline(router)).await?, Vec::new());
     for table in tables {
-        let span = relation_span(*table);
-        if policies.spans().iter().any(|policy| policy.span == span) && list(router, Some(*table)).await?.is_empty() {
-            policies::remove(router, context.events(), &span, deadline(router)).await?;
+        let (span, record) = (relation_span(*table), record_id(*table, None));
+        let is_set = policies.spans().iter().any(|policy| policy.span == span);
+        let is_derived = !derived::of_owner(router, record, deadline(router)).await?.is_empty();
+        if (is_set || is_derived) && list(router, Some(*table)).await?.is_empty() {
+            unused.extend(is_derived.then_some(record));
+            if is_set {
+                policies::remove(router, context.events(), &span, deadline(router)).await?;
+            }
         }
     }
-    Ok(())
+    remove_derived(router, &unused).await
+}
+
+/// Removes records of derived policies.
+pub(super) async fn remove_derived(router: &Router, records: &[u64]) -> Result<(), SystemError> {
+    let removals: Vec<_> = records.iter().map(|record| (*record, Vec::new())).collect();
+    if removals.is_empty() { Ok(()) } else { derived::set(router, &removals, deadline(router)).await }
 }
 
 /// Returns the records of one relation, or all.
@@ -133,7 +146,7 @@ async fn run(catalog: &Catalog, context: &JobContext) -> Result<(), SystemError>
                 clearing.attempt(router, record.unused_since.max(row.timestamp)).await?;
             }
             if clearing.spans.is_empty() {
-                remove_record(catalog, context, row.key, record.relation).await?;
+                remove_record(catalog, context, row.key, &record).await?;
                 cleared += 1;
             } else {
                 waiting.insert(row.key.detached(), clearing);
@@ -184,8 +197,13 @@ impl Clearing {
     }
 }
 
-async fn remove_record(catalog: &Catalog, context: &JobContext, key: Key, relation: Oid) -> Result<(), SystemError> {
-    let router = context.router();
+async fn remove_record(catalog: &Catalog, context: &JobContext, key: Key, record: &Record) -> Result<(), SystemError> {
+    let (router, relation, storage) = (context.router(), record.relation, record.storage);
+    let policies = record_id(relation, Some(storage));
+    let has_policies = !derived::of_owner(router, policies, deadline(router)).await?.is_empty();
+    if has_policies && !is_used(catalog, (relation, storage)).await? {
+        remove_derived(router, &[policies]).await?;
+    }
     router.write(router.request_id()?, Write::Delete { key }, deadline(router)).await?;
     ::metrics::counter!("flotilla_sql_storage_cleared_total").increment(1);
     let is_dropped = catalog.current(deadline(router)).await.map_err(unavailable)?.get(relation).is_none();

@@ -7,12 +7,14 @@
 use flotilla_kv::ScanRequest;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Job, JobContext, JobKind};
+use flotilla_system::policies::derived;
 use flotilla_types::{Key, KeySpan};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, Payload, begin, clear, create, deadline, is_used, unavailable};
+use super::{Allocations, Payload, begin, clear, create, deadline, is_used, placement, unavailable};
 use crate::catalog::Catalog;
+use crate::catalog::placement::record_id;
 use crate::codec::storage_span;
 use crate::ddl::DdlServices;
 use crate::ddl::scatter::split_until_and_scatter;
@@ -36,6 +38,15 @@ struct Work {
     tables: Vec<Oid>,
     /// Maximum number of keys of a storage that is deleted at once. `None` if a load writes to the storage.
     small_keys: Option<u64>,
+    /// The records of derived policies that are needed only until the transaction ends.
+    temporary_policies: Vec<u64>,
+}
+
+impl Work {
+    /// Returns the work that discards `storage` unless the transaction commits a descriptor that has it.
+    const fn after_rollback(storage: Vec<(Oid, StorageId)>) -> Self {
+        Self { storage, tables: Vec::new(), small_keys: None, temporary_policies: Vec::new() }
+    }
 }
 
 /// Returns the storage that `job` may delete, if it is of this kind.
@@ -64,7 +75,7 @@ pub(in crate::ddl) async fn delete_on_commit(
     }
     let description = format!("delete the data of {} dropped or replaced indexes and sequences", storage.len());
     let small_keys = Some(context.env.settings.bulk_batch_rows as u64);
-    let work = Work { storage: storage.into_iter().collect(), tables, small_keys };
+    let work = Work { storage: storage.into_iter().collect(), tables, small_keys, temporary_policies: Vec::new() };
     create(services, context, KIND, description, work).await.map(drop)
 }
 
@@ -76,7 +87,20 @@ pub(in crate::ddl) async fn unsplit_on_rollback(
     storage: StorageId,
 ) -> Result<()> {
     let description = format!("end the splits of table {} if its transaction is rolled back", table.header.name);
-    let work = Work { storage: vec![(table.header.id, storage)], tables: Vec::new(), small_keys: None };
+    let work = Work::after_rollback(vec![(table.header.id, storage)]);
+    create(services, context, LOAD_KIND, description, work).await.map(drop)
+}
+
+/// Arranges that the policies of `storage`, which the statement has allocated, are removed with it if the transaction
+/// does not commit, and that the records `temporary_policies` are removed in any case.
+pub(super) async fn remove_policies_afterwards(
+    services: &DdlServices,
+    context: &ExecContext,
+    storage: Vec<(Oid, StorageId)>,
+    temporary_policies: Vec<u64>,
+) -> Result<()> {
+    let description = "remove the placement policies that a schema change needs only until it ends".to_owned();
+    let work = Work { temporary_policies, ..Work::after_rollback(storage) };
     create(services, context, LOAD_KIND, description, work).await.map(drop)
 }
 
@@ -91,7 +115,8 @@ pub(crate) async fn reserve_storage(
     let (id, txn) = (table.header.id, context.txn());
     let storage = positions.iter().map(|position| (id, table.indexes[*position].storage)).collect();
     let description = format!("delete the data loaded into table {} if the load is rolled back", table.header.name);
-    create(services, context, LOAD_KIND, description, Work { storage, tables: Vec::new(), small_keys: None }).await?;
+    create(services, context, LOAD_KIND, description, Work::after_rollback(storage)).await?;
+    placement::place_load(services, context, table, positions).await?;
     // The copy of a manual split may stay for ever, so only an administrator may create one.
     let Some(earlier) = split_like.filter(|_| context.env.roles.is_admin(&context.env.user)) else { return Ok(()) };
     for position in positions {
@@ -124,6 +149,12 @@ pub(super) async fn dispose(
     // The placement driver merges the ranges once they are empty, unless their splits forbid it.
     router.unsplit(&span, deadline(router)).await?;
     let Some(keys_max) = small_keys else { return clear::discard(catalog, context, storage).await };
+    // Deleting confined rows would leave their old versions, which must not move to other regions with their range.
+    let record = record_id(storage.0, Some(storage.1));
+    let policies = derived::of_owner(router, record, deadline(router)).await?;
+    if policies.iter().any(|policy| policy.allow.len() == 1) {
+        return clear::discard(catalog, context, storage).await;
+    }
     let request =
         ScanRequest { span: span.clone(), reverse: false, rows_max: keys_max + 1, bytes_max: SMALL_BYTES, at: None };
     let chunk = router.scan(request, deadline(router)).await?;
@@ -137,7 +168,7 @@ pub(super) async fn dispose(
         let rest = KeySpan { start, end: span.end.clone() };
         next = router.delete_range(router.request_id()?, rest, 0, deadline(router)).await?.resume;
     }
-    Ok(())
+    if policies.is_empty() { Ok(()) } else { clear::remove_derived(router, &[record]).await }
 }
 
 pub(super) struct DeleteStorage(pub(super) Catalog);
@@ -156,6 +187,7 @@ impl JobKind for DeleteStorage {
 async fn run(catalog: &Catalog, context: &JobContext) -> Result<(), SystemError> {
     // The progress is the number of elements of `Work::storage` that are done.
     let (work, mut checkpoint) = begin::<Work, usize>(context).await?;
+    clear::remove_derived(context.router(), &work.temporary_policies).await?;
     // A transaction that commits may still have left the storage of a load unused.
     if !checkpoint.committed && work.small_keys.is_some() {
         return Ok(());

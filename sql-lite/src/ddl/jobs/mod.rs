@@ -14,6 +14,7 @@ mod clear;
 mod environment;
 pub(super) mod garbage;
 pub(super) mod index_build;
+pub(super) mod placement;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! `ALTER TABLE`, except for renames. The subcommands run one after the other, each with its own scan if it needs one.
-//! Only the type changes run together, because each `USING` clause must see the original row.
+//! Only the type changes run together, because each `USING` clause must see the original row, and so do the changes of
+//! storage parameters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use flotilla_types::Isolation;
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
 use pg_query::{Node, NodeEnum};
 
-use super::{column, constraint, index, rewrite};
+use super::{column, constraint, homing, index, locality, rewrite};
 use crate::bind::{bind_standalone, bind_table, parse_stored};
 use crate::catalog::LockMode;
 use crate::ddl::drop::{self, Object};
@@ -33,20 +34,13 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
     let mode = commands.iter().map(|command| lock_mode(command, editor.txn().isolation())).max();
     editor.lock(id, mode.ok_or_else(tree::malformed)?).await?;
     let changes_type = |command: &AlterTableCmd| command.subtype() == AlterTableType::AtAlterColumnType;
-    for group in commands.chunk_by(|a, b| changes_type(a) && changes_type(b)) {
+    for group in commands.chunk_by(|a, b| (changes_type(a) && changes_type(b)) || (sets_options(a) && sets_options(b)))
+    {
         let command = group[0];
         match command.subtype() {
             AlterTableType::AtAlterColumnType => change_types(editor, &*editor.named_table(name)?, group).await?,
             AlterTableType::AtChangeOwner => privileges::set_owner(editor, id, required(&command.newowner)?).await?,
-            AlterTableType::AtSetRelOptions | AlterTableType::AtResetRelOptions => {
-                let NodeEnum::List(list) = tree::child(&command.def)? else { return Err(tree::malformed()) };
-                if let Some(Descriptor::View(old)) = editor.snapshot().get(id).cloned() {
-                    let resets = command.subtype() == AlterTableType::AtResetRelOptions;
-                    view::alter_options(editor, &old, &list.items, resets)?;
-                } else {
-                    tree::check_storage_parameters(&list.items)?;
-                }
-            }
+            _ if sets_options(command) => Box::pin(change_options(editor, id, group)).await?,
             _ => apply(editor, &editor.named_table(name)?, command).await?,
         }
         editor.env().work.yield_after_batch().await;
@@ -54,10 +48,37 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
     Ok(tag)
 }
 
+fn sets_options(command: &AlterTableCmd) -> bool {
+    matches!(command.subtype(), AlterTableType::AtSetRelOptions | AlterTableType::AtResetRelOptions)
+}
+
+/// Runs the subcommands `SET (...)` and `RESET (...)` of a relation.
+async fn change_options(editor: &mut Editor<'_>, id: Oid, commands: &[&AlterTableCmd]) -> Result<()> {
+    let mut of_table = Vec::new();
+    for command in commands {
+        let NodeEnum::List(list) = tree::child(&command.def)? else { return Err(tree::malformed()) };
+        let resets = command.subtype() == AlterTableType::AtResetRelOptions;
+        match editor.snapshot().get(id).cloned() {
+            Some(Descriptor::View(old)) => view::alter_options(editor, &old, &list.items, resets)?,
+            Some(Descriptor::Table(_)) => {
+                locality::check_parameters(&list.items)?;
+                of_table.push((&list.items[..], resets));
+            }
+            _ => tree::check_storage_parameters(&list.items)?,
+        }
+    }
+    locality::apply(editor, id, &of_table).await
+}
+
 /// Returns the lock that a subcommand needs. Taking the strongest one first avoids upgrades, which can deadlock.
 fn lock_mode(command: &AlterTableCmd, isolation: Isolation) -> LockMode {
     use AlterTableType as Kind;
     match (command.subtype(), tree::child(&command.def).ok()) {
+        (Kind::AtSetRelOptions | Kind::AtResetRelOptions, Some(NodeEnum::List(list)))
+            if locality::needs_exclusive_lock(&list.items) =>
+        {
+            LockMode::AccessExclusive
+        }
         (Kind::AtChangeOwner | Kind::AtSetRelOptions | Kind::AtResetRelOptions, _) => LockMode::ShareUpdateExclusive,
         (Kind::AtValidateConstraint, _) if isolation == Isolation::ReadCommitted => LockMode::ShareUpdateExclusive,
         (Kind::AtValidateConstraint, _) => LockMode::ShareRowExclusive,
@@ -80,6 +101,7 @@ fn phase(command: &AlterTableCmd) -> u8 {
         (Kind::AtSetNotNull, _) => 3,
         (_, Some(NodeEnum::Constraint(constraint))) if constraint.pktable.is_some() => 5,
         (Kind::AtValidateConstraint, _) => 6,
+        (Kind::AtSetRelOptions | Kind::AtResetRelOptions, _) => 7,
         _ => 4,
     }
 }
@@ -220,6 +242,7 @@ fn drop_not_null(editor: &mut Editor<'_>, table: &Table, position: usize) -> Res
     if table.primary_index().key_columns().any(|key| key == column.id) {
         return Err(error!(INVALID_TABLE_DEFINITION, "column \"{}\" is in a primary key", column.name));
     }
+    homing::check_is_not_region_column(table, column.id, "allow NULL in")?;
     editor.edit_table(table.header.id, |table| table.columns[position].not_null = false).map(|_| ())
 }
 
@@ -264,6 +287,9 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
             return Err(error!(FEATURE_NOT_SUPPORTED, "cannot alter type of column \"{}\" twice", column.name));
         }
         column::check_type(&column.name, ty)?;
+        if old.region_column() == Some(column.id) {
+            homing::check_type(&column.name, ty)?;
+        }
         let conversion = bind_conversion(editor, old, column, ty, definition)?;
         check_type_is_free(editor, old, column)?;
         if let Some(ColumnDefault::Identity { sequence, .. }) = column.default {

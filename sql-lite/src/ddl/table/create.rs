@@ -5,17 +5,18 @@ use std::sync::Arc;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{CreateStmt, CreateTableAsStmt, IntoClause, ObjectType, OnCommitAction, SelectStmt};
 
-use super::{column, constraint, index};
+use super::{column, constraint, index, locality};
 use crate::bind::bind_statement;
 use crate::context::Progress;
 use crate::ddl::editor::Editor;
+use crate::ddl::jobs::placement::place_new_storage;
 use crate::ddl::tree::{self, required};
 use crate::error::{Result, SqlError, error};
 use crate::exec::Execution;
 use crate::exec::write::RowInserter;
 use crate::optimize::optimize;
 use crate::plan::{OutputColumn, Statement};
-use crate::schema::{ColumnId, Header, Oid, Table};
+use crate::schema::{ColumnId, Header, Oid, Table, TableLocality};
 
 /// Number of rows that are taken from a query at a time.
 const BATCH_ROWS: usize = 1024;
@@ -27,7 +28,7 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateSt
         (statement.of_typename.is_some(), "a typed table"),
     ])?;
     check_storage(statement.oncommit(), &statement.tablespacename, &statement.access_method)?;
-    tree::check_storage_parameters(&statement.options)?;
+    locality::check_parameters(&statement.options)?;
     let Some(header) = editor.new_relation(required(&statement.relation)?, statement.if_not_exists).await? else {
         return Ok(());
     };
@@ -47,7 +48,8 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateSt
     for (column, definition) in definitions {
         column::define(editor, id, column, definition).await?;
     }
-    constraint::add_all(editor, id, constraints).await
+    constraint::add_all(editor, id, constraints).await?;
+    locality::apply(editor, id, &[(&statement.options[..], false)]).await
 }
 
 fn check_storage(on_commit: OnCommitAction, tablespace: &str, method: &str) -> Result<()> {
@@ -67,7 +69,18 @@ async fn begin_table(editor: &mut Editor<'_>, header: Header) -> Result<Oid> {
     let (columns, next_column_id) = (vec![column::row_id_column()], ColumnId(1));
     let (checks, foreign_keys) = (Vec::new(), Vec::new());
     let (row_id_offset, loaded_over) = (0, None);
-    let table = Table { header, columns, next_column_id, indexes, checks, foreign_keys, row_id_offset, loaded_over };
+    let table = Table {
+        header,
+        locality: TableLocality::default(),
+        homing: None,
+        columns,
+        next_column_id,
+        indexes,
+        checks,
+        foreign_keys,
+        row_id_offset,
+        loaded_over,
+    };
     editor.put_table(table);
     editor.new_table = Some(id);
     Ok(id)
@@ -102,7 +115,7 @@ async fn create_from_query(
 ) -> Result<String> {
     const TAG_WITHOUT_DATA: &str = "CREATE TABLE AS";
     check_storage(into.on_commit(), &into.table_space_name, &into.access_method)?;
-    tree::check_storage_parameters(&into.options)?;
+    locality::check_parameters(&into.options)?;
     let (query, columns) = bind_query(editor, query)?;
     let names = tree::strings(&into.col_names);
     if names.len() > columns.len() {
@@ -115,10 +128,12 @@ async fn create_from_query(
     for (number, output) in columns.iter().enumerate() {
         column::append(editor, id, names.get(number).copied().unwrap_or(&output.name), output.ty)?;
     }
+    locality::apply(editor, id, &[(&into.options[..], false)]).await?;
     if into.skip_data {
         return Ok(TAG_WITHOUT_DATA.to_owned());
     }
 
+    Box::pin(place_new_storage(editor)).await?;
     let table = editor.table(id)?;
     editor.env().begin_progress(Progress::new("CREATE TABLE AS", id));
     let positions = table.visible_columns().map(|(position, _)| position).collect();

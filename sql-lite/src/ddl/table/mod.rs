@@ -7,7 +7,9 @@ mod alter;
 mod column;
 mod constraint;
 mod create;
+pub(super) mod homing;
 mod index;
+mod locality;
 mod maintenance;
 mod rewrite;
 

@@ -13,10 +13,11 @@ use crate::catalog::LockMode;
 use crate::context::Progress;
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::index_build::as_build_error;
+use crate::ddl::jobs::placement::place_new_storage;
 use crate::ddl::scan::{RowBuffer, Scan};
 use crate::error::{Result, error};
 use crate::exec::ExecContext;
-use crate::exec::write::{BulkLoader, ParentCheck};
+use crate::exec::write::{BulkLoader, ParentCheck, check_region};
 use crate::plan::{BoundTable, Expr};
 use crate::schema::{Column, ColumnId, ForeignKey, Index, IndexState, Oid, Table};
 use crate::value::Datum;
@@ -83,6 +84,7 @@ fn validate_row(target: &BoundTable, row: &[Datum], context: &ExecContext) -> Re
                 .with(|fields| (fields.table, fields.column) = (Some(table.clone()), Some(name.clone()))));
         }
     }
+    check_region(&target.table, row, &context.env)?;
     for (check, expr) in target.table.checks.iter().zip(&target.checks) {
         if check.validated && matches!(expr.evaluate_on_row(row, &context.env)?, Datum::Bool(false)) {
             let name = &check.name;
@@ -122,6 +124,7 @@ pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) ->
     if !lock_for_scan(editor, &table, LockMode::Share).await? {
         return Ok(());
     }
+    Box::pin(place_new_storage(editor)).await?;
     let (position, context) = (table.indexes.len() - 1, &editor.context);
     let buffer = RowBuffer::for_index(&table, &table.indexes[position])?;
     let mut scan = Scan::new(context.txn(), &table, buffer, progress, &context.env);
@@ -158,6 +161,7 @@ pub(super) async fn rewrite(
         return Ok(());
     }
     let new = replace_storage(editor, new).await?;
+    Box::pin(place_new_storage(editor)).await?;
     let (target, context) = (Arc::new(bind_table(&new, editor.env())?), &editor.context);
     let (sources, mut scan) = (sources(old, &target, conversions), scan_columns(editor, old, &|_| true)?);
     let needs_row_ids = old.has_primary_key() && !new.has_primary_key();

@@ -214,7 +214,20 @@ impl<'a> Describer<'a> {
         }
         item.on(&scan.table.header.name, &scan.alias)
             .with("Index Cond", (!is_full).then(|| connect(ranges, " OR ")))
+            .with("Regions", self.regions(scan))
             .with("Lock", scan.lock.map(|strength| lock_mode(strength, scan.wait)))
+    }
+
+    /// Describes how a scan reads the regions of its table, if that is homed by row.
+    fn regions(&self, scan: &Scan) -> Option<String> {
+        let column = quote_identifier(&scan.table.column(scan.table.region_column()?).ok()?.name);
+        let regions = match &scan.regions {
+            Some(KeyValues::Equal(value)) => format!("({column} = {})", self.expr(value)),
+            Some(KeyValues::AnyOf(array)) => format!("({column} = ANY ({}))", self.expr(array)),
+            _ if scan.is_local_first() => return Some("local first, then the others".to_owned()),
+            _ => "all".to_owned(),
+        };
+        Some(if scan.is_merged() { format!("{regions}, merged") } else { regions })
     }
 
     fn range(&self, table: &Table, index: &Index, range: &KeyRange) -> String {

@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use super::recheck::Recheck;
 use super::rows::Spool;
 use super::{BATCH_BYTES, BATCH_ROWS, Demand, Operator, Runtime};
-use crate::codec::{IndexCodec, RowDecoder};
+use crate::codec::{IndexCodec, RowDecoder, in_region};
 use crate::context::{InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::exec::moves::Moves;
@@ -177,16 +177,21 @@ impl<'p> Target<'p> {
     /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
     async fn request(&self, runtime: &mut Runtime<'p>) -> Result<Option<(Key, Strength)>> {
         let LockTarget { table, key, strength, changes_key, .. } = self.lock;
-        let values: SmallVec<[Datum; 2]> = runtime.values(key).collect();
-        let Some(key) = IndexCodec::new(table, table.primary_index()).unique_key(&values)? else { return Ok(None) };
+        let mut values: SmallVec<[Datum; 2]> = runtime.values(key).collect();
+        let region = if table.homing.is_some() { values.pop() } else { None };
+        let Some(mut key) = IndexCodec::new(table, table.primary_index()).unique_key(&values)? else { return Ok(None) };
+        if let Some(region) = region {
+            key = in_region(&key, region.as_str()?);
+        }
         let changes_key = changes_key.is_some() && runtime.holds(changes_key.as_ref()).await?;
         Ok(Some((key, if changes_key { Strength::Removal } else { *strength })))
     }
 
-    /// Returns whether a row that has got another primary key could still qualify.
+    /// Returns whether a row that has got another primary key or region could still qualify.
     fn follows_moves(&self) -> bool {
         let is_lookup = self.scan.early_lock.is_some() && !self.scan.ranges.iter().any(KeyRange::has_list);
-        self.lock.wait != Wait::Skip && self.lock.table.has_primary_key() && !is_lookup
+        let table = &self.lock.table;
+        self.lock.wait != Wait::Skip && (table.homing.is_some() || (table.has_primary_key() && !is_lookup))
     }
 
     /// Writes `row` to the slots. Returns whether that has changed any.

@@ -74,7 +74,9 @@ impl SpanReader {
         let Some(statistics) = runtime.env().statistics.of(table).filter(|it| it.rows >= DIVIDED_ROWS_MIN) else {
             return;
         };
-        let Some(KeyPart::Column(id)) = index.keys.first().map(|key| &key.part) else { return };
+        // The regions of a table that is homed by row are read concurrently anyway.
+        let first_key = index.keys.first().filter(|_| table.homing.is_none());
+        let Some(KeyPart::Column(id)) = first_key.map(|key| &key.part) else { return };
         let Some(column) = table.column(*id).ok().and_then(|column| statistics.column(column)) else { return };
         let (codec, unbounded) = (IndexCodec::new(table, index), Bound::Unbounded);
         let start = |piece: usize| {
@@ -93,6 +95,28 @@ impl SpanReader {
     /// See [`SpanScan::take_declined`].
     pub(super) fn take_declined(&mut self) -> VecDeque<KeySpan> {
         self.scan.take_declined()
+    }
+
+    /// Sends the request for the next call of [`Self::next`] with the same `rows_max`, and does not wait for it.
+    pub(super) async fn request(
+        &mut self,
+        source: Source<'_>,
+        rows_max: Option<usize>,
+        runtime: &mut Runtime<'_>,
+    ) -> Result<()> {
+        let bytes_max = chunk_bytes(runtime.memory().spare_bytes(), runtime);
+        if self.memory.resize(self.memory.bytes().max(bytes_max)).is_err() {
+            return Ok(());
+        }
+        let limits = ChunkLimits {
+            rows_max: rows_max.unwrap_or(0) as u64,
+            span_rows_max: self.span_rows_max,
+            bytes_max: bytes_max as u64,
+            ahead_bytes: 0,
+            is_restartable: runtime.can_restart(),
+        };
+        let request = Box::pin(source.txn.request_chunk(&mut self.scan, limits, source.scan.wait));
+        runtime.request(source.plan, &source.scan.table, request).await
     }
 
     /// Returns the next result, which stays charged until the next call, or `None` at the end. With `rows_max`, nothing

@@ -5,8 +5,9 @@ use std::ops::Bound;
 use flotilla_types::KeySpan;
 
 use super::Runtime;
-use crate::codec::{IndexCodec, display_key};
+use crate::codec::{IndexCodec, display_key, span_in_region};
 use crate::error::Result;
+use crate::exec::regions::regions;
 use crate::plan::{Expr, KeyRange, KeyValues, Scan};
 use crate::value::Datum;
 
@@ -16,6 +17,10 @@ const COMBINATIONS_MAX: usize = 1 << 16;
 const DESCRIBED_SPANS_MAX: usize = 8;
 
 /// Returns disjoint spans in the order in which the scan reads them. A lookup of a unique key is a point span.
+///
+/// In a table that is homed by row, the lookups of [`Scan::is_local_first`] are regionless keys. Any other span is
+/// repeated for each region: next to each other if the scan [is merged](Scan::is_merged), and otherwise in the order of
+/// the keys.
 pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
     let codec = IndexCodec::new(&scan.table, &scan.table.indexes[scan.index]);
     let mut memory = runtime.memory().reserve();
@@ -32,10 +37,28 @@ pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Ru
         }
     }
     merge(&mut spans);
+    if scan.table.homing.is_some() && !(scan.is_local_first() && spans.iter().all(KeySpan::is_point)) {
+        let regions = Box::pin(evaluate_regions(scan, runtime)).await?;
+        memory.grow(regions.len() * spans.iter().map(span_bytes).sum::<usize>())?;
+        spans = spans.iter().flat_map(|span| regions.iter().map(move |region| span_in_region(span, region))).collect();
+        if !scan.is_merged() {
+            spans.sort_unstable();
+        }
+    }
     if scan.reverse {
         spans.reverse();
     }
     Ok(spans)
+}
+
+/// Returns the regions that a scan of a table that is homed by row has to read.
+async fn evaluate_regions<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<&'p str>> {
+    let mut regions: Vec<&str> = regions(&scan.table).collect();
+    if let Some(values) = &scan.regions {
+        let values = alternatives(values, runtime).await?;
+        regions.retain(|region| values.iter().any(|value| matches!(value, Datum::Text(text) if **text == **region)));
+    }
+    Ok(regions)
 }
 
 pub(super) fn span_bytes(span: &KeySpan) -> usize {

@@ -3,16 +3,17 @@
 //! Only rows and the entries of unique indexes are locked. Any other key is *covered*: it contains the key of a row
 //! that the transaction has locked, or a new row id, so no other transaction can write it, and it needs no request.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_kv::{KeyWrite, KvError};
-use flotilla_types::{Isolation, Key, Strength, Timestamp, Wait};
+use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
 
 use super::ELEMENT_BYTES;
 use super::row::{Entry, has_row_id, index_codec, row_decoder};
-use crate::codec::storage_span;
+use super::unique::{claim_in_order, in_all_regions, needs_claim, table_of};
+use crate::codec::{storage_span, without_region};
 use crate::context::{Environment, KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError};
 use crate::exec::{ExecContext, moves};
@@ -43,6 +44,8 @@ pub(super) struct Batch {
     /// The writes of the keys that are locked.
     pub(super) deletions: Vec<KeyWrite>,
     pub(super) insertions: Vec<KeyWrite>,
+    /// The keys among `insertions` that must be absent in all other regions too.
+    pub(super) claimed: BTreeSet<Key>,
     /// The writes of the covered keys, except those in `new_key_entries`.
     pub(super) covered: Vec<(Key, Option<Bytes>)>,
     /// The covered entries of rows that take a new primary key. If another row still has that key, it may also have
@@ -66,6 +69,7 @@ impl Batch {
         Self {
             deletions: Vec::new(),
             insertions: Vec::new(),
+            claimed: BTreeSet::new(),
             covered: Vec::new(),
             new_key_entries: Vec::new(),
             has_dependent_insertions: false,
@@ -95,7 +99,8 @@ impl Batch {
     }
 
     /// Adds a change to the primary index. Returns whether the row takes a key that another one may have.
-    fn add_row(&mut self, Change { target, old, new }: Change<'_>, env: &Environment) -> Result<bool> {
+    fn add_row(&mut self, change: Change<'_>, env: &Environment) -> Result<bool> {
+        let Change { target, old, new } = change;
         let table = &*target.table;
         let old_key = old.map(|row| index_codec(table, 0).row_key(row)).transpose()?;
         let entry = new.map_or(Ok(None), |row| Entry::of(target, 0, row, env))?;
@@ -117,6 +122,9 @@ impl Batch {
         env.statement_memory.allow_for_row(value.len());
         self.memory.grow(ELEMENT_BYTES + key.as_bytes().len() + value.len())?;
         let has_new_key = !keeps_key && !has_row_id(table);
+        if has_new_key {
+            self.add_claim(change, 0, &key)?;
+        }
         if has_new_key || old.is_some() {
             self.insertions.push(KeyWrite { key, value: Some(value), must_be_absent: has_new_key });
         } else {
@@ -161,11 +169,22 @@ impl Batch {
         match new {
             Some(Entry { key, value, may_collide: true }) => {
                 self.has_dependent_insertions |= has_new_key && !is_public;
+                self.add_claim(change, position, &key)?;
                 self.insertions.push(KeyWrite { key, value: Some(value), must_be_absent: true });
             }
             Some(Entry { key, value, .. }) if has_new_key => self.new_key_entries.push((key, Some(value))),
             Some(Entry { key, value, .. }) => self.covered.push((key, Some(value))),
             None => {}
+        }
+        Ok(())
+    }
+
+    /// Records that `key`, which is new in the index at `position`, needs a claim, unless it cannot have a duplicate.
+    fn add_claim(&mut self, Change { target, old, .. }: Change<'_>, position: usize, key: &Key) -> Result<()> {
+        let Some(homing) = &target.table.homing else { return Ok(()) };
+        if needs_claim(&target.table, position, if old.is_none() { &target.random_columns } else { &[] }) {
+            self.memory.grow(homing.regions.len() * (ELEMENT_BYTES + key.as_bytes().len()))?;
+            self.claimed.insert(key.clone());
         }
         Ok(())
     }
@@ -181,17 +200,11 @@ impl Batch {
 
     /// Writes the only batch of a statement: locks its keys in order, and leaves the values in the transaction's write
     /// buffer. If a key that must be absent exists, returns its write instead.
-    pub(super) async fn write(mut self, txn: &Transaction) -> Result<Option<KeyWrite>> {
+    pub(super) async fn write(mut self, tables: &[Arc<Table>], txn: &Transaction) -> Result<Option<KeyWrite>> {
         txn.find_rows(&self.removed, Some(KeyLock::Present(Strength::Removal))).await?;
         self.resolve_uncertain(txn).await?;
-        let absent = match self.keys_to_check() {
-            Ok(keys) => keys,
-            Err(duplicate) => return Ok(Some(duplicate.clone())),
-        };
-        let rows = txn.lock_in_order(absent, KeyLock::AbsentUpToRow, Wait::Block).await?;
-        if let Some(row) = rows.iter().flatten().next() {
-            let write = self.insertions.into_iter().find(|write| write.key == row.key);
-            return write.map(Some).ok_or_else(|| SqlError::internal("no row has the duplicate key"));
+        if let Some(duplicate) = self.lock_new_keys(tables, txn).await? {
+            return Ok(Some(duplicate));
         }
         let mut writes = self.insertions;
         writes.iter_mut().for_each(|write| write.must_be_absent = false);
@@ -206,6 +219,40 @@ impl Batch {
             txn.write_covered(&markers).await?;
         }
         Ok(None)
+    }
+
+    /// Locks the keys that must be absent, in the order of the rows. If one exists, returns its write.
+    pub(super) async fn lock_new_keys(&self, tables: &[Arc<Table>], txn: &Transaction) -> Result<Option<KeyWrite>> {
+        let absent = match self.keys_to_check() {
+            Ok(keys) => keys,
+            Err(duplicate) => return Ok(Some(duplicate.clone())),
+        };
+        let existing = if self.claimed.is_empty() {
+            txn.lock_in_order(absent, KeyLock::AbsentUpToRow, Wait::Block).await?.into_iter().flatten().next()
+        } else {
+            Box::pin(self.claim_keys(tables, txn)).await?
+        };
+        let Some(key) = existing.map(|row| without_region(&row.key)) else { return Ok(None) };
+        let write = self.insertions.iter().find(|write| without_region(&write.key) == key);
+        write.cloned().map(Some).ok_or_else(|| SqlError::internal("no row has the duplicate key"))
+    }
+
+    /// Locks the keys that must be absent and that the batch does not delete, and those of `claimed` in all regions.
+    /// Returns the first entry that has one of them.
+    async fn claim_keys(&self, tables: &[Arc<Table>], txn: &Transaction) -> Result<Option<Row>> {
+        let deleted: HashSet<&Key> = self.deletions.iter().map(|write| &write.key).collect();
+        let mut claims = Vec::new();
+        for KeyWrite { key, .. } in self.insertions.iter().filter(|write| write.must_be_absent) {
+            if claims.is_empty() {
+                // A record in another region would add a round trip to the commit.
+                txn.prefer_anchor(key).await?;
+            }
+            let is_claimed = self.claimed.contains(key);
+            let mut claim = if is_claimed { in_all_regions(table_of(key, tables)?, key) } else { vec![key.clone()] };
+            claim.retain(|key| !deleted.contains(key));
+            claims.push(claim);
+        }
+        Ok(claim_in_order(&claims, txn).await?.map(|(_, row)| row))
     }
 
     /// Takes the locks that a batch needs before it is streamed. A streamed deletion is its own lock.
@@ -234,7 +281,7 @@ impl Batch {
         let deleted: HashSet<&Key> = self.deletions.iter().map(|write| &write.key).collect();
         let (mut inserted, mut keys) = (HashSet::new(), Vec::new());
         for write in self.insertions.iter().filter(|write| write.must_be_absent) {
-            if !inserted.insert(&write.key) {
+            if !inserted.insert(without_region(&write.key)) {
                 return Err(write);
             }
             if !deleted.contains(&write.key) {
@@ -282,7 +329,8 @@ fn keeps_entry(table: &Table, position: usize, old: &[Datum], new: &[Datum]) -> 
         _ => old == new,
     };
     let (index, primary) = (&table.indexes[position], table.primary_index());
-    let mut stored = index.key_columns().chain(primary.key_columns()).chain(index.include.iter().copied());
+    let keys = index.key_columns().chain(primary.key_columns()).chain(table.region_column());
+    let mut stored = keys.chain(index.include.iter().copied());
     index.state == IndexState::Public
         && index.expressions().next().is_none()
         && stored.all(|id| table.position(id).is_ok_and(|at| is_identical(&old[at], &new[at])))

@@ -2,6 +2,9 @@
 //!
 //! A row without a conflict locks its keys in the arbiter indexes, so they stay free until it is inserted. A row with a
 //! conflict locks none of them. `DO UPDATE` then locks the conflicting row, and `DO NOTHING` locks nothing.
+//!
+//! In a table that is homed by row, a key is first read in the region of the proposed row. If it is absent there, it is
+//! claimed in all regions (`unique`). The statement keeps what it knows under regionless keys.
 
 use std::collections::HashMap;
 
@@ -13,7 +16,8 @@ use smallvec::SmallVec;
 use super::ELEMENT_BYTES;
 use super::batch::Batch;
 use super::row::{index_codec, key_values, row_decoder};
-use crate::codec::existence;
+use super::unique::{Claim, claim_in_order, in_all_regions, needs_claim};
+use crate::codec::{existence, in_region, without_region};
 use crate::context::{Environment, InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, error};
 use crate::exec::ExecContext;
@@ -70,6 +74,10 @@ enum Read {
     /// The rows do not fit in one batch.
     TooLarge,
 }
+
+/// For the keys that were absent in the region of their proposed row, the stored key that another region has, or `None`
+/// if all regions have to be read.
+type Locations = HashMap<Key, Option<Key>>;
 
 impl Conflicts {
     pub(super) fn new(context: &ExecContext) -> Box<Self> {
@@ -132,6 +140,11 @@ impl Conflicts {
         Ok(())
     }
 
+    /// Returns whether `key` is known to be absent and locked, in every region that could have it.
+    pub(super) fn has_claimed(&self, key: &Key) -> bool {
+        matches!(self.stored.get(&without_region(key)), Some(None))
+    }
+
     fn forget(&mut self, lock: Option<Strength>) {
         self.stored.clear();
         self.stored_memory.clear();
@@ -141,7 +154,7 @@ impl Conflicts {
     async fn catch_up(&mut self, batch: &Batch) -> Result<()> {
         for write in batch.deletions[self.seen.0..].iter().chain(&batch.insertions[self.seen.1..]) {
             let keys = if write.value.is_some() { &mut self.inserted } else { &mut self.deleted };
-            keys.insert(write.key.as_bytes()).await?;
+            keys.insert(without_region(&write.key).as_bytes()).await?;
         }
         self.seen = (batch.deletions.len(), batch.insertions.len());
         Ok(())
@@ -149,6 +162,7 @@ impl Conflicts {
 
     /// Returns whether `key` will exist, if the statement writes it. Insertions take effect last.
     async fn pending(&mut self, key: &Key) -> Result<Option<bool>> {
+        let key = without_region(key);
         if self.inserted.contains(key.as_bytes()).await? {
             return Ok(Some(true));
         }
@@ -160,9 +174,10 @@ impl Conflicts {
         if let Some(exists) = self.pending(key).await? {
             return Ok(Some(exists.then_some(Holder::Pending)));
         }
-        let Some(stored) = self.stored.get(key).cloned() else { return Ok(None) };
+        let key = without_region(key);
+        let Some(stored) = self.stored.get(&key).cloned() else { return Ok(None) };
         let Some((row_key, value)) = stored else { return Ok(Some(None)) };
-        let is_changed = row_key != *key && self.pending(&row_key).await?.is_some();
+        let is_changed = without_region(&row_key) != key && self.pending(&row_key).await?.is_some();
         Ok(Some(Some(if is_changed { Holder::Pending } else { Holder::Stored(row_key, value) })))
     }
 
@@ -207,14 +222,14 @@ impl Conflicts {
         wait: Wait,
     ) -> BoxFuture<'a, Result<Option<()>>> {
         Box::pin(async move {
-            let txn = clause.context.txn();
+            let (txn, mut locations) = (clause.context.txn(), Locations::new());
             for _ in 0..ATTEMPTS_MAX {
                 let keys = self.unknown_keys(rows).await?;
                 if keys.is_empty() {
                     return Ok(Some(()));
                 }
                 let savepoint = txn.savepoint().await?;
-                let is_done = match self.read(clause, &keys, rows.len() > 1, wait).await? {
+                let is_done = match self.read(clause, &keys, &mut locations, rows.len() > 1, wait).await? {
                     Read::Found(found) => self.remember(keys, found, rows).await?,
                     Read::Changed => false,
                     Read::TooLarge => {
@@ -244,6 +259,7 @@ impl Conflicts {
     ) -> Result<bool> {
         let (count, mut free) = (keys.len(), Vec::new());
         for ((_, key), row) in keys.into_iter().zip(found) {
+            let key = without_region(&key);
             let row_bytes = row.as_ref().map_or(0, |(key, value)| key.as_bytes().len() + value.len());
             self.stored_memory.grow(ELEMENT_BYTES + key.as_bytes().len() + row_bytes)?;
             if row.is_some() {
@@ -262,17 +278,30 @@ impl Conflicts {
 
     /// Finds the row that has each of `keys`, and locks it or else the key. Only if `may_divide` is set can the result
     /// be [`Read::TooLarge`].
-    async fn read(&mut self, clause: Clause<'_>, keys: &[ArbiterKey], may_divide: bool, wait: Wait) -> Result<Read> {
+    async fn read(
+        &mut self,
+        clause: Clause<'_>,
+        keys: &[ArbiterKey],
+        locations: &mut Locations,
+        may_divide: bool,
+        wait: Wait,
+    ) -> Result<Read> {
         let Clause { target, lock, context } = clause;
-        let entry_keys = keys.iter().map(|(_, key)| key.clone()).collect();
+        let claim_of = |(_, key): &ArbiterKey| match locations.get(key) {
+            Some(None) => in_all_regions(&target.table, key),
+            Some(Some(stored)) => vec![stored.clone()],
+            None => vec![key.clone()],
+        };
+        let claims: Vec<Claim> = keys.iter().map(claim_of).collect();
         // Only the row that an entry belongs to is used, so an update of its columns must not invalidate this read.
         let txn = context.txn().projected(Some(existence()));
-        let Some(entries) = lock_all(&txn, entry_keys, KeyLock::Absent, may_divide, wait).await? else {
-            return Ok(Read::TooLarge);
-        };
+        let Some(entries) = take_claims(&txn, &claims, may_divide, wait).await? else { return Ok(Read::TooLarge) };
+        if target.table.homing.is_some() && !is_located(target, keys, &claims, &entries, locations) {
+            return Ok(Read::Changed);
+        }
         let mut found: Vec<Option<StoredRow>> = Vec::with_capacity(keys.len());
-        for ((position, key), entry) in keys.iter().zip(entries) {
-            let row_key = entry.map(|entry| index_codec(&target.table, *position).primary_key(key, &entry.value));
+        for ((position, _), entry) in keys.iter().zip(entries) {
+            let row_key = entry.map(|it| index_codec(&target.table, *position).primary_key(&it.key, &it.value));
             found.push(row_key.transpose()?.map(|key| (key.detached(), Bytes::new())));
         }
         let Some(strength) = lock else { return Ok(Read::Found(found)) };
@@ -297,7 +326,7 @@ impl Conflicts {
             };
             if arbiter.0 > 0 {
                 let current = arbiter_keys(target, &[arbiter.0], &decode(row_key, &row.value)?, &context.env)?;
-                if current.first() != Some(arbiter) {
+                if current.first().map(|(_, key)| without_region(key)) != Some(without_region(&arbiter.1)) {
                     return Ok(Read::Changed);
                 }
             }
@@ -305,6 +334,51 @@ impl Conflicts {
         }
         Ok(Read::Found(found))
     }
+}
+
+/// Returns whether each of `keys` was either found by a read of one region, which has locked nothing, or is locked in
+/// all regions that could have it. Otherwise updates `locations` for the next attempt.
+fn is_located(
+    target: &BoundTable,
+    keys: &[ArbiterKey],
+    claims: &[Claim],
+    entries: &[Option<Row>],
+    locations: &mut Locations,
+) -> bool {
+    let (mut is_located, regions) = (true, target.table.homing.as_ref().map_or(1, |homing| homing.regions.len()));
+    for (((position, key), claim), entry) in keys.iter().zip(claims).zip(entries) {
+        let location = match entry {
+            Some(entry) if claim.len() > 1 => Some(entry.key.detached()),
+            None if claim.len() < regions && needs_claim(&target.table, *position, &target.random_columns) => None,
+            _ => continue,
+        };
+        locations.insert(key.clone(), location);
+        is_located = false;
+    }
+    is_located
+}
+
+/// Returns the entry that has a key of each of `claims`, and locks the absent keys. See [`lock_all`] for `may_divide`.
+async fn take_claims(
+    txn: &Transaction,
+    claims: &[Claim],
+    may_divide: bool,
+    wait: Wait,
+) -> Result<Option<Vec<Option<Row>>>> {
+    if wait != Wait::Block || claims.iter().all(|claim| claim.len() == 1) {
+        let Some(rows) = lock_all(txn, claims.concat(), KeyLock::Absent, may_divide, wait).await? else {
+            return Ok(None);
+        };
+        let mut rows = rows.into_iter();
+        return Ok(Some(claims.iter().map(|claim| rows.by_ref().take(claim.len()).fold(None, Option::or)).collect()));
+    }
+    let mut entries = Vec::new();
+    while let Some((position, entry)) = claim_in_order(&claims[entries.len()..], txn).await? {
+        entries.resize(entries.len() + position, None);
+        entries.push(Some(entry));
+    }
+    entries.resize(claims.len(), None);
+    Ok(Some(entries))
 }
 
 /// Reads and locks `keys`. With `may_divide`, returns `None` if their rows do not fit in one batch.
@@ -322,17 +396,19 @@ async fn lock_all(
     Ok((rows.len() == keys.len()).then_some(rows))
 }
 
-/// Returns the keys that `row` needs for itself in the indexes at the positions `arbiters`, each with its position.
+/// Returns the stored keys that `row` needs in the indexes at the positions `arbiters`, each with its position.
 pub(super) fn arbiter_keys(
     target: &BoundTable,
     arbiters: &[usize],
     row: &[Datum],
     env: &Environment,
 ) -> Result<Vec<ArbiterKey>> {
-    let mut keys = Vec::new();
+    let (mut keys, region) = (Vec::new(), target.table.region_position().map(|at| row[at].as_str()).transpose()?);
     for &position in arbiters {
-        if let Some(values) = key_values(target, position, row, env)? {
-            keys.extend(index_codec(&target.table, position).unique_key(&values)?.map(|key| (position, key)));
+        if let Some(values) = key_values(target, position, row, env)?
+            && let Some(key) = index_codec(&target.table, position).unique_key(&values)?
+        {
+            keys.push((position, region.map(|region| in_region(&key, region)).unwrap_or(key)));
         }
     }
     Ok(keys)

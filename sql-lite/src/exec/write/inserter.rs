@@ -30,7 +30,10 @@ impl RowInserter {
         for key in &table.foreign_keys {
             context.catalog.use_relation(key.referenced_table, false).await?;
         }
-        let target = Arc::new(bind_table(&table, &context.env)?);
+        let mut target = bind_table(&table, &context.env)?;
+        let is_random = |at: &usize| !columns.contains(at) && target.defaults[*at].is_random_uuid();
+        target.random_columns = (0..table.columns.len()).filter(is_random).collect();
+        let target = Arc::new(target);
         let is_omitted = |at: &usize| !columns.contains(at) && target.generated.iter().all(|(other, _)| other != at);
         let omitted = table.visible_columns().map(|(position, _)| position).filter(is_omitted).collect();
         Ok(Self { target, writes: StatementWrites::new(&context), context, given: columns, omitted, count: 0 })

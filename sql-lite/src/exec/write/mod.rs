@@ -7,7 +7,7 @@
 //! | constraint | when | how |
 //! |---|---|---|
 //! | `NOT NULL`, `CHECK` | as a row is added | evaluated on the row (`row`) |
-//! | primary key, unique | as the changes are written | the entry's key must be absent (`writer`) |
+//! | primary key, unique | as the changes are written | the key must be absent (`writer`, `unique`) |
 //! | foreign key | after that, or at commit | look-ups in the other table (`foreign_key`, `deferred`) |
 //!
 //! Schema changes use `bulk` and `validate` instead, and a large insertion into an empty table uses `bulk`.
@@ -23,6 +23,7 @@ mod inserter;
 mod reference;
 mod row;
 mod statement;
+mod unique;
 mod validate;
 mod writer;
 
@@ -33,8 +34,9 @@ pub(crate) use self::bulk::{
 pub(crate) use self::deferred::{DeferredChecks, DeferredSavepoint};
 pub(crate) use self::inserter::RowInserter;
 pub(crate) use self::reference::parent_keys;
-pub(crate) use self::row::{EntryBuffer, index_entry, unique_violation};
+pub(crate) use self::row::{EntryBuffer, check_region, index_entry, unique_violation};
 pub(crate) use self::statement::{Modifications, StatementWrites};
+pub(crate) use self::unique::{check_regions_are_disjoint, in_all_regions, needs_claim};
 pub(crate) use self::validate::ParentCheck;
 use crate::exec::ExecContext;
 use crate::value::Datum;

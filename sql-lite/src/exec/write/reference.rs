@@ -17,6 +17,10 @@
 //! The child's transaction may lose its lock when a leader fails. The KV layer then lets it commit only below the
 //! timestamp of the removal's lock, where the search sees the child. The full argument is in docs/design/sql.md,
 //! "Constraints".
+//!
+//! A lock on a row of a global table would have to be taken in its home region. The child's transaction instead reads
+//! the entry where it is, and checks that it still exists at the commit timestamp. Nothing then keeps out new children,
+//! so the search guards its spans at READ COMMITTED too.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::Unbounded;
@@ -26,10 +30,11 @@ use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait};
 
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
-use crate::codec::{IndexCodec, RowDecoder, existence, storage_span, write_sort_key};
+use crate::codec::{IndexCodec, RowDecoder, existence, in_region, span_in_region, storage_span, write_sort_key};
 use crate::context::{Environment, KeyLock, Reservation, Transaction, span_scan};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
+use crate::exec::regions::{get_some_anywhere, regions};
 use crate::schema::{ColumnId, ForeignKey, Index, IndexState, KeyPart, ReferentialAction, Snapshot, Table};
 use crate::spill::{Sorted, Sorter};
 use crate::value::{BaseType, Datum, Type, cast, is_noop_cast};
@@ -116,8 +121,20 @@ impl Reference {
         context.catalog.use_relation(self.parent.header.id, false).await?;
         let keys = self.entry_keys(values)?;
         let txn = context.txn().projected(Some(existence()));
+        if self.parent.homing.is_some() {
+            return Box::pin(self.find_homed_parents(&keys, locks, &txn, &context.env)).await;
+        }
         if !locks {
             return txn.find_rows(&keys, None).await;
+        }
+        if self.parent.locality.is_global {
+            let exists = txn.find_rows(&keys, None).await?;
+            // SERIALIZABLE validates all of its reads. A parent that seems to be missing may be newer than the
+            // snapshot, which only a lock reveals.
+            let is_serializable = txn.isolation() == Isolation::Serializable;
+            if !exists.contains(&false) && (is_serializable || txn.guard_rows(&keys, existence()).await?) {
+                return Ok(exists);
+            }
         }
         // The lock on the entry protects the constraint. The row is locked so that `FOR UPDATE` keeps out new children,
         // as in PostgreSQL. It comes first, because that is the order in which the parent's writers lock the two.
@@ -139,15 +156,68 @@ impl Reference {
         Ok(positions.into_iter().map(|at| exists[at]).collect())
     }
 
-    /// Returns for each element of `values` the key of its parent's entry in the referenced index.
+    /// Implements [`Self::find_parents`] for a parent that is homed by row: finds the regions of the entries with
+    /// `keys`, and then locks them there.
+    ///
+    /// Under READ COMMITTED, a parent may have been inserted or moved since the snapshot. It is missing only if a new
+    /// snapshot has it in no region.
+    async fn find_homed_parents(
+        &self,
+        keys: &[Key],
+        locks: bool,
+        txn: &Transaction,
+        env: &Environment,
+    ) -> Result<Vec<bool>> {
+        let (codec, mut exists) = (IndexCodec::new(&self.parent, self.referenced_index()?), vec![false; keys.len()]);
+        let mut wanted: Vec<usize> = (0..keys.len()).collect();
+        for attempt in 0..SEARCHES_MAX {
+            let searched: Vec<Key> = wanted.iter().map(|at| keys[*at].clone()).collect();
+            // The keys to lock, and for each parent that was found the position of its entry among them.
+            let (mut locked, mut found, mut done) = (Vec::new(), Vec::new(), 0);
+            while done < searched.len() {
+                for entry in get_some_anywhere(&self.parent, &searched[done..], txn, env).await? {
+                    if let Some((key, value)) = entry {
+                        locked.extend(Some(codec.primary_key(&key, &value)?).filter(|row| *row != key));
+                        found.push((wanted[done], locked.len()));
+                        locked.push(key);
+                    }
+                    done += 1;
+                }
+            }
+            let are_locked = match locks {
+                true => txn.find_rows(&locked, Some(KeyLock::Present(Strength::KeyShared))).await?,
+                false => vec![true; locked.len()],
+            };
+            found.iter().for_each(|(parent, entry)| exists[*parent] = are_locked[*entry]);
+            if attempt > 0 {
+                wanted = found.into_iter().map(|(parent, _)| parent).collect();
+            }
+            wanted.retain(|parent| !exists[*parent]);
+            if wanted.is_empty() || !locks || txn.isolation() != Isolation::ReadCommitted {
+                return Ok(exists);
+            }
+            txn.renew_snapshot().await?;
+        }
+        Err(error!(SERIALIZATION_FAILURE, "could not serialize access due to concurrent moves of a referenced row"))
+    }
+
+    fn referenced_index(&self) -> Result<&Index> {
+        let index = self.parent.index(self.key.referenced_index);
+        index.ok_or_else(|| SqlError::internal(format!("{} refers to no index", self.key.name)))
+    }
+
+    /// Returns for each element of `values` the key of its parent's entry in the referenced index. If the parent is
+    /// homed by row, these are regionless keys, unless the foreign key includes its region column.
     pub(super) fn entry_keys(&self, values: &[&Values]) -> Result<Vec<Key>> {
         let invalid = || SqlError::internal(format!("{} refers to no unique index", self.key.name));
-        let index = self.parent.index(self.key.referenced_index).ok_or_else(invalid)?;
-        let order = leading_columns(index, &self.key.referenced_columns);
+        let index = self.referenced_index()?;
+        let (codec, order) =
+            (IndexCodec::new(&self.parent, index), leading_columns(index, &self.key.referenced_columns));
         let mut keys = Vec::with_capacity(values.len());
         for values in values {
             let ordered: Vec<_> = order.iter().map(|at| values[*at].clone()).collect();
-            keys.push(IndexCodec::new(&self.parent, index).unique_key(&ordered)?.ok_or_else(invalid)?);
+            let key = codec.unique_key(&ordered)?.ok_or_else(invalid)?;
+            keys.push(codec.region_in(&ordered).map(|region| in_region(&key, region)).unwrap_or(key));
         }
         Ok(keys)
     }
@@ -220,7 +290,7 @@ impl Reference {
         context: &ExecContext,
     ) -> Result<Box<ChildScan<'a>>> {
         let (position, spans) = self.child_spans(wanted, &context.env)?;
-        protect_search(&spans, guards_max, context).await?;
+        protect_search(&spans, guards_max, self.parent.locality.is_global, context).await?;
         let columns: Vec<usize> = self.columns.iter().map(|pair| pair.child).collect();
         let decoder = index_codec(&self.child, position).decoder(&columns)?;
         let txn = context.txn().projected(Some(decoder.projection()?));
@@ -260,7 +330,14 @@ impl Reference {
             };
             // Skip a parent value that cannot be cast to the child column's type, because no child can refer to it.
             if let Some(prefix) = prefix.iter().map(to_child).collect::<Option<Vec<_>>>() {
-                spans.extend(index_codec(table, position).span(&prefix, Unbounded, Unbounded)?);
+                let codec = index_codec(table, position);
+                match (codec.span(&prefix, Unbounded, Unbounded)?, codec.region_in(&prefix)) {
+                    (Some(span), Some(region)) => spans.push(span_in_region(&span, region)),
+                    (Some(span), None) if table.homing.is_some() => {
+                        spans.extend(regions(table).map(|region| span_in_region(&span, region)));
+                    }
+                    (span, _) => spans.extend(span),
+                }
             }
         }
         spans.sort_by(|left, right| left.start.cmp(&right.start));
@@ -460,17 +537,22 @@ fn leading_columns(index: &Index, columns: &[ColumnId]) -> Vec<usize> {
 }
 
 /// Makes sure that a search of the sorted `spans` cannot miss a child that was committed after the snapshot.
-async fn protect_search(spans: &[KeySpan], guards_max: usize, context: &ExecContext) -> Result<()> {
+/// `is_global` says that the writers of children do not lock the parent.
+async fn protect_search(spans: &[KeySpan], guards_max: usize, is_global: bool, context: &ExecContext) -> Result<()> {
     let txn = context.txn();
     match txn.isolation() {
-        Isolation::Serializable => {}
-        Isolation::ReadCommitted => txn.renew_snapshot().await?,
-        Isolation::Snapshot => {
-            let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
-            for group in spans.chunks(spans.len().div_ceil(guards_max).max(1)) {
-                txn.guard(group[0].hull(&group[group.len() - 1]), read).await?;
-            }
+        Isolation::Serializable => return Ok(()),
+        Isolation::ReadCommitted if !is_global => return txn.renew_snapshot().await,
+        Isolation::ReadCommitted => {
+            txn.renew_snapshot().await?;
+            // An earlier search for other parents may guard the same span, and the new guard raises its timestamp.
+            txn.check_guards().await?;
         }
+        Isolation::Snapshot => {}
+    }
+    let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
+    for group in spans.chunks(spans.len().div_ceil(guards_max).max(1)) {
+        txn.guard(group[0].hull(&group[group.len() - 1]), read).await?;
     }
     Ok(())
 }

@@ -40,6 +40,7 @@ pub(crate) fn check_row(target: &BoundTable, row: &[Datum], context: &ExecContex
         );
         return Err(with_failing_row(error, table, row, env).with(|fields| fields.column = Some(name.clone())));
     }
+    check_region(table, row, env)?;
     // PostgreSQL reports the violated constraint with the lowest name.
     let mut violated: Option<&str> = None;
     for (check, expr) in table.checks.iter().zip(&target.checks) {
@@ -51,6 +52,18 @@ pub(crate) fn check_row(target: &BoundTable, row: &[Datum], context: &ExecContex
     let Some(name) = violated else { return Ok(()) };
     let error = error!(CHECK_VIOLATION, "new row for relation \"{relation}\" violates check constraint \"{name}\"");
     Err(with_failing_row(error, table, row, env).with(|fields| fields.constraint = Some(name.to_owned())))
+}
+
+/// Fails with SQLSTATE 23514 if `table` is homed by row, and `row` names none of its regions.
+pub(crate) fn check_region(table: &Table, row: &[Datum], env: &Environment) -> Result<()> {
+    let Some((homing, position)) = table.homing.as_ref().zip(table.region_position()) else { return Ok(()) };
+    if homing.contains(row[position].as_str()?) {
+        return Ok(());
+    }
+    let (column, relation) = (&table.columns[position].name, &table.header.name);
+    let error = error!(CHECK_VIOLATION, "value in column \"{column}\" of relation \"{relation}\" is not a region")
+        .with_hint(format!("The regions of the database are: {}.", homing.regions.join(", ")));
+    Err(with_failing_row(error, table, row, env).with(|fields| fields.column = Some(column.clone())))
 }
 
 /// Returns the values of the keys of the index at `position`, or `None` if a partial index excludes the row.

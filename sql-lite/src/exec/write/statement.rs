@@ -195,7 +195,11 @@ impl StatementWrites {
 
     /// Writes the remaining changes, applies the referential actions, and checks or defers the foreign keys.
     pub(crate) async fn finish(self) -> Result<()> {
-        let Self { context, writer, load, mut keys, changed, conflicts, .. } = self;
+        let Self { context, mut writer, load, mut keys, changed, conflicts, .. } = self;
+        // A streamed statement claims its keys again, which finds the duplicates among its own batches.
+        if let Some(conflicts) = conflicts.as_ref().filter(|_| !writer.is_streaming()) {
+            writer.batch.claimed.retain(|key| !conflicts.has_claimed(key));
+        }
         drop((changed, conflicts));
         match load {
             Some(load) => Box::pin(load.finish()).await?,

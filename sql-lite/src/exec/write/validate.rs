@@ -8,10 +8,11 @@ use flotilla_types::{Key, KeySpan, Wait};
 use super::ELEMENT_BYTES;
 use super::foreign_key::required_parent;
 use super::reference::Reference;
-use crate::codec::{existence, read_row, write_row};
+use crate::codec::{existence, in_region, read_row, region_of, write_row};
 use crate::context::Phase;
 use crate::error::Result;
 use crate::exec::ExecContext;
+use crate::exec::regions::regions;
 use crate::schema::{ForeignKey, Table};
 use crate::spill::{Allowance, KeyTable, Sorter};
 use crate::value::Datum;
@@ -81,7 +82,7 @@ impl<'a> ParentCheck<'a> {
                 done += 1;
                 sorted.advance().await?;
             }
-            if let Some(position) = first_missing(&keys, context).await? {
+            if let Some(position) = first_missing(&self.reference.parent, &keys, context).await? {
                 let mut values = Vec::new();
                 read_row(&encoded[position], |value| values.push(value))?;
                 return Err(self.reference.missing_parent(&values, env));
@@ -93,26 +94,35 @@ impl<'a> ParentCheck<'a> {
     }
 }
 
-/// Returns the position of the first of the sorted `keys` that does not exist. Scans for as long as they are dense.
-async fn first_missing(keys: &[Key], context: &ExecContext) -> Result<Option<usize>> {
-    let (txn, mut done, mut scans) = (context.txn().projected(Some(existence())), 0_usize, true);
+/// Returns the position of the first of the sorted `keys` that exists in no region of `parent`.
+async fn first_missing(parent: &Table, keys: &[Key], context: &ExecContext) -> Result<Option<usize>> {
+    if parent.homing.is_none() || keys.first().and_then(region_of).is_some() {
+        return Ok(missing_keys(keys, context).await?.first().copied());
+    }
+    let mut missing: Vec<usize> = (0..keys.len()).collect();
+    for region in regions(parent) {
+        let stored: Vec<Key> = missing.iter().map(|at| in_region(&keys[*at], region)).collect();
+        missing = missing_keys(&stored, context).await?.into_iter().map(|at| missing[at]).collect();
+    }
+    Ok(missing.first().copied())
+}
+
+/// Returns the positions of those of the sorted `keys` that do not exist. Scans for as long as they are dense.
+async fn missing_keys(keys: &[Key], context: &ExecContext) -> Result<Vec<usize>> {
+    let (txn, mut missing) = (context.txn().projected(Some(existence())), Vec::new());
+    let (mut done, mut scans) = (0_usize, true);
     while let rest @ [first, ..] = &keys[done..] {
-        let (count, missing) = if scans && rest.len() > ENTRIES_PER_LOOKUP {
+        let exists: Vec<bool> = if scans && rest.len() > ENTRIES_PER_LOOKUP {
             let span = KeySpan { start: first.clone(), end: rest[rest.len() - 1].next() };
             let chunk = txn.scan(span, false, (ENTRIES_PER_LOOKUP * rest.len()) as u64, Wait::Block).await?;
             let count = chunk.resume.as_ref().map_or(rest.len(), |resume| rest.partition_point(|key| key < resume));
             scans = count * ENTRIES_PER_LOOKUP > chunk.rows.len();
-            let mut rows = chunk.rows.iter();
-            let is_missing = |key: &Key| rows.find(|row| row.key >= *key).is_none_or(|row| row.key != *key);
-            (count, rest[..count].iter().position(is_missing))
+            rest[..count].iter().map(|key| chunk.rows.binary_search_by(|row| row.key.cmp(key)).is_ok()).collect()
         } else {
-            let found = txn.get_some(rest, Wait::Block).await?;
-            (found.len(), found.iter().position(Option::is_none))
+            txn.get_some(rest, Wait::Block).await?.iter().map(Option::is_some).collect()
         };
-        if let Some(position) = missing {
-            return Ok(Some(done + position));
-        }
-        done += count;
+        missing.extend((done..).zip(&exists).filter(|(_, exists)| !**exists).map(|(position, _)| position));
+        done += exists.len();
     }
-    Ok(None)
+    Ok(missing)
 }

@@ -21,8 +21,9 @@ use smallvec::SmallVec;
 
 use super::batch::{Batch, Change, deletion, move_time};
 use super::row::duplicate_entry;
+use super::unique::{claim_written, table_of};
 use super::{BATCH_BYTES_MIN, ELEMENT_BYTES, batch_bytes};
-use crate::codec::{relation_of, storage_of};
+use crate::codec::storage_of;
 use crate::error::{Result, SqlError};
 use crate::exec::{ExecContext, moves};
 use crate::schema::Table;
@@ -57,6 +58,8 @@ struct Stream {
     /// The old and the new key of each row whose primary key has changed. Each becomes a tombstone at the end, by which
     /// a waiting READ COMMITTED statement finds the row under its new key; see [`moves`].
     moved: Sorter,
+    /// With `may_remove`, the keys to claim in the other regions once no later batch can delete them there.
+    claimed: Sorter,
 }
 
 impl Writer {
@@ -100,12 +103,26 @@ impl Writer {
             let (env, txn) = (&context.env, context.txn());
             let stream = self.stream.get_or_insert_with(|| {
                 let (entries, postponed, moved) = (Sorter::new(env), Sorter::new(env), Sorter::new(env));
-                Box::new(Stream { may_remove, has_collided: false, entries, postponed, moved })
+                Box::new(Stream {
+                    may_remove,
+                    has_collided: false,
+                    entries,
+                    postponed,
+                    moved,
+                    claimed: Sorter::new(env),
+                })
             });
             assert_eq!(may_remove, stream.may_remove, "the batches of a writer differ in whether it may remove keys");
             let mut batch = std::mem::replace(&mut self.batch, Batch::new(context));
+            // A claim that followed the write could deadlock with an insert of the same key in another region.
+            let claims_first = !may_remove && !batch.claimed.is_empty();
+            if claims_first {
+                let duplicate = batch.lock_new_keys(&self.tables, txn).await?;
+                check_no_duplicates(duplicate.as_slice(), &self.tables, context)?;
+                batch.claimed.clear();
+            }
             // This locks the keys for which the streamed writes alone would be too weak a lock, or out of order.
-            batch.prepare_stream(!may_remove, txn).await?;
+            batch.prepare_stream(!may_remove && !claims_first, txn).await?;
             let blind = |(key, value): (Key, Option<Bytes>)| KeyWrite { key, value, must_be_absent: false };
             let mut writes = std::mem::take(&mut batch.deletions);
             let postpones = may_remove && (stream.has_collided || batch.has_dependent_insertions);
@@ -129,6 +146,10 @@ impl Writer {
                 stream.moved.push(old.as_bytes(), new.as_bytes())?;
                 stream.moved.flush().await?;
             }
+            for key in &batch.claimed {
+                stream.claimed.push(key.as_bytes(), &[])?;
+                stream.claimed.flush().await?;
+            }
             metrics::counter!("flotilla_sql_write_batches_total").increment(1);
             let collisions = txn.stream_writes(writes).await?;
             // The transaction now accounts for the writes, so the batch's memory is free for the next steps.
@@ -151,7 +172,7 @@ impl Writer {
         if self.is_streaming() {
             return self.finish_stream(context).await;
         }
-        let collision = self.batch.write(context.txn()).await?;
+        let collision = self.batch.write(&self.tables, context.txn()).await?;
         check_no_duplicates(collision.as_slice(), &self.tables, context)
     }
 
@@ -171,6 +192,7 @@ impl Writer {
             let postponed = std::mem::replace(&mut stream.postponed, Sorter::new(env));
             stream.send(postponed, &decode_write, tables, context).await?;
             check_no_duplicates(&txn.finish_writes().await?, tables, context)?;
+            claim_written(std::mem::replace(&mut stream.claimed, Sorter::new(env)), tables, context).await?;
             let now = move_time(txn)?;
             let marker = |old: &[u8], new: &[u8]| {
                 moves::marker(&Key::new(old.to_vec()), &Key::new(new.to_vec()), now).map(deletion)
@@ -257,7 +279,5 @@ fn is_primary_key(key: &Key, tables: &[Arc<Table>]) -> bool {
 /// Fails with the unique violation of the first of `collisions`, if there are any.
 fn check_no_duplicates(collisions: &[KeyWrite], tables: &[Arc<Table>], context: &ExecContext) -> Result<()> {
     let Some(KeyWrite { key, value, .. }) = collisions.first() else { return Ok(()) };
-    let table = tables.iter().find(|table| Some(table.header.id) == relation_of(key));
-    let table = table.ok_or_else(|| SqlError::internal("no table has the duplicate key"))?;
-    Err(duplicate_entry(table, key, value.as_deref().unwrap_or_default(), &context.env))
+    Err(duplicate_entry(table_of(key, tables)?, key, value.as_deref().unwrap_or_default(), &context.env))
 }

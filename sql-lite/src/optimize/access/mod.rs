@@ -70,6 +70,8 @@ impl<'a> Order<'a> {
 pub(super) struct AccessPath {
     /// The ranges of each index that is read, by its position in `Table::indexes`.
     indexes: Vec<(usize, Vec<KeyRange>)>,
+    /// See [`Scan::regions`].
+    regions: Option<KeyValues>,
     /// Whether the scan runs backwards, if it yields the wanted order.
     reverse: Option<bool>,
     /// `None` for a union of indexes.
@@ -112,6 +114,7 @@ struct Paths<'a> {
     source: &'a Source,
     matchers: &'a [Matcher<'a>],
     conditions: Vec<&'a Expr>,
+    regions: Option<KeyValues>,
     order: Order<'a>,
 }
 
@@ -141,8 +144,9 @@ impl Planner<'_> {
     ) -> Result<Option<AccessPath>> {
         let own: VarSet = scan.columns.iter().map(|(_, var)| *var).collect();
         let (source, matchers) = (self.estimator.source(scan), Matcher::all(scan, &own, self.estimator, self.env)?);
-        let conditions = conditions.into_iter().map(|condition| self.deciding_branch(condition)).collect();
-        let paths = Paths { planner: self, scan, source: &source, matchers: &matchers, conditions, order };
+        let conditions: Vec<_> = conditions.into_iter().map(|condition| self.deciding_branch(condition)).collect();
+        let regions = matchers.first().and_then(|matcher| matcher.regions(scan, &conditions));
+        let paths = Paths { planner: self, scan, source: &source, matchers: &matchers, conditions, regions, order };
         let mut candidates = paths.candidates(left_vars.is_none())?;
         if let Some(left_vars) = left_vars {
             candidates.retain(|candidate| candidate.path.uses_any(left_vars));
@@ -173,7 +177,10 @@ impl Planner<'_> {
                 best = Some((position, own));
             }
         }
-        Ok(best.map(|(position, _)| candidates.swap_remove(position).path))
+        Ok(best.map(|(position, _)| AccessPath {
+            regions: paths.regions.clone(),
+            ..candidates.swap_remove(position).path
+        }))
     }
 
     /// Returns `a = $1` for an optional condition such as `$1 IS NULL OR a = $1`, if the arguments make the other
@@ -195,9 +202,17 @@ impl Planner<'_> {
     /// A union reads the primary keys from each index, removes the duplicates, and looks the rows up. The scan of the
     /// primary index yields all variables, so a `Lock` treats it like any other.
     pub(super) fn read_by(&self, scan: &Scan, mut path: AccessPath) -> Result<Plan> {
-        let reverse = path.reverse == Some(true);
+        let (reverse, is_ordered, regions) = (path.reverse == Some(true), path.is_ordered(), path.regions.take());
         let through = |(index, ranges): (usize, Vec<KeyRange>), columns: Vec<(usize, Var)>| {
-            Plan::Scan(Box::new(Scan { index, ranges, columns, reverse, ..scan.clone() }))
+            Plan::Scan(Box::new(Scan {
+                index,
+                ranges,
+                regions: regions.clone(),
+                columns,
+                reverse,
+                is_ordered,
+                ..scan.clone()
+            }))
         };
         if path.indexes.len() == 1 {
             return Ok(through(path.indexes.remove(0), scan.columns.clone()));
@@ -320,7 +335,8 @@ impl<'a> Paths<'a> {
         let keys = index.keys.iter().take(ranges.iter().map(depth).min().unwrap_or(0));
         let narrowed = keys.map(|key| Some(&key.part)).chain(index.predicate.as_ref().map(|_| None)).collect();
         let path = AccessPath {
-            reverse: direction(self.scan, matcher, &ranges, self.order),
+            regions: None,
+            reverse: direction(self.scan, matcher, &ranges, self.regions.as_ref(), self.order),
             read: Some(read),
             estimate: read.estimate(),
             is_one_row: is_one_row(index, &ranges),
@@ -338,7 +354,7 @@ impl<'a> Paths<'a> {
         let fetch = Read { seeks: 1.0, entries: 1.0, is_secondary: false, ..*reads.get(1)? };
         let keys = reads.iter().map(Read::estimate).reduce(Estimate::followed_by)?;
         let estimate = keys.deduplicated(keys.rows).lookup_join(&fetch, keys.rows);
-        let path = AccessPath { indexes, reverse: None, read: None, estimate, is_one_row: false };
+        let path = AccessPath { indexes, regions: None, reverse: None, read: None, estimate, is_one_row: false };
         Some(Candidate { path, narrowed: vec![None] })
     }
 
@@ -356,13 +372,21 @@ impl<'a> Paths<'a> {
 
 /// Returns `Some(false)` if a forward scan of the index yields `order`, `Some(true)` if a reverse scan does, and `None`
 /// if neither does or `order` is empty. Entries with equal keys are sorted by the primary key.
-fn direction(scan: &Scan, matcher: &Matcher<'_>, ranges: &[KeyRange], order: Order<'_>) -> Option<bool> {
+fn direction(
+    scan: &Scan,
+    matcher: &Matcher<'_>,
+    ranges: &[KeyRange],
+    regions: Option<&KeyValues>,
+    order: Order<'_>,
+) -> Option<bool> {
     order.keys.first()?;
     let index = matcher.index;
     let prefix = if let [range] = ranges { &range.prefix[..] } else { &[] };
     // The keys that cannot affect the order any further: those with a single value, and those already matched.
     let fixed = index.keys.iter().zip(prefix).filter(|(_, values)| !matches!(values, KeyValues::AnyOf(_)));
-    let mut settled: Vec<_> = fixed.map(|(key, _)| &key.part).collect();
+    let region =
+        scan.table.region_column().filter(|_| matches!(regions, Some(KeyValues::Equal(_)))).map(KeyPart::Column);
+    let mut settled: Vec<_> = fixed.map(|(key, _)| &key.part).chain(&region).collect();
     let (mut keys, mut reverse) = (index.keys.iter().chain(&scan.table.primary_index().keys), None);
     for wanted in order.keys {
         let column = scan.columns.iter().find(|(_, var)| *var == wanted.var).map(|(at, _)| &scan.table.columns[*at]);
@@ -385,13 +409,7 @@ fn direction(scan: &Scan, matcher: &Matcher<'_>, ranges: &[KeyRange], order: Ord
     Some(reverse.unwrap_or(false))
 }
 
-/// Returns whether the range consists of point lookups: it gives non-NULL values for all keys of a unique index. With
-/// `= ANY`, there can be several lookups.
-pub(super) fn is_point(index: &Index, range: &KeyRange) -> bool {
-    index.unique && range.prefix.len() == index.keys.len() && !range.prefix.contains(&KeyValues::Null)
-}
-
 /// Returns whether `ranges` are the lookup of one unique key.
 pub(super) fn is_one_row(index: &Index, ranges: &[KeyRange]) -> bool {
-    matches!(ranges, [range] if is_point(index, range) && !range.has_list())
+    matches!(ranges, [range] if range.is_point(index) && !range.has_list())
 }

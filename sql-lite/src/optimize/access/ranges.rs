@@ -130,6 +130,15 @@ impl<'a> Matcher<'a> {
         ranges
     }
 
+    /// Returns the regions to which `conditions` restrict `scan`, if its table is homed by row.
+    pub(super) fn regions(&self, scan: &Scan, conditions: &[&Expr]) -> Option<KeyValues> {
+        let position = scan.table.region_position()?;
+        let column = in_scan(Expr::var(Var(position), scan.table.columns[position].ty), scan)?;
+        let values = conditions.iter().filter_map(|condition| self.values(&column, condition));
+        let is_usable = |values: &KeyValues| matches!(values, KeyValues::Equal(value) | KeyValues::AnyOf(value) if !has_subquery(value));
+        values.filter(is_usable).min_by_key(|values| matches!(values, KeyValues::AnyOf(_)))
+    }
+
     /// Returns the values to which `condition` restricts `key`.
     fn values(&self, key: &Expr, condition: &Expr) -> Option<KeyValues> {
         match &condition.kind {

@@ -20,7 +20,6 @@ pub(super) use self::cost::{Read, clamp_rows, share_of};
 pub(super) use self::distribution::Source;
 use self::distribution::{Limit, as_number};
 use self::selectivity::{Column, Columns, Selectivity, correlated};
-use super::access::is_point;
 use super::rewrite::fixed_vars;
 use super::virtual_keys::has_keys;
 use super::{VarSet, as_var, equated, has_subquery, is_invariant, outputs, parts, plans_in, without_noop_casts};
@@ -174,7 +173,7 @@ impl<'a> Estimator<'a> {
         for range in sample {
             let (count, share) = self.with_columns(|it| range_share(source, index, range, it));
             seeks += count * scale;
-            entries += scale * if is_point(index, range) { count } else { share * source.entries(index) };
+            entries += scale * if range.is_point(index) { count } else { share * source.entries(index) };
         }
         // The size of a table without statistics says nothing about a long list of keys.
         let entries = clamp_rows(entries.min(source.entries(index).max(seeks)));
@@ -403,7 +402,7 @@ fn range_share(source: &Source, index: &Index, range: &KeyRange, selectivity: &S
         let values = source.key(index, position);
         let share = match wanted {
             // The value of a unique key makes no difference.
-            KeyValues::Equal(_) if is_point(index, range) => values.equal(None),
+            KeyValues::Equal(_) if range.is_point(index) => values.equal(None),
             KeyValues::Equal(value) => values.equal(selectivity.value_in(&values, value).as_ref()),
             KeyValues::Null => values.null_fraction(),
             KeyValues::AnyOf(array) => {

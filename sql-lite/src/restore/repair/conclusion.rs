@@ -27,6 +27,14 @@ pub(super) fn findings(snapshot: &Snapshot, pass: Pass, tally: &Tally) -> Result
             }
         }
         Check::Columns => findings.extend(column_findings(snapshot, table, tally)?),
+        Check::Regions if tally.violations > 0 => {
+            let query = duplicates_query(snapshot, table, table.primary_index())?;
+            findings.push(Finding::Needed(format!(
+                "table {name} has the same primary key in several regions, in {rows}. Delete the outdated copies by \
+                 their keys and regions. To list the keys: {query}"
+            )));
+        }
+        Check::Regions => {}
         Check::StaleEntries(id) | Check::MissingEntries(id) => {
             let Some(index) = table.index(id) else { return Ok(findings) };
             let subject = format!("index {} of table {name}", quote_identifier(&index.name));
@@ -91,6 +99,7 @@ pub(super) fn failure(snapshot: &Snapshot, pass: Pass, state: SqlState) -> Findi
     let subject = match pass.check {
         Check::Sequences => "the sequences",
         Check::Columns => "the columns",
+        Check::Regions => "the primary key",
         Check::StaleEntries(_) | Check::MissingEntries(_) => "an index",
         Check::ForeignKey(_) => "a foreign key",
     };
@@ -106,7 +115,7 @@ pub(super) fn apply(catalog: &TxnCatalog, pass: Pass, tally: &Tally) {
     let Some(before) = catalog.snapshot().table(pass.table).cloned() else { return };
     let (mut table, is_satisfied) = (Table::clone(&before), tally.violations == 0);
     match pass.check {
-        Check::Sequences | Check::StaleEntries(_) => {}
+        Check::Sequences | Check::Regions | Check::StaleEntries(_) => {}
         Check::Columns => {
             // A new column with the id of a lost one would show its values, whatever their type is.
             table.next_column_id = table.next_column_id.max(ColumnId(tally.last_column.saturating_add(1)));
@@ -139,7 +148,11 @@ fn duplicates_query(snapshot: &Snapshot, table: &Table, index: &Index) -> Result
         conditions.push(format!("({})", predicate.to_sql(table, relation_name)?));
     }
     let filter = if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) };
-    let (keys, name) = (keys.join(", "), relation_name(table.header.id));
+    let (mut keys, name) = (keys.join(", "), relation_name(table.header.id));
+    if index.id == table.primary_index().id {
+        // The planner would rely on the primary key, and take each row for a group.
+        keys = format!("concat_ws(', ', {keys})");
+    }
     Ok(format!("SELECT {keys} FROM {name}{filter} GROUP BY {keys} HAVING count(*) > 1"))
 }
 

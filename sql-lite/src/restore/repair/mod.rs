@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `pass` | the order of the scans, and what each one checks in a batch of rows |
 //! | `conclusion` | what a finished scan reports, and changes in the descriptor |
-//! | `objects` | references to lost roles, and rows whose descriptor is lost |
+//! | `objects` | references to lost roles, lost policies, and rows whose descriptor is lost |
 //!
 //! Each batch is a serializable transaction of its own, so clients can use the tables meanwhile.
 
@@ -142,6 +142,9 @@ impl SqlRepair<'_> {
             (Stage::Roles, Scope::Restore(_)) => Ok((Some(Stage::After(None)), Vec::new())),
             (Stage::Roles, Scope::Recovery(loss)) => {
                 let findings = self.remove_lost_roles().await?;
+                if findings.is_empty() {
+                    self.derive_policies().await?;
+                }
                 let rest = loss.affects(&KeySpan::prefix(keys::SQL)).then_some(Stage::After(None));
                 Ok((if findings.is_empty() { rest } else { Some(Stage::Roles) }, findings))
             }

@@ -1,11 +1,15 @@
-//! Finds descriptors that refer to lost roles, and rows whose descriptor is lost.
+//! Finds descriptors that refer to lost roles, and rows whose descriptor is lost. Restores lost placement policies.
+
+use std::collections::BTreeSet;
 
 use flotilla_kv::ScanRequest;
+use flotilla_system::policies::derived;
 use flotilla_system::repair::Finding;
 use flotilla_types::{Key, KeySpan, keys};
 
 use super::SqlRepair;
 use crate::catalog::keys::discarded;
+use crate::catalog::placement::{Records, record_id, records_of, to_policies};
 use crate::codec::{relation_span, storage_of, storage_span};
 use crate::ddl::storage_of_jobs;
 use crate::error::Result;
@@ -34,6 +38,30 @@ impl SqlRepair<'_> {
         }
         catalog.commit().await?;
         Ok(notes.into_iter().map(Finding::Made).collect())
+    }
+
+    /// Derives the policies of all descriptors again. A recovery can have undone a schema change in the system range
+    /// and not in the catalog, or the reverse, and later changes write only their differences.
+    pub(super) async fn derive_policies(&self) -> Result<()> {
+        let (router, mut written) = (self.catalog.router(), Records::new());
+        // A schema change can commit between the read of the descriptors and the writes, which would overwrite its own.
+        loop {
+            let stored = BTreeSet::from_iter(derived::owners(router, self.deadline()).await?);
+            let (snapshot, mut records) = (self.catalog.current(self.deadline()).await?, Records::new());
+            for descriptor in snapshot.descriptors() {
+                let id = descriptor.header().id;
+                let of_storage = descriptor.storage().into_iter().map(|(_, storage)| record_id(id, Some(storage)));
+                let own = of_storage.chain([record_id(id, None)]).filter(|record| stored.contains(record));
+                records.extend(own.map(|record| (record, Vec::new())));
+                records.extend(records_of(&snapshot, id));
+            }
+            records.retain(|id, homes| homes.is_empty() || written.get(id) != Some(homes));
+            if records.is_empty() {
+                return Ok(());
+            }
+            derived::set(router, &to_policies(&records), self.deadline()).await?;
+            written.extend(records);
+        }
     }
 
     /// Checks that the first storage from `from` on belongs to a descriptor or to a job. Returns where to continue.

@@ -15,7 +15,8 @@ use crate::codec::{IndexCodec, last_column_id, relation_span, storage_span};
 use crate::context::{Environment, Reservation, Transaction};
 use crate::ddl::{decode_rows, job_environment, storage_of_jobs};
 use crate::error::Result;
-use crate::exec::write::{index_entry, parent_keys};
+use crate::exec::regions::get_some_anywhere;
+use crate::exec::write::{in_all_regions, index_entry, needs_claim, parent_keys};
 use crate::plan::BoundTable;
 use crate::restore::counters::{may_call, searchable_index, sequence_of};
 use crate::restore::read_roles;
@@ -29,6 +30,8 @@ pub(super) enum Check {
     Sequences,
     /// The rows satisfy `NOT NULL` and `CHECK`, and have no column that the descriptor has lost.
     Columns,
+    /// No two regions have the same primary key, as they do if a row has moved and its deletion was lost.
+    Regions,
     /// Each entry of this index belongs to a row.
     StaleEntries(Oid),
     /// Each row has its entry in this index. An entry of another row then proves a duplicate, as none is stale.
@@ -43,7 +46,7 @@ impl Check {
     const fn phase(self) -> u8 {
         match self {
             Self::Sequences => 0,
-            Self::Columns | Self::StaleEntries(_) | Self::MissingEntries(_) => 1,
+            Self::Columns | Self::Regions | Self::StaleEntries(_) | Self::MissingEntries(_) => 1,
             Self::ForeignKey(_) => 2,
         }
     }
@@ -106,6 +109,7 @@ fn checks(table: &Table, snapshot: &Snapshot, scope: Scope<'_>) -> BTreeSet<Chec
     }
     if matches!(scope, Scope::Recovery(_)) {
         checks.insert(Check::Columns);
+        checks.extend(needs_claim(table, 0, &[]).then_some(Check::Regions));
         for index in &table.indexes[1..] {
             checks.extend([Check::StaleEntries(index.id), Check::MissingEntries(index.id)]);
         }
@@ -206,6 +210,9 @@ impl SqlRepair<'_> {
                 }
             }
             Check::Columns => batch.check_columns(&chunk.rows, memory, tally).await?,
+            Check::Regions => {
+                batch.count_duplicates(chunk.rows.into_iter().map(|row| row.key).collect(), tally).await?
+            }
             Check::StaleEntries(_) => batch.delete_stale_entries(chunk.rows, memory, tally).await?,
             Check::MissingEntries(_) => batch.write_missing_entries(&chunk.rows, memory, tally).await?,
             Check::ForeignKey(id) => {
@@ -215,8 +222,13 @@ impl SqlRepair<'_> {
                 for parent in parent_keys(table, key, &batch.decode(&chunk.rows, memory)?, &env)? {
                     *children.entry(parent).or_default() += 1;
                 }
-                let parents = txn.get_many(children.keys().cloned().collect(), None, Wait::Block).await?;
-                let orphans = children.values().zip(parents).filter(|(_, parent)| parent.is_none());
+                let (keys, mut exists): (Vec<Key>, _) = (children.keys().cloned().collect(), Vec::new());
+                let parent = snapshot.table(key.referenced_table).unwrap_or(table);
+                while exists.len() < keys.len() {
+                    let found = get_some_anywhere(parent, &keys[exists.len()..], txn, &env).await?;
+                    exists.extend(found.iter().map(Option::is_some));
+                }
+                let orphans = children.values().zip(exists).filter(|(_, exists)| !exists);
                 tally.violations += orphans.map(|(count, _)| count).sum::<u64>();
             }
         }
@@ -288,7 +300,8 @@ impl Batch<'_> {
             memory.grow(key.as_bytes().len() + value.len())?;
             claims.entry(key).or_default().push((&stored.key, value));
         }
-        let existing = self.txn.get_many(claims.keys().cloned().collect(), None, Wait::Block).await?;
+        let keys: Vec<Key> = claims.keys().cloned().collect();
+        let existing = self.txn.get_many(keys.clone(), None, Wait::Block).await?;
         let mut writes = Vec::new();
         for ((key, rows), existing) in claims.into_iter().zip(existing) {
             let owner = match &existing {
@@ -304,6 +317,21 @@ impl Batch<'_> {
             }
         }
         tally.repaired += writes.len() as u64;
-        self.txn.write_many(writes).await.map(drop)
+        self.txn.write_many(writes).await?;
+        self.count_duplicates(keys, tally).await
+    }
+
+    /// Counts those of the stored `keys` of the checked index that another region has too.
+    async fn count_duplicates(&self, keys: Vec<Key>, tally: &mut Tally) -> Result<()> {
+        let table = &*self.target.table;
+        if !needs_claim(table, self.position, &[]) {
+            return Ok(());
+        }
+        let mut others = Vec::new();
+        for key in &keys {
+            others.extend(in_all_regions(table, key).into_iter().filter(|other| other != key));
+        }
+        tally.violations += self.txn.find_rows(&others, None).await?.into_iter().map(u64::from).sum::<u64>();
+        Ok(())
     }
 }

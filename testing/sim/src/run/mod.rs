@@ -7,12 +7,15 @@
 
 pub(crate) mod final_checks;
 mod range_changes;
+pub(crate) mod read_lease_scenarios;
+mod read_leases;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_check::{Operation, Outcome};
+use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_types::{Isolation, Key, StoreId, nanoseconds};
 use parking_lot::Mutex;
 use rand::Rng;
@@ -79,6 +82,8 @@ pub struct Options {
     pub ignore_lost_locks: bool,
     /// Gives the duplicates of coordination requests new ids, as if they had none, to check that the run then fails.
     pub omit_request_ids: bool,
+    /// A safety rule of read leases to leave out, to check that the run then fails.
+    pub omitted_rule: Option<ReadLeaseRule>,
 }
 
 /// The result of one run.
@@ -117,6 +122,8 @@ enum Plan {
     Resolve,
     /// Polls the workload of watches and coordination.
     Coordinate,
+    /// Sends a read directly to the holder of a read lease.
+    Probe,
     /// Injects a random fault.
     Fault,
     /// Injects a fault that destroys synced data.
@@ -204,17 +211,21 @@ impl Run {
     fn new(seed: u64, options: Options) -> Self {
         let mut setup = Setup::draw(seed, options.sql.contains(seed));
         setup.hands_over_locks &= !options.ignore_lost_locks;
+        setup.omitted_rule = options.omitted_rule;
         let mut world = World::new(seed, &setup);
         world.trace.verbose = options.trace;
         world.ignore_lost_locks = options.ignore_lost_locks;
-        let profile = Profile::draw(&mut world.random, setup.wan.is_some());
-        let administrator = Administrator::new(&mut world.random, profile.damage);
+        let profile = Profile::draw(&mut world.random, setup.sites());
+        let administrator = Administrator::new(&mut world.random, profile.sites, profile.damage);
         world.duplicate_rate = profile.duplicate_rate;
         let idle_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
         let idle_ms = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };
         let idle_period = (idle_begins, idle_begins + Duration::from_millis(idle_ms));
-        let sql = setup.has_sql.then(|| SqlWorkload::new(&mut world.random, !profile.excessive_skew));
+        let survives_region = setup.has_regions && setup.stores >= 6;
+        let sql = setup.has_sql.then(|| SqlWorkload::new(&mut world.random, !profile.excessive_skew, survives_region));
         world.trace.add("seeds with SQL", u64::from(setup.has_sql));
+        world.trace.add("seeds with regions", u64::from(setup.has_regions));
+        world.trace.add("seeds with SQL and regions", u64::from(setup.has_sql && setup.has_regions));
         let mut run = Self {
             coordination: CoordinationWorkload::new(&world, profile.excessive_skew, options.omit_request_ids),
             world,
@@ -248,6 +259,9 @@ impl Run {
         run.plan(Duration::from_secs(4), Plan::Fault);
         run.plan(Duration::from_millis(900), Plan::Change);
         run.plan(Duration::from_secs(2), Plan::Administer);
+        if profile.sites.is_some() {
+            run.plan(Duration::from_secs(3), Plan::Probe);
+        }
         if profile.damage {
             let when = run.world.random.random_range(5_000..40_000);
             run.plan(Duration::from_millis(when), Plan::Damage);
@@ -305,11 +319,17 @@ impl Run {
             Plan::Client(client) => self.operate(client),
             Plan::Transact(client) => self.transact(client),
             Plan::Fault if self.faults_stopped => {}
+            Plan::Probe => self.probe(),
             Plan::Fault => {
-                let stores: Vec<_> = self.world.hosts.keys().copied().collect();
-                let (fault, duration) = faults::draw(&mut self.world.random, self.profile, &stores);
-                self.world.inject(&fault, duration);
-                self.plan(duration, Plan::EndFault(fault));
+                let (faults, duration) = self.aim_at_read_lease().unwrap_or_else(|| {
+                    let stores: Vec<_> = self.world.hosts.keys().copied().collect();
+                    let (fault, duration) = faults::draw(&mut self.world.random, self.profile, &stores);
+                    (vec![fault], duration)
+                });
+                for fault in faults {
+                    self.world.inject(&fault, duration);
+                    self.plan(duration, Plan::EndFault(fault));
+                }
                 let pause = self.profile.interval.mul_f64(self.world.random.random_range(0.2..2.0));
                 self.plan(pause, Plan::Fault);
             }

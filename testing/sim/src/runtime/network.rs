@@ -34,6 +34,11 @@ pub(crate) enum Packet {
 }
 
 impl Packet {
+    /// Returns whether stores send this message at a fixed rate, whatever their ranges and clients do.
+    pub(crate) const fn is_periodic(&self) -> bool {
+        matches!(self, Self::Liveness(_) | Self::Range(PeerMessage::Closed(_)))
+    }
+
     /// Returns whether the network may duplicate this message. Snapshots, requests and responses travel on streams,
     /// which deliver at most once.
     pub(crate) const fn may_duplicate(&self) -> bool {
@@ -44,7 +49,7 @@ impl Packet {
 /// The numbers of messages that stores have sent to other stores.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Traffic {
-    /// Messages of store liveness, and pings with their responses.
+    /// Messages of store liveness, closed timestamps of idle ranges, and pings with their responses.
     pub(crate) liveness: u64,
     pub(crate) other: u64,
 }
@@ -66,6 +71,18 @@ pub(crate) enum Delivery {
     Lost,
 }
 
+/// A fault of some of the messages to one store. The log, grants and renewals normally fail together, which hides
+/// most mistakes in how a holder combines them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disturbance {
+    /// Grants are lost, but renewals arrive.
+    LoseGrants,
+    /// Grants arrive again later, possibly after a restart.
+    ReplayGrants,
+    /// Raft's messages take this much longer than grants.
+    DelayLog(Duration),
+}
+
 /// The current partitions and fault rates of the network. Rates are probabilities per message.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
@@ -79,12 +96,15 @@ pub(crate) struct Network {
     pub(crate) fixed: Option<Duration>,
     /// Probability that a message is delayed by a further 50 to 1,500 ms.
     pub(crate) lateness: f64,
+    /// Each applies to the messages to its store.
+    pub(crate) disturbances: Vec<(StoreId, Disturbance)>,
 }
 
 impl Default for Network {
     fn default() -> Self {
         let (loss, duplication, lateness) = (0.0, 0.0, 0.0);
-        Self { cut: BTreeSet::new(), loss, duplication, delay_max: Duration::from_millis(3), fixed: None, lateness }
+        let (cut, delay_max) = (BTreeSet::new(), Duration::from_millis(3));
+        Self { cut, loss, duplication, delay_max, fixed: None, lateness, disturbances: Vec::new() }
     }
 }
 

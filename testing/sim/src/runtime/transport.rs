@@ -3,15 +3,15 @@
 //! Async tasks cannot borrow the world, so they put their outputs in a shared [`Outbox`]. The world drains the outbox
 //! in every step, after it has run the executor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{AttemptProgress, SendError, Tasks, Transport};
 use flotilla_placement::Notice;
 use flotilla_types::{
-    Command, GcTtls, Generation, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId, RangeReply,
-    RangeRequest, RangeSettings, StoreId,
+    Command, GatewayId, GcTtls, Generation, Locality, PeerStatus, Protections, PushResult, RangeDescriptor, RangeId,
+    RangeReply, RangeRequest, RangeSettings, StoreId,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -92,12 +92,20 @@ pub(crate) enum TaskOutput {
 #[derive(Default)]
 struct Inner {
     outputs: Vec<TaskOutput>,
-    calls: BTreeMap<CallId, (StoreId, oneshot::Sender<RpcResult>)>,
+    /// The RPCs in flight, each with its sender and the store that it was sent to.
+    calls: BTreeMap<CallId, ((StoreId, StoreId), oneshot::Sender<RpcResult>)>,
+    /// The pairs of a node and a store that is silent for it (see `Transport::is_silent`).
+    silent: BTreeSet<(StoreId, StoreId)>,
+    /// The pairs of a node and a store whose responses it cannot rely on (see `Transport::is_live`).
+    doubted: BTreeSet<(StoreId, StoreId)>,
+    boots: BTreeMap<StoreId, u32>,
     next: u64,
     /// What each node knows about its connections to the others.
     peers: BTreeMap<StoreId, Vec<PeerStatus>>,
     /// All stores that have joined. This replaces the node registry, and `peers` may lag behind it.
     stores: Vec<StoreId>,
+    /// The localities of the stores that are in a region.
+    localities: BTreeMap<StoreId, Locality>,
 }
 
 /// Pending outputs and in-flight RPCs, shared by all routers and the world.
@@ -115,8 +123,12 @@ impl Outbox {
     }
 
     /// Records that `store` has joined the cluster.
-    pub(crate) fn add_store(&self, store: StoreId) {
-        self.0.lock().stores.push(store);
+    pub(crate) fn add_store(&self, store: StoreId, locality: &Locality) {
+        let mut inner = self.0.lock();
+        inner.stores.push(store);
+        if locality.region() != Locality::default() {
+            inner.localities.insert(store, locality.clone());
+        }
     }
 
     /// Sets what the router of `gateway` learns about the other stores.
@@ -124,13 +136,13 @@ impl Outbox {
         self.0.lock().peers.insert(gateway, peers);
     }
 
-    /// Registers an RPC from `gateway`. Returns its id and the receiver for its response.
-    pub(crate) fn call(&self, gateway: StoreId) -> (CallId, oneshot::Receiver<RpcResult>) {
+    /// Registers an RPC from `gateway` to the store `to`. Returns its id and the receiver for its response.
+    pub(crate) fn call(&self, gateway: StoreId, to: StoreId) -> (CallId, oneshot::Receiver<RpcResult>) {
         let (sender, receiver) = oneshot::channel();
         let mut inner = self.0.lock();
         inner.next += 1;
         let call = CallId(inner.next);
-        inner.calls.insert(call, (gateway, sender));
+        inner.calls.insert(call, ((gateway, to), sender));
         (call, receiver)
     }
 
@@ -157,7 +169,38 @@ impl Outbox {
 
     /// Drops the in-flight RPCs of a crashed gateway.
     pub(crate) fn forget(&self, gateway: StoreId) {
-        self.0.lock().calls.retain(|_, (owner, _)| *owner != gateway);
+        self.0.lock().calls.retain(|_, ((owner, _), _)| *owner != gateway);
+    }
+
+    /// Records that `store` has started for the given time. No store is silent for it yet.
+    pub(crate) fn set_boot(&self, store: StoreId, boot: u32) {
+        let mut inner = self.0.lock();
+        inner.boots.insert(store, boot);
+        inner.silent.retain(|(gateway, _)| *gateway != store);
+    }
+
+    pub(crate) fn is_silent(&self, gateway: StoreId, store: StoreId) -> bool {
+        self.0.lock().silent.contains(&(gateway, store))
+    }
+
+    pub(crate) fn set_silent(&self, gateway: StoreId, store: StoreId, is_silent: bool) {
+        let silent = &mut self.0.lock().silent;
+        if is_silent {
+            silent.insert((gateway, store));
+        } else {
+            silent.remove(&(gateway, store));
+        }
+    }
+
+    /// Records that a request or response between the two stores was lost, or that one has withdrawn its support from
+    /// the other. Unlike a real connection, the simulated network loses messages without breaking.
+    pub(crate) fn doubt(&self, a: StoreId, b: StoreId) {
+        self.0.lock().doubted.extend([(a, b), (b, a)]);
+    }
+
+    /// Returns the RPCs that `gateway` has in flight to `store`.
+    pub(crate) fn calls_to(&self, gateway: StoreId, store: StoreId) -> Vec<CallId> {
+        self.0.lock().calls.iter().filter(|(_, (ends, _))| *ends == (gateway, store)).map(|(call, _)| *call).collect()
     }
 }
 
@@ -178,7 +221,7 @@ impl SimTransport {
         if let Command::Txn { header, op } = &request.command {
             assert!(header.read <= header.limit, "a real peer would reject {op:?} with {header:?} as malformed");
         }
-        let (call, receiver) = self.outbox.call(self.gateway);
+        let (call, receiver) = self.outbox.call(self.gateway, via.unwrap_or(to));
         self.outbox.push(TaskOutput::Send { gateway: self.gateway, via, to, call, request: Box::new(request) });
         receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has crashed".to_owned())))).boxed()
     }
@@ -207,13 +250,35 @@ impl Transport for SimTransport {
         Some(self.outbox.0.lock().stores.iter().copied().filter(|store| *store != self.gateway).collect())
     }
 
+    fn is_silent(&self, to: StoreId) -> bool {
+        self.outbox.is_silent(self.gateway, to)
+    }
+
+    fn is_live(&self, to: StoreId) -> bool {
+        !self.outbox.0.lock().doubted.contains(&(self.gateway, to))
+    }
+
+    fn gateway_id(&self) -> GatewayId {
+        GatewayId::new(self.gateway, self.outbox.0.lock().boots.get(&self.gateway).copied().unwrap_or_default())
+    }
+
     fn round_trip(&self, to: StoreId) -> Option<Duration> {
         self.peers().iter().find(|peer| peer.store == to)?.round_trip
     }
 
-    /// Models two localities: one for odd store ids and one for even store ids.
+    /// In a cluster without regions, models two localities: one for odd store ids and one for even store ids.
     fn distance(&self, to: StoreId) -> usize {
-        if to == self.gateway { 0 } else { 1 + usize::from(to.0 % 2 != self.gateway.0 % 2) }
+        let localities = &self.outbox.0.lock().localities;
+        match (localities.get(&self.gateway), localities.get(&to)) {
+            _ if to == self.gateway => 0,
+            (Some(own), Some(other)) => 1 + own.diversity(other),
+            _ => 1 + usize::from(to.0 % 2 != self.gateway.0 % 2),
+        }
+    }
+
+    fn is_remote(&self, to: StoreId) -> bool {
+        let localities = &self.outbox.0.lock().localities;
+        localities.get(&self.gateway).zip(localities.get(&to)).is_some_and(|(own, other)| !own.shares_datacenter(other))
     }
 
     fn root(&self, _: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {

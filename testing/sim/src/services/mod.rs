@@ -21,6 +21,7 @@ use flotilla_system::settings;
 use flotilla_types::{Locality, RangeDescriptor, ReportCursor, StoreId, StoreReport, Term};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
+use parking_lot::Mutex;
 
 pub(crate) use self::peers::{Directory, Peers};
 use crate::runtime::control::Call;
@@ -57,15 +58,20 @@ impl Services {
         let mut job_runner = JobRunner::new(jobs.clone(), runner_config);
         register_jobs(&mut job_runner, &(Arc::clone(&peers) as _));
         let nodes = Nodes::new(router.clone(), jobs.clone(), events.clone());
-        let sql = new_engine(router.clone(), jobs.clone(), events.clone(), Arc::clone(&ids), &mut job_runner, seed);
+        let place = (peers.store, Arc::clone(&peers.directory));
+        let sql =
+            new_engine(router.clone(), jobs.clone(), events.clone(), Arc::clone(&ids), place, &mut job_runner, seed);
         let services = Self { router, peers, ids, events, jobs, nodes, placement, sql };
+        let period = Arc::new(Mutex::new(Duration::ZERO));
+        let cached_period = Arc::clone(&period);
         let tasks = vec![
             Arc::clone(&services.peers).ping_for_ever().boxed(),
             async move { runner.run().await }.boxed(),
             event_writer.run().boxed(),
             job_runner.run().boxed(),
             services.sql.analyze_automatically(Box::new(|| true)),
-            services.clone().poll_settings().boxed(),
+            services.sql.follow_cut_off_period(Box::new(move || *cached_period.lock())),
+            services.clone().poll_settings(period).boxed(),
             services.clone().poll_membership(boot).boxed(),
         ];
         (services, tasks)
@@ -76,14 +82,15 @@ impl Services {
         self.router.clock().mono() + TIMEOUT
     }
 
-    /// Passes the cluster settings to the store whenever they have changed.
-    async fn poll_settings(self) {
+    /// Passes the cluster settings to the store whenever they have changed, and keeps `cut_off_period` current.
+    async fn poll_settings(self, cut_off_period: Arc<Mutex<Duration>>) {
         let mut applied = None;
         loop {
-            if let Ok(read) = settings::read(&self.router, self.deadline()).await
-                && applied.replace(read.range()) != applied
-            {
-                self.peers.outbox.push(TaskOutput::Settings { gateway: self.peers.store, settings: read.range() });
+            if let Ok(read) = settings::read(&self.router, self.deadline()).await {
+                *cut_off_period.lock() = read.cut_off_period;
+                if applied.replace(read.range()) != applied {
+                    self.peers.outbox.push(TaskOutput::Settings { gateway: self.peers.store, settings: read.range() });
+                }
             }
             self.router.clock().sleep(POLL_INTERVAL).await;
         }

@@ -32,7 +32,7 @@ pub(crate) struct Peers {
     pub(super) store: StoreId,
     pub(super) outbox: Outbox,
     pub(super) clock: Arc<dyn Clock>,
-    directory: Directory,
+    pub(super) directory: Directory,
     links: Mutex<BTreeMap<StoreId, Link>>,
 }
 

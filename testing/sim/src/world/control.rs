@@ -147,6 +147,7 @@ impl World {
             NoticeKind::ReplicasChanged(reason) => ("driver replica changes", Some(reason)),
             NoticeKind::LeaderTransferred(reason) => ("driver leader transfers", Some(reason)),
             NoticeKind::SuccessorsChanged => ("driver successor changes", None),
+            NoticeKind::HoldersChanged => ("driver read lease changes", None),
             NoticeKind::OperatorFailed(_) => ("driver operators failed", None),
             NoticeKind::StoreState => ("driver store state changes", None),
             NoticeKind::Unsplittable => ("driver unsplittable ranges", None),
@@ -158,10 +159,15 @@ impl World {
         }
     }
 
+    /// Returns whether two stores are in different regions or, if there are no regions, in different datacenters.
+    pub(crate) fn crosses_wan(&self, from: StoreId, to: StoreId) -> bool {
+        let site = |store| self.hosts.get(&store).and_then(|host| host.locality.tiers.first());
+        site(from) != site(to)
+    }
+
     /// Returns whether and when a message from one store arrives at another.
     pub(super) fn delivery(&mut self, from: StoreId, to: StoreId, may_duplicate: bool) -> Delivery {
-        let locality = |store| self.hosts.get(&store).map(|host| &host.locality);
-        let wan = self.wan.filter(|_| locality(from) != locality(to)).unwrap_or(Duration::ZERO);
+        let wan = self.wan.filter(|_| self.crosses_wan(from, to)).unwrap_or(Duration::ZERO);
         match self.network.delivery(from, to, may_duplicate, &mut self.random) {
             Delivery::Arrives(delay, duplicate) => Delivery::Arrives(delay + wan, duplicate.map(|delay| delay + wan)),
             Delivery::Lost => Delivery::Lost,

@@ -13,7 +13,9 @@ mod control;
 pub(crate) mod crash_trigger;
 mod invariants;
 mod process;
+pub(crate) mod read_leases;
 mod relay;
+mod silence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +27,7 @@ use flotilla_range::event::{CallerId, Event, ShardId};
 use flotilla_range::liveness::LivenessEvent;
 use flotilla_range::message::SnapshotId;
 use flotilla_range::raftstore::boot::bootstrap;
+use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogBatch, LogStore};
 use flotilla_storage::mvcc;
@@ -40,6 +43,8 @@ use rand_chacha::ChaCha8Rng;
 
 use self::crash_trigger::CrashTrigger;
 use self::invariants::Invariants;
+use self::read_leases::TrackedRead;
+use crate::checks::holder_reads::HolderReads;
 use crate::checks::versions::Versions;
 use crate::node::{Env, Host, HostOutput, Node, Work, settings_event};
 use crate::runtime::control::Message;
@@ -84,6 +89,8 @@ enum SimEvent {
     Start(StoreId),
     /// The first store learns that the second is unreachable.
     Unreachable(StoreId, StoreId),
+    /// The first store learns that some node has withdrawn its support from the second.
+    WithdrawalNotice(StoreId, StoreId),
     /// The sender of a snapshot learns whether it was delivered.
     SnapshotSent(SnapshotId, bool),
     CallCompleted(CallId, Result<RangeReply, SendError>),
@@ -121,6 +128,10 @@ pub(crate) struct World {
     pub(crate) invariants: Invariants,
     /// The versions that the stores have written. Empty in a cluster without a placement driver.
     pub(crate) versions: Arc<Mutex<Versions>>,
+    /// `None` unless the reads of holders and followers are checked.
+    holder_reads: Option<HolderReads>,
+    tracked_reads: BTreeMap<CallerId, TrackedRead>,
+    omitted_rule: Option<ReadLeaseRule>,
     /// Stores on which a log entry was corrupted on purpose. Any of their replicas may be quarantined, because
     /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
@@ -129,7 +140,7 @@ pub(crate) struct World {
     /// Correctness violations found so far, oldest first.
     pub(crate) failures: Vec<String>,
     outbox: Outbox,
-    directory: Directory,
+    pub(crate) directory: Directory,
     /// Whether nodes run the placement driver and the other system services.
     has_driver: bool,
     watch: WatchConfig,
@@ -149,6 +160,8 @@ pub(crate) struct World {
     /// Number of messages delivered so far, excluding liveness messages.
     pub(crate) arrived: u64,
     pub(crate) traffic: Traffic,
+    /// If set, collects the requests that cross the WAN, each with its sender.
+    pub(crate) wan_requests: Option<Vec<(StoreId, RangeRequest)>>,
 }
 
 impl World {
@@ -171,6 +184,9 @@ impl World {
             trace: Trace::default(),
             invariants: Invariants::default(),
             versions: Arc::default(),
+            holder_reads: setup.checks_holder_reads.then(HolderReads::default),
+            tracked_reads: BTreeMap::new(),
+            omitted_rule: setup.omitted_rule,
             damaged: BTreeSet::new(),
             changes: Arc::default(),
             failures: Vec::new(),
@@ -188,6 +204,7 @@ impl World {
             due: Vec::new(),
             arrived: 0,
             traffic: Traffic::default(),
+            wan_requests: None,
         };
         let records = initial_records(setup.settings.as_deref().unwrap_or_default(), 0, BOOTSTRAP_STORES[0].into());
         for store in (1..=setup.stores).map(StoreId) {
@@ -200,10 +217,14 @@ impl World {
     /// those records. Otherwise its disk is empty.
     pub(crate) fn add_store(&mut self, store: StoreId, locality: Locality, system_records: Option<&[(Key, Bytes)]>) {
         self.directory.lock().insert(store, locality.clone());
-        self.outbox.add_store(store);
+        self.outbox.add_store(store, &locality);
         let mut host = Host::new(store, locality, self.has_driver);
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
         (host.condenses_locks, host.shards) = (self.condenses_locks, self.shards);
+        host.omitted_rule = self.omitted_rule;
+        if self.holder_reads.is_some() {
+            host.history_from = Some(Key::MIN);
+        }
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);
             for (key, value) in records {
@@ -282,6 +303,7 @@ impl World {
             SimEvent::Control { from, to, message } => self.receive_control(from, to, message),
             SimEvent::Start(store) => self.start(store),
             SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
+            SimEvent::WithdrawalNotice(store, peer) => self.receive_withdrawal_notice(store, peer),
             SimEvent::SnapshotSent(id, delivered) => self.send_event(id.from, Event::SnapshotSent { id, delivered }),
             SimEvent::CallCompleted(call, result) => self.outbox.complete(call, result),
             SimEvent::FirstRange(sender, found) => {
@@ -345,6 +367,7 @@ impl World {
                 if server != store {
                     return self.fail(format!("{store} responded to {caller:?}, whose request was sent to {server}"));
                 }
+                self.check_read(caller, &result);
                 if let Err(RangeError::Ambiguous { .. }) = &result {
                     self.trace.count("ambiguous responses");
                 }
@@ -354,10 +377,8 @@ impl World {
             HostOutput::Push { range, push_id, keys, push } => self.push(store, range, push_id, keys, *push),
             HostOutput::PublishDescriptor(descriptor) => self.publish_descriptor(store, descriptor),
             HostOutput::Quarantined { range, reason } => self.replica_quarantined(store, range, &reason),
-            HostOutput::Version(change) => {
-                let recorded = self.versions.lock().record(change, self.now());
-                recorded.unwrap_or_else(|violation| self.fail(format!("{violation} (on {store})")));
-            }
+            HostOutput::SupportWithdrawn(peer) => self.support_withdrawn(store, peer),
+            HostOutput::Version(change) => self.record_version(store, change),
             HostOutput::Count(name, by) => {
                 self.trace.add(name, by);
                 if name == "flotilla_replicas_diverged_total" {
@@ -368,9 +389,17 @@ impl World {
     }
 
     fn send(&mut self, from: StoreId, to: StoreId, sent: Timestamp, packet: Packet) {
-        self.traffic.add(from, to, matches!(packet, Packet::Liveness(_)), 1);
+        self.traffic.add(from, to, packet.is_periodic(), 1);
+        if let Packet::Request(_, request) = &packet
+            && self.crosses_wan(from, to)
+            && let Some(requests) = &mut self.wan_requests
+        {
+            requests.push((from, request.clone()));
+        }
+        let Some(extra) = self.disturb(from, to, sent, &packet) else { return };
         match self.delivery(from, to, packet.may_duplicate()) {
             Delivery::Arrives(delay, duplicate) => {
+                let delay = delay + extra;
                 if let Some(delay) = duplicate {
                     self.trace.count("messages duplicated");
                     let packet = packet.clone();
@@ -389,6 +418,9 @@ impl World {
     /// was refused, so the sender knows that the message was not received.
     fn not_delivered(&mut self, from: StoreId, to: StoreId, packet: Packet, refused: bool) {
         let detection_delay = Duration::from_millis(self.random.random_range(1..40));
+        if !refused && matches!(packet, Packet::Request(..) | Packet::Relay(..) | Packet::Reply(..)) {
+            self.outbox.doubt(from, to);
+        }
         match packet {
             Packet::Snapshot(header, _) => {
                 self.note(&format!("snapshot of {} from {from} to {to} failed", header.descriptor.range));
@@ -447,7 +479,7 @@ impl World {
             }
         }
         self.trace.hash_event(now, &[from.0, to.0, sent.wall, u64::from(sent.logical)]);
-        self.arrived += u64::from(!matches!(packet, Packet::Liveness(_)));
+        self.arrived += u64::from(!packet.is_periodic());
         match packet {
             Packet::Range(message) => self.send_event(to, Event::Message { from, message }),
             Packet::Liveness(message) => {
@@ -465,6 +497,7 @@ impl World {
                 self.next_seq += 1;
                 let caller = CallerId(self.next_seq);
                 self.in_flight.insert(caller, (from, to, call));
+                self.track_read(to, caller, call, &request);
                 self.send_event(to, Event::Request { caller, gateway: from, request });
             }
             Packet::Relay(call, store, request) => self.relay(from, to, store, call, request),
@@ -569,6 +602,9 @@ impl World {
         for output in self.outbox.take() {
             match output {
                 TaskOutput::Send { gateway, via, to, call, request } => {
+                    if self.reject_unsendable(gateway, via.unwrap_or(to), call) {
+                        continue;
+                    }
                     let clock = self.node(gateway).map(|node| node.clock.reading());
                     match (clock, via) {
                         (Some(Ok(sent)), None) => self.send_request(gateway, to, sent, call, *request),
@@ -648,7 +684,7 @@ impl World {
         let status = self.node(store)?.raftstore.status();
         let range = status.iter().find(|status| status.descriptor.span.contains(key))?.descriptor.range;
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key.clone() } };
-        let (call, response) = self.outbox.call(store);
+        let (call, response) = self.outbox.call(store, store);
         self.next_seq += 1;
         let caller = CallerId(self.next_seq);
         self.in_flight.insert(caller, (store, store, call));
@@ -688,6 +724,7 @@ impl World {
         host.paused_until = Duration::ZERO;
         self.executor.drop_tasks_of(store);
         self.outbox.forget(store);
+        self.hosts.keys().for_each(|other| self.outbox.doubt(*other, store));
         self.note(&format!("{store} crashes"));
         // The store's connections break, so its in-flight requests are ambiguous. About half of the callers notice
         // immediately; the others time out.

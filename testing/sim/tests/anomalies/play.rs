@@ -127,11 +127,9 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Exec
 /// values.
 fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     // The recorded traces show the default configuration. Other seeds use random ones.
-    let mut cluster = if seed == FIRST_SEED {
-        Cluster::with_txn_config(seed, 3, TxnConfig::default())
-    } else {
-        Cluster::new(seed, 3)
-    };
+    let txn = (seed == FIRST_SEED).then(TxnConfig::default);
+    // Some scripts read from a leader that has been cut off for about a second.
+    let mut cluster = Cluster::with_long_leases(seed, 3, txn);
     for name in ["b", "p", "p5"] {
         assert!(cluster.split(&key(name)), "failed to split at {name}");
     }

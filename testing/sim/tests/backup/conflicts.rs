@@ -1,6 +1,6 @@
 //! Jobs that run at the same time as clients, or as other jobs.
 
-use flotilla_backup::RestoreTarget;
+use flotilla_backup::{RestoreOptions, RestoreTarget};
 use flotilla_kv::KvError;
 use flotilla_system::jobs::{Control, JobState};
 use futures::future::try_join;
@@ -125,7 +125,7 @@ fn repeated_request_starts_no_second_job() {
     assert_eq!([concurrent.id, sim.ok(create(1)).id], [job.id; 2]);
 
     let request = sim.id();
-    let restore = |node: usize| nodes[node].restore(request, URL, copy_to("new/"), None, deadline);
+    let restore = |node: usize| nodes[node].restore(request, URL, copy_to("new/"), RestoreOptions::default(), deadline);
     let job = sim.ok(restore(0));
     sim.succeed(job.id);
     assert_eq!(sim.ok(restore(1)).id, job.id);

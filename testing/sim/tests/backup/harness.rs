@@ -9,7 +9,9 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_backup::{BackupConfig, BackupLocation, BackupServices, Backups, Manifest, PrefixRewrite, RestoreTarget};
+use flotilla_backup::{
+    BackupConfig, BackupLocation, BackupServices, Backups, Manifest, PrefixRewrite, RestoreOptions, RestoreTarget,
+};
 use flotilla_kv::{KvError, ScanRequest, TxnConfig, WatchConfig};
 use flotilla_sim::{Cluster, Recorder};
 use flotilla_sql_lite::{ConnectOptions, Engine, SqlError};
@@ -365,7 +367,8 @@ impl BackupCluster {
 
     pub(super) fn start_restore(&mut self, target: RestoreTarget, at: Option<Timestamp>) -> Result<JobId, SystemError> {
         let (id, location) = (self.id(), self.location.clone());
-        Ok(self.request(async |node, deadline| node.backups.restore(id, location, target, at, deadline).await)?.id)
+        let options = RestoreOptions { as_of: at, without_localities: false };
+        Ok(self.request(async |node, until| node.backups.restore(id, location, target, options, until).await)?.id)
     }
 
     /// Returns the manifests of all backups, oldest first.

@@ -1,13 +1,16 @@
 //! Recoveries that lose writes, and the jobs that repair the data afterwards.
 
+use std::collections::BTreeSet;
+
 use flotilla_coordination::{Action, NewTask};
-use flotilla_sim::with_stack;
+use flotilla_kv::{KeyWrite, TxnOptions};
+use flotilla_sim::{Cluster, with_stack};
 use flotilla_sql_lite::data_span;
 use flotilla_system::jobs::{Control, NewJob};
 use flotilla_system::nodes::Nodes;
 use flotilla_system::repair::{Loss, REPAIR_SQL, Report};
 use flotilla_system::{RangeIds, records};
-use flotilla_types::{ConfTarget, KeySpan, RestorePhase, RestoreState, StoreId, keys};
+use flotilla_types::{ConfTarget, KeySpan, RangeId, RestorePhase, RestoreState, StoreId, Wait, keys};
 
 use super::harness::{BackupCluster, GATEWAY, OTHER_GATEWAY, SECOND, assert_contains, bytes, copy_to, key, name, span};
 
@@ -132,6 +135,36 @@ fn indexes_and_sequences_are_repaired_and_violations_are_reported() {
         sim.sql("DELETE FROM people WHERE id = 1000");
         sim.sql("ALTER TABLE people DROP CONSTRAINT people_mail_key, ADD UNIQUE (mail)");
         assert_eq!(sim.sql("SELECT id FROM people WHERE mail = 'secret7'"), ["7"]);
+    });
+}
+
+#[test]
+fn keys_that_two_regions_have_are_reported() {
+    with_stack(|| {
+        let sim = &mut BackupCluster::on(Cluster::over_regions(1, 6, SECOND / 5000, &[]), 1, Default::default());
+        sim.sql("ALTER DATABASE flotilla WITH regions = 'us,eu,asia' survive = 'region'");
+        sim.sql(
+            "CREATE TABLE t (id int PRIMARY KEY, mail text UNIQUE, home text) WITH (region_column = 'home');
+             CREATE TABLE child (id int REFERENCES t);
+             INSERT INTO t VALUES (1, 'a', 'us'), (2, 'b', 'asia'); INSERT INTO child VALUES (1), (2)",
+        );
+        // The old region loses the deletion of a row that has moved.
+        let (router, rows) = (sim.router(), sim.storage("t", "t_pkey"));
+        let old = sim.scan(rows.start.clone()).rows.pop().unwrap();
+        sim.sql("UPDATE t SET home = 'eu' WHERE id = 1");
+        let mut txn = router.begin(TxnOptions::default()).unwrap();
+        let write = KeyWrite { key: old.key, value: Some(old.value), must_be_absent: true };
+        sim.ok(txn.write_many(vec![write], Wait::Block, sim.deadline()));
+        let at = sim.ok(txn.commit(sim.deadline())).at;
+        assert_eq!(sim.sql("CHECK TABLE t"), ["t_pkey 3 1 0", "t_mail_key 2 1 0"]);
+        let (nodes, loss) = (sim.node_service(), Loss::new(&[rows], at));
+        sim.ok(nodes.record_recovery("plan", &BTreeSet::new(), RangeId(10_000), &loss, sim.deadline()));
+
+        let needed = sim.wait_for_repairs().needed;
+        assert_eq!(sim.sql(query(find(&needed, "same primary key in several regions"))), ["1"]);
+        assert_eq!(sim.sql(query(find(&needed, "duplicate key in"))), ["a"]);
+        assert!(needed.iter().all(|finding| !finding.contains("without a parent")), "{needed:?}");
+        assert_eq!(sim.sql("DELETE FROM child; DELETE FROM t WHERE id = 1 AND home = 'us' RETURNING mail"), ["a"]);
     });
 }
 

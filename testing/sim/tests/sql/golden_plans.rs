@@ -6,10 +6,11 @@
 use std::path::Path;
 
 use super::harness::{SqlCluster, with_stack};
+use super::homed_rows::with_regions;
 
 /// Returns each block of `text`, and the same with its actual rows.
 fn run_blocks(text: &str) -> Vec<(&str, String)> {
-    let mut sql = SqlCluster::new(1);
+    let mut sql = if text.contains("region_column") { with_regions(1) } else { SqlCluster::new(1) };
     let session = sql.connect(1);
     let mut blocks = Vec::new();
     for block in text.trim_end().split("\n\n") {

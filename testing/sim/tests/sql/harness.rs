@@ -51,6 +51,13 @@ impl SqlCluster {
         Self { cluster, engines, connections: 0 }
     }
 
+    /// Starts a cluster like [`Cluster::over_regions`].
+    pub(crate) fn over_regions(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
+        let cluster = Cluster::over_regions(seed, stores, one_way, settings);
+        let engines = (1..=stores).map(|node| (node, cluster.sql(node).expect("the node is down"))).collect();
+        Self { cluster, engines, connections: 0 }
+    }
+
     /// Starts the engine of a node. Call it again after the node has restarted.
     pub(crate) fn start_engine(&mut self, node: u64) {
         self.engines.insert(node, self.cluster.start_sql(node).expect("the node is down"));

@@ -95,6 +95,25 @@ impl Watcher {
 }
 
 #[test]
+fn a_row_that_changes_its_region_is_deleted_and_inserted_under_different_keys() {
+    with_stack(|| {
+        let mut sql = super::homed_rows::with_regions(1);
+        let root = sql.connect(1);
+        sql.run(&root, "CREATE TABLE t (k int PRIMARY KEY, r text) WITH (region_column = 'r')");
+        sql.run(&root, "INSERT INTO t VALUES (1, 'us')");
+        let mut watcher = Watcher::open(&mut sql, 2, request("t", None)).unwrap();
+        sql.run(&root, "UPDATE t SET r = 'eu'");
+        assert_eq!(
+            contents(&watcher.lines(&mut sql, 2)),
+            [
+                "insert,key:{k:1,r:eu},before:null,after:{k:1,r:eu}",
+                "delete,key:{k:1,r:us},before:{k:1,r:us},after:null"
+            ]
+        );
+    });
+}
+
+#[test]
 fn each_change_has_the_schema_of_its_timestamp_also_after_a_resume() {
     with_stack(|| {
         let (mut sql, root) = with_table("k int PRIMARY KEY, a text");

@@ -4,26 +4,33 @@ mod text;
 
 use std::path::Path;
 
-use bytesize::ByteSize;
 use flotilla_client::{Client, PlannedLayout, json};
 use flotilla_proto::v1;
 
+use crate::args::LinkCapacity;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 
-/// Plans a cluster from the text of a topology file and the values of `--lose`, or returns a message for the user.
+/// Plans a cluster from the text of a topology file, `--lose` and `--compare`, or returns a message for the user.
 ///
 /// The binary supplies this function, because it shares its code with the server.
-pub type Planner = fn(topology: &str, losses: &[String]) -> Result<Vec<PlannedLayout>, String>;
+pub type Planner = fn(topology: &str, losses: &[String], compare: bool) -> Result<Vec<PlannedLayout>, String>;
 
 pub(super) async fn run(
     client: &Client,
     losses: Vec<String>,
-    link_capacity: Option<ByteSize>,
+    capacities: Vec<LinkCapacity>,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
-    let link_capacity_bytes_per_second = link_capacity.map(|capacity| capacity.as_u64() as f64);
-    let prediction = client.what_if(v1::WhatIfRequest { losses, link_capacity_bytes_per_second }).await?;
+    let mut request = v1::WhatIfRequest { losses, ..Default::default() };
+    for LinkCapacity { between, size } in capacities {
+        let bytes_per_second = size.as_u64() as f64;
+        match between {
+            Some((first, second)) => request.link_capacities.push(v1::LinkCapacity { first, second, bytes_per_second }),
+            None => request.link_capacity_bytes_per_second = Some(bytes_per_second),
+        }
+    }
+    let prediction = client.what_if(request).await?;
     output.result(&json::prediction(&prediction), || text::prediction(&prediction))?;
     Ok(Outcome::Done)
 }
@@ -32,12 +39,13 @@ pub(crate) fn plan(
     planner: Planner,
     file: &Path,
     losses: &[String],
+    compare: bool,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let read =
         if file == Path::new("-") { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(file) };
     let topology = read.map_err(Failure::file(format!("read {}", file.display())))?;
-    let layouts = planner(&topology, losses);
+    let layouts = planner(&topology, losses, compare);
     let layouts = layouts.map_err(|reason| Failure::Usage(format!("cannot plan {}: {reason}", file.display())))?;
     for (position, layout) in layouts.iter().enumerate() {
         let separator = if position == 0 { "" } else { "\n\n" };

@@ -1,7 +1,9 @@
 //! Predictions as text. If something is lost, each column of figures is followed by an `after` column.
 
-use flotilla_client::PlannedLayout;
+use std::collections::BTreeSet;
+
 use flotilla_client::json::field::whole;
+use flotilla_client::{PlannedLayout, PredictedProtocol, ProtocolComparison};
 use flotilla_proto::v1::{self, PredictedState};
 
 use crate::commands::placement::or_dash;
@@ -13,25 +15,35 @@ const LATENCY_COLUMNS: [&str; 3] = ["mean commit", "worst commit", "failing"];
 /// One row of a table in one state: the cells that identify it, and its figures.
 type Row = (Vec<String>, Vec<String>);
 
-/// Formats one prediction in full.
+/// Formats one prediction in full, with its warnings.
 pub(super) fn prediction(prediction: &v1::WhatIfResponse) -> String {
-    let mut sections = vec![summary(prediction), datacenters(prediction), nodes(prediction)];
-    if prediction.before.as_ref().is_some_and(|state| !state.links.is_empty()) {
-        sections.push(links(prediction));
-    }
-    sections.push(clients(prediction));
-    sections.join("\n\n")
+    join([details(prediction), warnings(&prediction.warnings)])
 }
 
 /// Formats a layout: its only prediction in full, or else its normal state and one line for each failure.
 pub(super) fn layout(layout: &PlannedLayout) -> String {
     let body = match &layout.predictions[..] {
         [] => String::new(),
-        [only] => prediction(only),
-        all @ [normal, ..] => [summary(normal), datacenters(normal), clients(normal), failures(all)].join("\n\n"),
+        [only] => details(only),
+        all @ [normal, ..] => {
+            join([summary(normal), datacenters(normal), clients(normal), reads(normal), failures(all)])
+        }
     };
-    let warnings: String = layout.warnings.iter().map(|warning| format!("\nwarning: {warning}")).collect();
-    format!("layout    {}\n{body}{}{warnings}", layout.name, if warnings.is_empty() { "" } else { "\n" })
+    format!("layout    {}\n{}", layout.name, join([body, protocols(&layout.comparisons), warnings(&layout.warnings)]))
+}
+
+fn details(prediction: &v1::WhatIfResponse) -> String {
+    let sections = [summary, datacenters, nodes, links, repairs, clients, reads];
+    join(sections.map(|section| section(prediction)))
+}
+
+/// Joins the sections that are not empty.
+fn join(sections: impl IntoIterator<Item = String>) -> String {
+    sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n\n")
+}
+
+fn warnings(warnings: &[String]) -> String {
+    warnings.iter().map(|warning| format!("warning: {warning}")).collect::<Vec<_>>().join("\n")
 }
 
 fn summary(prediction: &v1::WhatIfResponse) -> String {
@@ -51,6 +63,12 @@ fn summary(prediction: &v1::WhatIfResponse) -> String {
     if !prediction.losses.is_empty() {
         lines.push(format!("loss      {}", prediction.losses.join(" and ")));
         lines.push(format!("after     {}", availability(after)));
+    }
+    if let Some(v1::WritePause { ranges, duration_ms }) = prediction.write_pause {
+        let ranges = counted(ranges, "range");
+        lines.push(format!(
+            "pause     writes to {ranges} wait once, up to {duration_ms:.0} ms, for read leases to expire"
+        ));
     }
     lines.join("\n")
 }
@@ -80,12 +98,37 @@ fn nodes(prediction: &v1::WhatIfResponse) -> String {
     compare(prediction, &["node", "locality"], &LEADER_COLUMNS, |state| state.nodes.iter().map(row).collect())
 }
 
+/// Formats the links that carry log entries in either state. Returns an empty string if none does.
 fn links(prediction: &v1::WhatIfResponse) -> String {
+    let states = [&prediction.before, &prediction.after].into_iter().flatten();
+    let used = states.flat_map(|state| state.links.iter().enumerate()).filter(|(_, link)| link.bytes_per_second > 0.0);
+    let used: BTreeSet<_> = used.map(|(position, _)| position).collect();
+    if used.is_empty() {
+        return String::new();
+    }
     let row = |link: &v1::PredictedLink| {
         let figures = vec![size(whole(link.bytes_per_second)), percent(utilization(link))];
         (vec![or_dash(&link.from), or_dash(&link.to)], figures)
     };
-    compare(prediction, &["from", "to"], &["sent/s", "link use"], |state| state.links.iter().map(row).collect())
+    compare(prediction, &["from", "to"], &["sent/s", "link use"], |state| {
+        used.iter().filter_map(|&position| state.links.get(position)).map(row).collect()
+    })
+}
+
+/// Formats the links that carry snapshots after the losses. Returns an empty string if none does.
+fn repairs(prediction: &v1::WhatIfResponse) -> String {
+    let row = |link: &v1::PredictedLink| {
+        let total = link.bytes_per_second + link.repair_bytes_per_second;
+        let (bytes, rate) = (size(link.repair_bytes), size(whole(link.repair_bytes_per_second)));
+        let share = percent(link.capacity_bytes_per_second.map(|capacity| total / capacity));
+        vec![or_dash(&link.from), or_dash(&link.to), bytes, rate, share]
+    };
+    let links = prediction.after.iter().flat_map(|state| &state.links);
+    let rows: Vec<_> = links.filter(|link| link.repair_bytes > 0).map(row).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    table_text(&["repair from", "to", "snapshots", "snapshots/s", "link use"], rows.into_iter())
 }
 
 fn clients(prediction: &v1::WhatIfResponse) -> String {
@@ -95,13 +138,50 @@ fn clients(prediction: &v1::WhatIfResponse) -> String {
     })
 }
 
+fn reads(prediction: &v1::WhatIfResponse) -> String {
+    compare(prediction, &["clients"], &["mean read", "worst read", "failing"], |state| {
+        let each = state.clients.iter().map(|client| (vec![or_dash(&client.locality)], latency(client.read_latency)));
+        each.chain([(vec!["all".to_owned()], latency(state.read_latency))]).collect()
+    })
+}
+
+/// Formats a column per protocol and a line per failure, and the sources. Returns an empty string without comparisons.
+fn protocols(comparisons: &[ProtocolComparison]) -> String {
+    let Some(ProtocolComparison { protocols, .. }) = comparisons.first() else { return String::new() };
+    let name =
+        |protocol: &PredictedProtocol| format!("{}{}", protocol.name, if protocol.is_implemented { "" } else { "*" });
+    let cell = |protocol: &PredictedProtocol| {
+        let Some([low, high]) = protocol.mean_ms else { return "-".to_owned() };
+        let mean = if low < high { format!("{low:.1} to {high:.1} ms") } else { format!("{low:.1} ms") };
+        let failing = protocol.unavailable_share;
+        if failing > 0.0 { format!("{mean}, {} fail", percent(Some(failing.max(0.01)))) } else { mean }
+    };
+    let row = |comparison: &ProtocolComparison| {
+        [loss_cell(&comparison.losses)].into_iter().chain(comparison.protocols.iter().map(cell)).collect()
+    };
+    let names: Vec<_> = protocols.iter().map(name).collect();
+    let header: Vec<_> = ["loss"].into_iter().chain(names.iter().map(String::as_str)).collect();
+    let mut lines = vec![
+        "Predicted mean commit latency by protocol, on the same voters and without read leases:".to_owned(),
+        table_text(&header, comparisons.iter().map(row)),
+        "* Not implemented in Flotilla. Predicted from the round trips and from the quorums in:".to_owned(),
+    ];
+    let others = protocols.iter().filter(|protocol| !protocol.is_implemented);
+    lines.extend(others.map(|protocol| format!("  {}", protocol.source)));
+    lines.join("\n")
+}
+
+fn loss_cell(losses: &[String]) -> String {
+    if losses.is_empty() { "none".to_owned() } else { losses.join(" and ") }
+}
+
 /// Formats one line per prediction, with the extremes of its state after the losses.
 fn failures(predictions: &[v1::WhatIfResponse]) -> String {
     let row = |prediction: &v1::WhatIfResponse| {
         let state = prediction.after.as_ref()?;
         let most_leaders = state.datacenters.iter().filter_map(|dc| dc.leaders).map(|leaders| leaders.count).max();
         let cells = vec![
-            if prediction.losses.is_empty() { "none".to_owned() } else { prediction.losses.join(" and ") },
+            loss_cell(&prediction.losses),
             state.ranges_unavailable.to_string(),
             state.ranges_at_risk.to_string(),
             most_leaders.unwrap_or(0).to_string(),
@@ -175,7 +255,8 @@ mod tests {
     fn figures_after_the_loss_appear_only_if_something_is_lost() {
         let state = |bytes_per_second| {
             let (from, to, capacity_bytes_per_second) = ("dc=a".into(), "dc=b".into(), Some(2048.0));
-            let links = vec![v1::PredictedLink { from, to, bytes_per_second, capacity_bytes_per_second }];
+            let idle = v1::PredictedLink { from, to, capacity_bytes_per_second, ..Default::default() };
+            let links = vec![idle.clone(), v1::PredictedLink { bytes_per_second, ..idle }];
             Some(PredictedState { links, ..PredictedState::default() })
         };
         let mut prediction = v1::WhatIfResponse { before: state(1024.0), after: state(3072.0), ..Default::default() };

@@ -1,5 +1,5 @@
 import { get } from "../api.js";
-import { card, figures, hint, href, staleNotice, state } from "../components.js";
+import { card, figures, hint, href, staleNotice, state, tableCard } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, counted, duration, lastTier, number } from "../format.js";
 import { latencyChart, throughputChart } from "./charts.js";
@@ -20,6 +20,7 @@ export function render([placement, problems, history], _, { nodes }) {
     totals(nodes, placement.data, history),
     h("div.regions", regions),
     isUrgent && attention(problems),
+    roundTrips(placement.data?.round_trips ?? []),
     h("div.columns", throughputChart(history), latencyChart(history)),
     !isUrgent && attention(problems),
   ];
@@ -54,6 +55,18 @@ function region(name, nodes, reports) {
   );
   const heading = h("h2", name ? `Region ${lastTier(name)}` : "Datacenters");
   return h(`section.region.span-${Math.min(datacenters.length, 3)}`, heading, h("div.datacenters", datacenters));
+}
+
+/** Shows a row and a column for each region, if there are several. */
+function roundTrips(pairs) {
+  const regions = [...new Set(pairs.flatMap((pair) => pair.between))].sort();
+  const cell = (from, to) => {
+    const pair = pairs.find(({ between: [a, b] }) => (a === from && b === to) || (a === to && b === from));
+    return pair && duration(pair.round_trip_ms);
+  };
+  const columns = regions.map((to) => [lastTier(to), (from) => cell(from, to), "number"]);
+  const first = ["Region", (from) => lastTier(from), "key"];
+  return regions.length > 1 && tableCard("Round trips between regions", regions, "", [first, ...columns]);
 }
 
 function nodeEntry(node, report) {

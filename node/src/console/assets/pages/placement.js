@@ -19,6 +19,7 @@ const REASONS = {
   "over-replicated": "Too many replicas",
   "low-disk-space": "A replica's node is running out of disk space",
   "misplaced-leader": "The leader's node is slow, draining or not preferred",
+  "read-leases": "The read leases are not where the policy wants them",
   "split-at-policy": "A policy's span starts or ends in the range",
   "split-by-size": "The range is too large",
   "split-by-load": "The range is too busy",

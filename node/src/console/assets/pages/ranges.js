@@ -28,6 +28,7 @@ export function render({ data, error }, parameters, { nodes }) {
 }
 
 export function rangeTable(ranges, empty) {
+  const hasReadLeases = ranges.some((row) => row.read_leases.length > 0);
   return table("Ranges", ranges, empty, [
     ["Range", (row) => rangeLink(row.range)],
     ["State", rangeState],
@@ -35,6 +36,7 @@ export function rangeTable(ranges, empty) {
     ["End key", (row) => code(row.end), "key"],
     ["Nodes", (row) => row.replicas.toSorted((a, b) => parseInt(a) - parseInt(b)).join(", ")],
     ["Leader", (row) => row.leader, "number"],
+    ...(hasReadLeases ? [["Read leases", (row) => row.read_leases.join(", ")]] : []),
     ["Size", (row) => bytes(row.bytes), "number"],
     ["Requests/s", (row) => number(row.requests_per_second), "number"],
   ]);

@@ -43,7 +43,8 @@ function failures(nodes) {
   return [["", "None"], ...localities("region"), ...localities("datacenter"), ...single];
 }
 
-function verdict({ ranges, after: { ranges_unavailable: lost, unavailable_examples: examples, ranges_at_risk } }) {
+function verdict({ ranges, after, write_pause: pause }) {
+  const { ranges_unavailable: lost, unavailable_examples: examples, ranges_at_risk } = after;
   if (lost > 0) {
     const summary = state("critical", `${number(lost)} of ${counted(ranges, "range")} would be unavailable`);
     return h(
@@ -56,17 +57,28 @@ function verdict({ ranges, after: { ranges_unavailable: lost, unavailable_exampl
     );
   }
   const risk = `${counted(ranges_at_risk, "range")} would not survive the loss of one more datacenter.`;
-  return h("div.card.verdict", state("ok", "Every range would stay available"), ranges_at_risk > 0 && hint(risk));
+  return h(
+    "div.card.verdict",
+    state("ok", "Every range would stay available"),
+    ranges_at_risk > 0 && hint(risk),
+    pause &&
+      hint(
+        `Writes to ${counted(pause.ranges, "range")} would wait once, for up to ${duration(pause.duration_ms)}, `,
+        "until the read leases of the lost nodes expire.",
+      ),
+  );
 }
 
 function latencies({ before, after }) {
   const rows = before.clients.map((now, index) => ({ name: now.locality, now, later: after.clients[index] }));
   rows.unshift({ name: "All", now: before.latency, later: after.latency });
-  return tableCard("Commit latency", rows, "", [
+  return tableCard("Latency", rows, "", [
     ["Clients", (row) => row.name || "No locality", "key"],
-    ["Mean now", (row) => duration(row.now.mean_ms), "number"],
-    ["Mean after", (row) => duration(row.later.mean_ms), "number"],
-    ["Worst after", (row) => duration(row.later.worst_ms), "number"],
-    ["Failing requests after", (row) => `${number(100 * row.later.unavailable_share)} %`, "number"],
+    ["Mean read now", (row) => duration(row.now.read.mean_ms), "number"],
+    ["Mean read after", (row) => duration(row.later.read.mean_ms), "number"],
+    ["Mean commit now", (row) => duration(row.now.mean_ms), "number"],
+    ["Mean commit after", (row) => duration(row.later.mean_ms), "number"],
+    ["Worst commit after", (row) => duration(row.later.worst_ms), "number"],
+    ["Failing commits after", (row) => `${number(100 * row.later.unavailable_share)} %`, "number"],
   ]);
 }

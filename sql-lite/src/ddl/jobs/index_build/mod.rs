@@ -18,6 +18,7 @@
 //! In a unique index, rows with equal values have the same index key. The backfill fails with a unique violation when
 //! such a transaction finds a row's key taken by another row. For this to work, a writer deletes an entry of a
 //! write-only unique index only if the entry does not belong to another row (see `exec/write/batch.rs`).
+//! In a table that is homed by row, the backfill finds only the duplicates within a region, and a last step the others.
 
 mod runs;
 
@@ -43,7 +44,7 @@ use crate::context::{self, Environment, OwnTask, Phase, SessionState, TimeLimits
 use crate::ddl::{DdlServices, scan};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
-use crate::exec::write::{index_entry, split_bytes, unique_violation};
+use crate::exec::write::{check_regions_are_disjoint, index_entry, needs_claim, split_bytes, unique_violation};
 use crate::plan::BoundTable;
 use crate::schema::{Descriptor, IndexState, Oid, StorageId, Table};
 
@@ -406,7 +407,23 @@ impl Build<'_> {
         if let Err(error) = self.load_runs(context, services, checkpoint).await? {
             return Ok(Err(error));
         }
+        let (catalog, router, work) = (self.catalog.clone(), self.router.clone(), self.work);
+        let check = async move { Build { catalog: &catalog, router: &router, work }.check_regions().await };
+        if let Err(error) = self.unless_obsolete(Box::pin(check)).await {
+            return Ok(Err(error));
+        }
         Ok(retry(|| self.publish()).await)
+    }
+
+    /// Fails if two regions have the same unique key. All entries exist now, so the claim of a later writer finds any
+    /// duplicate, and an earlier claim has ended before the backfill could write its key.
+    async fn check_regions(&self) -> Result<()> {
+        let Some(Step { catalog, env, target, position }) = self.begin_step(false).await? else { return Ok(()) };
+        if !needs_claim(&target.table, position, &[]) {
+            return Ok(());
+        }
+        let at = self.router.clock().now().map_err(KvError::from)?;
+        check_regions_are_disjoint(&target.table, position, at, catalog.txn(), &env).await
     }
 
     /// Disposes of the index's storage unless it is in use.

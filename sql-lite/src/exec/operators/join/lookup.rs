@@ -21,10 +21,11 @@ use smallvec::SmallVec;
 
 use super::super::reader::{Entry, Found, Source, batch_bytes};
 use super::super::rows::Buffer;
-use super::super::scan::{IndexScan, Remaining, entry_bytes, start_spans};
+use super::super::scan::{IndexScan, Remaining, entry_bytes, precedes, start_spans};
 use super::super::spans::{merge, span_bytes};
 use super::super::{BATCH_ROWS, Demand, Node, Operator, Runtime};
 use super::{Method, inner_demand};
+use crate::codec::{after_region, in_region, region_of};
 use crate::context::Reservation;
 use crate::error::{Result, SqlError};
 use crate::plan::{Expr, Join, LeadingScan, Plan, Scan, Wanted};
@@ -157,8 +158,8 @@ impl<'p> LookupJoin<'p> {
         let keys_max = if self.scan.lock.is_some() { BATCH_ROWS } else { self.right.fetch_keys().max(BATCH_ROWS) };
         let spans = self.pending.iter().take(rows).flatten();
         let keys: Vec<Key> = spans.take(keys_max).map(|span| span.start.clone()).collect();
-        let values = if keys.is_empty() { Vec::new() } else { self.right.get(&keys, runtime).await? };
-        let mut results = keys.into_iter().zip(values);
+        let entries = if keys.is_empty() { Vec::new() } else { self.right.get(&keys, runtime).await? };
+        let mut results = entries.into_iter();
         for _ in 0..rows {
             let is_read = |spans: &Vec<KeySpan>| results.len() > 0 || spans.is_empty();
             if !self.pending.front().is_some_and(is_read) {
@@ -166,7 +167,7 @@ impl<'p> LookupJoin<'p> {
             }
             let mut spans = VecDeque::from(self.pending.pop_front().unwrap_or_default());
             let (first, count) = (self.found.len(), spans.len().min(results.len()));
-            self.found.extend(results.by_ref().take(count).filter_map(|(key, value)| Some((key, value?))));
+            self.found.extend(results.by_ref().take(count).flatten());
             spans.drain(..count);
             let positions = first..self.found.len();
             self.located.push_back(Located { entries: SmallVec::from_buf([positions]), spans });
@@ -192,7 +193,10 @@ impl<'p> LookupJoin<'p> {
 
     /// Reads the union of the spans of the first pending rows.
     async fn search_spans(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
-        let (rows, reverse) = (self.pending.len().min(self.search_rows), self.scan.reverse);
+        // Regionless keys are left to `get_keys`.
+        let (is_local_first, reverse) = (self.scan.is_local_first(), self.scan.reverse);
+        let is_stored = |spans: &&Vec<KeySpan>| !(is_local_first && spans.iter().all(KeySpan::is_point));
+        let rows = self.pending.iter().take(self.search_rows).take_while(is_stored).count();
         let mut spans: Vec<KeySpan> = self.pending.iter().take(rows).flatten().cloned().collect();
         spans.sort_unstable();
         spans.dedup();
@@ -215,7 +219,8 @@ impl<'p> LookupJoin<'p> {
                 .is_none_or(|next| if reverse { span.start >= next.end } else { span.end <= next.start })
         };
         let rows_read = self.pending.iter().take(rows).take_while(|spans| spans.iter().all(is_read)).count();
-        let locate = |spans: Vec<KeySpan>| Located::among(&found.entries, spans.into(), limit, reverse);
+        let among = if self.scan.is_merged() { Located::among_regions } else { Located::among };
+        let locate = |spans: Vec<KeySpan>| among(&found.entries, spans.into(), limit, reverse);
         self.located.extend(self.pending.drain(..rows_read).map(locate));
         if found.unread.is_empty() {
             self.next_single_rows = 1;
@@ -303,6 +308,39 @@ impl Located {
             }
         }
         Self { entries, spans }
+    }
+
+    /// Like [`Self::among`], but merges the regions of a table that is homed by row. The result ends with the first
+    /// entry after which some region may have unread ones.
+    fn among_regions(found: &[Entry], spans: VecDeque<KeySpan>, limit: Option<usize>, reverse: bool) -> Self {
+        let position = |bound: &Key| found.partition_point(|(key, _)| (key < bound) != reverse);
+        let (mut positions, mut last_known) = (Vec::new(), None::<&Key>);
+        for span in &spans {
+            let (first, last) = if reverse { (&span.end, &span.start) } else { (&span.start, &span.end) };
+            let (start, mut end) = (position(first), position(last));
+            if let Some(limit) = limit.filter(|limit| end - start >= *limit) {
+                end = start + limit;
+                let key = &found[end - 1].0;
+                last_known = last_known.filter(|other| precedes(other, key, reverse)).or(Some(key));
+            }
+            positions.extend(start..end);
+        }
+        positions.retain(|at| last_known.is_none_or(|last| !precedes(last, &found[*at].0, reverse)));
+        positions.sort_by(|a, b| after_region(&found[*a].0).cmp(after_region(&found[*b].0)));
+        if reverse {
+            positions.reverse();
+        }
+        let rest = |mut span: KeySpan| {
+            let key = in_region(last_known?, region_of(&span.start)?);
+            if reverse {
+                span.end = span.end.min(key);
+            } else {
+                span.start = span.start.max(key.next());
+            }
+            (span.start < span.end).then_some(span)
+        };
+        let entries = positions.into_iter().map(|at| at..at + 1).collect();
+        Self { entries, spans: spans.into_iter().filter_map(rest).collect() }
     }
 }
 

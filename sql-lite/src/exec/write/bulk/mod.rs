@@ -30,6 +30,7 @@ pub(super) use self::table::TableLoad;
 pub(crate) use self::table::{TableUse, is_empty, publish_staged_loads, write_staged_loads};
 use self::transactional::TransactionalWriter;
 use super::row::{EntryBuffer, duplicate_entry};
+use super::unique::{check_regions_are_disjoint, needs_claim};
 use crate::catalog::keys;
 use crate::context::{OwnTask, Phase, Transaction};
 use crate::error::{Result, SqlError, error};
@@ -154,11 +155,12 @@ impl BulkLoader {
     }
 
     /// Writes the entries to the storage of `table` as ordinary writes. No run must have been written.
-    async fn write_in_transaction(self, table: &Table) -> Result<()> {
+    async fn write_in_transaction(self, table: &Arc<Table>) -> Result<()> {
         if self.sorter.is_empty() {
             return Ok(());
         }
-        let mut writer = TransactionalWriter::new(&self.target.table, table, &self.context);
+        let mut writer =
+            TransactionalWriter::new(&self.target.table, table, &self.target.random_columns, &self.context);
         let mut sorted = self.sorter.finish().await?;
         while let Some((key, value)) = sorted.peek() {
             writer.add(key, value).await?;
@@ -172,6 +174,14 @@ impl BulkLoader {
         self.start_run(true).await?;
         self.context.env.report_progress(&|progress| progress.phase = Phase::Writing);
         self.wait_for_run().await?;
+        let (BoundTable { table, random_columns, .. }, context) = (&*self.target, &self.context);
+        for &position in &self.indexes {
+            if !needs_claim(table, position, random_columns) {
+                continue;
+            }
+            context.txn().router().wait_for(self.written_at, context.txn().deadline()).await?;
+            Box::pin(check_regions_are_disjoint(table, position, self.written_at, context.txn(), &context.env)).await?;
+        }
         // The source has been read completely. Under READ COMMITTED, it may have changed since.
         self.context.txn().renew_snapshot().await?;
         self.context.txn().forward_to(self.written_at).await?;

@@ -82,7 +82,8 @@ impl TableLoad {
                 index.storage = StorageId(catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?);
             }
             let indexes = (0..table.indexes.len()).collect();
-            let loaded = Arc::new(bind_table(&Arc::new(table), &context.env)?);
+            let random_columns = target.random_columns.clone();
+            let loaded = Arc::new(BoundTable { random_columns, ..bind_table(&Arc::new(table), &context.env)? });
             let split_like = Some(Arc::clone(original));
             // The snapshots of the transactions that are open now, with their uncertainty, must be below all entries.
             let (began, offset) =
@@ -186,7 +187,7 @@ async fn write_staged(load: &StagedLoad, context: &ExecContext) -> Result<()> {
     if let Some(statistics) = context.env.statistics.of(&load.loaded) {
         context.catalog.count_changed_rows(load.loaded.header.id, statistics.rows as u64);
     }
-    let (txn, mut writer) = (context.txn(), TransactionalWriter::new(&load.loaded, &load.original, context));
+    let (txn, mut writer) = (context.txn(), TransactionalWriter::new(&load.loaded, &load.original, &[], context));
     // Readers since the load have had no intents to push. The rows would land just above their snapshots, within their
     // uncertainty intervals, and make them restart.
     txn.forward_to(txn.router().clock().now().map_err(KvError::from)?).await?;

@@ -1,5 +1,7 @@
 //! Writes encoded index entries as ordinary writes of the user's transaction.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use flotilla_kv::KeyWrite;
 use flotilla_types::Key;
@@ -9,38 +11,50 @@ use crate::context::Reservation;
 use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::exec::write::row::{duplicate_entry, has_row_id};
+use crate::exec::write::unique::{claim_written, needs_claim};
 use crate::exec::write::{ELEMENT_BYTES, batch_bytes};
 use crate::schema::Table;
+use crate::spill::Sorter;
 
 /// How the keys of one index are written.
 struct Move {
     from: Key,
     to: Key,
     must_be_absent: bool,
+    needs_claim: bool,
 }
 
 /// Streams entries in batches, with the key prefixes of another storage, and reports unique violations.
 pub(super) struct TransactionalWriter<'a> {
-    table: &'a Table,
+    table: &'a Arc<Table>,
     context: &'a ExecContext,
     /// One for each index.
     moves: Vec<Move>,
     batch: Vec<KeyWrite>,
     batch_bytes: usize,
+    /// The written keys that must be absent in all other regions too.
+    claimed: Sorter,
     memory: Reservation,
 }
 
 impl<'a> TransactionalWriter<'a> {
     /// Creates a writer to `table` for entries that were encoded for `source`, which differs only in its storage ids.
-    pub(super) fn new(source: &Table, table: &'a Table, context: &'a ExecContext) -> Self {
+    /// See `BoundTable::random_columns` for `random_columns`.
+    pub(super) fn new(
+        source: &Table,
+        table: &'a Arc<Table>,
+        random_columns: &[usize],
+        context: &'a ExecContext,
+    ) -> Self {
         let prefix = |table: &Table, at: usize| storage_span(table.header.id, table.indexes[at].storage).start;
         let moves = table.indexes.iter().enumerate().map(|(at, index)| Move {
             from: prefix(source, at),
             to: prefix(table, at),
             must_be_absent: index.unique && !(at == 0 && has_row_id(table)),
+            needs_claim: needs_claim(table, at, random_columns),
         });
-        let (moves, memory) = (moves.collect(), context.memory.reserve());
-        Self { table, context, moves, batch: Vec::new(), batch_bytes: batch_bytes(context), memory }
+        let (moves, claimed, memory) = (moves.collect(), Sorter::new(&context.env), context.memory.reserve());
+        Self { table, context, moves, batch: Vec::new(), batch_bytes: batch_bytes(context), claimed, memory }
     }
 
     pub(super) async fn add(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
@@ -48,6 +62,10 @@ impl<'a> TransactionalWriter<'a> {
         let (index, columns) = found.ok_or_else(|| SqlError::internal("an entry belongs to no index"))?;
         self.memory.grow(key.len() + value.len() + ELEMENT_BYTES)?;
         let (key, value) = (Key::new([index.to.as_bytes(), columns].concat()), Some(Bytes::copy_from_slice(value)));
+        if index.needs_claim {
+            self.claimed.push(key.as_bytes(), &[])?;
+            self.claimed.flush().await?;
+        }
         self.batch.push(KeyWrite { key, value, must_be_absent: index.must_be_absent });
         if self.memory.bytes() >= self.batch_bytes {
             self.flush().await?;
@@ -69,6 +87,7 @@ impl<'a> TransactionalWriter<'a> {
         }
         let collisions = self.context.txn().finish_writes().await?;
         self.check(&collisions)?;
+        Box::pin(claim_written(self.claimed, std::slice::from_ref(self.table), self.context)).await?;
         self.context.txn().show_writes().await
     }
 

@@ -83,7 +83,8 @@ fn check(world: &World, Observed { config, status, view, jobs }: &Observed) -> R
     // A policy can become impossible when a store is lost. It may then also block a decommission.
     let is_possible = |policy: &Policy| policy.check(&config.members).is_ok();
     let spans = config.policies.spans();
-    let all_possible = is_possible(&config.policies.default) && spans.iter().all(|entry| is_possible(&entry.policy));
+    let others = spans.iter().map(|entry| &entry.policy).chain(config.derived.policies());
+    let all_possible = others.chain([&config.policies.default]).all(is_possible);
     let failed = jobs.iter().find(|job| job.error.is_some() || (all_possible && !job.state.is_finished()));
     ensure(failed.is_none(), || format!("a job has failed or is unfinished: {failed:?}; {}", summary()))?;
     for member in &config.members {
@@ -100,19 +101,26 @@ fn check(world: &World, Observed { config, status, view, jobs }: &Observed) -> R
 
     let active = config.members.iter().filter(|member| member.membership == Membership::Active);
     let active: BTreeMap<_, _> = active.map(|member| (member.store, &member.locality)).collect();
+    let regions: BTreeSet<_> = active.values().filter_map(|locality| locality.region_name()).collect();
+    let regions: Vec<_> = regions.into_iter().map(Locality::of_region).collect();
     for range in ranges.values() {
         let overlapping = || spans.iter().filter(|entry| entry.span.overlaps(&range.span));
         ensure(overlapping().all(|entry| entry.span.covers(&range.span)), || format!("{range:?} has two policies"))?;
         ensure(!range.is_joint(), || format!("{range:?} is in a joint configuration"))?;
         // System ranges have five replicas if that lets them survive as much as three do.
-        let system = Policy { replicas: if range.replicas.len() == 5 { 5 } else { 3 }, ..Policy::default() };
-        let policy = match overlapping().next_back() {
+        let replicas = if range.conf_target().voters.len() == 5 { 5 } else { 3 };
+        let system = Policy { replicas, read_leases: regions.clone(), ..Policy::default() };
+        let manual = overlapping().next_back().map(|innermost| &innermost.policy);
+        let policy = match config.derived.at(&range.span.start).or(manual) {
             _ if range.span.start < keys::SQL_TABLES => &system,
-            Some(innermost) => &innermost.policy,
+            Some(policy) => policy,
             None => &config.policies.default,
         };
         if is_possible(policy) {
-            let result = conforms(range, leaders.get(&range.range), policy, &active);
+            let leader = leaders.get(&range.range);
+            let status = leader.and_then(|leader| world.node(*leader)?.raftstore.status_of(range.range));
+            let holders = status.map(|status| status.read_lease_holders).unwrap_or_default();
+            let result = conforms(range, leader, &holders, policy, &active);
             result.map_err(|problem| format!("{problem}: {range:?} under {policy:?}; {}", summary()))?;
         }
     }
@@ -123,29 +131,38 @@ fn check(world: &World, Observed { config, status, view, jobs }: &Observed) -> R
 fn conforms(
     range: &RangeDescriptor,
     leader: Option<&StoreId>,
+    holders: &[StoreId],
     policy: &Policy,
     active: &BTreeMap<StoreId, &Locality>,
 ) -> Result<(), &'static str> {
     let require = |holds: bool, problem| if holds { Ok(()) } else { Err(problem) };
-    let (mut voters, mut learners) = (Vec::new(), 0);
+    let (mut voters, mut learners) = (Vec::new(), Vec::new());
     for replica in &range.replicas {
         let locality = *active.get(&replica.store).ok_or("a replica is on a store that is not active")?;
         require(policy.admits(locality), "a replica is in a forbidden locality")?;
         if replica.kind.votes_incoming() {
             voters.push(locality);
         } else {
-            learners += 1;
+            learners.push(locality);
         }
     }
     require(voters.len() == usize::from(policy.replicas), "wrong number of voters")?;
-    require(learners == policy.non_voters, "wrong number of learners")?;
+    let has_any = |replicas: &[&Locality], wanted: &Locality| replicas.iter().any(|replica| replica.matches(wanted));
+    let listed = policy.replicas_in.iter().chain(&policy.read_leases);
+    let without_voter: BTreeSet<_> = listed.filter(|locality| !has_any(&voters, locality)).collect();
+    require(without_voter.iter().all(|locality| has_any(&learners, locality)), "a listed locality has no replica")?;
+    require(learners.len() == without_voter.len().max(policy.non_voters.into()), "wrong number of learners")?;
+    require(holders.len() == policy.read_leases.len(), "wrong number of read leases")?;
+    let holders = holders.iter().filter(|holder| range.on_store(**holder).is_some());
+    let holders: Vec<_> = holders.filter_map(|holder| active.get(holder).copied()).collect();
+    require(policy.read_leases.iter().all(|locality| has_any(&holders, locality)), "a locality has no read lease")?;
     for minimum in &policy.voters_in {
         let found = voters.iter().filter(|voter| voter.matches(&minimum.locality)).count();
         require(found >= usize::from(minimum.count), "too few voters in a locality")?;
     }
     let available: BTreeSet<_> = active.values().copied().filter(|locality| policy.admits(locality)).collect();
-    let is_spread = available.iter().all(|datacenter| voters.contains(datacenter));
-    require(is_spread || !policy.voters_in.is_empty(), "a datacenter has no voter")?;
+    let is_spread = available.iter().all(|it| voters.iter().any(|voter| voter.tiers.first() == it.tiers.first()));
+    require(is_spread || !policy.voters_in.is_empty(), "a datacenter or a region has no voter")?;
     if let LeaderPolicy::Pinned(pins) = &policy.leaders
         && let Some(pin) = pins.iter().find(|pin| available.iter().any(|locality| locality.matches(pin)))
     {

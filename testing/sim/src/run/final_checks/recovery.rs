@@ -17,7 +17,7 @@ use crate::run::Run;
 use crate::world::World;
 
 /// Time after healing within which every range must have a leader.
-const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
+const LEADERS_WITHIN: Duration = LIVENESS.bound_lead.saturating_mul(3).saturating_add(Duration::from_secs(5));
 
 /// Time within which all locks must be resolved. A transaction is abandoned after at most 30 s without a heartbeat, and
 /// leaders look every 5 s for locks that are more than 10 s old. The slowest case is a learner that was removed while

@@ -8,6 +8,8 @@
 //!                      └─ parts (id, parent, tag)
 //! ```
 //!
+//! In a cluster with regions, the seed also chooses tables that are homed by row. Each new row gets a random region.
+//!
 //! In a *race*, three sessions on random nodes each run a transaction, mostly on the same owner. Before it commits, a
 //! transaction may transfer or split the ranges of a parent table, which in half of the seeds drops their unreplicated
 //! locks. Random faults alone would rarely hit that moment. Between two races, one session checks the constraints and
@@ -33,6 +35,9 @@ const ITEMS: usize = 1;
 const PARTS: usize = 2;
 const NOTES: usize = 3;
 const ACTIONS: [&str; 5] = ["NO ACTION", "RESTRICT", "CASCADE", "SET NULL", "SET DEFAULT"];
+/// The last column of a table that is homed by row, and the end of its definition.
+const REGION_COLUMN: &str = ", region text DEFAULT CASE WHEN random() < 0.4 THEN 'us' WHEN random() < 0.5 THEN 'eu' \
+                             ELSE 'asia' END) WITH (region_column = 'region')";
 
 /// The foreign key on the column `parent` of a table.
 #[derive(Clone)]
@@ -52,6 +57,8 @@ pub(super) struct Family {
     /// The suffix of the tables' names.
     number: usize,
     keys: Vec<ForeignKey>,
+    /// Whether each of `TABLES` is homed by row.
+    is_by_row: [bool; TABLES.len()],
 }
 
 /// A row of any table of a family.
@@ -65,7 +72,7 @@ struct Row {
 }
 
 impl Family {
-    pub(super) fn draw(number: usize, random: &mut ChaCha8Rng) -> Self {
+    pub(super) fn draw(number: usize, has_regions: bool, random: &mut ChaCha8Rng) -> Self {
         let keys = [(ITEMS, OWNERS), (PARTS, OWNERS), (NOTES, ITEMS)].map(|(child, parent)| {
             let [on_delete, on_update] = [(); 2].map(|()| ACTIONS[random.random_range(0..ACTIONS.len())]);
             let deferral = if random.random_bool(0.2) { " DEFERRABLE INITIALLY DEFERRED" } else { "" };
@@ -73,7 +80,12 @@ impl Family {
             let is_on_code = parent == OWNERS && random.random_bool(0.25);
             ForeignKey { child, parent, is_on_code, options, has_index: random.random_bool(0.5) }
         });
-        Self { number, keys: keys.into() }
+        Self { number, keys: keys.into(), is_by_row: TABLES.map(|_| has_regions && random.random_bool(0.75)) }
+    }
+
+    /// Returns what follows the other columns in the definition of a table.
+    const fn end_of_definition(&self, table: usize) -> &'static str {
+        if self.is_by_row[table] { REGION_COLUMN } else { ")" }
     }
 
     fn name(&self, table: usize) -> String {
@@ -88,14 +100,16 @@ impl Family {
     /// Returns the statements that create the tables.
     pub(super) fn definition(&self) -> String {
         let (owners, unique) = (self.name(OWNERS), if self.has_unique_code() { " UNIQUE" } else { "" });
+        let end = self.end_of_definition(OWNERS);
         let mut statements =
-            vec![format!("CREATE TABLE {owners} (id int PRIMARY KEY, code int{unique}, uses int DEFAULT 0)")];
+            vec![format!("CREATE TABLE {owners} (id int PRIMARY KEY, code int{unique}, uses int DEFAULT 0{end}")];
         for key in &self.keys {
             let (child, parent) = (self.name(key.child), self.name(key.parent));
             let (column, options) = (if key.is_on_code { "code" } else { "id" }, &key.options);
             statements.push(format!(
                 "CREATE TABLE {child} (id int PRIMARY KEY, \
-                 parent int DEFAULT 0 REFERENCES {parent} ({column}) {options}, tag int UNIQUE)"
+                 parent int DEFAULT 0 REFERENCES {parent} ({column}) {options}, tag int UNIQUE{}",
+                self.end_of_definition(key.child)
             ));
             statements.extend(key.has_index.then(|| format!("CREATE INDEX ON {child} (parent)")));
         }
@@ -132,6 +146,10 @@ impl Family {
             };
             script.steps.push(if random.random_bool(0.2) { Step::Undo(sql) } else { Step::Run(sql) });
         }
+        if self.is_by_row[parent] && random.random_bool(0.25) {
+            let sql = format!("UPDATE {} SET region = DEFAULT WHERE id = 1", self.name(parent));
+            script.steps.insert(random.random_range(0..=1), Step::Run(sql));
+        }
         if random.random_bool(if writes_child { 0.6 } else { 0.2 }) {
             let splits = random.random_bool(0.04);
             script.steps.push(if splits { Step::SplitBefore(parent_oid) } else { Step::TransferLeaders(parent_oid) });
@@ -140,6 +158,9 @@ impl Family {
         client.pause(if racer == 0 { 10 } else { 80 }).await;
         if client.run(&script).await? {
             client.count("SQL constraint races committed");
+            if self.is_by_row[parent] {
+                client.count("SQL races committed on tables homed by row");
+            }
         }
         Ok(())
     }
@@ -224,7 +245,10 @@ impl Family {
     }
 
     fn check(&self, rows: &[Row]) -> Result<(), String> {
-        let mut values = BTreeSet::new();
+        let (mut ids, mut values) = (BTreeSet::new(), BTreeSet::new());
+        if let Some(row) = rows.iter().find(|row| !ids.insert((row.table, row.id))) {
+            return Err(format!("the primary key of {} is violated", self.name(row.table)));
+        }
         for row in rows.iter().filter(|row| row.table != OWNERS || self.has_unique_code()) {
             if row.value.is_some() && !values.insert((row.table, row.value)) {
                 return Err(format!("the unique constraint of {} is violated", self.name(row.table)));

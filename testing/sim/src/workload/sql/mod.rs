@@ -85,6 +85,7 @@ struct Shared {
     /// The kinds of object that this run creates and drops.
     templates: Vec<&'static Template>,
     families: Vec<Family>,
+    has_regions: bool,
     has_tables: bool,
     is_ending: bool,
     wants_audit: bool,
@@ -110,12 +111,12 @@ pub(crate) struct SqlWorkload {
 
 impl SqlWorkload {
     /// `has_real_time_order` is false if clock skew may exceed the maximum offset. A read may then miss a commit that
-    /// was acknowledged shortly before.
-    pub(crate) fn new(random: &mut ChaCha8Rng, has_real_time_order: bool) -> Self {
+    /// was acknowledged shortly before. `has_regions` says whether each of three regions has two stores.
+    pub(crate) fn new(random: &mut ChaCha8Rng, has_real_time_order: bool, has_regions: bool) -> Self {
         let (model, templates) = (Model::new(has_real_time_order), schema_changes::draw_templates(random));
-        let families = (0..FAMILIES).map(|number| Family::draw(number, random)).collect();
+        let families = (0..FAMILIES).map(|number| Family::draw(number, has_regions, random)).collect();
         Self {
-            shared: Arc::new(Mutex::new(Shared { model, templates, families, ..Shared::default() })),
+            shared: Arc::new(Mutex::new(Shared { model, templates, families, has_regions, ..Shared::default() })),
             clients: Default::default(),
             is_race_next: [true; FAMILIES],
             job_poller: Slot::default(),

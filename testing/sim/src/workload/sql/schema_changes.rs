@@ -148,6 +148,12 @@ pub(super) async fn create_tables(client: &mut Client) -> Result<(), SqlError> {
     if client.shared().has_tables {
         return Ok(());
     }
+    let has_regions = client.shared().has_regions;
+    if has_regions {
+        // This is rejected while a store is being replaced, and the next session tries again.
+        let expected = [SqlState::STATEMENT_COMPLETION_UNKNOWN, SqlState::INVALID_PARAMETER_VALUE];
+        client.query("ALTER DATABASE flotilla WITH regions = 'us,eu,asia' survive = 'region'", &expected).await?;
+    }
     let cache = if client.random.random_bool(0.3) { 5 } else { 1 };
     let families = client.shared().families.iter().map(Family::definition).collect::<Vec<_>>().join("; ");
     let sql = format!(

@@ -19,7 +19,7 @@ pub(super) const TYPES: [&str; 24] = [
 /// An expression that is in scope, and its type.
 pub(super) type Column = (String, String);
 
-pub(super) struct Generator {
+pub(crate) struct Generator {
     rng: ChaCha12Rng,
     /// Changes some literals, without affecting the other choices.
     variation: Option<ChaCha12Rng>,
@@ -33,7 +33,7 @@ pub(super) struct Generator {
 }
 
 impl Generator {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let mut values = BTreeMap::<_, Vec<_>>::new();
         let lines = include_str!("../../../../../sql-lite/src/value/boundary_values.txt").lines();
         for (names, list) in lines.filter_map(|line| line.split_once(": ")) {
@@ -65,11 +65,11 @@ impl Generator {
         (1..=count).map(variant).collect()
     }
 
-    pub(super) fn chance(&mut self, percent: usize) -> bool {
+    pub(crate) fn chance(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }
 
-    pub(super) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+    pub(crate) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())].clone()
     }
 
@@ -111,13 +111,13 @@ impl Generator {
     }
 
     /// Expands one of `templates`. In it, `$T` stands for `ty`.
-    pub(super) fn expand_one(&mut self, templates: &[&str], ty: &str) -> String {
+    pub(crate) fn expand_one(&mut self, templates: &[&str], ty: &str) -> String {
         let template = self.pick(templates).replace("$T", ty);
         self.expand(&template)
     }
 
     /// Replaces each `{a|b}` by one of its alternatives, and each `<rule>` by what the rule generates.
-    pub(super) fn expand(&mut self, template: &str) -> String {
+    pub(crate) fn expand(&mut self, template: &str) -> String {
         let is_rule = |at: usize| template[at + 1..].starts_with(|c: char| c.is_ascii_lowercase() || c == '_');
         let opening = template.char_indices().find(|(at, c)| *c == '{' || (*c == '<' && is_rule(*at)));
         let Some((start, bracket)) = opening else { return template.to_owned() };

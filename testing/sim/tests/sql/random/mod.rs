@@ -16,7 +16,7 @@ use std::time::Duration;
 use flotilla_sim::SMALL_THRESHOLDS;
 use flotilla_sql_lite::{Format, Session, SqlError, SqlState};
 
-use self::generator::Generator;
+pub(super) use self::generator::Generator;
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 use super::limits::{cancel_after, memory_bytes};
 use crate::allocator::peak_growth;
@@ -44,7 +44,7 @@ fn peak_bytes_max(logged: usize) -> usize {
 }
 
 /// Returns the value of an environment variable.
-fn number(name: &str, default: u64) -> u64 {
+pub(super) fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_backup::{RestoreTarget, TableName};
+use flotilla_backup::{RestoreOptions, RestoreTarget, TableName};
 use flotilla_kv::{Router, ScanRequest};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Control, Job, JobId, JobState};
@@ -28,23 +28,30 @@ pub(super) struct RestoreCluster {
     session: Connection,
     node: BackupNode,
     storage: MemoryStorage,
+    /// Distinguishes the cluster from the one whose backups it reads.
+    id: u64,
+    pub(super) without_localities: bool,
 }
 
 impl RestoreCluster {
     pub(super) fn new() -> Self {
-        Self::with_storage(1, MemoryStorage::default())
+        Self::with_storage(SqlCluster::new(1), 1, MemoryStorage::default())
     }
 
     /// Returns a new cluster that can read the backups of this one.
     pub(super) fn another(&self) -> Self {
-        Self::with_storage(2, self.storage.clone())
+        self.another_on(SqlCluster::new(2))
     }
 
-    fn with_storage(seed: u64, storage: MemoryStorage) -> Self {
-        let mut sql = SqlCluster::new(seed);
-        let node = BackupNode::new(&sql.cluster, seed, 1, sql.engine(1), &storage, TaskNetwork::default());
+    /// Like [`Self::another`], on the nodes of `sql`.
+    pub(super) fn another_on(&self, sql: SqlCluster) -> Self {
+        Self::with_storage(sql, self.id + 1, self.storage.clone())
+    }
+
+    fn with_storage(mut sql: SqlCluster, id: u64, storage: MemoryStorage) -> Self {
+        let node = BackupNode::new(&sql.cluster, id, 1, sql.engine(1), &storage, TaskNetwork::default());
         node.start(&mut sql.cluster);
-        Self { session: sql.connect(2), sql, node, storage }
+        Self { session: sql.connect(2), sql, node, storage, id, without_localities: false }
     }
 
     /// Replaces the session by one in `database`.
@@ -123,7 +130,8 @@ impl RestoreCluster {
 
     pub(super) fn start_restore(&mut self, target: RestoreTarget, at: Option<Timestamp>) -> Result<JobId, SystemError> {
         let (backups, id, deadline) = (self.node.backups.clone(), self.router().request_id().unwrap(), self.deadline());
-        self.sql.call(1, async move { Ok(backups.restore(id, URL, target, at, deadline).await?.id) })
+        let options = RestoreOptions { as_of: at, without_localities: self.without_localities };
+        self.sql.call(1, async move { Ok(backups.restore(id, URL, target, options, deadline).await?.id) })
     }
 
     /// Runs a restore that must succeed, and returns its notes.

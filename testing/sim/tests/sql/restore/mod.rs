@@ -2,5 +2,6 @@
 
 mod cluster;
 mod harness;
+mod localities;
 mod publishing;
 mod table;

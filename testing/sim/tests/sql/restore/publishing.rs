@@ -42,7 +42,8 @@ impl Restore {
     fn reserve(sim: &mut RestoreCluster) -> Self {
         let (catalog, deadline) = (sim.sql.engine(1).restore_catalog(), sim.deadline());
         let table = Some(TableName { name: "t".to_owned(), new_name: Some("u".to_owned()) });
-        let source = SqlSource { catalog: sim.scan(catalog.catalog_span()), table, own_as_of: None };
+        let source =
+            SqlSource { catalog: sim.scan(catalog.catalog_span()), table, own_as_of: None, without_localities: false };
         sim.sql.call(1, async move { Self { first_id: catalog.reserve(&source, deadline).await.unwrap(), source } })
     }
 

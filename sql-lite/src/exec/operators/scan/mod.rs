@@ -6,6 +6,11 @@
 //!   spans ─► entries of the index ─► primary keys ─► entries of the primary index
 //!                                    └──── unless the index covers the scan ────┘
 //! ```
+//!
+//! In a table that is homed by row, the first stage searches the regions for unique keys (`exec::regions`), merges them
+//! if the order matters (`merge`), and otherwise reads them one after the other.
+
+mod merge;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,12 +18,15 @@ use bytes::Bytes;
 use flotilla_kv::Projection;
 use flotilla_types::{Key, KeySpan, PackedRows, Row, ScanOutput, Wait};
 
+use self::merge::RegionMerge;
+pub(super) use self::merge::precedes;
 use super::reader::{Entry, Found, Source, SpanReader, batch_bytes};
 use super::spans::{describe_spans, evaluate_spans, span_bytes};
 use super::{BATCH_ROWS, Demand, Operator, Runtime};
-use crate::codec::{IndexCodec, RowDecoder, existence};
+use crate::codec::{IndexCodec, RowDecoder, existence, region_of};
 use crate::context::{KeyLock, Reservation, Transaction};
 use crate::error::{Result, error};
+use crate::exec::regions::RegionSearch;
 use crate::plan::{Plan, Scan};
 
 /// Maximum number of keys whose rows are fetched together.
@@ -68,6 +76,20 @@ pub(super) struct Remaining {
     pub(super) spans: VecDeque<KeySpan>,
 }
 
+/// The order in which a scan reads the regions of its table.
+#[derive(Default)]
+enum RegionOrder {
+    /// That of the keys. An ordinary table has no other.
+    #[default]
+    Stored,
+    /// That of the spans, which are all unique keys, and may be regionless.
+    Lookups,
+    /// The gateway's region comes first, because it may have all rows that are wanted. These spans follow.
+    LocalFirst(VecDeque<KeySpan>),
+    /// That of the index. The merge takes over the spans at the first read.
+    Merged(Option<Box<RegionMerge>>),
+}
+
 /// Reads spans in chunks, and unique keys in batches.
 pub(super) struct IndexScan<'p> {
     plan: &'p Plan,
@@ -83,6 +105,7 @@ pub(super) struct IndexScan<'p> {
     remaining: Remaining,
     /// Takes over the remaining spans if there are several, or many rows are wanted.
     reader: Option<Box<SpanReader>>,
+    order: RegionOrder,
     /// The primary keys of the rows that a scan with `SKIP LOCKED` has fetched.
     fetched: BTreeSet<Key>,
     /// The memory of the spans and of `fetched`.
@@ -110,6 +133,7 @@ impl<'p> IndexScan<'p> {
             chunk: Default::default(),
             remaining: Remaining::default(),
             reader: None,
+            order: RegionOrder::Stored,
             fetched: BTreeSet::new(),
             spans_memory: runtime.memory().reserve(),
             references_memory: runtime.memory().reserve(),
@@ -137,11 +161,49 @@ impl<'p> IndexScan<'p> {
     /// Makes an opened scan yield `remaining`, instead of evaluating its ranges. The caller accounts for its memory.
     pub(super) fn preload(&mut self, remaining: Remaining) {
         (self.remaining, self.has_started) = (remaining, true);
+        self.choose_order(None);
     }
 
-    /// Reads, and possibly locks, the first of some unique keys of the index. Returns one value for each of those,
-    /// which are at least one.
-    pub(super) async fn get(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Bytes>>> {
+    /// Sets `order` for the remaining spans. If few rows are wanted and any will do, `local` is read first.
+    fn choose_order(&mut self, local: Option<&str>) {
+        let (scan, spans) = (self.scan, &mut self.remaining.spans);
+        self.order = if !scan.has_several_regions() || spans.is_empty() {
+            RegionOrder::Stored
+        } else if spans.iter().all(KeySpan::is_point) && (scan.is_merged() || scan.is_local_first()) {
+            RegionOrder::Lookups
+        } else if scan.is_merged() {
+            RegionOrder::Merged(None)
+        } else if local.is_some() && self.demand != Demand::All {
+            let (first, rest) = spans.drain(..).partition(|span| region_of(&span.start) == local);
+            *spans = first;
+            RegionOrder::LocalFirst(rest)
+        } else {
+            RegionOrder::Stored
+        };
+    }
+
+    /// Reads, and possibly locks, the first of some unique keys of the index, which may be regionless keys. Returns one
+    /// element for each of those, which are at least one.
+    pub(super) async fn get(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
+        if self.scan.is_local_first() {
+            return Box::pin(self.search_regions(keys, runtime)).await;
+        }
+        let values = self.get_stored(keys, runtime).await?;
+        Ok(keys.iter().zip(values).map(|(key, value)| value.map(|value| (key.clone(), value))).collect())
+    }
+
+    async fn search_regions(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
+        let scan = self.scan;
+        let mut search = RegionSearch::new(&scan.table, keys, runtime.env());
+        while let Some(keys) = search.next_keys() {
+            let values = self.get_stored(keys, runtime).await?;
+            search.accept(values);
+        }
+        Ok(search.finish())
+    }
+
+    /// Like [`Self::get`], for stored keys.
+    async fn get_stored(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Bytes>>> {
         let txn = self.index_txn(runtime);
         let Some(strength) = self.scan.lock_at(txn.isolation()) else {
             return self.read_keys(&txn, keys, runtime).await;
@@ -277,12 +339,13 @@ impl<'p> IndexScan<'p> {
         let batch_size = if locks { self.demand.lock_size(self.yielded) } else { wanted.unwrap_or(BATCH_ROWS) };
         let (batch_size, skips) = (batch_size.min(BATCH_ROWS), self.scan.wait == Wait::Skip);
         let points = spans.iter().take(batch_size).take_while(|span| span.is_point()).count();
-        if points > 0 && (locks || skips || wanted.is_some() || points == spans.len()) {
+        let is_lookup = locks || skips || matches!(self.order, RegionOrder::Lookups);
+        if points > 0 && (is_lookup || wanted.is_some() || points == spans.len()) {
             let keys: Vec<Key> = spans.iter().take(points).map(|span| span.start.clone()).collect();
-            let values = self.get(&keys, runtime).await?;
-            self.full_requests += u32::from(values.len() == batch_size);
-            self.remaining.spans.drain(..values.len());
-            return self.add(keys.into_iter().zip(values).filter_map(|(key, value)| Some((key, value?))));
+            let entries = self.get(&keys, runtime).await?;
+            self.full_requests += u32::from(entries.len() == batch_size);
+            self.remaining.spans.drain(..entries.len());
+            return self.add(entries.into_iter().flatten());
         }
         if skips || (spans.len() == 1 && wanted.is_some_and(|rows| rows <= BATCH_ROWS)) {
             let rows_max = if self.is_covering { wanted.unwrap_or(0) } else { batch_size };
@@ -337,15 +400,39 @@ impl<'p> IndexScan<'p> {
         self.add(rows.entries())
     }
 
+    /// Reads the next entries of all regions in the order of the index.
+    async fn read_merged(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        let (txn, rows_max) = (self.index_txn(runtime), self.demand.chunk_rows(self.full_requests));
+        let source = Source { plan: self.plan, scan: self.scan, txn: &txn };
+        let merge = match &mut self.order {
+            RegionOrder::Merged(Some(merge)) => merge,
+            RegionOrder::Merged(none) => {
+                none.insert(Box::new(RegionMerge::new(&std::mem::take(&mut self.remaining.spans), source, runtime)?))
+            }
+            _ => return Ok(()),
+        };
+        let entries = merge.next(source, rows_max, runtime).await?;
+        self.full_requests += u32::from(rows_max.is_some_and(|max| entries.len() >= max));
+        self.add(entries.into_iter())
+    }
+
     fn has_row(&self) -> bool {
         self.chunk.1 < self.chunk.0.size_bytes() || !self.remaining.entries.is_empty()
+    }
+
+    fn has_spans(&self) -> bool {
+        !self.remaining.spans.is_empty() || self.reader.as_ref().is_some_and(|reader| !reader.is_done())
     }
 
     fn has_unread(&self) -> bool {
         !self.has_started
             || !self.remaining.references.is_empty()
-            || !self.remaining.spans.is_empty()
-            || self.reader.as_ref().is_some_and(|reader| !reader.is_done())
+            || self.has_spans()
+            || match &self.order {
+                RegionOrder::LocalFirst(rest) => !rest.is_empty(),
+                RegionOrder::Merged(Some(merge)) => !merge.is_done(),
+                _ => false,
+            }
     }
 
     /// Reads until there is a row or the scan has ended.
@@ -356,6 +443,9 @@ impl<'p> IndexScan<'p> {
                 None => self.remaining.spans = start_spans(self.plan, self.scan, runtime).await?.into(),
             }
             self.spans_memory.grow(self.remaining.spans.iter().skip(1).map(span_bytes).sum())?;
+            if self.scan.table.homing.is_some() {
+                self.choose_order(runtime.env().gateway_region());
+            }
             self.has_started = true;
         }
         self.chunk = Default::default();
@@ -363,6 +453,10 @@ impl<'p> IndexScan<'p> {
         while !self.has_row() && self.has_unread() {
             if !self.remaining.references.is_empty() {
                 Box::pin(self.fetch_references(runtime)).await?;
+            } else if matches!(self.order, RegionOrder::Merged(_)) {
+                Box::pin(self.read_merged(runtime)).await?;
+            } else if let (false, RegionOrder::LocalFirst(rest)) = (self.has_spans(), &mut self.order) {
+                (self.remaining.spans, self.reader) = (std::mem::take(rest), None);
             } else if self.reader.is_some() {
                 Box::pin(self.read_chunk(runtime)).await?;
             } else {
@@ -375,7 +469,7 @@ impl<'p> IndexScan<'p> {
 
     /// Drops all rows that have not been yielded.
     pub(super) fn release(&mut self) {
-        (self.chunk, self.remaining, self.reader) = Default::default();
+        (self.chunk, self.remaining, self.reader, self.order) = Default::default();
         self.references_memory.clear();
         self.entries_memory.clear();
     }

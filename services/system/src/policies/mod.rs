@@ -1,14 +1,18 @@
 //! Stores the cluster's placement policies.
 //!
-//! All policies are one record, because their spans must be checked against each other and the driver reads them
-//! together. A policy is checked against the members when it is set. If the cluster changes later so that a policy can
-//! no longer be satisfied, the policy stays, and the driver reports it.
+//! The policies that administrators set are one record, because their spans must be checked against each other and
+//! every store reads their GC TTLs. Those of SQL localities are far more, and are stored by [`derived`].
+//!
+//! A policy is checked against the members when it is set. If the cluster changes later so that a policy can no longer
+//! be satisfied, the policy stays, and the driver reports it.
+
+pub mod derived;
 
 use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{Member, Policy, PolicyError, PolicySet};
-use flotilla_types::{GcTtls, Key, KeySpan, Protections};
+use flotilla_types::{GcTtls, Key, KeySpan, Protections, keys};
 use thiserror::Error;
 
 use crate::events::{Event, EventLog};
@@ -117,7 +121,14 @@ pub async fn set(
         }
         Ok(outcome)
     });
-    Ok(outcome.await??)
+    let (policy, mut warnings) = outcome.await??;
+    if let Some(span) = span.filter(|span| span.start < keys::COORDINATION) {
+        let derived = derived::read(router, deadline).await?.policies;
+        if derived.spans().any(|(other, _)| other.overlaps(span)) {
+            warnings.push("SQL localities place data in this span, and only the GC TTL applies to it".to_owned());
+        }
+    }
+    Ok((policy, warnings))
 }
 
 /// Changes one policy in `set`, as described at [`set`]. After an error, `set` must be discarded.
@@ -177,7 +188,7 @@ pub async fn remove(
 #[cfg(test)]
 mod tests {
     use flotilla_placement::Membership;
-    use flotilla_types::{GcTtl, Locality, StoreId, keys};
+    use flotilla_types::{GcTtl, Locality, StoreId};
 
     use super::*;
 

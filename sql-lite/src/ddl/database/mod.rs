@@ -1,5 +1,8 @@
 //! `CREATE DATABASE`, `DROP DATABASE` and `CREATE SCHEMA`.
 
+pub(super) mod regions;
+pub(super) mod show;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +20,9 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
     editor.require_own_transaction("CREATE DATABASE")?;
     editor.check_admin("create database")?;
     let mut owner = editor.env().user.to_string();
-    for option in
-        tree::options(&statement.options)?.into_iter().filter(|option| option.arg.is_some()).collect::<Vec<_>>()
-    {
+    let options: Vec<_> = tree::options(&statement.options)?.into_iter().filter(|it| it.arg.is_some()).collect();
+    let regions = regions::parse(None, &options)?;
+    for option in options {
         let value = tree::option_text(option)?;
         match (option.defname.as_str(), value.to_lowercase().as_str()) {
             ("owner", _) => owner = roles::existing(editor, &value).await?,
@@ -28,17 +31,21 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
             | ("locale" | "lc_collate" | "lc_ctype", "c" | "posix" | "c.utf-8" | "c.utf8")
             | ("tablespace", "pg_default")
             | ("connection_limit", "-1") => {}
+            (name, _) if regions::OPTIONS.contains(&name) => {}
             (name, _) => return Err(SqlError::unsupported(format!("CREATE DATABASE with {name} = {value}"))),
         }
     }
     check_database_name(editor, &statement.dbname)?;
+    if let Some(regions) = &regions {
+        regions::check(editor, regions, &[]).await?;
+    }
     let (id, schema) = (editor.allocate_oid().await?, editor.allocate_oid().await?);
     let header = |id, parent, name: &str, privilege: Privilege| {
         let mut header = Header::new(id, parent, name, &owner);
         header.grants.insert(PUBLIC_ROLE.to_owned(), [privilege].into());
         header
     };
-    let database = Database { header: header(id, Oid::NONE, &statement.dbname, Privilege::Connect) };
+    let database = Database { header: header(id, Oid::NONE, &statement.dbname, Privilege::Connect), regions };
     editor.put(Descriptor::Database(Arc::new(database)));
     editor.put(Descriptor::Schema(Arc::new(Schema { header: header(schema, id, "public", Privilege::Usage) })));
     Ok(())

@@ -1,0 +1,157 @@
+//! Read leases, and the policies of SQL localities.
+
+use std::sync::Arc;
+
+use flotilla_placement::model::{Cluster, Range, TICK};
+use flotilla_placement::{DerivedPolicies, FailureDomain, Home, Membership, NoticeKind, Policy, Reason};
+use flotilla_types::{KeySpan, SplitExpiry, StoreId};
+
+use crate::harness::{DECOMMISSIONING, MIB, Scenario, minutes};
+
+/// Returns a balanced cluster in which each letter of `regions` names a region with three datacenters of one node.
+fn cluster(regions: &str, ranges: usize) -> Scenario {
+    let region = |name| (1..=3).map(move |dc| format!("region={name},dc={dc}"));
+    Scenario::balanced(&regions.chars().flat_map(region).collect::<Vec<_>>(), ranges)
+}
+
+fn home(region: char, regions: &str, survive: FailureDomain) -> Home {
+    let (region, regions) = (region.to_string(), regions.chars().map(String::from).collect());
+    Home { region, regions, survive: Some(survive), is_global: false, is_confined: false }
+}
+
+fn global() -> Policy {
+    Home { is_global: true, ..home('a', "abc", FailureDomain::Datacenter) }.policy()
+}
+
+/// Returns the regions of `stores` as sorted letters.
+fn regions(scenario: &Scenario, stores: impl IntoIterator<Item = StoreId>) -> String {
+    let mut names: Vec<_> = stores.into_iter().filter_map(|store| scenario.locality(store).region_name()).collect();
+    names.sort_unstable();
+    names.concat()
+}
+
+/// Returns the regions of the leader, the voters, the non-voters and the holders.
+fn layout(scenario: &Scenario, range: &Range) -> [String; 4] {
+    let target = range.descriptor.conf_target();
+    [&[range.leader][..], &target.voters, &target.learners, &range.holders].map(|s| regions(scenario, s.to_vec()))
+}
+
+#[track_caller]
+fn assert_layouts(scenario: &Scenario, expected: [&str; 4]) {
+    for range in scenario.ranges() {
+        assert_eq!(layout(scenario, range), expected, "{range:?}");
+        assert!(range.holders.iter().all(|holder| range.descriptor.on_store(*holder).is_some()), "{range:?}");
+    }
+}
+
+#[test]
+fn homes_get_their_voters_and_a_replica_in_every_other_region() {
+    let mut scenario = cluster("abcd", 6);
+    scenario.may_weaken = true;
+    let datacenter = home('b', "abc", FailureDomain::Datacenter);
+    for (home, expected) in [
+        (datacenter.clone(), ["b", "bbb", "ac", ""]),
+        (Home { is_global: true, ..datacenter.clone() }, ["b", "bbb", "ac", "abc"]),
+        (Home { is_global: true, ..home('d', "abcd", FailureDomain::Region) }, ["d", "abcdd", "", "abcd"]),
+        (Home { is_confined: true, ..datacenter }, ["b", "bbb", "", ""]),
+    ] {
+        scenario.set_policy(0..6, home.policy());
+        scenario.settle();
+        assert_layouts(&scenario, expected);
+        assert_eq!((scenario.status().ranges.violating, scenario.status().blocked), (0, Vec::new()));
+    }
+}
+
+#[test]
+fn every_region_keeps_a_ready_holder_during_a_decommission() {
+    let mut scenario = cluster("aabc", 12);
+    scenario.set_policy(0..12, global());
+    scenario.settle();
+    let leaving = [StoreId(1), StoreId(7)];
+    assert!(scenario.ranges().any(|range| range.holders.contains(&leaving[1])));
+    leaving.into_iter().for_each(|store| scenario.set_membership(store, DECOMMISSIONING));
+    let deadline = scenario.cluster.now() + minutes(5);
+    while leaving.iter().any(|store| scenario.replicas_on(*store) > 0.0) {
+        scenario.run(TICK);
+        assert!(scenario.cluster.now() < deadline, "{:#?}", scenario.status());
+        for range in scenario.ranges() {
+            let is_ready =
+                |store: &StoreId| range.descriptor.on_store(*store).is_some() && !range.snapshots.contains_key(store);
+            assert!(range.holders.len() == 3 && range.holders.iter().all(is_ready), "{range:?}");
+        }
+    }
+    scenario.settle();
+    assert_layouts(&scenario, ["a", "aaa", "bc", "abc"]);
+}
+
+#[test]
+fn failed_and_draining_holders_are_replaced() {
+    let mut scenario = cluster("abc", 9);
+    scenario.set_policy(0..9, global());
+    scenario.settle();
+    let holds = |scenario: &Scenario, store| scenario.ranges().any(|range| range.holders.contains(&StoreId(store)));
+    assert!([1, 4, 7].into_iter().all(|store| holds(&scenario, store)));
+
+    scenario.set_up(&[StoreId(1), StoreId(4)], false);
+    scenario.set_membership(StoreId(7), Membership::Draining);
+    scenario.run(minutes(1));
+    assert_eq!([1, 4, 7].map(|store| holds(&scenario, store)), [false, true, false], "region b has no other replica");
+
+    scenario.set_up(&[StoreId(1)], true);
+    scenario.set_membership(StoreId(7), Membership::Active);
+    scenario.run(minutes(6));
+    assert!(!holds(&scenario, 4));
+    assert_layouts(&scenario, ["a", "aaa", "bc", "abc"]);
+}
+
+#[test]
+fn a_lost_region_gets_no_substitute_elsewhere_and_its_read_leases_return_with_it() {
+    let mut scenario = cluster("abc", 6);
+    scenario.set_policy(0..6, global());
+    scenario.settle();
+    let lost = scenario.stores_in("region=c");
+    scenario.set_up(&lost, false);
+    scenario.run(minutes(7));
+    assert_layouts(&scenario, ["a", "aaa", "b", "ab"]);
+    assert!(scenario.figures.has_notice(NoticeKind::PolicySatisfiability, "region=c"));
+    scenario.set_up(&lost, true);
+    scenario.run(minutes(1));
+    scenario.settle();
+    assert_layouts(&scenario, ["a", "aaa", "bc", "abc"]);
+}
+
+#[test]
+fn ranges_with_read_leases_are_merged() {
+    let mut scenario = cluster("abc", 4);
+    scenario.set_policy(0..4, global());
+    scenario.settle();
+    scenario.edit_ranges(|_, range| {
+        (range.size_bytes, range.descriptor.split_expiry) = (MIB, SplitExpiry::NONE);
+        range.descriptor.generation = range.descriptor.generation.next();
+    });
+    scenario.run(minutes(8));
+    scenario.settle();
+    assert_eq!(scenario.ranges().count(), 1);
+    assert_layouts(&scenario, ["a", "aaa", "bc", "abc"]);
+}
+
+#[test]
+fn derived_policies_take_precedence_and_split_only_where_they_change() {
+    let mut scenario = cluster("abc", 1);
+    scenario.may_weaken = true;
+    scenario.set_policy(0..1, Policy { replicas: 5, ..Policy::default() });
+    // Thousands of tables in the only range, whose homes change after every 500th.
+    let key = |table: u16| flotilla_types::Key::new([Cluster::key(0).as_bytes(), &table.to_be_bytes()].concat());
+    let spans = (0..3000).map(|n| (KeySpan { start: key(n), end: key(n + 1) }, usize::from(n / 500 % 3)));
+    let policies = ['a', 'b', 'c'].map(|region| home(region, "", FailureDomain::Datacenter).policy());
+    let derived = Arc::new(DerivedPolicies::new(policies.to_vec(), spans.collect()));
+    scenario.cluster.configure(|config| config.derived = derived);
+    scenario.settle();
+    assert_eq!(scenario.figures.count(NoticeKind::Split(Reason::SplitAtPolicy)), 7);
+    let voters_at = |table| {
+        let owner = scenario.ranges().find(|range| range.descriptor.span.contains(&key(table))).unwrap();
+        regions(&scenario, owner.voters())
+    };
+    assert_eq!([0, 499, 500, 1000, 2999].map(voters_at), ["aaa", "aaa", "bbb", "ccc", "ccc"]);
+    assert_eq!(voters_at(3000).len(), 5);
+}
