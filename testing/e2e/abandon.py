@@ -4,7 +4,7 @@
 A transaction writes 100,000 keys and is then abandoned in one of three ways (--kill):
 
 - client: the client is killed. The gateway sees the stream break and rolls the transaction back immediately.
-- gateway: the gateway node is killed. The transaction expires after five seconds without a heartbeat.
+- gateway: the gateway node is killed. The large transaction expires once it has blocked requests for four seconds.
 - silent: the client is suspended and its stream stays open, as if its machine had lost power.
 
 From then on, readers and writers access random keys of the transaction through the surviving nodes.

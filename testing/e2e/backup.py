@@ -19,7 +19,6 @@ import subprocess
 import sys
 import threading
 import time
-import urllib.request
 
 import grpc
 import psycopg
@@ -101,13 +100,7 @@ class BackupCluster(SqlCluster):
 
     def counters(self, name):
         """Returns each node's sum of all series of a metric."""
-
-        def total(node):
-            with urllib.request.urlopen(f"http://{node.http}/metrics", timeout=self.timeout) as response:
-                lines = response.read().decode().splitlines()
-            return sum(float(line.split()[-1]) for line in lines if re.match(rf"{name}[ {{]", line))
-
-        return [total(node) for node in self.nodes]
+        return [node.metric(name) for node in self.nodes]
 
     def increases(self, names, *arguments):
         """Runs a command, and returns for each of the metrics `names` how much it has risen on each node."""

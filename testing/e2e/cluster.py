@@ -208,6 +208,12 @@ class Process:
         except (urllib.error.URLError, OSError):
             return False
 
+    def metric(self, name):
+        """Returns the sum of all series of a metric. The process must run without TLS."""
+        with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=30) as response:
+            lines = response.read().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
+
     def wait_until_serving(self):
         """Waits for `is_serving` and returns the elapsed seconds."""
         return wait_for_start([self], f"{self.name} to serve", self.is_serving)

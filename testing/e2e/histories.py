@@ -10,21 +10,19 @@ import argparse
 import collections
 import concurrent.futures
 import random
-import subprocess
 import sys
 import threading
 
 import flotilla_grpc
 from bank import inject_transfers
-from cluster import BENCH, Cluster, Failed, require, run_script, wait_for
+from cluster import BENCH, Cluster, require, run_script, wait_for
 from load import attempt, is_replicated, kill_leader, merge, processes_by_store, split
+from traffic import HISTORY_COUNTERS, check_history
 
 # The workload's keys: two counters, six lists, six registers and two sets.
 OBJECTS = [b"consistency/%c%d" % (kind, n) for kind, count in zip(b"clrs", (2, 6, 6, 2)) for n in range(count)]
 # Initial split keys, chosen so that each kind of object has its own ranges.
 SPLIT_KEYS = [b"consistency/l0", b"consistency/l3", b"consistency/r0", b"consistency/r3", b"consistency/s0"]
-# Keys to collect from the workload's result line.
-COUNTERS = ["transactions", "committed", "aborted", "unknown_settled", "unknown", "undecided", "anomalies"]
 
 
 def inject_faults(cluster, nodes, kills, rng, stop, counts):
@@ -44,8 +42,7 @@ def inject_faults(cluster, nodes, kills, rng, stop, counts):
                 attempt(lambda: nodes[number % 3].admin.Split(timeout=5, key=flotilla_grpc.logical(split_key)))
             )
             samples.append(split_key)
-        # The killed node's locks block most other transactions for five seconds. Pause so that the workload makes
-        # progress between kills.
+        # Pause so that the workload makes progress between kills.
         stop.wait(rng.uniform(1, 4))
         boundary = rng.choice([key for key in samples if key != OBJECTS[0] and key not in split_keys])
         if merge(nodes[number % 3], flotilla_grpc.logical(boundary)):
@@ -59,17 +56,9 @@ def inject_faults(cluster, nodes, kills, rng, stop, counts):
 def run_workload(cluster, arguments, seed):
     """Runs `flotilla-bench consistency` once and returns the counters from its result line."""
     command = [BENCH, "consistency", "--insecure", "--host", ",".join(cluster.addresses)]
-    command += ["--warm-up", "0s", "--seed", str(seed)]
-    command += ["--clients", str(arguments.clients), "--duration", f"{arguments.seconds}s"]
+    command += ["--seed", str(seed), "--clients", str(arguments.clients)]
     command += ["--isolation", arguments.isolation] if arguments.isolation else []
-    done = subprocess.run(command, capture_output=True, text=True, timeout=arguments.seconds + 300)
-    line = (done.stdout.splitlines() or [""])[-1]
-    if done.returncode != 0 or not line.startswith("result "):
-        raise Failed(
-            f"flotilla-bench exited with status {done.returncode}:\n{done.stderr[-20000:]}\n{done.stdout[-5000:]}"
-        )
-    fields = dict(field.split("=", 1) for field in line.split()[1:])
-    return {name: int(fields[name]) for name in COUNTERS}
+    return check_history(command, arguments.seconds)
 
 
 def run(arguments, stores):
@@ -90,7 +79,7 @@ def run(arguments, stores):
         faults.result()
         require(counts["merges"] or arguments.kills < 3, "no merge has succeeded")
         print(f"{len(cluster.checksums())} replica checksums verified", flush=True)
-    names = COUNTERS + ["kills", "splits", "merges", "runs"]
+    names = HISTORY_COUNTERS + ["kills", "splits", "merges", "runs"]
     print(f"result {' '.join(f'{name}={counts[name]}' for name in names)}", flush=True)
     return 0
 

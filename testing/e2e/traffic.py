@@ -1,6 +1,7 @@
-"""Reads and writes through the command-line client, and so through the Rust SDK with its retries and failover."""
+"""Reads and writes through `flotilla` and `flotilla-bench`, and so through the SDK with its retries and failover."""
 
 import base64
+import collections
 import contextlib
 import itertools
 import json
@@ -9,10 +10,12 @@ import re
 import subprocess
 import threading
 
-from cluster import BINARY, Failed
+from cluster import BINARY, Failed, in_background, require, wait_for
 
 # The number of imports in a row that may fail without writing anything.
 ATTEMPTS = 5
+# The counters in the result line of `flotilla-bench consistency`.
+HISTORY_COUNTERS = ["transactions", "committed", "aborted", "unknown_settled", "unknown", "undecided", "anomalies"]
 
 
 def encode(data):
@@ -124,3 +127,49 @@ class Traffic:
                 self.writer.failures.append(f"get: {done.stderr.strip()}")
             elif done.returncode == 1 or json.loads(done.stdout)["value_base64"] != encode(self.writer.sent[key]):
                 raise Failed(f"a read of {key} did not return the acknowledged value: {done.stdout} {done.stderr}")
+
+
+def check_history(command, seconds):
+    """Runs `command`, a `flotilla-bench consistency`, for `seconds`, and returns its `HISTORY_COUNTERS`.
+
+    Raises `Failed` if the history has an anomaly. A lost write is one, because the workload reads all keys at its end.
+    """
+    command = [*command, "--warm-up", "0s", "--duration", f"{seconds}s"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 300)
+    line = (done.stdout.splitlines() or [""])[-1]
+    if done.returncode != 0 or not line.startswith("result "):
+        raise Failed(
+            f"flotilla-bench exited with status {done.returncode}:\n{done.stderr[-20000:]}\n{done.stdout[-5000:]}"
+        )
+    fields = dict(field.split("=", 1) for field in line.split()[1:])
+    return {name: int(fields[name]) for name in HISTORY_COUNTERS}
+
+
+class Histories:
+    """Repeats `check_history` for the duration of a `with` block. `counts` has the sums, and the number of `runs`."""
+
+    def __init__(self, command, seconds):
+        self.command, self.seconds = command, seconds
+        self.counts, self.stop = collections.Counter(), threading.Event()
+
+    def __enter__(self):
+        self.future = in_background(self._repeat)
+        return self
+
+    def __exit__(self, error, *_):
+        self.stop.set()
+        if not error:
+            self.future.result()
+
+    def _repeat(self):
+        while not self.stop.is_set():
+            found = check_history([*self.command, "--seed", str(random.getrandbits(32))], self.seconds)
+            require(found["committed"], f"no transaction committed in {self.seconds} s: {found}")
+            self.counts.update(found, runs=1)
+
+    def wait_for_runs(self, runs):
+        """Waits until that many more runs have ended. Raises `Failed` if one fails."""
+        goal = self.counts["runs"] + runs
+        wait_for(f"{runs} runs", lambda: self.counts["runs"] >= goal or self.future.done(), runs * (self.seconds + 300))
+        if self.future.done():
+            self.future.result()

@@ -80,6 +80,7 @@ gateways:
   # Further options of `flotilla gateway`.
   args: []
   env: []
+  nodeSelector: {}
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}

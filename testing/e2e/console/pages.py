@@ -135,6 +135,15 @@ def other_pages(cluster, new_tab):
         tab.screenshot("overview-dark")
 
 
+def round_trips(cluster, new_tab):
+    with new_tab(cluster.gateway) as tab:
+        tab.log_in("bob")
+        table = tab.page.get_by_role("region", name="Round trips between regions")
+        expect(table.locator("th")).to_have_text(["Region", "eu", "us"])
+        measured = re.compile(POSITIVE)
+        expect(table.locator("td")).to_have_text(["eu", measured, measured, "us", measured, measured])
+
+
 def markup_on_a_phone(cluster, new_tab):
     cluster.add(*layout([f'region={MARKUP},dc="{MARKUP}'], sql=True))
     cluster.cli("range", "split", "--hex", (MARKUP.encode() + b"\x00\xff" + b"w" * 100).hex())
@@ -168,7 +177,7 @@ def lost_datacenter(cluster, new_tab):
     with new_tab(cluster.nodes[1]) as tab:
         tab.log_in("bob")
         tab.shows("Degraded", "5 of 7 nodes", "No response for")
-        tab.shows("under-replicated", within="tbody")
+        tab.shows("under-replicated", within=".card:has-text('need attention') tbody")
         tab.screenshot("degraded-overview")
         tab.open("charts")
         # Node 1 was the collector. The charts must continue without it, and keep the past of its datacenter.
@@ -225,6 +234,7 @@ CHECKS = [
     lock_wait_across_processes,
     keyboard_and_refresh,
     other_pages,
+    round_trips,
     markup_on_a_phone,
     lost_datacenter,
     lost_quorum,

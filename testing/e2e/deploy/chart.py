@@ -15,11 +15,11 @@ def values_options(*files):
     return [f"--values={HELM / 'values' / file}.yaml" for file in files]
 
 
-def create_namespace(kubernetes):
-    """Creates the namespace, and makes it the default. It rejects pods that violate the standard `restricted`."""
+def create_namespace(kubernetes, name=NAME):
+    """Creates a namespace, and makes it the default. It rejects pods that violate the standard `restricted`."""
     labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
-    kubernetes.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAME, "labels": labels}})
-    kubernetes.kubectl("config", "set-context", "--current", f"--namespace={NAME}")
+    kubernetes.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}})
+    kubernetes.use_namespace(name)
 
 
 def check_values(kubernetes):
@@ -53,15 +53,15 @@ def check_values(kubernetes):
 
 
 class Release:
-    """The release with the values for three zones, overridden by the dictionary `values`."""
+    """The release in the default namespace, with the values `files`, overridden by the dictionary `values`."""
 
-    def __init__(self, kubernetes, values):
-        self.kubernetes, self.values = kubernetes, values
+    def __init__(self, kubernetes, values, files=("three-zones",)):
+        self.kubernetes, self.values, self.files = kubernetes, values, files
 
-    def apply(self, *options, check=True):
-        """Installs or upgrades the release with the current `values`, and waits for it and its Jobs."""
-        command = ["helm", "upgrade", "--install", NAME, CHART, *values_options("three-zones"), "--values=-"]
-        command += ["--wait", "--wait-for-jobs", "--timeout=5m", *options]
+    def apply(self, *options, check=True, wait=True):
+        """Installs or upgrades the release with the current `values`. With `wait`, waits for it and its Jobs."""
+        command = ["helm", "upgrade", "--install", NAME, CHART, *values_options(*self.files), "--values=-", *options]
+        command += ["--wait", "--wait-for-jobs", "--timeout=5m"] if wait else []
         return self.kubernetes.run(command, timeout=360, check=check, input=json.dumps(self.values))
 
     def rolling_restart(self, *options, check=True):
@@ -86,12 +86,27 @@ class Release:
         pods = self.kubernetes.get("pods", f"--selector=app.kubernetes.io/component={component}")["items"]
         return {pod["metadata"]["name"]: pod for pod in pods if "deletionTimestamp" not in pod["metadata"]}
 
+    def check_containers(self):
+        """Checks that no node or gateway has crashed or exceeded its memory limit."""
+        for name, pod in (self.pods("node") | self.pods("gateway")).items():
+            (status,) = pod["status"]["containerStatuses"]
+            require(status["restartCount"] == 0, f"{name} has exited: {status['lastState']}")
+
     def secret(self, name):
         data = self.kubernetes.get("secret", f"{NAME}-{name}")["data"]
         return {key: base64.b64decode(value).decode() for key, value in data.items()}
 
     def bundles(self):
         return self.kubernetes.get("configmap", f"{NAME}-ca")["data"]
+
+    def install_certificates(self, directory):
+        """Creates the objects of `tls.mode: existing` from a certificate directory."""
+        kubectl = self.kubernetes.kubectl
+        bundles = [f"--from-file={directory / name}" for name in ("ca.crt", "client-ca.crt")]
+        kubectl("create", "configmap", f"{NAME}-ca", *bundles)
+        for owner in ("node", "client.root", "client.metrics"):
+            files = [f"--cert={directory / owner}.crt", f"--key={directory / owner}.key"]
+            kubectl("create", "secret", "tls", f"{NAME}-{owner.replace('.', '-')}", *files)
 
     def export_certificate(self, user, directory):
         """Writes a certificate directory for a user."""

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the manifests in deploy/compose, and injects faults into the one with three datacenters. Requires root.
+"""Runs the manifests in deploy/compose, and injects faults into the one with three regions. Requires root.
 
-While a user writes through the gateways, a datacenter is cut off and reconnected, all certificates and CAs are
-replaced, a node is killed, and every node and gateway is restarted. Every acknowledged write must be readable through
-every gateway, and the planned operations may fail no request. The smaller manifests get a short check.
+While a user writes through the gateways, a region is cut off and reconnected, all certificates and CAs are replaced, a
+node is killed, and every node and gateway is restarted. Every acknowledged write must be readable through every
+gateway, and the planned operations may fail no request. The smaller manifests get a short check.
 """
 
 import argparse
@@ -19,10 +19,10 @@ import urllib.request
 from cluster import BINARY, Failed, run_script, wait_for
 from engine import Engine, check_sql, debian_root, require, run
 from project import Project
+from region_loss import RegionLoss
 from workload import PREFIX, Workload
 
-# Names other than the defaults, which the nodes must report.
-DATACENTERS = {"DC1": "paris", "DC2": "dublin", "DC3": "milan"}
+REGIONS = ["us", "eu", "asia"]
 # The phases in which no request may fail.
 ROTATION, RESTART = "replace the CAs and all certificates", "rolling restart"
 PROMETHEUS = "http://127.0.0.1:9090/api/v1"
@@ -98,18 +98,19 @@ def prometheus(path):
 
 
 class Scenario:
-    """The steps on the manifest with three datacenters."""
+    """The steps on the manifest with three regions."""
 
     def __init__(self, project, arguments, directory):
         self.project, self.directory, self.records = project, directory, arguments.records
         self.certs = directory / "app"
-        cli = ["env", f"FLOTILLA_CERTS_DIR={self.certs}", "FLOTILLA_USER=app", BINARY]
-        self.workload = Workload(cli, project.published(), arguments.rate)
+        self.as_app = ["env", f"FLOTILLA_CERTS_DIR={self.certs}", "FLOTILLA_USER=app"]
+        self.workload = Workload([*self.as_app, BINARY], project.published(), arguments.rate)
 
     def load(self):
         cli = self.project.rows
         localities = sorted(node["locality"] for node in cli("node", "ls"))
-        require(localities == sorted(3 * [f"dc={name}" for name in DATACENTERS.values()]), f"found {localities}")
+        expected = sorted(f"region={region},dc={region}-{number}" for region in REGIONS for number in (1, 2, 3))
+        require(localities == expected, f"found {localities}")
         cli("user", "create", "app")
         cli("grant", "read,write", "--prefix", PREFIX, "--to", "app")
         self.project.export_certificate("app", self.certs)
@@ -123,34 +124,42 @@ class Scenario:
         print(f"  settled: {status['ranges']}", flush=True)
 
     def wait_for_live(self, absent=()):
-        """Waits until exactly the nodes of the services `absent` are not live, as seen from the last datacenter."""
+        """Waits until exactly the nodes of the services `absent` are not live, as seen from the last region."""
 
         def holds():
-            nodes = self.project.rows("node", "ls", "--host", "dc3-gateway:26257")
+            nodes = self.project.rows("node", "ls", "--host", "asia-gateway:26257")
             return {node["address"].split(":")[0] for node in nodes if not node["live"]} == set(absent)
 
         wait_for(f"all nodes but {list(absent)} to be live", holds, 120, 1)
 
-    def cut_off_datacenter(self):
+    def cut_off_region(self):
+        """Cuts off the region with the leaders of the checked keys, and reconnects it. Returns `RegionLoss.counts`."""
         docker, wan = self.project.engine.docker, self.project.config["networks"]["wan"]["name"]
-        containers = {name: self.project.container(name)["Id"] for name in self.project.servers if name[:3] == "dc1"}
-        with self.workload.phase("cut off a datacenter"):
-            for container in containers.values():
-                docker("network", "disconnect", wan, container)
-            self.wait_for_live([name for name in containers if "node" in name])
-            get = ["kv", "get", f"{PREFIX}0", "--timeout", "3s", "--host", self.workload.addresses[0]]
+        lost = [name for name in self.project.servers if name.startswith(f"{REGIONS[0]}-")]
+        containers = {name: self.project.container(name)["Id"] for name in lost}
+        (isolated,) = self.project.published(servers=lost)
+        loss = RegionLoss(self.project.rows, REGIONS, self.as_app, self.workload.addresses)
+        self.settle()
+        with loss.histories:
+            with self.workload.phase("cut off a region"):
+                for container in containers.values():
+                    docker("network", "disconnect", wan, container)
+                self.wait_for_live([name for name in containers if "node" in name])
+                get = ["kv", "get", f"{PREFIX}0", "--timeout", "3s", "--host", isolated]
 
-            def rejects():
-                done = run([*self.workload.cli, *get], check=False)
-                require(done.returncode == 2, f"the isolated datacenter served a read: {done.stdout}{done.stderr}")
-                return "gateway reaches only" in done.stderr
+                def rejects():
+                    done = run([*self.workload.cli, *get], check=False)
+                    require(done.returncode == 2, f"the isolated region served a read: {done.stdout}{done.stderr}")
+                    return "gateway reaches only" in done.stderr
 
-            wait_for("the isolated gateway to reject requests", rejects)
-        with self.workload.phase("reconnect it"):
-            for name, container in containers.items():
-                docker("network", "connect", "--alias", name, wan, container)
-            self.wait_for_live()
-            self.settle()
+                wait_for("the isolated gateway to reject requests", rejects)
+                loss.check_survivors()
+            with self.workload.phase("reconnect it"):
+                for name, container in containers.items():
+                    docker("network", "connect", "--alias", name, wan, container)
+                self.wait_for_live()
+                self.settle()
+        return loss.counts()
 
     def served_certificates(self):
         """Returns the certificates on all ports. Each must be the one in its server's volume."""
@@ -257,17 +266,17 @@ def run_all(arguments, directory):
     with Engine() as engine:
         image_mb = round(engine.size(engine.build_flotilla()) / 1e6)
         print(f"the image has {image_mb} MB (target: under 100 MB)", flush=True)
-        variables = {"PROMETHEUS_IMAGE": build_prometheus(engine), "NODE_MEMORY": "512m", **DATACENTERS}
+        variables = {"PROMETHEUS_IMAGE": build_prometheus(engine), "NODE_MEMORY": "512m"}
         engine.join_network()
         for manifest in [] if arguments.skip_small else ["one-node", "three-nodes"]:
             check_small_manifest(engine, manifest, directory)
 
-        print("three-datacenters ...", flush=True)
-        with Project(engine, "three-datacenters", directory, **variables) as project:
+        print("three-regions ...", flush=True)
+        with Project(engine, "three-regions", directory, **variables) as project:
             check_key_access(project)
             scenario = Scenario(project, arguments, directory)
             scenario.load()
-            scenario.cut_off_datacenter()
+            histories = scenario.cut_off_region()
             scenario.rotate_certificates()
             scenario.revoke_certificate()
             scenario.kill_node()
@@ -278,7 +287,8 @@ def run_all(arguments, directory):
             print(f"{len(project.rows('debug', 'checksum'))} replica checksums verified", flush=True)
             scenario.check_containers()
     planned = scenario.workload.failed[ROTATION] + scenario.workload.failed[RESTART]
-    scenario.workload.report(verified, failed_in_maintenance=planned, targets_up=targets, image_mb=image_mb)
+    figures = {"failed_in_maintenance": planned, "targets_up": targets, "image_mb": image_mb}
+    scenario.workload.report(verified, **histories, **figures)
     require(not planned, f"requests failed after retries: {scenario.workload.failed}")
     return 0
 

@@ -270,6 +270,10 @@ class Kubernetes:
     def kubectl(self, *arguments, **options):
         return self.run(["kubectl", *arguments], **options)
 
+    def use_namespace(self, name):
+        """Makes a namespace the default of kubectl and helm."""
+        self.kubectl("config", "set-context", "--current", f"--namespace={name}")
+
     def create(self, manifest):
         self.kubectl("create", "--filename=-", input=json.dumps(manifest))
 

@@ -68,9 +68,9 @@ class Project:
         networks = self.container(service)["NetworkSettings"]["Networks"]
         return next(network["IPAddress"] for name, network in networks.items() if not name.endswith("_wan"))
 
-    def published(self, target=26257):
-        """Returns the addresses at which the servers' port `target` is published."""
-        ports = [port for name in self.servers for port in self.config["services"][name].get("ports", [])]
+    def published(self, target=26257, servers=None):
+        """Returns the addresses at which the port `target` of `servers` is published. The default is all servers."""
+        ports = [port for name in servers or self.servers for port in self.config["services"][name].get("ports", [])]
         return [f"{port['host_ip']}:{port['published']}" for port in ports if port["target"] == target]
 
     def volume(self, name):

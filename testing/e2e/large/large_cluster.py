@@ -3,7 +3,6 @@
 import contextlib
 import threading
 import time
-import urllib.request
 
 import grpc
 import psycopg
@@ -108,12 +107,7 @@ class LargeCluster(SqlCluster):
 
     def locks(self):
         """Returns the number of replicated locks that the nodes report. It lags, and can be too low."""
-        total = 0
-        for node in self.nodes:
-            with urllib.request.urlopen(f"http://{node.http}/metrics", timeout=30) as response:
-                lines = response.read().decode().splitlines()
-            total += sum(float(line.split()[1]) for line in lines if line.startswith("flotilla_locks "))
-        return total
+        return sum(node.metric("flotilla_locks") for node in self.nodes)
 
     def wait_until_unlocked(self):
         """Waits until the nodes have reported no locks for longer than their gauge lags."""

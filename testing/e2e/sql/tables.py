@@ -8,12 +8,10 @@ and the catalog rows that they build. Finally, the tools list all tables, and a 
 
 import argparse
 import contextlib
-import re
 import statistics
 import subprocess
 import sys
 import time
-import urllib.request
 from pathlib import Path
 
 import django
@@ -45,9 +43,7 @@ UNRELATED = ["SELECT * FROM t1 WHERE id = 1", "UPDATE t2 SET c1 = 1 WHERE id = 1
 
 
 def counter(node, name):
-    with urllib.request.urlopen(f"http://{node.http}/metrics", timeout=30) as response:
-        found = re.search(rf"^{name} (\S+)$", response.read().decode(), re.MULTILINE)
-    return round(float(found[1])) if found else 0
+    return round(node.metric(name))
 
 
 def create_tables(connection, numbers):

@@ -138,7 +138,7 @@ class Scenario:
 
     def restart(self):
         """Restarts all nodes and gateways. Returns the number of requests that failed after the SDK's retries."""
-        self.check_containers()
+        self.release.check_containers()
         self.release.save_logs(self.directory)
         uids, results = self.uids("node") | self.uids("gateway"), []
         with self.bench(NODES, results), self.bench(GATEWAYS, results), self.workload.phase("rolling restart"):
@@ -214,14 +214,8 @@ class Scenario:
         self.workload.addresses = [GATEWAYS, *map(address, PODS)]
         verified = self.workload.verify()
         print(f"{len(self.release.cli('debug', 'checksum'))} replica checksums verified", flush=True)
-        self.check_containers()
+        self.release.check_containers()
         return verified
-
-    def check_containers(self):
-        """Checks that no node or gateway has crashed or exceeded its memory limit."""
-        for name, pod in (self.release.pods("node") | self.release.pods("gateway")).items():
-            (status,) = pod["status"]["containerStatuses"]
-            require(status["restartCount"] == 0, f"{name} has exited: {status['lastState']}")
 
 
 def run_all(arguments, directory):

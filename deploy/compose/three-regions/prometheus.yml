@@ -13,12 +13,12 @@ scrape_configs:
       cert_file: /certs/client.metrics.crt
       key_file: /certs/client.metrics.key
     static_configs:
-      - targets: [dc1-node1:26280, dc1-node2:26280, dc1-node3:26280]
-      - targets: [dc2-node1:26280, dc2-node2:26280, dc2-node3:26280]
-      - targets: [dc3-node1:26280, dc3-node2:26280, dc3-node3:26280]
+      - targets: [us-node1:26280, us-node2:26280, us-node3:26280]
+      - targets: [eu-node1:26280, eu-node2:26280, eu-node3:26280]
+      - targets: [asia-node1:26280, asia-node2:26280, asia-node3:26280]
 
   - job_name: flotilla-gateway
     scheme: https
     tls_config: *tls
     static_configs:
-      - targets: [dc1-gateway:26280, dc2-gateway:26280, dc3-gateway:26280]
+      - targets: [us-gateway:26280, eu-gateway:26280, asia-gateway:26280]
