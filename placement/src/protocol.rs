@@ -138,7 +138,7 @@ pub enum Reason {
     LowDiskSpace,
     /// The leader is on a slow or draining store, or outside the localities to which the policy pins it.
     MisplacedLeader,
-    /// A locality that the policy lists has no healthy holder of a read lease, or another one has a holder.
+    /// A locality that the policy lists has no healthy holder of a read lease, or an unlisted one has a holder.
     ReadLeases,
     /// The range contains a key at which the policy changes.
     SplitAtPolicy,
@@ -224,7 +224,7 @@ pub enum NoticeKind {
     LeaderTransferred(Reason),
     /// An operator replaced the successor list of a range. Too frequent and too minor for the event log.
     SuccessorsChanged,
-    /// An operator named other holders of read leases. As minor as a change of successors.
+    /// An operator named other holders of read leases. Too minor for the event log.
     HoldersChanged,
     /// An operator failed or timed out. The range is planned again later.
     OperatorFailed(Reason),

@@ -68,7 +68,8 @@ fn state(state: &v1::PredictedState) -> Value {
     });
     let clients = state.clients.iter().map(|client| {
         let read = with_latency(json!({}), client.read_latency);
-        with_latency(json!({ "locality": client.locality, "read": read }), client.latency)
+        let sql_write = with_latency(json!({}), client.sql_write_latency);
+        with_latency(json!({ "locality": client.locality, "read": read, "sql_write": sql_write }), client.latency)
     });
     let linchpin = state.linchpin.as_ref();
     json!({

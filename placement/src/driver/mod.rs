@@ -244,7 +244,12 @@ impl Driver {
         self.view.stores.record_round_trips(report.store, &report.peers);
         let busy_requests = self.settings.unwrap_or_default().busy_requests();
         for range in report.changes.ranges {
+            let known = self.view.slot(range.descriptor.range).map(|slot| self.view.range(slot));
+            let previous = known.filter(|known| !known.has_operator()).and_then(|known| known.leader);
             let Some(slot) = self.view.apply_report(report.store, range, busy_requests, now) else { continue };
+            if let Some(previous) = previous.filter(|previous| self.view.range(slot).leader != Some(*previous)) {
+                self.poller.on_lost_leader(previous, now);
+            }
             if let Some(notice) = inspect::unsplittable(self.view.range(slot))
                 && self.scheduler.history.take_notice(slot, now)
             {

@@ -130,7 +130,10 @@ impl Operators {
                     return true;
                 }
                 Progress::Succeeded => {
-                    history.record_outcome(slot, Aspect::of(operator.reason), true, now);
+                    // A move that only prepares a merge must not end the backoff of a merge that keeps failing.
+                    if operator.notice != NoticeKind::ReplicasChanged(Reason::Merge) {
+                        history.record_outcome(slot, Aspect::of(operator.reason), true, now);
+                    }
                     if let Some(from) = operator.transfers_from {
                         history.record_transfer(slot, from, now);
                     }

@@ -42,6 +42,8 @@ struct Polled {
     /// Whether the store has reported all its ranges at least once, or has failed a poll.
     has_been_polled: bool,
     last_poll_failed: bool,
+    /// Whether another store has taken over one of its ranges, without an operator, since its last poll ended.
+    has_lost_leader: bool,
     /// When the store was last seen in working order. `None` if this driver never has.
     last_seen: Option<Duration>,
     /// Since when the store has not been in working order.
@@ -135,7 +137,7 @@ impl Poller {
         if !changes.more {
             (polled.has_been_polled, polled.complete_at) = (true, Some(now));
         }
-        (polled.last_poll_failed, polled.reported_at) = (false, Some(now));
+        (polled.last_poll_failed, polled.has_lost_leader, polled.reported_at) = (false, false, Some(now));
         polled.unreachable = report.peers.iter().filter_map(|peer| Some((peer.store, peer.unreachable_for?))).collect();
         true
     }
@@ -144,6 +146,15 @@ impl Poller {
         if let Some(polled) = self.stores.get_mut(&store) {
             (polled.due, polled.has_been_polled, polled.last_poll_failed) =
                 (Some(now + POLL_INTERVAL_BUSY), true, true);
+            polled.has_lost_leader = false;
+        }
+    }
+
+    /// Records that another store reports to lead a range of `store`, and polls `store` at once. Ranges elect new
+    /// leaders long before a poll times out, so this is usually the first sign of a failure.
+    pub(super) fn on_lost_leader(&mut self, store: StoreId, now: Duration) {
+        if let Some(polled) = self.stores.get_mut(&store).filter(|polled| polled.responds()) {
+            (polled.has_lost_leader, polled.due) = (true, polled.due.map(|due| due.min(now)));
         }
     }
 
@@ -157,9 +168,10 @@ impl Poller {
         self.stores.get(&store).and_then(|polled| polled.complete_at).is_some_and(|at| at >= since)
     }
 
-    /// Returns whether a store failed so recently that the leaders in the view may still be out of date.
+    /// Returns whether a store has or may have failed so recently that the leaders in the view may be out of date.
     pub(super) fn saw_recent_failure(&self, now: Duration) -> bool {
-        self.stores.values().any(|polled| polled.failing_since.is_some_and(|since| now - since < SETTLING_TIME))
+        let is_recent = |since: Duration| now - since < SETTLING_TIME;
+        self.stores.values().any(|polled| polled.has_lost_leader || polled.failing_since.is_some_and(is_recent))
     }
 
     /// Updates the state of every store. Returns the transitions.

@@ -171,10 +171,13 @@ impl Scheduler {
             match plan_merge(&cx, &self.scatter, pair) {
                 Some(Ok(plan)) if may_send_snapshots || matches!(plan.steps[..], [Step::Merge(_)]) => {
                     starts_left -= 1;
+                    if matches!(plan.steps[..], [Step::ChangeReplicas(_)]) {
+                        self.merges.record_move(pair, now);
+                    }
                     self.start(plan, view, now);
                 }
                 Some(_) => {}
-                None => self.merges.release(pair[0], view),
+                None => self.merges.wait_or_release(pair, view, &mut self.history, settings, now),
             }
         }
     }

@@ -19,6 +19,8 @@ struct Harness {
     lagging: Vec<StoreId>,
     /// The stores whose polls fail.
     down: Vec<StoreId>,
+    /// The stores whose polls stay in flight.
+    silent: Vec<StoreId>,
 }
 
 impl Harness {
@@ -47,6 +49,7 @@ impl Harness {
             leader: (StoreId(1), Term(5)),
             lagging: Vec::new(),
             down: Vec::new(),
+            silent: Vec::new(),
         };
         harness.step(vec![Event::Config(Box::new(config))]);
         harness
@@ -59,6 +62,7 @@ impl Harness {
             for action in self.driver.step(std::mem::take(&mut events), self.now) {
                 match action {
                     Action::ReadDescriptors => events.push(Event::Descriptors(Some(vec![self.descriptor.clone()]))),
+                    Action::Poll { store, .. } if self.silent.contains(&store) => {}
                     Action::Poll { store, .. } if self.down.contains(&store) => events.push(Event::PollFailed(store)),
                     Action::Poll { store, .. } => events.push(Event::Report(Box::new(self.report(store)))),
                     Action::Send { operator, command, .. } => commands.push((operator, command)),
@@ -125,6 +129,19 @@ fn report_of_the_previous_term_does_not_reverse_a_transfer() {
     harness.leader.1 = Term(6);
     harness.run_seconds(3);
     assert_eq!(harness.believed_leader(), Some(StoreId(1)), "the transfer failed, and store 1 was elected again");
+}
+
+#[test]
+fn balancing_pauses_after_an_election_until_the_previous_leader_responds() {
+    let mut harness = Harness::new(Membership::Active, Policy::default());
+    harness.run_seconds(3);
+    let is_paused = |harness: &Harness| harness.driver.poller.saw_recent_failure(harness.now);
+    harness.leader = (StoreId(2), Term(6));
+    harness.run_seconds(2);
+    assert_eq!((harness.believed_leader(), is_paused(&harness)), (Some(StoreId(2)), false));
+    (harness.leader, harness.silent) = ((StoreId(3), Term(7)), vec![StoreId(2)]);
+    harness.run_seconds(2);
+    assert_eq!((harness.believed_leader(), is_paused(&harness)), (Some(StoreId(3)), true));
 }
 
 #[test]

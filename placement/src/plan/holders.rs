@@ -38,15 +38,16 @@ pub(super) fn need_change(view: &View, range: &Range) -> bool {
     !has_none && view.live_leader(range).is_some() && (*current != wanted(view, range) || awaits_snapshot(view, range))
 }
 
-/// Chooses among the replicas on `stores`. A store that has none yet is assumed to have caught up by then.
+/// Chooses among the replicas on `stores`. A store that has no replica yet counts as caught up.
 fn choose(view: &View, range: &Range, stores: &[StoreId]) -> Vec<StoreId> {
     let current = &range.details().holders;
     let rank = |id: &StoreId| {
         let (store, is_current) = (view.stores.get(*id), current.contains(id));
         let is_healthy = matches!(store.state, StoreState::Up | StoreState::Full) && !range.is_behind_on(*id);
-        // A holder that has failed delays writes only once, so it keeps its place until there is a better one. A store
-        // that is about to stop has that delay still ahead, and a slow one delays every write.
+        // A failed holder has already delayed writes and will not again, so it stays listed until there is a better
+        // one. A draining store would cause that delay when it stops, and a slow store delays every write.
         let is_harmful = matches!(store.state, StoreState::Draining | StoreState::Slow);
+        // The lowest rank wins: healthy stores first, then current holders, then the leader.
         (is_healthy || (is_current && !is_harmful)).then_some((!is_healthy, !is_current, range.leader != Some(*id)))
     };
     let mut holders = Vec::new();

@@ -17,7 +17,7 @@ use flotilla_types::{ConfTarget, Key, StoreId, keys};
 use super::replicas::{replaced, target};
 use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle, Plan, Scatter, Step};
-use crate::history::Aspect;
+use crate::history::{Aspect, History};
 use crate::view::{Range, Slot, View};
 use crate::{Reason, Settings};
 
@@ -28,6 +28,8 @@ const PAIRS_MAX: usize = 128;
 const RANGES_EXAMINED: usize = 10_000;
 /// The pause after a search that has found nothing.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long after the start of a move its pair waits for the new replica to catch up and be reported.
+const MOVE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A range and its right neighbour, by their positions in the driver's [`View`].
 pub(crate) type Pair = [Slot; 2];
@@ -38,6 +40,8 @@ pub(crate) type Pair = [Slot; 2];
 pub(crate) struct Merges {
     /// Each pair is listed under both of its ranges.
     reserved: BTreeMap<Slot, Pair>,
+    /// When the last replica move of a reserved pair started, by its left range.
+    moved_at: BTreeMap<Slot, Duration>,
     /// The start key of the range at which the next search begins, or `None` for the first range.
     cursor: Option<Key>,
     search_at: Duration,
@@ -63,8 +67,36 @@ impl Merges {
     pub(crate) fn release(&mut self, slot: Slot, view: &mut View) {
         for slot in self.reserved.get(&slot).copied().into_iter().flatten() {
             self.reserved.remove(&slot);
+            self.moved_at.remove(&slot);
             view.update(slot, |range| range.edit_details(|details| details.awaits_merge = false));
         }
+    }
+
+    pub(crate) fn record_move(&mut self, pair: Pair, now: Duration) {
+        self.moved_at.insert(pair[0], now);
+    }
+
+    /// Releases a pair for which [`plan_merge`] has no operator, unless it may be waiting for its last move.
+    ///
+    /// Balancing is likely to undo the moves of a released pair. They therefore count as a failed merge, whose backoff
+    /// keeps the two from alternating.
+    pub(crate) fn wait_or_release(
+        &mut self,
+        pair: Pair,
+        view: &mut View,
+        history: &mut History,
+        settings: &Settings,
+        now: Duration,
+    ) {
+        let has_failed = pair.iter().any(|slot| history.is_backing_off(*slot, Aspect::Merge, now));
+        if let Some(moved_at) = self.moved_at.get(&pair[0]).copied().filter(|_| !has_failed) {
+            let [left, right] = pair.map(|slot| view.range(slot));
+            if now - moved_at < MOVE_WAIT_MAX && should_merge(view, settings, now, left, right) {
+                return;
+            }
+            history.record_outcome(pair[0], Aspect::Merge, false, now);
+        }
+        self.release(pair[0], view);
     }
 
     /// Continues the sweep, and returns new pairs for the caller to reserve. Skips the ranges that are being scattered.

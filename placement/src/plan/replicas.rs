@@ -258,7 +258,9 @@ impl Planner<'_> {
         };
         let from = sources.max_by_key(urgency).ok_or(Obstacle::NoSpace)?;
         let to = self.choose(&taken, &[], Some(from), |to| rate(from, to))?;
-        Ok(target(replaced(voters, from, to), replaced(&learners, from, to)))
+        let voters = replaced(voters, from, to);
+        let learners = without(&self.with_holders(&voters, replaced(&learners, from, to)), from);
+        Ok(target(voters, learners))
     }
 
     /// Returns at most `limit` of the learners that are of use and that `voters` does not promote.

@@ -1,4 +1,4 @@
-//! The policy of data that is homed in a region, as SQL localities ask for it.
+//! The policy of data that is homed in a region, which SQL derives from the locality of a table.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ pub struct Home {
     pub region: String,
     /// The regions that get a replica, for historical reads. May include `region`. No replica is anywhere else.
     pub regions: Vec<String>,
-    /// The failure to survive. A region takes five voters, two of them at home. Otherwise all three are at home.
+    /// The failure to survive. Surviving a region takes five voters, two of them in `region`. Otherwise there are three
+    /// voters, all in `region`.
     pub survive: Option<FailureDomain>,
     /// Whether every region has a read lease.
     pub is_global: bool,

@@ -19,7 +19,7 @@ const SHED_BELOW: f64 = 1.5;
 const SHED_UNTIL: f64 = 1.75;
 const RECEIVE_ABOVE: f64 = 2.0;
 
-/// A group of stores whose loss successor lists prepare for.
+/// A group of stores that may fail together. Successor lists are planned for the loss of each such group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FailoverUnit {
     /// A datacenter if the cluster has several, otherwise a rack if it has several, and otherwise a single store.

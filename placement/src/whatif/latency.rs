@@ -57,6 +57,8 @@ impl CommitPath {
 pub(super) enum Operation {
     Commit,
     StrongRead,
+    /// A request that locks a row or checks that its key is absent, followed by a commit.
+    SqlWrite,
 }
 
 /// The predicted result of one request.
@@ -94,6 +96,7 @@ impl<'a> Groups<'a> {
             for (client, weight) in group.weights(clients, by_requests) {
                 let response = match operation {
                     Operation::Commit => self.commit(group.path, client),
+                    Operation::SqlWrite => self.commit_after(1, group.path, client),
                     Operation::StrongRead => self.read(&group.layout, client),
                 };
                 match response {
@@ -130,6 +133,7 @@ impl<'a> Groups<'a> {
             locality,
             latency: self.latency(Operation::Commit, &clients),
             read_latency: self.latency(Operation::StrongRead, &clients),
+            sql_write_latency: self.latency(Operation::SqlWrite, &clients),
         };
         localities.into_iter().map(entry).collect()
     }
@@ -178,11 +182,16 @@ impl<'a> Groups<'a> {
     }
 
     fn commit(&self, path: Option<CommitPath>, client: Datacenter) -> Response {
+        self.commit_after(0, path, client)
+    }
+
+    /// Returns the result of `requests` sequential requests to the leader that need no replication, and of a commit.
+    fn commit_after(&self, requests: u32, path: Option<CommitPath>, client: Datacenter) -> Response {
         let Some(path) = path.filter(|path| self.network.connected(client, path.leader)) else {
             return Response::Fails;
         };
         match (self.network.round_trip(client, path.leader), path.replication) {
-            (Some(to_leader), Some(replication)) => Response::Takes(to_leader + replication),
+            (Some(to_leader), Some(replication)) => Response::Takes(to_leader * (requests + 1) + replication),
             _ => Response::Unknown,
         }
     }

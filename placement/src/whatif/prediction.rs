@@ -137,6 +137,8 @@ pub struct ClientLatency {
     pub latency: Latency,
     /// The latency of their strong reads.
     pub read_latency: Latency,
+    /// The latency of a SQL statement that writes one row: a round trip to the leader to lock it, and the commit.
+    pub sql_write_latency: Latency,
 }
 
 /// The datacenter whose replicas matter most for latency: its loss raises the mean commit latency more than that of any

@@ -1,17 +1,18 @@
 //! Predicts the commit latency that other consensus protocols would have with the same voters. Flotilla implements only
 //! Raft, so nothing here has been compared with a measurement.
 //!
-//! Let d(x, y) be a round trip, and q(x, k) the k-th smallest one from x to the live voters. A range has n = 2f + 1
-//! voters, of which m are a majority. c is the client, l the leader, and r the voter nearest to c.
+//! Let d(x, y) be the round-trip time between x and y, and q(x, k) the k-th smallest such time from x to the live
+//! voters. A range has n voters. A majority is m = ⌊n/2⌋ + 1 of them, and f = ⌊(n - 1)/2⌋ may fail. c is the client, l
+//! the leader, and r the voter nearest to c.
 //!
-//! | protocol | round trips of a commit |
+//! | protocol | network time of a commit |
 //! |---|---|
 //! | Raft | d(c, l) + q(l, m) |
 //! | Raft with a local leader | d(c, r) + q(r, m) |
 //! | hierarchical quorums | d(c, l), and from l the time for a majority in each of a majority of groups |
 //! | Fast Paxos | q(c, ⌈3n/4⌉) |
 //! | Mencius | d(c, r) + q(r, m) under even load, and up to d(c, r) + q(r, all) if others must skip their turns |
-//! | EPaxos | d(c, r) + q(r, f + ⌊(f + 1)/2⌋) |
+//! | EPaxos | d(c, r) + q(r, max(m, f + ⌊(f + 1)/2⌋)) |
 //!
 //! Each round also takes one log sync. In Fast Paxos and EPaxos, a conflict adds the round q(r, m). Without a fast
 //! quorum, Fast Paxos runs classic rounds through r, and EPaxos takes two majority rounds. Read leases are left out.
@@ -29,7 +30,7 @@ use crate::ClusterSnapshot;
 /// A consensus protocol, or a way to place its leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
-    /// Raft, with the leaders where the driver puts them.
+    /// Raft, with the leaders where the placement driver puts them.
     Raft,
     /// Raft, if the leader is the voter nearest to the client, as for rows that are homed there.
     RaftLocalLeader,
@@ -99,7 +100,8 @@ pub struct Comparison {
 pub struct ProtocolLatency {
     /// The protocol.
     pub protocol: Protocol,
-    /// The bounds of the mean over the commits that succeed, or `None` if none does. They differ only for Mencius.
+    /// The lower and the upper bound of the mean over the commits that succeed, or `None` if none does. The two differ
+    /// only for Mencius.
     pub mean: Option<[Duration; 2]>,
     /// The share of the commits, from 0 to 1, that reach no quorum.
     pub unavailable_share: f64,
@@ -114,7 +116,7 @@ struct Voters {
     leader: Option<Datacenter>,
 }
 
-/// Compares the protocols on a planned cluster, whose round trips are all known and whose replicas are not changing.
+/// Compares the protocols on a cluster from a topology file, where all round trips are known and no replica is moving.
 /// `conflict_rate` is the share of the commits, from 0 to 1, that conflict with a concurrent one.
 pub(super) fn compare(
     snapshot: &ClusterSnapshot,
@@ -123,6 +125,7 @@ pub(super) fn compare(
 ) -> Result<Comparison, LossError> {
     let network = Network::new(snapshot).after(losses)?;
     let node = |store| network.position(store).map(|position| &network.nodes()[position]);
+    // The request rate from each datacenter, summed over the ranges that have the same voters.
     let mut requests: BTreeMap<Voters, BTreeMap<Datacenter, f64>> = BTreeMap::new();
     for range in &snapshot.ranges {
         let voters = range.descriptor.voters_incoming().filter_map(|voter| node(voter.store));
@@ -168,10 +171,12 @@ struct Quorums<'a> {
 }
 
 impl Quorums<'_> {
-    /// Returns the bounds of the mean latency of `client`.
+    /// Returns the lower and the upper bound of the mean commit latency of the clients in the datacenter `client`.
     fn commit(&self, protocol: Protocol, client: Datacenter) -> Option<[Duration; 2]> {
         let n = self.voters.all.len();
         let (majority, tolerated) = (n / 2 + 1, n.checked_sub(1)? / 2);
+        // For each live voter: the round trip from the client, the time of its majority ("classic") round, and its
+        // datacenter.
         let coordinators =
             self.live().filter_map(|at| Some((self.distance(client, at)?, self.round(at, majority)?, at)));
         let nearest = coordinators.min();
@@ -181,7 +186,8 @@ impl Quorums<'_> {
                 self.distance(client, leader)? + self.round(leader, majority)?
             }
             Protocol::Hierarchical => {
-                // This quorum can exist without a majority, and be missing at Raft's leader.
+                // A hierarchical quorum can survive the loss of a majority, and Raft's leader may not reach one. Any
+                // live voter may therefore have to lead.
                 let mut candidates = self.voters.leader.into_iter().chain(self.live());
                 let (leader, round) = candidates.find_map(|at| Some((at, self.hierarchical_round(at)?)))?;
                 self.distance(client, leader)? + round
@@ -219,7 +225,8 @@ impl Quorums<'_> {
         self.kth(from, Some(from), self.live(), size)
     }
 
-    /// Returns the time until `k` of `voters` have stored a command from `from`. One voter in `own` is the sender.
+    /// Returns the time until `k` of `voters` have stored a command from `from`. If the sender is itself a voter, `own`
+    /// is its datacenter, and one voter there needs no round trip.
     fn kth(
         &self,
         from: Datacenter,
@@ -232,15 +239,16 @@ impl Quorums<'_> {
         kth_smallest(voters.filter_map(distance), k).map(|round_trip| round_trip + self.network.log_sync())
     }
 
+    /// Returns the time until a majority in each of a majority of groups has stored a command of `leader`.
     fn hierarchical_round(&self, leader: Datacenter) -> Option<Duration> {
         let regions: BTreeSet<_> = self.voters.all.iter().map(|(at, _)| &self.regions[*at]).collect();
-        let names = if regions.len() >= 3 { self.regions } else { self.network.datacenters() };
+        let group_of = if regions.len() >= 3 { self.regions } else { self.network.datacenters() };
         let mut sizes: BTreeMap<&Locality, usize> = BTreeMap::new();
         for (at, _) in &self.voters.all {
-            *sizes.entry(&names[*at]).or_default() += 1;
+            *sizes.entry(&group_of[*at]).or_default() += 1;
         }
         let rounds = sizes.iter().filter_map(|(&group, size)| {
-            self.kth(leader, Some(leader), self.live().filter(|at| names[*at] == *group), size / 2 + 1)
+            self.kth(leader, Some(leader), self.live().filter(|at| group_of[*at] == *group), size / 2 + 1)
         });
         kth_smallest(rounds, sizes.len() / 2 + 1)
     }

@@ -1,9 +1,9 @@
 //! Estimates the snapshots that the driver sends to replace the replicas of nodes that are down.
 //!
 //! Each lost voter is replaced in the datacenter that fits the range's policy best, by the driver's own rating. A
-//! non-voter that fits as well is promoted, which needs no snapshot. The non-voters that are then missing follow. Among
-//! equals, the datacenter that has received least is chosen. Racks and disk space are ignored, so that ranges with
-//! replicas in the same datacenters share one search.
+//! non-voter that fits equally well is promoted, which needs no snapshot. The missing non-voters are added next. Among
+//! equal datacenters, the one that has received the fewest bytes is chosen. Racks and disk space are ignored, so that
+//! ranges with replicas in the same datacenters share one search.
 
 use flotilla_types::ReplicaKind;
 use rustc_hash::FxHashMap;
@@ -15,7 +15,7 @@ use crate::layout::Rules;
 use crate::topology::{Domains, Location};
 use crate::{Policy, RangeSnapshot};
 
-/// A repair that takes less than this many seconds is a burst that no client notices, and counts as spread over them.
+/// The rate of a shorter repair is averaged over this many seconds, because clients do not notice so short a burst.
 const SECONDS_MIN: f64 = 1.0;
 
 type Datacenters = SmallVec<[Datacenter; 5]>;
@@ -38,10 +38,10 @@ struct Vacancy {
     is_for_voter: bool,
 }
 
-/// A policy, and what each datacenter offers to it.
+/// The rules of a policy, and the nodes that it admits in each datacenter.
 struct Sites {
     rules: Rules,
-    /// For each datacenter, the location of a node that stands for all, and the number of usable nodes.
+    /// For each datacenter, the location of one representative node, and the number of usable nodes.
     datacenters: Vec<(Location, usize)>,
 }
 

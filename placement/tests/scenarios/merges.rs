@@ -207,6 +207,42 @@ fn merge_that_waits_for_garbage_collection_is_postponed_quietly() {
     assert!(!scenario.figures.has_notice(NoticeKind::Merged, "(merge)"));
 }
 
+/// Returns two ranges with a non-voter each that may be merged. Their five stores are balanced only while the ranges
+/// are on different ones, and no cooldown keeps balancing from undoing a move.
+fn pair_that_balancing_would_separate() -> Scenario {
+    let mut scenario = Scenario::new(&[""; 5], 0, 1);
+    scenario.cluster.create_ranges(2, |_| [1, 2, 3].map(StoreId).to_vec());
+    scenario.cluster.configure(|config| {
+        config.policies.default = Policy { non_voters: 1, ..Policy::default() };
+        (config.settings.merge_delay, config.settings.move_cooldown) = (Duration::ZERO, Duration::ZERO);
+    });
+    scenario.settle();
+    scenario.reset();
+    release(&mut scenario, 2 * MIB, |_| SplitExpiry::NONE);
+    scenario
+}
+
+#[test]
+fn pair_stays_reserved_while_a_moved_non_voter_catches_up() {
+    let mut scenario = pair_that_balancing_would_separate();
+    scenario.run(minutes(1));
+    assert_starts(&scenario, &[0]);
+    let moves = |reason| scenario.figures.count(NoticeKind::ReplicasChanged(reason));
+    assert!(moves(Reason::Merge) > 0 && moves(Reason::ReplicaBalance) == 0, "{:#?}", scenario.figures.notices);
+}
+
+#[test]
+fn moves_for_a_merge_that_keeps_failing_become_rare() {
+    let mut scenario = pair_that_balancing_would_separate();
+    // The smaller range moves, and the left one also has the failures of the merge.
+    scenario.edit_ranges(|position, range| {
+        (range.size_bytes, range.holds_gc_threshold) = (MIB << position, true);
+    });
+    scenario.run(minutes(30));
+    assert_starts(&scenario, &[0, 1]);
+    assert!((2..=40).contains(&scenario.figures.replica_moves), "{:#?}", scenario.figures.notices);
+}
+
 #[test]
 fn late_reports_and_listings_do_not_bring_merged_ranges_back() {
     let mut scenario = emptied(2, 16);

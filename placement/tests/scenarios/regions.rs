@@ -64,12 +64,27 @@ fn homes_get_their_voters_and_a_replica_in_every_other_region() {
 
 #[test]
 fn every_region_keeps_a_ready_holder_during_a_decommission() {
+    assert_holders_stay_ready(|scenario, store| scenario.set_membership(store, DECOMMISSIONING));
+}
+
+#[test]
+fn move_for_disk_space_keeps_a_holder_that_is_being_decommissioned() {
+    assert_holders_stay_ready(|scenario, store| {
+        // The replacements of the holders then wait for each other, and the moves for disk space go first.
+        scenario.cluster.configure(|config| config.settings.snapshots_received_max = 1);
+        scenario.cluster.edit_store(store, |store| store.health.available_bytes = 1400 * MIB);
+    });
+}
+
+/// Decommissions a store with non-voting holders, while `empty` makes the voters leave another one.
+fn assert_holders_stay_ready(empty: impl Fn(&mut Scenario, StoreId)) {
     let mut scenario = cluster("aabc", 12);
     scenario.set_policy(0..12, global());
     scenario.settle();
     let leaving = [StoreId(1), StoreId(7)];
     assert!(scenario.ranges().any(|range| range.holders.contains(&leaving[1])));
-    leaving.into_iter().for_each(|store| scenario.set_membership(store, DECOMMISSIONING));
+    empty(&mut scenario, leaving[0]);
+    scenario.set_membership(leaving[1], DECOMMISSIONING);
     let deadline = scenario.cluster.now() + minutes(5);
     while leaving.iter().any(|store| scenario.replicas_on(*store) > 0.0) {
         scenario.run(TICK);

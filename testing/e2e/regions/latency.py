@@ -76,7 +76,7 @@ def measure(connect, repetitions):
             write = median_ms(lambda: session.execute(insert), repetitions)
             read = median_ms(lambda: session.execute(f'SELECT n FROM "{layout}" WHERE id = %s', [key]), repetitions)
         samples.append(Sample(layout, region, "read", read, predicted["read"]["mean_ms"]))
-        samples.append(Sample(layout, region, "write", write, predicted["mean_ms"]))
+        samples.append(Sample(layout, region, "write", write, predicted["sql_write"]["mean_ms"]))
     return samples
 
 

@@ -188,12 +188,13 @@ fn leaders_of_a_lost_datacenter_go_where_what_if_predicts() {
             cluster.crash(store.store.0, 3600 * SECOND);
         }
         let limit = cluster.now() + 6 * SECOND;
-        // A later successor can win an election. It serves briefly, and then transfers to the first.
-        let predicted = predicted_per_store(&prediction.after);
-        while leaders_per_store(&cluster) != predicted && cluster.now() < limit {
+        while (cluster.leaders().len() as u64) < ranges {
+            assert!(cluster.now() < limit, "only {} of {ranges} ranges have a leader", cluster.leaders().len());
             cluster.run_for(SECOND / 10);
         }
-        assert_eq!(leaders_per_store(&cluster), predicted, "seed {seed}");
+        // The driver learns of the new leaders before its polls of the lost stores fail, and must not move any.
+        cluster.run_for(4 * SECOND);
+        assert_eq!(leaders_per_store(&cluster), predicted_per_store(&prediction.after), "seed {seed}");
         assert_eq!(cluster.count("driver leader transfers"), transfers, "the elections alone must achieve this");
 
         let survivor = view.stores.iter().find(|store| store.locality != lost).unwrap().store.0;

@@ -154,6 +154,7 @@ fn state(outcome: Outcome) -> v1::PredictedState {
         locality: client.locality.to_string(),
         latency: Some(latency(client.latency)),
         read_latency: Some(latency(client.read_latency)),
+        sql_write_latency: Some(latency(client.sql_write_latency)),
     });
     v1::PredictedState {
         ranges_unavailable: outcome.ranges_unavailable,

@@ -165,6 +165,8 @@ fn global_table_reads_locally_and_writes_wait_for_the_farthest_region() {
     // A commit at home takes 1 ms to the leader, 1 ms to a second voter, and 1 ms for the sync.
     assert_eq!([worst(&homed.before, "us"), worst(&homed.before, "eu")], [(1.0, 3.0), (70.0, 72.0)]);
     assert_eq!(homed.write_pause, None);
+    let europe = homed.before.clients.iter().find(|client| client.locality.to_string() == "region=eu").unwrap();
+    assert_eq!(europe.sql_write_latency.worst.map(tenths), Some(70.0 + 72.0));
 
     let global = plan_example(THREE_REGIONS, "", "table = 'global'", &["region=asia"]).unwrap().predictions.remove(0);
     let before = ["us", "eu", "asia"].map(|region| worst(&global.before, region));
