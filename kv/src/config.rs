@@ -18,6 +18,8 @@ pub struct RouterConfig {
     pub backoff_max: Duration,
     /// How long to keep retrying a range that reports itself unavailable. Should be longer than an election.
     pub unavailable_timeout: Duration,
+    /// Local limits replace clock polls if the round trip to a store in another datacenter is at least this long.
+    pub wan_round_trip: Duration,
     /// Seed for the backoff jitter and the instance part of request ids. Must be unique across all nodes and restarts.
     pub seed: u64,
     /// Transaction limits and optimisations.
@@ -34,6 +36,8 @@ impl Default for RouterConfig {
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(200),
             unavailable_timeout: Duration::from_secs(8),
+            // Most statements would end before such a poll.
+            wan_round_trip: Duration::from_millis(20),
             seed: 0,
             txn: TxnConfig::default(),
             watch: WatchConfig::default(),

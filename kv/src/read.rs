@@ -5,8 +5,8 @@
 //! handles this uncertainty interval in one of two ways:
 //! - If the result fits in one chunk, a version in the interval restarts the scan at a higher timestamp.
 //! - If more chunks follow, a later restart would be impossible. The scan therefore shortens the interval with a clock
-//!   poll, and reads at its upper end, where nothing is uncertain. Later chunks are historical reads at the first
-//!   chunk's timestamp.
+//!   poll or a local limit, and reads at its upper end, where nothing is uncertain. Later chunks are historical reads
+//!   at the first chunk's timestamp.
 //!
 //! A scan that has reached its row limit counts as complete and does not wait.
 
@@ -128,7 +128,11 @@ impl Router {
                     Err(failed) => return Err(failed.into()),
                 }
             }
-            let limit = self.await_poll(&self.join_clock_poll(), limit, deadline).await?;
+            let limit = match self.await_local_limit(vec![request.span.clone()], None, limit, deadline).await? {
+                // The limit of a range without recent writes is far in the past.
+                Some(local) => local.at.max(began),
+                None => self.await_poll(&self.join_clock_poll(), limit, deadline).await?,
+            };
             self.chunk(&request, limit, deadline).await
         })
     }

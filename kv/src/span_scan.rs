@@ -34,6 +34,8 @@ pub struct SpanScan {
     pub(crate) write_count: u64,
     /// The keys of the result that was returned last.
     last_spans: Vec<KeySpan>,
+    /// See [`Self::expect_reads`].
+    later_reads: Vec<KeySpan>,
 }
 
 /// The limits of one step of a [`SpanScan`].
@@ -129,7 +131,14 @@ impl SpanScan {
     #[must_use]
     pub fn new(spans: VecDeque<KeySpan>, reverse: bool, program: Option<Bytes>) -> Self {
         let parts = VecDeque::from([Part { spans, ..Part::default() }]);
-        Self { reverse, program, parts, has_deferred_limit: false, write_count: 0, last_spans: Vec::new() }
+        let (last_spans, later_reads) = (Vec::new(), Vec::new());
+        Self { reverse, program, parts, has_deferred_limit: false, write_count: 0, last_spans, later_reads }
+    }
+
+    /// Names other keys that the statement may read. If this scan waits for the uncertainty limit, that then also holds
+    /// for them. This matters only if [`Txn::uses_local_limits`](crate::Txn::uses_local_limits).
+    pub fn expect_reads(&mut self, spans: Vec<KeySpan>) {
+        self.later_reads = spans;
     }
 
     /// Lets the keys on both sides of `key` be read concurrently, even within one range. Call this before the first
@@ -213,6 +222,12 @@ impl SpanScan {
         let mut unread = self.parts.iter().flat_map(|part| &part.spans);
         let first = unread.next()?;
         Some(first.hull(unread.next_back().unwrap_or(first)))
+    }
+
+    /// Returns the keys for which no result has been returned, and those of [`Self::expect_reads`].
+    pub(crate) fn spans_to_read(&self) -> impl Iterator<Item = &KeySpan> {
+        let accepted = self.parts.iter().flat_map(|part| &part.chunks).flat_map(|chunk| &chunk.spans);
+        accepted.chain(self.parts.iter().flat_map(|part| &part.spans)).chain(&self.later_reads)
     }
 
     pub(crate) fn requests(&mut self) -> impl Iterator<Item = &mut Request> {

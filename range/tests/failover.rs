@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_types::{
-    Admin, Command, GatewayId, Outcome, PushKind, PushResult, RangeError, Reply, StoreId, TxnMeta, WriteResult,
+    Admin, Command, GatewayId, KeySpan, Outcome, PushKind, PushResult, RangeError, RecordOp, Reply, StoreId, TxnMeta,
+    WriteResult,
 };
 
-use crate::world::txns::{exec, meta, new_request_id, now, push, stage, txn, write};
-use crate::world::{USER, World, get, put};
+use crate::world::txns::{exec, meta, new_request_id, now, push, record, stage, txn, write};
+use crate::world::{USER, World, get, put, user};
 
 const MS: Duration = Duration::from_millis(1);
 const TIMES: LivenessConfig = LivenessConfig::DEFAULT;
@@ -72,4 +73,34 @@ fn transactions_of_a_failed_gateway_expire_with_its_support_but_staged_ones_need
     // A store that shares no range has no support either, but can coordinate transactions.
     let later = on_third(meta(&world, 12, "c"));
     assert!(matches!(pushed(&mut world, &later), PushResult::Waiting { .. }));
+}
+
+#[test]
+fn only_an_old_transaction_with_many_locks_outlasts_the_failure_of_its_gateway() {
+    let mut world = active();
+    let on_third = |meta| TxnMeta { gateway: GatewayId { store: 3, boot: 1 }, ..meta };
+    let (few, many) = (KeySpan::point(user("a")), KeySpan { start: user("a"), end: user("z") });
+    let heartbeat = |world: &mut World, meta: &TxnMeta, span: &KeySpan| {
+        let op = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: vec![span.clone()] };
+        assert_eq!(exec(world, record(op)), Reply::Alive);
+    };
+    let (old, costly) = (on_third(meta(&world, 10, "a")), on_third(meta(&world, 11, "a")));
+    for second in 0..12 {
+        world.run_for(MS * 1000 * second.min(1));
+        heartbeat(&mut world, &old, &few);
+        heartbeat(&mut world, &costly, &many);
+    }
+    let large = on_third(meta(&world, 12, "a"));
+    heartbeat(&mut world, &large, &many);
+    world.kill(StoreId(3));
+    world.run_for(MS * 1200);
+    let is_aborted = |world: &mut World, meta: &TxnMeta| {
+        matches!(exec(world, push(meta, PushKind::End)), Reply::Pushed(PushResult::Final { .. }))
+    };
+    assert_eq!([&old, &large, &costly].map(|meta| is_aborted(&mut world, meta)), [true, true, false]);
+    for _ in 0..17 {
+        world.run_for(MS * 250);
+        is_aborted(&mut world, &costly);
+    }
+    assert!(is_aborted(&mut world, &costly));
 }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use flotilla_range::event::{CallerId, Event, ReadClass};
 use flotilla_range::gc::GcConfig;
 use flotilla_types::{
-    Admin, BulkOp, BulkReply, Command, Key, KeySpan, OnePhaseCommit, Outcome, RangeError, RangeId, Read, ReadAt,
-    RefreshSpan, Reply, RestoreOp, RestorePhase, SequenceOp, StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection,
-    Write, keys,
+    Admin, BulkOp, BulkReply, Command, Key, KeySpan, OnePhaseCommit, Outcome, RangeError, RangeId, RangeReply, Read,
+    ReadAt, RefreshSpan, Reply, RestoreOp, RestorePhase, SequenceOp, StoreId, Timestamp, TxnOp, TxnOpResult,
+    TxnRejection, Write, keys,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -163,6 +163,40 @@ fn write_lands_above_a_holders_read_unless_that_was_its_own() {
     assert_eq!(write(&writer, early, "k"), late.next());
     assert_eq!(write(&writer, early, "unread"), early);
     assert_eq!(write(&reader, late, "z"), late);
+}
+
+#[test]
+fn local_limit_is_above_all_versions_and_waits_only_for_earlier_transactions() {
+    let mut world = with_holders();
+    let leader = world.leader(USER).unwrap();
+    let ask = |reader| {
+        let span = KeySpan { start: user("a"), end: user("y") };
+        Command::Read { at: ReadAt::Leaseholder, read: Read::LocalLimit { span, reader } }
+    };
+    let limit = |reply: RangeReply| match reply.reply {
+        Reply::LocalLimit { limit, resume: None } => limit,
+        other => panic!("{other:?}"),
+    };
+    let (writer, early) = (meta(&world, 5, "k"), now(&world));
+    world.run_for(PROMPT);
+    let Reply::Get(Some(row)) = exec(&mut world, get("k")) else { panic!("the key is missing") };
+    for store in [leader, LEARNER] {
+        assert!((row.timestamp..now(&world)).contains(&limit(world.request(store, ask(None)).unwrap())));
+    }
+    let written = lock_timestamp(&exec(&mut world, txn(&writer, early, 1, txns::write("b", "intent"))));
+    assert_eq!(written, early, "the requests have counted as reads");
+    world.run_for(PROMPT);
+    assert!(matches!(world.request(LEARNER, ask(None)), Err(RangeError::NoReadLease { .. })));
+    world.request(LEARNER, ask(Some(writer.id))).unwrap();
+
+    let waiting = world.submit(leader, ask(None));
+    world.run_for(PROMPT / 2);
+    let (later, at) = (meta(&world, 6, "c"), now(&world));
+    exec(&mut world, txn(&later, at, 1, txns::write("c", "intent")));
+    assert!(!world.responses.contains_key(&waiting));
+    let at = now(&world).plus(PROMPT);
+    exec(&mut world, resolve(&writer, Outcome::Committed { at }, "b", &[]));
+    assert_eq!(limit(response(&mut world, waiting).unwrap()), at);
 }
 
 #[test]

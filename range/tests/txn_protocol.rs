@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_storage::engine::{Engine as _, WriteBatch};
 use flotilla_storage::mvcc;
 use flotilla_types::{
-    Admin, BatchOp, Command, EndKind, EndTxn, InFlightWrite, Increment, Isolation, KeySpan, Outcome, Priority,
+    Admin, BatchOp, Command, EndKind, EndTxn, InFlightWrite, Increment, Isolation, KeySpan, LockIf, Outcome, Priority,
     PushKind, PushResult, QueryTxn, RangeError, RangeReply, RecordOp, RefreshSpan, Reply, RequestId, Resolve,
     ResolveTarget, Seq, SeqRange, Staged, Staging, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult,
     TxnRejection, TxnState, Wait, Write,
@@ -57,6 +57,20 @@ fn missing_intent_is_never_written_at_or_below_query_timestamp() {
         "the intent is above the queried timestamp"
     );
     assert_eq!(exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, lock_timestamp(&late)))), intent_found(true));
+}
+
+#[test]
+fn key_stays_absent_up_to_the_write_timestamp_of_a_lock_that_is_gone() {
+    let mut world = world();
+    let holder = TxnMeta { isolation: Isolation::ReadCommitted, ..meta(&world, 10, "a") };
+    let (other, at) = (meta(&world, 11, "a"), now(&world));
+    let later = at.plus(Duration::from_millis(1));
+    let mut header = Box::new(TxnHeader { write: later, ..header(&holder, at, 1) });
+    header.locking.condition = LockIf::Absent;
+    exec(&mut world, Command::Txn { header, op: TxnOp::Get { key: user("new"), lock: Some(Strength::Exclusive) } });
+    exec(&mut world, resolve(&holder, Outcome::Aborted, "new", &[]));
+    let written = exec(&mut world, txn(&other, at, 1, write("new", "1")));
+    assert!(lock_timestamp(&written) > later, "{written:?}");
 }
 
 #[test]

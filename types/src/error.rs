@@ -22,8 +22,8 @@ pub enum RangeError {
         /// The highest term known to this replica. Lets the router ignore stale leader hints.
         term: Term,
     },
-    /// The range has read leases, but this replica does not lead it and cannot serve the read: it is no holder, its
-    /// lease has expired, or a write is in the way. The router retries at the leader, or at a nearer holder.
+    /// The range has read leases, but this replica does not lead it and cannot serve the read: it is not a holder, its
+    /// lease has expired, or a write blocks the keys. The router retries at the leader, or at a nearer holder.
     #[error("no read lease of {range} covers the read")]
     NoReadLease {
         /// The range that was addressed.

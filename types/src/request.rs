@@ -12,7 +12,7 @@ use crate::{
     AbortedBy, BulkOp, BulkReply, ChangesRequest, ConditionalOp, ConditionalTxn, ConfTarget, FeedReply, FeedRequest,
     Generation, Increment, Key, KeySpan, LogIndex, Origin, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp,
     ReplicaId, RequestId, Resolve, RestoreOp, Row, ScanResult, SplitExpiry, Staged, StoreId, Timestamp, TxnHeader,
-    TxnOp, TxnOpResult, TxnStatus, WaitsFor,
+    TxnId, TxnOp, TxnOpResult, TxnStatus, WaitsFor,
 };
 
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
@@ -121,6 +121,14 @@ pub enum Read {
         span: KeySpan,
         /// The protected timestamp.
         timestamp: Timestamp,
+    },
+    /// Requests a timestamp at or above all writes to `span` that were acknowledged before this request, and returns no
+    /// data (docs/design/transactions.md, "Local limits"). Send it with [`ReadAt::Leaseholder`].
+    LocalLimit {
+        /// The keys that the caller is going to read.
+        span: KeySpan,
+        /// The caller's transaction, whose intents are ignored.
+        reader: Option<TxnId>,
     },
 }
 
@@ -365,6 +373,13 @@ pub enum Reply {
     Scan(ScanResult),
     /// The result of `Read::Protect`: the protection acknowledgement.
     Protected,
+    /// The result of `Read::LocalLimit`.
+    LocalLimit {
+        /// An uncertainty limit for the keys before `resume`. It may be ahead of the replica's clock.
+        limit: Timestamp,
+        /// The key at which to continue if the span has too many locks for one request.
+        resume: Option<Key>,
+    },
     /// The result of `Command::Write`.
     Write(WriteResult),
     /// The result of `Command::Txn`.
@@ -457,7 +472,10 @@ impl Command {
     pub fn span(&self) -> Option<KeySpan> {
         match self {
             Self::Read { read: Read::Get { key }, .. } => Some(KeySpan::point(key.clone())),
-            Self::Read { read: Read::Scan { span, .. } | Read::Protect { span, .. }, .. } => Some(span.clone()),
+            Self::Read {
+                read: Read::Scan { span, .. } | Read::Protect { span, .. } | Read::LocalLimit { span, .. },
+                ..
+            } => Some(span.clone()),
             Self::Write { write, .. } => write.span(),
             Self::Txn { header, op } if header.staging.is_some() || matches!(op, TxnOp::Commit(_)) => {
                 Some(op.span().hull(&KeySpan::point(header.meta.anchor.clone())))
@@ -507,8 +525,8 @@ impl Command {
     #[must_use]
     pub fn historical_timestamp(&self) -> Option<Timestamp> {
         match self {
-            // Only the leaseholder can acknowledge a protection, regardless of the timestamp.
-            Self::Read { read: Read::Protect { .. }, .. } => None,
+            // These need a lease, regardless of the timestamp.
+            Self::Read { read: Read::Protect { .. } | Read::LocalLimit { .. }, .. } => None,
             Self::Read { at: ReadAt::Timestamp { timestamp, limit }, .. } if timestamp == limit => Some(*timestamp),
             Self::Txn {
                 header,

@@ -20,17 +20,21 @@ use crate::{KvError, Router};
 
 /// The pause between two attempts to pass a dedicated gateway's clock on to a store.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// From this round trip to a store in another datacenter on, most statements would end before their poll.
-const WAN_ROUND_TRIP: Duration = Duration::from_millis(20);
 
 impl Router {
-    /// Joins a poll for a statement that does not need one yet, unless the poll would cross a WAN.
-    pub(crate) fn join_clock_poll_if_near(&self) -> Option<Arc<ClockPoll>> {
+    /// Returns whether a poll would have to wait for a distant store.
+    pub(crate) fn polls_cross_wan(&self) -> bool {
         let is_distant = |peer: &PeerStatus| {
-            peer.round_trip.is_some_and(|time| time >= WAN_ROUND_TRIP) && self.shared.transport.is_remote(peer.store)
+            peer.round_trip.is_some_and(|time| time >= self.shared.config.wan_round_trip)
+                && self.shared.transport.is_remote(peer.store)
         };
         let check = || self.peers().iter().any(is_distant);
-        (!self.shared.clock_polls.cross_wan(self.shared.clock.mono(), check)).then(|| self.join_clock_poll())
+        self.shared.clock_polls.cross_wan(self.shared.clock.mono(), check)
+    }
+
+    /// Joins a poll for a statement that does not need one yet, unless the poll would cross a WAN.
+    pub(crate) fn join_clock_poll_if_near(&self) -> Option<Arc<ClockPoll>> {
+        (!self.polls_cross_wan()).then(|| self.join_clock_poll())
     }
 
     /// Returns a poll that reads the clocks after this call.

@@ -1,8 +1,9 @@
 //! Chooses the holder of a read lease that is nearer than the leader (docs/design/reads.md, "Reads at holders").
 //!
-//! Descriptors do not name the holders, because a cached descriptor would never show that a policy has changed. If the
-//! leader is in another datacenter, a read instead *probes* the nearest replica. That replica serves the read, or its
-//! rejection lists the holders. As with leaders, what is cached here affects only latency.
+//! Range descriptors do not name the holders. A router rereads a descriptor only when a request fails, so it would not
+//! learn that the placement policy has added one. If the leader is in another datacenter, a read instead *probes* the
+//! nearest replica. That replica serves the read, or its rejection lists the holders. A probe is *wasted* if the range
+//! has no holders. Like the cached leaders, the cached holders affect only latency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,16 +19,17 @@ use super::{Router, Shared};
 
 /// For how long a range without a near holder is not probed again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// From this round trip to the leader on, a wasted probe adds too little to a read to be worth limiting.
+/// If the round trip to the leader is at least this long, a wasted probe costs too little to need a rate limit.
 const DISTANT: Duration = Duration::from_millis(5);
-/// Otherwise, one probe may be wasted in this time, on average over `WASTE_BURST`. Without a limit, reads that are
-/// spread over very many ranges would all take an extra hop, in a cluster that may have no read leases at all.
+/// Wasted probes are limited to one per this interval. Without a limit, reads that are spread over very many ranges
+/// would all take an extra hop, in a cluster that may have no read leases at all.
 const WASTE_INTERVAL: Duration = Duration::from_millis(50);
+/// The wasted probes that the limit allows in this time may all be sent at once.
 const WASTE_BURST: Duration = Duration::from_secs(1);
 
 /// What is known about the holders of one range.
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct RangeHolders {
     stores: SmallVec<[StoreId; 3]>,
     /// The monotonic time before which the range is not probed.
     probe_at: Duration,
@@ -36,13 +38,14 @@ struct Known {
 /// The cached holders, shared by all requests of a router.
 #[derive(Debug, Default)]
 pub(crate) struct Holders {
-    known: DashMap<RangeId, Known>,
-    /// The monotonic time, in nanoseconds, until which the wasted probes have used up their rate.
+    known: DashMap<RangeId, RangeHolders>,
+    /// The state of the rate limit (a leaky bucket), in nanoseconds of the monotonic clock. Each wasted probe advances
+    /// it by `WASTE_INTERVAL`, and probes stop while it is more than `WASTE_BURST` ahead of the clock.
     wasted_until: AtomicU64,
 }
 
 impl Holders {
-    fn get(&self, range: RangeId) -> Known {
+    fn get(&self, range: RangeId) -> RangeHolders {
         self.known.get(&range).map(|known| known.clone()).unwrap_or_default()
     }
 
@@ -50,7 +53,7 @@ impl Holders {
         if self.known.len() >= HINTS_MAX {
             self.known.clear();
         }
-        self.known.insert(range, Known { stores: stores.into(), probe_at: mono + PROBE_INTERVAL });
+        self.known.insert(range, RangeHolders { stores: stores.into(), probe_at: mono + PROBE_INTERVAL });
     }
 
     /// Records that `store` has served a read, although another store is believed to lead.
@@ -61,7 +64,7 @@ impl Holders {
     }
 
     /// Records the rejection of a read. `was_near` is set if [`Router::near_holder`] had chosen `store`. Returns
-    /// whether the read should try a holder again, which it does not once one has waited for a write in vain.
+    /// whether the read may try another holder, instead of going to the leader.
     pub(super) fn record_rejection(
         &self,
         range: RangeId,
@@ -73,8 +76,11 @@ impl Holders {
         match error {
             RangeError::NoReadLease { holders, .. } => {
                 self.set(range, holders, mono);
+                // A holder rejects a read only if it has no lease, or after waiting for a write that blocks the other
+                // holders too.
                 !holders.contains(&store)
             }
+            // A range with holders would have responded with `NoReadLease`.
             RangeError::NotLeaseholder { .. } if was_near => {
                 self.set(range, &[], mono);
                 self.wasted_until.fetch_max(nanoseconds(mono), Ordering::Relaxed);
@@ -92,7 +98,7 @@ impl Holders {
 }
 
 impl Router {
-    /// Returns the store to ask before the leader, for a read that a holder may serve.
+    /// Returns the store to try before the leader, for a read that a holder may serve: a known holder, or one to probe.
     pub(super) fn near_holder(&self, descriptor: &RangeDescriptor, tried: &[StoreId]) -> Option<StoreId> {
         let mut candidates = self.holder_candidates(descriptor, tried).into_iter();
         candidates.find(|store| self.shared.replicas.admits(descriptor.range, *store, self.shared.clock.mono()))
@@ -102,7 +108,7 @@ impl Router {
     pub(crate) fn may_have_near_holder(&self, key: &Key) -> bool {
         let Shared { cache, replicas, transport, .. } = &*self.shared;
         let Some(descriptor) = cache.owner(key).filter(|found| self.may_be_remote(found, None)) else { return false };
-        // The nearest replica counts as the leader once it has served a read, even if it is only a holder.
+        // A holder responds like the leader, so one that has served a read may be cached as the leader.
         let least = descriptor.replicas.iter().map(|replica| transport.distance(replica.store)).min();
         replicas.leader(descriptor.range).map(|leader| transport.distance(leader)) == least
             || !self.holder_candidates(&descriptor, &[]).is_empty()
@@ -133,8 +139,8 @@ impl Router {
         listed
     }
 
-    /// Looks a range up again in the background if `store`, which is no holder, has named one that `descriptor` lacks.
-    /// Nothing else would correct the descriptor while its leader keeps responding.
+    /// Rereads `descriptor` in the background if the rejection from `store`, which is not a holder, lists a holder that
+    /// the descriptor lacks. Nothing else would correct the descriptor while its leader keeps responding.
     pub(super) fn find_new_holders(&self, descriptor: &Arc<RangeDescriptor>, store: StoreId, error: &RangeError) {
         let RangeError::NoReadLease { holders, .. } = error else { return };
         if holders.contains(&store) || holders.iter().all(|holder| descriptor.on_store(*holder).is_some()) {
@@ -151,10 +157,10 @@ impl Router {
         leader.map_or_else(|| descriptor.replicas.iter().any(|replica| is_remote(replica.store)), is_remote)
     }
 
-    /// Returns whether a holder may serve `command`. Marks the command for the leader if its transaction has locks in
-    /// the range, because any replica may receive it when the leader is unknown.
+    /// Returns whether a holder may serve `command`. If its transaction has locks in the range, sets `needs_leader`,
+    /// which makes holders reject it. They can still receive it while the leader is unknown.
     ///
-    /// Only the leader knows all locks, and notices that a read relies on one that was lost.
+    /// Only the leader knows the unreplicated locks, and can detect that the transaction has lost one.
     pub(super) fn prepare_for_holder(&self, descriptor: &RangeDescriptor, command: &mut Command) -> bool {
         if !command.suits_read_lease() {
             return false;

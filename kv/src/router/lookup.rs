@@ -25,7 +25,7 @@ const READ_AHEAD_RECORDS: u64 = 8;
 const SHARED_LOOKUP_WAIT: Duration = Duration::from_millis(500);
 /// How long a cache miss waits for current records before it considers earlier ones, and the pause between attempts.
 const EARLIER_RECORDS_WAIT: Duration = Duration::from_millis(500);
-/// How long before a node became unreachable its followers had certainly closed a timestamp.
+/// Followers have certainly closed the timestamp that lies this long before their leader became unreachable.
 const CLOSED_BEFORE_SILENCE: Duration = Duration::from_secs(10);
 /// How long a listing waits for a gap in the addressing records to close. A healthy leader writes its record sooner.
 const GAP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,8 +38,8 @@ type Found = (RangeDescriptor, Vec<RangeDescriptor>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Records {
     Current,
-    /// The version from shortly before this node lost contact with a quorum of their range. The read fails if it has
-    /// not.
+    /// The version from shortly before this node lost contact with a quorum of their range. The read fails if this node
+    /// still reaches a quorum.
     BeforeCutOff,
 }
 

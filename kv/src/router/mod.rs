@@ -3,7 +3,9 @@
 mod addressing;
 mod cache;
 mod clock_poll;
+mod cut_off;
 mod holders;
+pub(crate) mod local_limit;
 mod lookup;
 mod misses;
 pub(crate) mod relay;
@@ -68,6 +70,8 @@ pub(crate) struct Shared {
     misses: Misses,
     pub(crate) replicas: Replicas,
     holders: Holders,
+    /// The monotonic time, in nanoseconds, from which [`Router::find_again_in_background`] may begin another lookup.
+    background_lookup_at: AtomicU64,
     pub(crate) routes: Routes,
     pub(crate) rng: JitterRng,
     /// The transactions that this gateway coordinates.
@@ -121,6 +125,7 @@ impl Router {
             misses: Misses::default(),
             replicas,
             holders: Holders::default(),
+            background_lookup_at: AtomicU64::new(0),
             routes: Routes::default(),
             rng,
             registry,

@@ -13,6 +13,7 @@
 //! | `Ambiguous` | note that a write may have been applied; try the next replica |
 //! | timed out before it could start | try the same replica, from the second time on with twice the timeout |
 //! | overloaded | wait as long as the response suggests; try the same replica |
+//! | this node is cut off from the range's quorum | fail before the deadline (see `cut_off`) |
 //!
 //! A sufficiently old historical read goes to the nearest replica first, and other reads to a near holder of a read
 //! lease (see `holders`). All other requests, and the reads that those replicas reject, start at the cached leader.
@@ -52,8 +53,6 @@ const RESPONSE_SLACK: Duration = Duration::from_millis(250);
 const CONCLUSIVE_SLACK: Duration = Duration::from_millis(100);
 /// The remaining time is not divided between two attempts if each would get less than this, plus four round trips.
 const SHARE_MIN: Duration = Duration::from_millis(40);
-/// A node counts as cut off when no other node has responded for this long.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 /// How often a waiting attempt of [`Router::failing_when_cut_off`] checks whether this node has been cut off.
 const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an attempt waits beyond its time limit for a store that is live, and how often it checks that.
@@ -375,6 +374,7 @@ impl Router {
             let (mut looked_up_again, mut tries_holder) = (false, true);
             // A descriptor that may be stale and must be looked up again.
             let mut suspect: Option<Arc<RangeDescriptor>> = None;
+            let mut cut_off_since = None;
             loop {
                 let began = shared.clock.mono();
                 if began >= deadline {
@@ -399,7 +399,7 @@ impl Router {
                         let unreachable = matches!(error, KvError::Unavailable { range: Some(_), .. });
                         attempts.last.get_or_insert(error);
                         self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                        if unreachable && self.is_cut_off(None) {
+                        if unreachable && self.is_cut_off() {
                             return Err(attempts.into_deadline_error().into());
                         }
                         continue;
@@ -441,8 +441,14 @@ impl Router {
                         message: "no replica of the range responds".to_owned(),
                     });
                     self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                    if self.has_lost_quorum(&descriptor) || self.is_cut_off(Some(&descriptor)) {
-                        return Err(attempts.into_deadline_error().into());
+                    if self.has_lost_quorum(&descriptor) || self.is_cut_off_from(&descriptor) {
+                        // The request does not wait for a lookup, which probably cannot succeed either.
+                        if let Some(suspect) = suspect.take() {
+                            self.find_again_in_background(suspect);
+                        }
+                        if !self.waits_for_relay(*cut_off_since.get_or_insert(began)) {
+                            return Err(attempts.into_deadline_error().into());
+                        }
                     }
                     continue;
                 };
@@ -496,29 +502,6 @@ impl Router {
                 }
             }
         })
-    }
-
-    /// Returns whether requests to `range` should fail now, because neither a connection nor a relay leads to a quorum
-    /// of its replicas.
-    fn has_lost_quorum(&self, range: &RangeDescriptor) -> bool {
-        let is_lost = |store| self.is_out_of_reach(store);
-        if !self.fails_when_cut_off || range.is_quorum(|replica| !is_lost(replica.store)) {
-            return false;
-        }
-        // In a partial partition, later requests will find a route.
-        let stores = range.replicas.iter().map(|replica| replica.store);
-        stores.filter(|store| is_lost(*store)).for_each(|store| self.search_route(store));
-        true
-    }
-
-    /// Returns whether this node reaches no other node, and `range`, if given, needs one for its quorum. A request then
-    /// fails without waiting for its deadline, so that the client can try another node.
-    fn is_cut_off(&self, range: Option<&RangeDescriptor>) -> bool {
-        let peers = self.shared.transport.peers();
-        let is_local = |store| peers.iter().all(|peer| peer.store != store);
-        !peers.is_empty()
-            && peers.iter().all(|peer| peer.unreachable_for.is_some_and(|time| time >= CUT_OFF_AFTER))
-            && range.is_none_or(|range| !range.is_quorum(|replica| is_local(replica.store)))
     }
 
     /// Returns the nearest replica if `command` reads at a timestamp old enough to be closed on followers. A follower
@@ -576,7 +559,7 @@ impl Router {
             let next_check = || (is_late() && shared.transport.is_live(store)).then_some(mono + LIVE_CHECK_INTERVAL);
             let transfer_ends = progress.until().map(|until| until + wait).filter(|expires| *expires > mono);
             let Some(expires) = transfer_ends.or_else(next_check) else {
-                // The caller's deadline says nothing against a live store. A probe will measure its delay.
+                // Missing the caller's deadline does not show that a live store has failed. A probe measures its delay.
                 attempts.sent.conclusive &= !(may_be_late && mono >= deadline && shared.transport.is_live(store));
                 break Err(SendError::Lost(format!("{store} did not respond within {:?}", rounded(wait))));
             };

@@ -21,6 +21,7 @@ use futures::future::{BoxFuture, join_all};
 use super::Txn;
 use super::operations::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict};
 use super::parallel::GROUP_MAX;
+use super::uncertainty::lower_limit;
 use crate::router::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
@@ -56,8 +57,8 @@ type Response = (Timestamp, Vec<(Key, KeyRead)>);
 pub(super) struct Batch {
     pub(super) lock: Option<Strength>,
     pub(super) locking: LockOptions,
-    /// Whether the locks are replicated even if the transaction's other locks are not.
-    pub(super) is_durable: bool,
+    /// Whether the transaction does not rely on the locks, and only releases them.
+    pub(super) is_best_effort: bool,
     /// The batch stops early once the rows found exceed this size.
     pub(super) bytes_max: u64,
     pub(super) wait: Wait,
@@ -66,7 +67,7 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
-        Self { lock, locking: LockOptions::default(), is_durable: false, bytes_max, wait, deadline }
+        Self { lock, locking: LockOptions::default(), is_best_effort: false, bytes_max, wait, deadline }
     }
 
     /// Returns whether the results depend on the read timestamp, so that a refresh must cover them. Those of a read of
@@ -133,19 +134,20 @@ impl Txn {
         self.get_many_with(request, locking, false, wait, deadline).await
     }
 
-    /// Like [`Self::lock_absent`], for keys that have distant leaders and will not be written. Below SERIALIZABLE it
-    /// replicates the locks, which saves the round trip in which the commit would validate them.
+    /// Like [`Self::lock_absent`], but below SERIALIZABLE the commit does not validate the locks, which saves it a
+    /// round trip. If one is lost, its key is only sure to be absent up to the timestamps of the transaction's earlier
+    /// locks. See docs/design/transactions.md, "Best-effort locks".
     ///
     /// # Errors
     /// See [`Self::lock_rows`].
-    pub async fn lock_absent_distant(
+    pub async fn lock_absent_best_effort(
         &mut self,
         request: GetManyRequest,
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        let (locking, is_durable) = (self.lock_if(LockIf::Absent), !self.is_serializable());
-        self.get_many_with(request, locking, is_durable, wait, deadline).await
+        let (locking, is_best_effort) = (self.lock_if(LockIf::Absent), !self.is_serializable());
+        self.get_many_with(request, locking, is_best_effort, wait, deadline).await
     }
 
     /// Returns the options of a locking read with a condition.
@@ -157,12 +159,12 @@ impl Txn {
         &mut self,
         GetManyRequest { keys, lock, bytes_max }: GetManyRequest,
         locking: LockOptions,
-        is_durable: bool,
+        is_best_effort: bool,
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let locking = if lock.is_some() { locking } else { LockOptions::default() };
-        let batch = Batch { lock, locking, is_durable, bytes_max, wait, deadline };
+        let batch = Batch { lock, locking, is_best_effort, bytes_max, wait, deadline };
         let found = self.read_keys(keys.iter().cloned().collect(), batch).await;
         let found = self.end_step(found).await?;
         let rows: Vec<_> = keys.iter().map(|key| found.get(key).cloned()).collect();
@@ -236,10 +238,10 @@ impl Txn {
                 return Err(repeated_conflict(first));
             }
             let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.seq, batch.wait)? };
-            header.durable |= batch.is_durable;
             if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
                 header.read_seq = None;
             }
+            lower_limit(&mut header, self.local_limit.as_deref(), rest.iter().cloned().map(KeySpan::point));
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
             let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;
@@ -248,7 +250,8 @@ impl Txn {
                 if attempt == OP_ATTEMPTS_MAX && batch.lock.is_none() {
                     // Every attempt has found newer versions. A read at the uncertainty limit cannot be uncertain, so
                     // the last attempt succeeds.
-                    read = read.max(self.await_limit(batch.deadline).await?);
+                    let spans = keys.iter().cloned().map(KeySpan::point).collect();
+                    read = read.max(self.await_limit(spans, batch.deadline).await?);
                 }
                 self.refresh_to(read, batch.deadline).await?;
                 done.clear();
@@ -317,12 +320,9 @@ impl Txn {
                 LockIf::Present => stored.is_some(),
                 LockIf::Absent => stored.is_none(),
             };
-            if let (Some(strength), Some(granted_at), true) = (batch.lock, locked, is_locked) {
-                if batch.is_durable {
-                    self.confirm_replicated_lock(key, strength);
-                } else {
-                    self.confirm_lock(key, strength, granted_at);
-                }
+            let is_relied_on = is_locked && !batch.is_best_effort;
+            if let (Some(strength), Some(granted_at), true) = (batch.lock, locked, is_relied_on) {
+                self.confirm_lock(key, strength, granted_at);
             }
             (key.clone(), self.buffer.row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
         };

@@ -256,12 +256,6 @@ impl Txn {
         }
     }
 
-    /// Like [`Self::confirm_lock`], for a lock that the range has replicated. An earlier unreplicated lock on the key
-    /// is still validated, because it may have been lost in between.
-    pub(super) fn confirm_replicated_lock(&mut self, key: &Key, strength: Strength) {
-        self.held.by_key.entry(key.clone()).or_default().grants.insert(strength, self.seq, &self.ignored);
-    }
-
     /// Records that a range has confirmed the current step's intent on `key`. `is_validated` is set if the request was
     /// prepared by [`Self::rely_on_locks`].
     pub(super) fn confirm_intent(&mut self, key: &Key, strength: Strength, is_validated: bool) {

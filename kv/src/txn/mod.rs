@@ -7,7 +7,7 @@
 //! | `scan_many` | scans many spans with concurrent requests, and reads ahead |
 //! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
 //! | `statement` | limits the restarts of a READ COMMITTED statement, and finds what has changed since its snapshot |
-//! | `uncertainty` | lowers the uncertainty limit by polling the clocks of all stores |
+//! | `uncertainty` | lowers the uncertainty limit by polling the clocks of all stores, or by asking the ranges |
 //! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
 //! | `stream` | sends the writes of a large statement in the background, and hides them from its reads |
 //! | `condense` | keeps the locks of a large transaction in bounded memory |
@@ -74,6 +74,7 @@ use locks::HeldLocks;
 use reads::Reads;
 use stream::WriteStream;
 
+use crate::router::local_limit::LocalLimit;
 use crate::state::txn::buffer::WriteBuffer;
 use crate::state::txn::clock_polls::ClockPoll;
 use crate::state::txn::heartbeat::Heartbeat;
@@ -161,6 +162,8 @@ pub struct Txn {
     timestamps: Option<Timestamps>,
     /// The poll that may lower the uncertainty limit. It must have been joined after that limit was set.
     clock_poll: Option<Arc<ClockPoll>>,
+    /// A lower uncertainty limit for some keys. It too must have been requested after that limit was set.
+    local_limit: Option<Arc<LocalLimit>>,
     /// Whether a scan of the current statement has not waited for the uncertainty limit, and should move there later.
     has_deferred_limit: bool,
     /// The metadata that is stored with every lock. `None` until the first write or lock.
@@ -294,6 +297,7 @@ impl Router {
             state: CommitState::default(),
             timestamps: None,
             clock_poll: None,
+            local_limit: None,
             has_deferred_limit: false,
             meta: None,
             seq: Seq::default(),

@@ -19,6 +19,7 @@ use flotilla_types::{
 use futures::future::{BoxFuture, Either, select};
 
 use super::stream::overlaps;
+use super::uncertainty::lower_limit;
 use super::{AsOf, Call, Timestamps, Txn};
 use crate::error::not_empty;
 use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
@@ -190,7 +191,7 @@ impl Txn {
             let start = if request.reverse { &request.span.end } else { &request.span.start };
             let continues = self.scan_resume.as_ref() == Some(start);
             // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
-            if !(continues && self.is_certain()) {
+            if !(continues && self.is_certain_in([&request.span])) {
                 self.start_statement()?;
             }
             if !continues && !self.has_explicit_statements {
@@ -202,19 +203,22 @@ impl Txn {
             loop {
                 // If nothing has been read yet, the scan is free to switch to a later snapshot.
                 let no_earlier_reads = self.reads.is_empty();
-                let needs_limit =
-                    |txn: &Self, chunk: &ScanChunk| no_earlier_reads && !txn.is_certain() && !request.ends_with(chunk);
+                let needs_limit = |txn: &Self, chunk: &ScanChunk| {
+                    no_earlier_reads && !request.ends_with(chunk) && !txn.is_certain_in([&request.span])
+                };
                 match self.scan_once(request, wait, deadline).await {
                     Err(KvError::RetryTxn { .. }) if no_earlier_reads && self.router.shared.clock.mono() < deadline => {
                     }
-                    // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
-                    // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
-                    Ok(chunk) if needs_limit(self, &chunk) && !is_restartable => {
-                        self.await_limit(deadline).await?;
-                    }
                     Ok(chunk) => {
+                        // If more chunks follow, an uncertain version in one of them could force a refresh of this one,
+                        // which concurrent writers would make fail. So move to the uncertainty limit and start over.
                         if needs_limit(self, &chunk) {
-                            self.defer_limit();
+                            if is_restartable {
+                                self.defer_limit();
+                            } else if self.await_limit(vec![request.span.clone()], deadline).await? > chunk.timestamp {
+                                self.restart_reads()?;
+                                continue;
+                            }
                         }
                         self.scanned.add(chunk.rows.len() as u64, chunk.rows.iter().map(Row::size_bytes).sum());
                         self.keys_read += chunk.rows.len() as u64;
@@ -226,11 +230,6 @@ impl Txn {
                 self.restart_reads()?;
             }
         })
-    }
-
-    /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
-    pub(super) fn is_certain(&self) -> bool {
-        self.timestamps.is_some_and(|timestamps| timestamps.read >= timestamps.limit)
     }
 
     /// Discards the reads so far and moves the read timestamp forward. The uncertainty limit is not extended, so
@@ -466,8 +465,13 @@ impl Txn {
                 // If the caller drops this future, the rollback must also release the lock that this request acquires.
                 self.state.send_op(call.locks.then(|| (header.meta.clone(), first.clone())));
                 let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+                let local_limit = self.local_limit.clone();
                 let sent = router.send(target, call.deadline, |owner| match build(owner) {
-                    Some(op) => Action::Send(Command::Txn { header: Box::new(header.clone()), op }),
+                    Some(op) => {
+                        let mut header = Box::new(header.clone());
+                        lower_limit(&mut header, local_limit.as_deref(), std::iter::once_with(|| op.span()));
+                        Action::Send(Command::Txn { header, op })
+                    }
                     None => Action::Reject(KvError::Unavailable {
                         range: Some(owner.range),
                         message: "the range was split".to_owned(),
@@ -565,6 +569,7 @@ impl Txn {
             timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
             // Only a statement of several steps can be restarted by an uncertain version.
             self.clock_poll = if self.has_explicit_statements { self.router.join_clock_poll_if_near() } else { None };
+            self.local_limit = None;
             self.reads = super::Reads::default();
         }
         Ok(())

@@ -16,6 +16,7 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 
 use super::operations::{OP_ATTEMPTS_MAX, more_severe};
+use super::uncertainty::lower_limit;
 use super::{Timestamps, Txn};
 use crate::router::send::{Action, Failed, Target};
 use crate::span_scan::{
@@ -119,14 +120,16 @@ impl Txn {
             // With concurrent writers, an uncertain version in a later chunk could force a refresh of the first ones,
             // which would fail. A transaction that has read nothing else avoids that by moving to its limit.
             let has_more = limits.rows_max == 0 && scan.parts.iter().any(|part| !part.spans.is_empty());
-            if is_first_read && !self.reads.is_empty() && has_more && !self.is_certain() {
+            if is_first_read && !self.reads.is_empty() && has_more && !self.is_certain_in(scan.spans_to_read()) {
                 if limits.is_restartable {
                     self.defer_limit();
                     scan.has_deferred_limit = true;
                 } else {
-                    self.await_limit(deadline).await?;
-                    scan.parts.iter_mut().for_each(Part::rewind);
-                    self.restart_reads()?;
+                    let spans = scan.spans_to_read().cloned().collect();
+                    if self.await_limit(spans, deadline).await? > self.timestamps()?.read {
+                        scan.parts.iter_mut().for_each(Part::rewind);
+                        self.restart_reads()?;
+                    }
                 }
             }
             let output = scan.pop();
@@ -154,9 +157,10 @@ impl Txn {
         }
     }
 
-    /// Records that a scan does not wait for the uncertainty limit, and starts the poll that lowers it.
+    /// Records that a scan does not wait for the uncertainty limit, and starts the poll that lowers it, unless
+    /// that would cross a WAN.
     pub(super) fn defer_limit(&mut self) {
-        self.clock_poll.get_or_insert_with(|| self.router.join_clock_poll());
+        self.clock_poll = self.clock_poll.take().or_else(|| self.router.join_clock_poll_if_near());
         self.has_deferred_limit = true;
     }
 
@@ -190,10 +194,10 @@ impl Txn {
                     read = read.max(at);
                     replies.push((index, at, reply, end, request.own_writes));
                 }
-                Some(Err(Failed::Uncertain(existing))) if existing > before => {
+                Some(Err(Failed::Uncertain(existing))) if existing > before && !self.is_certain_in(&part.spans) => {
                     read = read.max(self.above_uncertain(existing)?);
                 }
-                // The timestamp has moved since, or the request may have failed only because of its earlier deadline.
+                // The timestamps have moved since, or the request may have failed only because of its earlier deadline.
                 Some(Err(Failed::Uncertain(_))) | None => {}
                 Some(Err(_)) if request.is_inherited => {}
                 Some(Err(failed)) => failure = Some(more_severe(failure, failed.into())),
@@ -204,7 +208,8 @@ impl Txn {
             *moves += 1;
             if *moves >= OP_ATTEMPTS_MAX {
                 // A read at the uncertainty limit cannot be uncertain.
-                read = read.max(self.await_limit(deadline).await?);
+                let spans = scan.spans_to_read().cloned().collect();
+                read = read.max(self.await_limit(spans, deadline).await?);
             }
             self.refresh_to(read, deadline).await?;
         }
@@ -292,6 +297,7 @@ impl Txn {
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= may_forward && !(header.historical && scan.parts[index].has_started);
             let (spans, own_writes) = self.next_spans(&scan.parts[index], scan.reverse);
+            lower_limit(&mut header, self.local_limit.as_deref(), &spans);
             let processing = scan.program.clone().map(|program| Processing {
                 program,
                 own_writes: own_writes.clone(),

@@ -19,27 +19,30 @@ impl Txn {
     /// # Errors
     /// See [`Self::begin_statement`].
     pub fn continue_statement(&mut self) -> Result<(), KvError> {
-        let (limit, clock_poll) = (self.timestamps()?.limit, self.clock_poll.clone());
+        let (limit, lower_limits) = (self.timestamps()?.limit, (self.clock_poll.clone(), self.local_limit.clone()));
         self.begin_attempt()?;
-        self.clock_poll = clock_poll;
+        (self.clock_poll, self.local_limit) = lower_limits;
         if let Some(timestamps) = &mut self.timestamps {
             timestamps.limit = limit.max(timestamps.read);
         }
         Ok(())
     }
 
-    /// Moves the read timestamp up to the uncertainty limit, so that no later read of the statement can conflict. Waits
-    /// for a clock poll, or for up to the maximum clock offset if that fails.
+    /// Moves the read timestamp up to the uncertainty limit, so that no later read of `spans` by the statement can
+    /// conflict. Waits for a clock poll or for the ranges of `spans`, or for up to the maximum clock offset if that
+    /// fails. Pass [`KeySpan::ALL`] if any key may be read. Reads outside `spans` are correct too, but may conflict.
     ///
     /// # Errors
     /// Returns `RetryTxn` if a key that was read has changed in between. See [`KvError`] for the rest.
-    pub async fn end_uncertainty(&mut self, deadline: Duration) -> Result<(), KvError> {
+    pub async fn end_uncertainty(&mut self, spans: Vec<KeySpan>, deadline: Duration) -> Result<(), KvError> {
         let Timestamps { read, limit, .. } = self.timestamps()?;
         if limit <= read {
             return Ok(());
         }
-        let limit = self.await_limit(deadline).await?;
+        let limit = self.await_limit(spans, deadline).await?;
         self.forward_to(limit, deadline).await?;
+        // A later move to the full limit could fail, and the statement can then no longer be repeated.
+        self.has_deferred_limit = false;
         self.check_guards(deadline).await
     }
 

@@ -1,26 +1,73 @@
-//! Lowers a transaction's uncertainty limit with a clock poll (docs/design/transactions.md, "Clock polls").
+//! Lowers a transaction's uncertainty limit (docs/design/transactions.md, "Clock polls" and "Local limits").
 //!
-//! The poll runs in the background. If it fails, the limit stays one maximum clock offset ahead.
+//! A poll runs in the background, and lowers the limit for all keys. A local limit is requested when it is needed, and
+//! lowers it only in the requests for certain spans. If both fail, the limit stays one maximum clock offset ahead.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::Timestamp;
+use flotilla_types::{KeySpan, Timestamp, TxnHeader};
 
 use super::{Timestamps, Txn};
 use crate::KvError;
+use crate::router::local_limit::LocalLimit;
+
+/// Lowers the uncertainty limit of a request for `spans`, if `local` holds for them.
+pub(super) fn lower_limit(
+    header: &mut TxnHeader,
+    local: Option<&LocalLimit>,
+    spans: impl IntoIterator<Item = impl Borrow<KeySpan>>,
+) {
+    if let Some(local) = local.filter(|local| local.covers(spans)) {
+        header.limit = local.at.max(header.read).min(header.limit);
+    }
+}
 
 impl Txn {
+    /// Returns whether [`Self::end_uncertainty`] would lower the limit only for the spans that it is given, because a
+    /// clock poll would cross a WAN. Otherwise the caller need not compute those spans.
+    #[must_use]
+    pub fn uses_local_limits(&self) -> bool {
+        !self.is_certain() && self.router.polls_cross_wan()
+    }
+
+    /// Returns whether a change of the read timestamp would need a refresh.
+    #[must_use]
+    pub fn has_reads(&self) -> bool {
+        !self.reads.is_empty()
+    }
+
+    /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
+    pub(super) fn is_certain(&self) -> bool {
+        self.timestamps.is_some_and(|timestamps| timestamps.read >= timestamps.limit)
+    }
+
+    /// Returns whether no version in `spans` can be uncertain.
+    pub(super) fn is_certain_in<'a>(&self, spans: impl IntoIterator<Item = &'a KeySpan>) -> bool {
+        let is_reached = |local: &&LocalLimit| self.read_timestamp() >= Some(local.at);
+        self.is_certain() || self.local_limit.as_deref().filter(is_reached).is_some_and(|local| local.covers(spans))
+    }
+
     /// Returns the result of the poll that the transaction or its current statement has joined, if there is one yet.
     pub(super) fn polled_limit(&self) -> Option<Timestamp> {
         self.clock_poll.as_ref()?.limit.get().copied()
     }
 
-    /// Returns the uncertainty limit once this node's clock has passed it. That takes a clock poll, or up to the
-    /// maximum clock offset if the poll fails.
-    pub(super) async fn await_limit(&mut self, deadline: Duration) -> Result<Timestamp, KvError> {
+    /// Returns the uncertainty limit of `spans`, once this node's clock has passed it. That takes a clock poll or a
+    /// request to each of their ranges, or up to the maximum clock offset if those fail.
+    pub(super) async fn await_limit(&mut self, spans: Vec<KeySpan>, deadline: Duration) -> Result<Timestamp, KvError> {
         let (router, limit) = (self.router.clone(), self.timestamps()?.limit);
+        if let Some(known) = self.local_limit.as_ref().filter(|known| known.covers(&spans)) {
+            return Ok(known.at);
+        }
         if router.shared.clock.now()? <= limit {
+            if let Some(mut local) = router.await_local_limit(spans, Some(self.id), limit, deadline).await? {
+                if let Some(earlier) = &self.local_limit {
+                    local.extend(earlier);
+                }
+                return Ok(self.local_limit.insert(Arc::new(local)).at);
+            }
             let poll = Arc::clone(self.clock_poll.get_or_insert_with(|| router.join_clock_poll()));
             router.await_poll(&poll, limit, deadline).await?;
         }

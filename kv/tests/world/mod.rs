@@ -494,6 +494,7 @@ impl State {
                 Reply::Scan(result)
             }
             Read::Protect { .. } => Reply::Protected,
+            Read::LocalLimit { .. } => Reply::LocalLimit { limit: now, resume: None },
         };
         Ok(RangeReply { timestamp: at, reply })
     }

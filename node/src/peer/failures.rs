@@ -1,8 +1,8 @@
-//! Ends the requests to a store that has failed, and notices dedicated gateways that have (docs/design/cluster.md,
+//! Ends the requests to a store that has failed, and detects failed dedicated gateways (docs/design/cluster.md,
 //! "Failed peers").
 //!
 //! Store liveness connects only stores that share a range. A node that withdraws its support from a store therefore
-//! also sends a *notice* to every process that is connected to it. The receiver believes it only if it has not heard
+//! also sends a *notice* to every process that is connected to it. The receiver acts on it only if it has not heard
 //! from that store either. The store is then *silent* until it next responds.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use super::Peers;
 use super::link::Link;
 use super::raft::link::RaftItem;
 
-/// A store that has responded within this time is not silent. Support ends later than this after a failure.
+/// A store that has responded within this time is not silent. After a failure, support lasts longer than this.
 const SILENCE_MIN: Duration = Duration::from_millis(500);
 /// For this long after a store has lost some support, its responses do not prove that it can serve requests.
 const DOUBT_TIME: Duration = Duration::from_secs(10);
@@ -35,8 +35,10 @@ const FAILED_GATEWAY_TTL: Duration = Duration::from_secs(60);
 pub(super) struct Silence {
     /// When the peer last responded on the Raft connection, in nanoseconds of the monotonic clock.
     heard_at: AtomicU64,
-    /// Until when the latest withdrawal of support casts doubt on the peer, in the same unit.
+    /// The end of [`DOUBT_TIME`] after the latest withdrawal of the peer's support, in the same unit.
     doubted_until: AtomicU64,
+    /// When the current silence began, in the same unit.
+    began_at: AtomicU64,
     is_silent: AtomicBool,
 }
 
@@ -55,7 +57,18 @@ impl Silence {
     /// Marks the peer as silent unless it has responded recently. Returns whether that has changed anything.
     fn begin(&self, mono: Duration) -> bool {
         self.doubted_until.store(nanoseconds(mono + DOUBT_TIME), Ordering::Relaxed);
-        !self.has_just_responded(mono) && !self.is_silent.swap(true, Ordering::SeqCst)
+        if self.has_just_responded(mono) || self.is_silent() {
+            return false;
+        }
+        self.began_at.store(nanoseconds(mono), Ordering::Relaxed);
+        !self.is_silent.swap(true, Ordering::SeqCst)
+    }
+
+    /// Returns for how long a silent peer has certainly failed to respond. The time since its last response would
+    /// overstate that, because an idle connection carries no responses.
+    pub(super) fn duration(&self, mono: Duration) -> Option<Duration> {
+        let since = || mono.saturating_sub(Duration::from_nanos(self.began_at.load(Ordering::Relaxed)));
+        self.is_silent().then(|| since() + SILENCE_MIN)
     }
 
     fn has_just_responded(&self, mono: Duration) -> bool {
@@ -116,7 +129,7 @@ impl Failures {
 }
 
 impl Peers {
-    /// Ends the requests to `peer`, from which this store has withdrawn its support, and tells the other processes.
+    /// Ends the requests to `peer`, from which this store has withdrawn its support, and sends the notices.
     pub(super) fn on_support_withdrawn(&self, peer: StoreId) {
         // The send fails if nobody is connected.
         let _ = self.failures.notices.send(peer);
@@ -128,7 +141,7 @@ impl Peers {
 
     /// Handles another node's notice that it has withdrawn its support from `peer`.
     pub(super) fn on_notice(&self, peer: StoreId) {
-        // A store that supports the peer decides for itself.
+        // A store that still supports the peer ignores the notice. Its own support expires if the peer has failed.
         if self.store().is_none_or(|store| !store.support().supports(peer))
             && let Some(link) = self.link(peer)
             && self.begin_silence(&link)
@@ -172,8 +185,10 @@ mod tests {
         assert!(silence.is_live(SECOND) && !silence.is_live(SECOND * 2));
         assert!(!silence.begin(SECOND + SILENCE_MIN / 2), "a notice about a peer that responds is ignored");
         assert!(silence.begin(SECOND * 2) && silence.is_silent());
-        assert!(!silence.begin(SECOND * 2), "further notices change nothing");
+        assert!(!silence.begin(SECOND * 3), "further notices change nothing");
+        assert_eq!(silence.duration(SECOND * 3), Some(SECOND + SILENCE_MIN));
         silence.record_response(SECOND * 3);
+        assert_eq!(silence.duration(SECOND * 3), None);
         assert!(!silence.is_silent() && !silence.is_live(SECOND * 3), "its raftstore may be stuck");
     }
 

@@ -795,7 +795,12 @@ impl flotilla_kv::Transport for PeerNetwork {
     }
 
     fn peers(&self) -> Vec<PeerStatus> {
-        self.0.statuses()
+        // A connection notices a partition only after up to seven seconds, but a peer counts as silent after one.
+        let (mono, mut statuses) = (self.0.clock.mono(), self.0.statuses());
+        for status in statuses.iter_mut().filter(|status| status.unreachable_for.is_none()) {
+            status.unreachable_for = self.0.link(status.store).and_then(|link| link.raft.silence.duration(mono));
+        }
+        statuses
     }
 
     fn other_stores(&self, registry: Option<&[u8]>) -> Option<Vec<StoreId>> {

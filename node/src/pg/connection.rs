@@ -244,7 +244,7 @@ impl Connection<'_> {
                 tag::SYNC => {
                     self.skips_to_sync = false;
                     if let Err(error) = self.session.sync().await {
-                        self.push_error(&error, "")?;
+                        self.push_error(&error, "").await?;
                     }
                     self.send_ready().await?;
                 }
@@ -294,13 +294,17 @@ impl Connection<'_> {
             Ok(Request::Query(sql) | Request::Parse { sql, .. }) => sql,
             _ => "",
         };
-        self.push_error(&error, sql)?;
+        self.push_error(&error, sql).await?;
         // As in PostgreSQL, an error is sent at once.
         self.transport.writer.flush().await.map(|()| false)
     }
 
-    /// Buffers the error of a message, or returns the fatal error if the session has been terminated.
-    fn push_error(&mut self, error: &SqlError, sql: &str) -> Result<(), SqlError> {
+    /// Buffers the error of a message, or returns the fatal error if the session has been terminated or
+    /// its node is cut off.
+    async fn push_error(&mut self, error: &SqlError, sql: &str) -> Result<(), SqlError> {
+        if let Some(reason) = self.server.cut_off_error(error).await {
+            self.session.cancel_handle().terminate(reason);
+        }
         match self.session.cancel_handle().termination() {
             // A statement that the termination has interrupted may have added a detail to the reason.
             Some(reason) if error.state == reason.state => Err(error.clone()),

@@ -57,6 +57,8 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The hint of errors with SQLSTATE 57P03.
 const RETRY_HINT: &str = "Connect to another node, or retry shortly.";
+/// The reason in the errors of a process whose engine [is cut off](Engine::is_cut_off).
+const CUT_OFF: &str = "it is cut off from the majority of the nodes";
 
 /// The settings of a [`Server`].
 pub(crate) struct SqlConfig {
@@ -175,6 +177,17 @@ impl Server {
         let next_id = |_| instance.process_id(self.next_sequence.fetch_add(1, Ordering::Relaxed));
         let unused = (0..SqlInstance::PROCESS_IDS).map(next_id).find(|id| *id != 0 && !engine.has_session(*id));
         unused.ok_or_else(|| SqlError::new(SqlState::TOO_MANY_CONNECTIONS, "all process ids of this node are in use"))
+    }
+
+    /// Returns the fatal error that replaces `error` if that says that data is unavailable, and this process can serve
+    /// no SQL at all. Pools discard a connection after it. An unknown outcome (40003) is never replaced.
+    async fn cut_off_error(&self, error: &SqlError) -> Option<SqlError> {
+        let (engine, _) = self.engine.get().filter(|_| error.state == SqlState::SYSTEM_ERROR)?;
+        engine.is_cut_off().await.then(|| {
+            SqlError::new(SqlState::CANNOT_CONNECT_NOW, format!("the node is closing the connection: {CUT_OFF}"))
+                .with_detail(error.message.clone())
+                .with_hint(RETRY_HINT)
+        })
     }
 
     /// Fails unless the clock is trusted, now or shortly. A transaction with a timestamp in the past would miss

@@ -22,7 +22,7 @@ use super::backend::{Writer, connection_lost};
 use super::frontend::{Frame, STARTUP_BYTES_MAX, Startup, split_frame, tag, violation};
 use super::input::Input;
 use super::scram::{Exchange, MECHANISM};
-use super::{RETRY_HINT, Server, connection};
+use super::{CUT_OFF, RETRY_HINT, Server, connection};
 use crate::auth::{Principal, Source, audit};
 use crate::listener::{Connection, Control, Stream};
 use crate::rpc::Buffers;
@@ -93,6 +93,10 @@ impl Handshake<'_> {
         let engine = server.engine.get().filter(|_| server.context.router().is_some() && !closing.is_cancelled());
         let (engine, instance) = engine.ok_or_else(|| not_ready(&server.context.not_serving().unwrap_or_default()))?;
         server.context.cut_off().map_or(Ok(()), |reason| Err(not_ready(&reason)))?;
+        // libpq tries the next host only if the rejection comes before the authentication has succeeded.
+        if engine.is_cut_off().await {
+            return Err(not_ready(CUT_OFF));
+        }
         let principal = self.authenticate(&user).await?;
         self.control.info.set_authenticated();
         self.control.info.charge_to(&principal.consumer()).map_err(|cause| {
@@ -111,7 +115,10 @@ impl Handshake<'_> {
             auditor: principal.auditor(),
         };
         let options = ConnectOptions { user, login, database, settings, client_address, process_id, cancel_secret };
-        let session = engine.connect(options).await?;
+        let session = match engine.connect(options).await {
+            Ok(session) => session,
+            Err(error) => return Err(server.cut_off_error(&error).await.unwrap_or(error)),
+        };
         self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(cancel_secret)))?;
         Ok(Some((session, principal)))
     }

@@ -210,7 +210,7 @@ impl LivenessLoop {
             let current = self.totals.rounds();
             if current != iterations {
                 iterations = current;
-                // First, because any event may send the heartbeats that are due.
+                // This must come first, because any other event may send the heartbeats that are due.
                 events.insert(0, LivenessEvent::RaftStoreProgressed);
             }
             events.push(LivenessEvent::Tick);

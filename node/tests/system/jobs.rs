@@ -46,7 +46,10 @@ impl JobKind for Count {
         Box::pin(async move {
             let (key, total) = (&list_key(context.job().id), context.job().payload::<u32>()?);
             for n in context.job().checkpoint::<u32>()?.unwrap_or(0)..total {
-                self.instructions.lock().await.recv().await.unwrap()?;
+                // Dropping the `Runner` closes the channels before the abort takes effect. That must not fail the job.
+                let instruction = self.instructions.lock().await.recv().await;
+                let Some(instruction) = instruction else { return std::future::pending().await };
+                instruction?;
                 let step = context.transact(|txn| async move {
                     let mut list: Vec<u32> = txn.get(key).await?.unwrap_or_default();
                     list.push(n);
@@ -54,7 +57,7 @@ impl JobKind for Count {
                     JobUpdate::default().progress(f64::from(n + 1) / f64::from(total), "counting").checkpoint(&(n + 1))
                 });
                 let result = step.await;
-                self.results.send(result.clone()).unwrap();
+                let _ = self.results.send(result.clone());
                 result?;
             }
             Ok(())

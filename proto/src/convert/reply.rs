@@ -31,6 +31,10 @@ impl From<RangeReply> for wire::RangeReply {
             Reply::Get(row) => range_reply::Reply::Get(wire::GetReply { row: row.map(Into::into) }),
             Reply::Scan(scan) => range_reply::Reply::Scan(scan.into()),
             Reply::Protected => range_reply::Reply::Protected(wire::Empty {}),
+            Reply::LocalLimit { limit, resume } => range_reply::Reply::LocalLimit(wire::LocalLimitReply {
+                limit: Some(limit.into()),
+                resume: resume.map(Key::into_bytes),
+            }),
             Reply::Write(result) => range_reply::Reply::Write(wire::WriteReply { result: Some(result_out(result)) }),
             Reply::Txn { result, locked } => range_reply::Reply::Txn(wire::TxnReply {
                 locked: locked.map(Into::into),
@@ -83,6 +87,9 @@ impl TryFrom<wire::RangeReply> for RangeReply {
             R::Get(get) => Reply::Get(get.row.map(Row::try_from).transpose()?),
             R::Scan(scan) => Reply::Scan(scan.try_into()?),
             R::Protected(wire::Empty {}) => Reply::Protected,
+            R::LocalLimit(wire::LocalLimitReply { limit, resume }) => {
+                Reply::LocalLimit { limit: required(limit, "a local limit")?.into(), resume: resume.map(Key::new) }
+            }
             R::Write(write) => Reply::Write(match required(write.result, "a write's result")? {
                 write_reply::Result::Done(wire::Empty {}) => WriteResult::Done,
                 write_reply::Result::ConditionFailed(failed) => WriteResult::ConditionFailed { actual: failed.actual },

@@ -60,6 +60,10 @@ fn read_out(at: ReadAt, read: &Read) -> range_request::Command {
             span: Some(span.into()),
             timestamp: Some((*timestamp).into()),
         }),
+        Read::LocalLimit { span, reader } => range_request::Command::LocalLimit(wire::LocalLimit {
+            span: Some(span.into()),
+            reader_txn_id: reader.map(txn::id_out),
+        }),
     }
 }
 
@@ -165,6 +169,13 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
                 read: Read::Protect {
                     span: required(protect.span, "a protection's span")?.try_into()?,
                     timestamp: required(protect.timestamp, "a protection's timestamp")?.into(),
+                },
+            },
+            C::LocalLimit(local) => Command::Read {
+                at: ReadAt::Leaseholder,
+                read: Read::LocalLimit {
+                    span: required(local.span, "a local limit's span")?.try_into()?,
+                    reader: local.reader_txn_id.as_deref().map(txn::id_in).transpose()?,
                 },
             },
             C::Write(write) => write_in(write)?,

@@ -53,6 +53,10 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
             read: Read::Scan { span: span.clone(), reverse: true, rows_max: 3, bytes_max: 4 },
         },
         Command::Read { at: gateway, read: Read::Protect { span: span.clone(), timestamp: at(4) } },
+        Command::Read {
+            at: ReadAt::Leaseholder,
+            read: Read::LocalLimit { span: span.clone(), reader: Some(id.into()) },
+        },
         write(Write::Put { key: key(1), value: value.clone() }),
         write(Write::Put { key: key(1), value: Bytes::new() }),
         write(Write::Delete { key: key(1) }),
@@ -157,6 +161,7 @@ pub(super) fn replies() -> impl Iterator<Item = Reply> {
         Reply::Scan(ScanResult { rows: vec![row], resume: Some(key(2)), skipped: 7 }),
         Reply::Scan(ScanResult::default()),
         Reply::Protected,
+        Reply::LocalLimit { limit: at(3), resume: Some(key(2)) },
         Reply::Write(WriteResult::Done),
         Reply::Write(WriteResult::ConditionFailed { actual: None }),
         Reply::Write(WriteResult::ConditionFailed { actual: Some(Bytes::new()) }),

@@ -57,6 +57,8 @@ pub(crate) fn read(
         }
         // The protection acknowledgement is kept in the leader's memory, by the replica's GC state.
         Read::Protect { .. } => Ok(Reply::Protected),
+        // No lower limit is known without checking the intents.
+        Read::LocalLimit { .. } => Ok(Reply::LocalLimit { limit: window.limit, resume: None }),
     };
     match result {
         Ok(reply) => Ok(RangeReply { timestamp: window.at, reply }),

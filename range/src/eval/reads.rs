@@ -6,7 +6,10 @@ use std::cell::Cell;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::engine::nonblocking::NonBlocking;
 use flotilla_storage::mvcc::{ReadWindow, Scanner};
-use flotilla_types::{Change, FeedReply, Key, LockRecord, RangeReply, Read, Reply, Row, TxnOp, TxnOpResult};
+use flotilla_types::{
+    Change, FeedReply, Key, KeySpan, LockRecord, RangeReply, Read, Reply, Row, ScanResult, Timestamp, TxnId, TxnOp,
+    TxnOpResult,
+};
 
 use super::outcome::{EvalError, Evaluated};
 use super::txn::conflicts::{self, PushedTxns};
@@ -39,14 +42,19 @@ fn limited(reader: &dyn Reader, operations_max: u32) -> impl Reader {
 }
 
 /// Evaluates a non-transactional read on the reader of `locks`, unless intents block it. For a scan, only the part that
-/// the reply covers is checked, and the reply is shortened if that part has too many locks.
+/// the reply covers is checked, and the reply is shortened if that part has too many locks. `newest` is
+/// at or above all versions in that reader.
 pub(crate) fn unless_blocked(
     locks: LockView<'_>,
     scanner: &Scanner,
     read: &Read,
     window: ReadWindow,
+    newest: Timestamp,
     pushed_txns: &PushedTxns,
 ) -> Result<Evaluated, EvalError> {
+    if let Read::LocalLimit { span, reader } = read {
+        return local_limit(locks, span, *reader, window, newest, pushed_txns);
+    }
     let mut result = super::read(locks.reader, scanner, read, window);
     // Only intents block a non-locking read, and they are always replicated.
     if !locks.replicated || matches!(result, Err(EvalError::WouldBlock)) {
@@ -58,9 +66,39 @@ pub(crate) fn unless_blocked(
         (Read::Scan { span, reverse, .. }, Ok(Reply::Scan(scanned))) => {
             conflicts::in_span(locks, span, *reverse, scanned, conflict)?
         }
-        (Read::Scan { .. } | Read::Protect { .. }, _) => Vec::new(),
+        (Read::Scan { .. } | Read::Protect { .. } | Read::LocalLimit { .. }, _) => Vec::new(),
     };
     if blockers.is_empty() { result.map(Evaluated::Respond) } else { Ok(Evaluated::Blocked(blockers)) }
+}
+
+/// Returns `newest` as the uncertainty limit of `span`, unless an intent there may belong to an acknowledged commit.
+/// Such an intent can become a version above `newest`, and above the clock of this store. `window` is that of a current
+/// read at the arrival of the request.
+fn local_limit(
+    locks: LockView<'_>,
+    span: &KeySpan,
+    reader: Option<TxnId>,
+    window: ReadWindow,
+    newest: Timestamp,
+    pushed_txns: &PushedTxns,
+) -> Result<Evaluated, EvalError> {
+    // Nothing is read, so an open transaction is only queried, and keeps its commit timestamp.
+    let uncertain = ReadWindow { at: Timestamp::ZERO, limit: window.limit };
+    // Writing an intent advances this store's clock to the coordinator's. A transaction that was anchored above the
+    // clock therefore had no intent here when the request arrived. With continuous writes, waiting for such
+    // transactions too would never end.
+    let conflict = |key: &Key, lock: &LockRecord| {
+        let is_earlier = lock.txn.anchored_at <= window.at;
+        conflicts::blocking_read(locks, key, lock, uncertain, reader, pushed_txns).filter(|_| is_earlier)
+    };
+    let mut checked = ScanResult::default();
+    let blockers =
+        if locks.replicated { conflicts::in_span(locks, span, false, &mut checked, conflict)? } else { Vec::new() };
+    if !blockers.is_empty() {
+        return Ok(Evaluated::Blocked(blockers));
+    }
+    let reply = Reply::LocalLimit { limit: newest, resume: checked.resume };
+    Ok(Evaluated::Respond(RangeReply { timestamp: window.at, reply }))
 }
 
 /// Estimates the memory that the rows in the reply to a read occupy, in bytes.

@@ -182,6 +182,9 @@ struct Receiving {
     heard_at: Duration,
     /// The time that the peer takes to respond. It follows a slow response at once, and then falls gradually.
     round_trip: Duration,
+    /// Whether the support has not been extended since the two stores stopped sharing a range. No heartbeats are sent
+    /// then, so a withdrawal does not show that the duration is too short.
+    is_left_to_expire: bool,
 }
 
 /// The liveness state of one store: its HLC upper bound, and the support that it gives and receives.
@@ -360,7 +363,7 @@ impl Liveness {
         match event {
             LivenessEvent::Tick => {}
             LivenessEvent::RaftStoreProgressed => self.raftstore_progressed_at = now.mono,
-            LivenessEvent::Peers(peers) => self.peers = peers,
+            LivenessEvent::Peers(peers) => self.set_peers(peers),
             LivenessEvent::Durable(seq) => self.durable(seq, now, &mut effects),
             // A store whose HLC is above its durable bound ignores messages (docs/design/leases.md, 1.3).
             LivenessEvent::Message { .. } if now.hlc > self.bound => {}
@@ -385,6 +388,13 @@ impl Liveness {
             self.update_failures(now.hlc);
         }
         effects
+    }
+
+    fn set_peers(&mut self, peers: BTreeSet<StoreId>) {
+        for former in self.peers.difference(&peers) {
+            self.receiving.entry(*former).and_modify(|receiving| receiving.is_left_to_expire = true);
+        }
+        self.peers = peers;
     }
 
     /// Returns the support that this store gives, as it is reported to the peers.
@@ -621,8 +631,13 @@ impl Liveness {
                 let sample = now.mono.saturating_sub(response.request_sent_at).min(self.config.bound_lead);
                 receiving.round_trip = sample.max(receiving.round_trip * 7 / 8);
             }
-            if response.epoch > receiving.epoch {
+            if response.epoch > receiving.epoch && !receiving.is_left_to_expire {
                 self.pace.record_loss(from, now.hlc.since(receiving.until), self.peers.len(), now.mono);
+            }
+            if response.until > receiving.until && self.peers.contains(&from) {
+                receiving.is_left_to_expire = false;
+            }
+            if response.epoch > receiving.epoch {
                 (receiving.epoch, receiving.until) = (response.epoch, response.until);
             } else if response.epoch == receiving.epoch {
                 receiving.until = receiving.until.max(response.until);

@@ -482,6 +482,20 @@ fn only_a_brief_loss_of_most_peers_lengthens_support() {
 }
 
 #[test]
+fn support_that_expires_because_no_range_is_shared_is_no_loss() {
+    let mut world = World::active();
+    world.step(id(1), LivenessEvent::Peers(BTreeSet::new()));
+    world.run(MS * 1500);
+    assert_eq!(world.withdrawals(), 2);
+    world.step(id(1), LivenessEvent::Peers([id(2), id(3)].into()));
+    world.run(DEFAULT.bound_lead * 2);
+    let seconds = |world: &World| world.stores[&id(1)].liveness.support_duration(world.time).as_secs();
+    assert_eq!(seconds(&world), 1);
+    world.isolate_first(MS * 1500);
+    assert_eq!(seconds(&world), 2, "later losses count again");
+}
+
+#[test]
 fn gateway_has_failed_only_if_nobody_supports_it() {
     let failed_at =
         |world: &World| world.stores[&id(2)].liveness.view(Timestamp::ZERO).failed_at(GatewayId { store: 1, boot: 1 });

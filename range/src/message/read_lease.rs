@@ -51,7 +51,7 @@ pub struct Grant {
     pub range: RangeId,
     /// The holder.
     pub to: ReplicaId,
-    /// The boot count of the holder's store. In any other boot, the holder only responds.
+    /// The boot count of the holder's store. In any other boot, the holder responds but ignores the grant.
     pub boot: u32,
     /// Orders the grant among the others.
     pub id: GrantId,

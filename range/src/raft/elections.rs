@@ -43,7 +43,8 @@ impl ElectionRng {
 }
 
 const RANK_JITTER: Duration = Duration::from_millis(50);
-/// The jitter of the first voter adds to every failover. It has a rival only if the voters disagree about who is live.
+/// The jitter of the first voter delays every failover. It can be small, because another voter campaigns at the same
+/// time only if the voters disagree about which stores are live.
 const FIRST_JITTER: Duration = Duration::from_millis(10);
 /// How long an election in progress is left undisturbed: enough for a round trip between continents and a log sync.
 const CANDIDATE_GRACE: Duration = Duration::from_millis(500);

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::message::{GrantId, Renewal, RenewedGrant};
 
-/// The number of renewals within the time that a lease has left. The pace therefore follows that of store liveness.
+/// The interval between renewals is the remaining time of a lease divided by this, so it follows the support duration.
 const RENEWALS_PER_LEASE: u32 = 6;
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ pub(crate) struct Renewals(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Whether `state` has any peers. It changes under the lock, and every iteration reads it without.
+    /// Whether `state` has any peers. It is written under the lock, and every iteration reads it without locking.
     has_peers: AtomicBool,
     /// Whether `has_peers` has become true since the last `take_started`.
     has_started: AtomicBool,
@@ -64,7 +64,7 @@ struct Peer {
     grants: BTreeMap<RangeId, RenewedGrant>,
     groups: BTreeMap<u64, Group>,
     group_ids: BTreeMap<Quorum, u64>,
-    /// The ranges that have changed since `base`, each with the number of the first renewal to say so.
+    /// The ranges whose grants have changed since `base`, each with the number of the first renewal that carries that.
     changed: BTreeMap<RangeId, u64>,
     /// The latest renewal that the peer has acknowledged, or 0 if it needs the complete list.
     base: u64,

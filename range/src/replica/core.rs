@@ -208,6 +208,11 @@ impl ReplicaCore {
         ReadWindow { at, limit: at.plus(self.group.max_offset()) }
     }
 
+    /// Returns a timestamp that is at or above all applied versions, and at which the range can be read.
+    pub(super) fn newest_timestamp(&self) -> Timestamp {
+        self.state.applied.newest_version.max(self.state.thresholds.gc.next())
+    }
+
     /// Returns whether the lease, or a ReadIndex round of this term, allows serving a read (docs/design/leases.md,
     /// 6.1).
     ///

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::{ReadWindow, Scanner};
-use flotilla_types::{Command, KeySpan, RangeError, RangeRequest, ReadAt, StoreId, Timestamp, TxnHeader, TxnOp, Wait};
+use flotilla_types::{
+    Command, KeySpan, RangeError, RangeRequest, Read, ReadAt, StoreId, Timestamp, TxnHeader, TxnOp, Wait,
+};
 
 use super::Replica;
 use super::follower_read::{FollowerRead, FollowerResult};
@@ -28,8 +30,8 @@ const WAIT_MARGIN: Duration = Duration::from_millis(10);
 /// The outcome of an attempt to serve a read under a read lease.
 pub(crate) enum LeasedRead {
     Attempted(FollowerRead),
-    /// A write is in the way, or the clock has not reached the read. Waiting for longer than this would cost more than
-    /// going to the leader.
+    /// A write to the keys is in flight, or the clock has not reached the read's timestamp. The value is the longest
+    /// wait that costs less than going to the leader.
     Blocked(Duration),
     /// The replica is named as a holder, but has no lease that covers the read.
     Expired,
@@ -114,8 +116,9 @@ impl Replica {
         };
         let spans: Vec<KeySpan> = spans.unwrap_or_else(|| vec![span]);
         let (core, Some(held)) = (&mut self.core, &mut self.held) else { return LeasedRead::Expired };
-        // A write that has not waited for this holder is above the end of its lease. The clock is included for the sake
-        // of a transaction's own writes, which it must see whatever its timestamp. Their replies have forwarded it.
+        // A write that has not waited for this holder is above the end of the holder's lease. The lease must cover the
+        // clock too, because a transaction must see its own writes at any timestamp. If such a write has not waited,
+        // its reply has advanced the gateway's clock beyond the lease, and this request has brought that reading here.
         let latest =
             if core.group.follows(ReadLeaseRule::UncertaintyLimit) { window.limit.max(ctx.now) } else { window.at };
         let blocked = LeasedRead::Blocked(held.round_trip() + WAIT_MARGIN);
@@ -129,7 +132,7 @@ impl Replica {
             Ok(may_have_locks) => may_have_locks && core.group.follows(ReadLeaseRule::NoIntents),
             Err(error) => return LeasedRead::Attempted(FollowerRead::Evaluated(Err(error.into()))),
         };
-        let read = CoveredRead { window, now: ctx.now, may_have_locks };
+        let read = CoveredRead { window, now: ctx.now, newest: core.newest_timestamp(), may_have_locks };
         let result = match command {
             Command::Txn { op, .. } => read.evaluate(&reads::if_short_op(engine, op), command),
             _ => read.evaluate(&reads::if_short(engine), command),
@@ -141,7 +144,9 @@ impl Replica {
             Err(_) if can_forward => window.at.max(ctx.now.min(window.limit)),
             _ => window.at,
         };
-        spans.iter().for_each(|span| held.record_read(span, at, owner));
+        if !matches!(command, Command::Read { read: Read::LocalLimit { .. }, .. }) {
+            spans.iter().for_each(|span| held.record_read(span, at, owner));
+        }
         if !matches!(result, Err(EvalError::WouldBlock)) {
             return LeasedRead::Attempted(FollowerRead::Evaluated(result));
         }
@@ -188,6 +193,7 @@ struct CoveredRead {
     window: ReadWindow,
     /// The highest timestamp to which the read may move.
     now: Timestamp,
+    newest: Timestamp,
     may_have_locks: bool,
 }
 
@@ -200,12 +206,14 @@ impl CoveredRead {
             LockView { reader, replicated: self.may_have_locks, unreplicated: &unreplicated, aborted: &aborted };
         let (pushed_txns, scanner) = (&pushed_txns, &Scanner::default());
         let evaluated = match command {
-            Command::Read { at, read } => match reads::unless_blocked(locks, scanner, read, self.window, pushed_txns) {
-                Err(EvalError::Rejected(RangeError::Uncertain { .. })) if *at == ReadAt::Leaseholder => {
-                    return Ok(None);
+            Command::Read { at, read } => {
+                match reads::unless_blocked(locks, scanner, read, self.window, self.newest, pushed_txns) {
+                    Err(EvalError::Rejected(RangeError::Uncertain { .. })) if *at == ReadAt::Leaseholder => {
+                        return Ok(None);
+                    }
+                    result => result?,
                 }
-                result => result?,
-            },
+            }
             Command::Txn { header, op } => {
                 // The leader may already have removed an intent, so it must not fail a refresh here.
                 let waiting =

@@ -449,7 +449,7 @@ impl Replica {
         }
         leader.start_tracking_changes(core, effects);
         // A watch from below the GC threshold must attempt to catch up, so that it gets the error.
-        Some(core.state.applied.newest_version.max(core.state.thresholds.gc.next()))
+        Some(core.newest_timestamp())
     }
 
     /// Returns when a restore or a recovery last replaced the range's data, or zero if none has.

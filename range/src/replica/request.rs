@@ -38,7 +38,7 @@ pub(super) fn read_class(request: &RangeRequest) -> ReadClass {
     let (command, is_background) = (&request.command, request.origin.class == WorkClass::Background);
     let reads_span = match command {
         Command::Feed(_) if command.as_changes().is_some_and(|changes| changes.span.is_point()) => false,
-        Command::Read { read: Read::Scan { .. }, .. }
+        Command::Read { read: Read::Scan { .. } | Read::LocalLimit { .. }, .. }
         | Command::Txn { op: TxnOp::Scan { .. } | TxnOp::ScanMany(_), .. }
         | Command::Feed(_) => return if is_background { ReadClass::Bulk } else { ReadClass::Scan },
         Command::Restore { .. } => return ReadClass::Bulk,

@@ -33,8 +33,8 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of object ids and of row ids that a node reserves at a time.
 const ID_BLOCK: u64 = 64;
 const ROW_ID_BLOCK: u64 = 1 << 16;
-/// The number of row ids that a node reserves in the background if the counter may be in another region. Half of them
-/// last for the longest cut-off period at 70,000 rows per second.
+/// The number of row ids that a node reserves in the background if the counter may be in another region. It reserves
+/// again when half are left, which at 70,000 rows per second is enough for the longest cut-off period.
 const ROW_IDS_AHEAD: u64 = 1 << 28;
 /// Maximum number of ids in the list of one version. After a larger change, nodes scan all descriptors.
 pub(super) const CHANGED_IDS_MAX: usize = 64;

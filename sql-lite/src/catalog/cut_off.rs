@@ -15,8 +15,8 @@ use super::window::{self, State};
 use crate::context::{TimeLimits, Transaction};
 use crate::error::Result;
 
-/// Interval at which a node reads the catalog while there is a period. It is below the lead time, so that a node that
-/// is cut off between two reads still has the whole period.
+/// Interval at which a node reads the catalog while the period is not zero. It is below the lead time of schema
+/// changes ([`window`]), so that a node that is cut off between two reads still has the whole period.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -8,6 +8,8 @@
 //! | of a table, a sequence or a database | all its keys, and the unused ids after it | after all its storage |
 //! | of one storage id | the regions of an index; confined storage that is new or unused | when that is cleared |
 //!
+//! A *storage* is the span with the entries of one index. `TRUNCATE` and rewrites give an index a new one.
+//!
 //! A commit never removes the record of unused storage, whose rows are still there. `ddl::jobs` does that, and writes
 //! the records of storage that is filled before its descriptor commits.
 
@@ -22,8 +24,9 @@ use crate::error::Result;
 use crate::schema::{Descriptor, Oid, Regions, Snapshot, StorageId, SurvivalGoal, Table};
 
 /// The number of ids that the span of a relation covers at most. Most ids between two relations are those of indexes
-/// and constraints. Left to the default policy, each such gap would be a range, and would keep its neighbours apart.
-const REACH: u32 = 256;
+/// and constraints. Under the default policy, each such gap would need a range of its own, and the relations on either
+/// side could not share one.
+const SPAN_IDS_MAX: u32 = 256;
 
 /// The contents of a record.
 pub(crate) type Homes = Vec<(KeySpan, Home)>;
@@ -98,7 +101,7 @@ fn homes_of_relation(regions: &Regions, table: &Table, span: KeySpan) -> Homes {
 pub(crate) fn records_of(snapshot: &Snapshot, id: Oid) -> Records {
     let descriptor = snapshot.get(id).filter(|descriptor| has_keys(descriptor));
     let Some((descriptor, regions)) = descriptor.zip(snapshot.regions_of(id)) else { return Records::new() };
-    let limit = Oid(id.0.saturating_add(REACH));
+    let limit = Oid(id.0.saturating_add(SPAN_IDS_MAX));
     let next = snapshot.descriptors_in(id..limit).skip(1).find(|next| has_keys(next)).map(|next| next.header().id);
     let span = KeySpan { start: relation_span(id).start, end: relation_span(next.unwrap_or(limit)).start };
     let mut records = Records::new();
@@ -158,10 +161,12 @@ pub(crate) fn changed_records(old: &Snapshot, new: &Snapshot, ids: &BTreeSet<Oid
 fn affected(old: &Snapshot, new: &Snapshot, ids: &BTreeSet<Oid>) -> BTreeSet<Oid> {
     let (mut affected, id_of) = (ids.clone(), |descriptor: &Descriptor| descriptor.header().id);
     for id in ids.iter().copied() {
-        let previous = || new.descriptors_in(Oid(id.0.saturating_sub(REACH))..id).rfind(|it| has_keys(it)).map(id_of);
+        let earliest = Oid(id.0.saturating_sub(SPAN_IDS_MAX));
+        let previous = || new.descriptors_in(earliest..id).rfind(|it| has_keys(it)).map(id_of);
         match (old.get(id), new.get(id)) {
             (None, Some(created)) if has_keys(created) => affected.extend(previous()),
-            // The rows of a dropped table that has no record would follow the span that takes over its id.
+            // The previous span may now extend over this id. If the dropped table has no record of its own, that would
+            // move its remaining rows, so the span then stays as it is.
             (Some(_), None) if old.regions_of(id).is_some() => affected.extend(previous()),
             (Some(Descriptor::Database(before)), Some(Descriptor::Database(after))) => {
                 let schemas = new.children(id).filter(|_| before.regions != after.regions);
@@ -176,10 +181,11 @@ fn affected(old: &Snapshot, new: &Snapshot, ids: &BTreeSet<Oid>) -> BTreeSet<Oid
     affected
 }
 
-/// Fails with a serialization failure if one of the `changed` descriptors is a table with a new locality or new
-/// storage, which was chosen and placed for other regions than its database has in `other`. `base` is the catalog
-/// before two concurrent schema changes, `own` the one after the change that has written `changed`, and `other` the one
-/// after the second change.
+/// Fails with a serialization failure if one schema change has given a table a new locality or new storage, while a
+/// concurrent one has changed the regions of its database. The table would be placed for the old regions.
+///
+/// `base` is the catalog before both changes. `own` is the catalog after the first change, which has written the
+/// descriptors `changed`, and `other` is the catalog after the second.
 pub(super) fn check_concurrent<'a>(
     changed: impl Iterator<Item = &'a Descriptor>,
     base: &Snapshot,

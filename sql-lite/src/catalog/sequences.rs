@@ -9,7 +9,7 @@
 //! another session has taken later values. So a block is small compared with what the statement has used, unless the
 //! number of its rows is known.
 //!
-//! Across regions, a round trip costs more than a gap or the order of values is worth. See [`Placement`].
+//! Across regions, sequences accept larger gaps and values out of order to save round trips. See [`Placement`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

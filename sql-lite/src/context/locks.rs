@@ -26,6 +26,9 @@ pub(crate) enum KeyLock {
     Absent,
     /// Like `Absent`, but the result may end after the first key that has a row.
     AbsentUpToRow,
+    /// Like `Absent`, but the transaction may commit although it has lost the locks; see
+    /// [`flotilla_kv::Txn::lock_absent_best_effort`].
+    AbsentBestEffort,
 }
 
 impl KeyLock {

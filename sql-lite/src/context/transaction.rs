@@ -22,7 +22,7 @@ use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::{KeyLock, MemoryBudget, Reservation};
-use crate::codec::{region_of, storage_of};
+use crate::codec::storage_of;
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::{Oid, StorageId};
 
@@ -144,8 +144,8 @@ impl Step<'_> {
             Self::Get(request, only) => {
                 let rows = match (only, request.lock, wait) {
                     (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request.clone(), wait, deadline).await,
-                    (Some(_), ..) if has_several_regions(&request.keys) => {
-                        Box::pin(txn.lock_absent_distant(request.clone(), wait, deadline)).await
+                    (Some(KeyLock::AbsentBestEffort), ..) => {
+                        Box::pin(txn.lock_absent_best_effort(request.clone(), wait, deadline)).await
                     }
                     (Some(_), ..) => txn.lock_absent(request.clone(), wait, deadline).await,
                     (None, None, Wait::Skip) => txn.get_candidates(request, deadline).await,
@@ -345,12 +345,22 @@ impl Transaction {
         Ok(self.0.state.lock().await.txn()?.continue_statement()?)
     }
 
-    /// Waits until no later read of the statement can fail because of a concurrent write; see
+    /// Returns [`Txn::uses_local_limits`].
+    pub(crate) async fn uses_local_limits(&self) -> bool {
+        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::uses_local_limits)
+    }
+
+    /// Returns whether the next scan is the first read of the snapshot, and would wait for a local limit if it is long.
+    pub(crate) async fn may_await_local_limit(&self) -> bool {
+        self.0.state.lock().await.txn.as_ref().is_some_and(|txn| !txn.has_reads() && txn.uses_local_limits())
+    }
+
+    /// Waits until no later read of `spans` by the statement can fail because of a concurrent write; see
     /// [`Txn::end_uncertainty`].
-    pub(crate) async fn end_uncertainty(&self) -> Result<()> {
+    pub(crate) async fn end_uncertainty(&self, spans: Vec<KeySpan>) -> Result<()> {
         let mut state = self.0.state.lock().await;
         let txn = state.txn()?;
-        let request = pin!(txn.end_uncertainty(self.deadline() + txn.time_allowance()));
+        let request = pin!(txn.end_uncertainty(spans, self.deadline() + txn.time_allowance()));
         self.limited(request).await
     }
 
@@ -840,12 +850,6 @@ impl Transaction {
     pub(crate) fn round_trips(&self) -> u64 {
         self.0.round_trips.load(Ordering::Relaxed)
     }
-}
-
-/// Returns whether `keys` belong to tables that are homed by row, and lie in more than one region.
-fn has_several_regions(keys: &[Key]) -> bool {
-    let mut regions = keys.iter().filter_map(region_of);
-    regions.next().is_some_and(|first| regions.any(|region| region != first))
 }
 
 pub(super) fn size_of_rows(rows: &[Option<Row>]) -> u64 {

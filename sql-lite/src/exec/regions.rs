@@ -1,7 +1,7 @@
 //! Finds unique keys in a table that is homed by row, without knowing their regions.
 //!
 //! A unique key exists in at most one region at any timestamp (`write::unique`). So a search that finds it in the
-//! gateway's region need not ask the others.
+//! gateway's region need not read the others.
 
 use std::collections::VecDeque;
 
@@ -13,30 +13,32 @@ use crate::context::{Environment, Transaction};
 use crate::error::Result;
 use crate::schema::Table;
 
-/// The size of the values from which a search ends early, in bytes.
+/// A search ends early once the values that it has found reach this size, in bytes.
 const FOUND_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the regions of `table`, of which an ordinary table has none.
+/// Returns the regions of a table that is homed by row. Any other table has none.
 pub(crate) fn regions(table: &Table) -> impl Iterator<Item = &str> + Clone {
     table.homing.iter().flat_map(|homing| &homing.regions).map(String::as_str)
 }
 
-/// The state of a search for the first of some keys. The caller makes the requests, so that it decides on locks and
-/// memory. The first request goes to the gateway's region, and the later ones to all others at once.
+/// A search for a list of keys. To bound its memory, it may cover only a prefix of the list. The caller makes the
+/// requests, and so decides on locks and memory. The first request goes to the gateway's region, and the later ones to
+/// all other regions at once.
 pub(super) struct RegionSearch<'a> {
     keys: &'a [Key],
     others: Vec<&'a str>,
-    /// The stored key and the value for each of the first `keys`, as far as they are known.
+    /// The stored key and the value for each key in a prefix of `keys`, as far as they are known.
     found: Vec<Option<(Key, Bytes)>>,
     found_bytes: usize,
     /// The keys that remain to be read, and for each the position in `keys` that it stands for.
     wanted: VecDeque<Key>,
     positions: VecDeque<usize>,
+    /// Whether the response to the first request is still outstanding.
     is_local: bool,
 }
 
 impl<'a> RegionSearch<'a> {
-    /// Begins a search for `keys`, of which there must be one. They must be all regionless keys or all stored keys.
+    /// Begins a search for `keys`, which must not be empty. They must be all regionless keys or all stored keys.
     pub(super) fn new(table: &'a Table, keys: &'a [Key], env: &Environment) -> Self {
         let mut others: Vec<&str> = regions(table).filter(|_| region_of(&keys[0]).is_none()).collect();
         let local = others.iter().position(|region| Some(*region) == env.gateway_region()).map(|at| others.remove(at));
@@ -55,7 +57,7 @@ impl<'a> RegionSearch<'a> {
         (!self.wanted.is_empty()).then(|| &*self.wanted.make_contiguous())
     }
 
-    /// Takes the values of the first of [`Self::next_keys`]. There must be at least one element.
+    /// Takes the values of a prefix of [`Self::next_keys`]. `values` must not be empty.
     pub(super) fn accept(&mut self, values: Vec<Option<Bytes>>) {
         self.found_bytes += values.iter().flatten().map(Bytes::len).sum::<usize>();
         let entries: Vec<_> = values.into_iter().map(|value| self.wanted.pop_front().zip(value)).collect();
@@ -82,14 +84,14 @@ impl<'a> RegionSearch<'a> {
         }
     }
 
-    /// Returns the stored key and the value for each of the first keys, and for at least one.
+    /// Returns the stored key and the value, or `None` if it is absent, for each key in a non-empty prefix of the keys.
     pub(super) fn finish(self) -> Vec<Option<(Key, Bytes)>> {
         self.found
     }
 }
 
-/// Reads the first of some unique keys of `table` without locks, like [`RegionSearch::finish`]. The table need not be
-/// homed by row.
+/// Reads a prefix of the unique `keys` of `table` without locks. The result is that of [`RegionSearch::finish`]. The
+/// table need not be homed by row.
 pub(crate) async fn get_some_anywhere(
     table: &Table,
     keys: &[Key],

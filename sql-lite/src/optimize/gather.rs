@@ -66,7 +66,9 @@ impl Pass<'_, '_> {
         self.env.check_canceled()?;
         for_each_subquery(plan, &mut |subquery| self.visit(subquery, false))?;
         if let Some(scan) = self.chain_scan(plan) {
-            if self.is_forced() || drops_rows(plan, scan) || (!is_limited && drops_columns(plan, scan)) {
+            // The nodes return whole entries for a merge of regions, so only a filter saves anything.
+            let is_narrower = !is_limited && !scan.is_merged() && drops_columns(plan, scan);
+            if self.is_forced() || drops_rows(plan, scan) || is_narrower {
                 (*plan, self.has_gather) = (gather(take(plan)), true);
             }
             return Ok(());
@@ -96,6 +98,11 @@ impl Pass<'_, '_> {
         }
     }
 
+    /// Like [`Self::chain_scan`], but only if the nodes can also aggregate or sort the rows of the chain.
+    fn unmerged_scan<'p>(&self, plan: &'p Plan) -> Option<&'p Scan> {
+        self.chain_scan(plan).filter(|scan| !scan.is_merged())
+    }
+
     fn is_forced(&self) -> bool {
         self.env.settings.pushdown == Pushdown::Always
     }
@@ -110,7 +117,6 @@ impl Pass<'_, '_> {
         scan.lock.is_none()
             && scan.early_lock.is_none()
             && scan.wait == Wait::Block
-            && !scan.is_merged()
             && !scan.is_local_first()
             && (self.is_forced() || (!is_one_row() && is_large()))
             && scan.is_covering()
@@ -132,7 +138,7 @@ impl Pass<'_, '_> {
             false => GROUPS_MAX,
         };
         let has_few_groups = |scan: &Scan| self.is_forced() || self.groups(scan, group_by) <= groups_max(scan);
-        if !aggregates.iter().all(is_splittable) || !self.chain_scan(input).is_some_and(has_few_groups) {
+        if !aggregates.iter().all(is_splittable) || !self.unmerged_scan(input).is_some_and(has_few_groups) {
             return false;
         }
         let mut partials = Vec::new();
@@ -167,7 +173,7 @@ impl Pass<'_, '_> {
             below = &mut **input;
         }
         let Plan::Sort { input, keys } = below else { return false };
-        if !ties.is_empty() || !offset.iter().chain([&*count]).all(is_movable) || self.chain_scan(input).is_none() {
+        if !ties.is_empty() || !offset.iter().chain([&*count]).all(is_movable) || self.unmerged_scan(input).is_none() {
             return false;
         }
         let Some(count) = rows_before_end(count, offset.as_ref()) else { return false };

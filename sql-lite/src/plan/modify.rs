@@ -67,7 +67,7 @@ pub(crate) struct BoundTable {
     /// One entry for each of `Table::indexes`.
     pub(crate) indexes: Vec<BoundIndex>,
     /// The positions of the columns that get a random UUID in each row that the statement inserts. No other region
-    /// needs to be asked for a unique key that has one of them.
+    /// needs to be checked for a unique key that has one of them.
     pub(crate) random_columns: Vec<usize>,
     /// The memory of the expressions.
     pub(crate) memory: Reservation,

@@ -243,7 +243,7 @@ impl Scan {
         self.is_ordered && self.has_several_regions()
     }
 
-    /// Returns whether the scan looks up unique keys whose regions are unknown. It then asks other regions only for
+    /// Returns whether the scan looks up unique keys whose regions are unknown. It then reads other regions only for
     /// the keys that the gateway's region does not have.
     pub(crate) fn is_local_first(&self) -> bool {
         let is_point = |range: &KeyRange| range.is_point(&self.table.indexes[self.index]);

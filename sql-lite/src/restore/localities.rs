@@ -12,7 +12,7 @@ use crate::ddl::check_possible;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, Snapshot, Table, TableLocality, quote_identifier};
 
-const WAY_OUT: &str = "or use --without-localities";
+const ADVICE: &str = "or use --without-localities";
 
 /// Removes the regions of databases and the localities of tables, and writes a note for each database or single table.
 pub(super) fn remove(descriptors: &mut [Descriptor], notes: &mut Vec<String>) {
@@ -55,7 +55,7 @@ pub(super) fn adapt_table(table: &mut Table, cluster: &Snapshot, was_confined: b
         None
     };
     if let Some(problem) = problem.filter(|_| is_strict) {
-        let message = format!("cannot restore table {name}: {problem} with ALTER DATABASE, {WAY_OUT}");
+        let message = format!("cannot restore table {name}: {problem} with ALTER DATABASE, {ADVICE}");
         return Err(error!(UNDEFINED_OBJECT, "{message}"));
     }
     if let Some(homing) = &mut table.homing {
@@ -76,7 +76,7 @@ pub(super) fn check(snapshot: &Snapshot, restored: &[Descriptor], members: &[Mem
         }
         check_possible(regions, ids.iter().filter_map(|id| snapshot.table(*id)), members).map_err(|error| {
             let (name, reason) = (quote_identifier(&database.header.name), &error.message);
-            let message = format!("cannot place database {name} in this cluster: {reason}; add the nodes, {WAY_OUT}");
+            let message = format!("cannot place database {name} in this cluster: {reason}; add the nodes, {ADVICE}");
             SqlError::new(error.state, message)
         })?;
     }

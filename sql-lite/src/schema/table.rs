@@ -265,7 +265,7 @@ impl Table {
 
     /// Returns the positions of the *key columns*: those of the unique indexes that a foreign key could refer to. Only
     /// an update that changes one of them conflicts with `FOR KEY SHARE`. A position may be repeated. The region column
-    /// counts too, because a row that changes it leaves its keys.
+    /// counts too, because changing it changes all stored keys of the row.
     pub(crate) fn key_positions(&self) -> impl Iterator<Item = usize> {
         let indexes = self.indexes.iter().filter(|index| index.unique && index.expressions().next().is_none());
         indexes.flat_map(Index::key_columns).chain(self.region_column()).filter_map(|id| self.position(id).ok())

@@ -35,6 +35,8 @@ use crate::spill::BacklogSorter;
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for the read of the catalog in [`Engine::is_cut_off`].
+const CUT_OFF_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The limits of an [`Engine`].
 #[derive(Debug, Clone, Copy)]
@@ -270,6 +272,15 @@ impl Engine {
         metrics::gauge!("flotilla_sql_spill_bytes").set(self.spilled_bytes() as f64);
         metrics::gauge!("flotilla_sql_spill_quota_bytes").set(self.0.memory.spill.quota().limit() as f64);
         metrics::gauge!("flotilla_sql_plan_cache_bytes").set(self.0.plans.totals().bytes as f64);
+    }
+
+    /// Returns whether no statement can run here, although one might on another node: this process is
+    /// [cut off](Router::is_cut_off), cannot read the catalog, and has no copy that `sql.cut_off_period` keeps valid.
+    /// It sends a request only while the first of these holds.
+    #[must_use]
+    pub fn is_cut_off(&self) -> BoxFuture<'_, bool> {
+        let (node, deadline) = (&self.0, self.0.now() + CUT_OFF_CHECK_TIMEOUT);
+        Box::pin(async move { node.router.is_cut_off() && node.catalog.current(deadline).await.is_err() })
     }
 
     /// Opens a session. Fails if the database does not exist, the user may not connect to it, or a setting is invalid.

@@ -73,6 +73,8 @@ pub(crate) struct Administrator {
     first_policy: Option<Policy>,
     /// Whether a healthy store may be decommissioned.
     may_decommission: bool,
+    /// Whether that store is replaced first. SQL rejects new tables in a home region that has only one node left.
+    needs_replacement: bool,
     /// The only healthy store that is ever decommissioned, once one has been chosen.
     pub(crate) leaving: Option<StoreId>,
     /// Fenced stores that have already been replaced.
@@ -83,7 +85,7 @@ pub(crate) struct Administrator {
 
 impl Administrator {
     /// `has_damage` says whether a store will lose data in this run. No second store is then taken away.
-    pub(crate) fn new(random: &mut ChaCha8Rng, sites: Option<Sites>, has_damage: bool) -> Self {
+    pub(crate) fn new(random: &mut ChaCha8Rng, sites: Option<Sites>, has_damage: bool, has_sql: bool) -> Self {
         let activity = [0.0, 0.1, 0.4][random.random_range(0..3)];
         let global =
             |regions: Sites| Policy { read_leases: (0..3).map(|n| regions.get(n)).collect(), ..Policy::default() };
@@ -92,6 +94,7 @@ impl Administrator {
             sites,
             first_policy: sites.filter(|sites| *sites == Sites::Regions).map(global),
             may_decommission: !has_damage,
+            needs_replacement: has_sql && sites == Some(Sites::Regions),
             leaving: None,
             replaced: BTreeSet::new(),
             in_flight: None,
@@ -154,7 +157,13 @@ impl Administrator {
             40..50 => Request::Set(draw_setting(random)),
             50..62 => Request::Scatter(span),
             62..72 => Request::Drain(host.store, host.disk.boot),
-            72..85 if self.may_decommission => Request::Decommission(*self.leaving.get_or_insert(host.store)),
+            72..85 if self.may_decommission => {
+                let (leaving, locality) = (*self.leaving.get_or_insert(host.store), host.locality.clone());
+                if std::mem::take(&mut self.needs_replacement) {
+                    add_store(world, locality);
+                }
+                Request::Decommission(leaving)
+            }
             85..92 if hosts.len() < STORES_MAX => {
                 let locality = host.locality.clone();
                 add_store(world, locality);

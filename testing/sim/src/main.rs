@@ -108,8 +108,9 @@ const SQL_COUNTERS: [(&str, &str); 6] = [
     ("index_builds_resumed", "SQL index builds resumed on another node"),
 ];
 /// The same for read leases, of which only the seeds with regions count.
-const READ_LEASE_COUNTERS: [(&str, &str); 6] = [
+const READ_LEASE_COUNTERS: [(&str, &str); 7] = [
     ("holder_reads_checked", "reads of holders and followers checked"),
+    ("local_limits_checked", "local limits of holders checked"),
     ("kv_holder_reads", "holder reads in the key-value workload"),
     ("txn_holder_reads", "holder reads in the transaction workload"),
     ("coordination_holder_reads", "holder reads in the coordination workload"),

@@ -235,6 +235,8 @@ pub(crate) struct Host {
     pub(crate) hands_over_locks: bool,
     /// Whether the random transaction configuration has a tiny limit for the locks that are known exactly.
     pub(crate) condenses_locks: bool,
+    /// Whether the router uses local limits instead of clock polls, however near the other datacenters are.
+    pub(crate) avoids_clock_polls: bool,
     /// Whether reads miss the cache and are delayed at random. Most scripted tests choose their own faults instead.
     pub(crate) has_read_faults: bool,
     /// Whether the node expires sessions while it leads the system range.
@@ -280,6 +282,7 @@ impl Host {
             watch: WatchConfig::default(),
             hands_over_locks: true,
             condenses_locks: false,
+            avoids_clock_polls: false,
             has_read_faults: runs_services,
             expires_sessions: runs_services,
             history_from: runs_services.then_some(flotilla_types::keys::COORDINATION),
@@ -362,7 +365,10 @@ impl Host {
             ..TxnConfig::default()
         };
         let txn = self.txn.unwrap_or(drawn);
-        let config = RouterConfig { seed: env.random.random(), txn, watch: self.watch, ..RouterConfig::default() };
+        let mut config = RouterConfig { seed: env.random.random(), txn, watch: self.watch, ..RouterConfig::default() };
+        if self.avoids_clock_polls {
+            config.wan_round_trip = Duration::ZERO;
+        }
         let router = Router::new(Arc::clone(&transport) as _, kv_clock, transport, config);
         let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);

@@ -39,14 +39,25 @@ const CONTENTS: &str = "
 const INSERT: &str = "INSERT INTO orders (currency, total) VALUES ('EUR', 1)";
 const UPDATE: &str = "UPDATE orders SET total = total + 1 WHERE id = 1";
 const INSERT_THREE: &str = "INSERT INTO orders (currency, total) VALUES ('EUR', 1), ('EUR', 2), ('EUR', 3)";
+/// The server cannot hold these rows back, so it cannot repeat the statement.
+const LARGE_RESULT: &str = "SELECT repeat(code, 200000) FROM currencies, generate_series(1, 3)";
+const CURSOR: [&str; 5] = [
+    "SET flotilla.scan_chunk_size = 1",
+    "BEGIN ISOLATION LEVEL SERIALIZABLE",
+    "DECLARE c CURSOR FOR SELECT * FROM orders",
+    "FETCH 2 FROM c",
+    "COMMIT",
+];
 /// The only statement that is expected to fail.
 const DENIED: &str = "SELECT * FROM notes";
 
 /// Each operation logs in and runs its statements. The numbers are the round trips in each of [`DATABASES`].
-const OPERATIONS: [(&str, &[&str], [u32; 2]); 9] = [
+const OPERATIONS: [(&str, &[&str], [u32; 2]); 11] = [
     ("read of local rows", &["SELECT total FROM orders WHERE id = 1"], [0, 0]),
     ("read of a global table", &["SELECT * FROM currencies"], [0, 0]),
     ("stale read of a remote table", &["SELECT * FROM invoices AS OF SYSTEM TIME '-5s'"], [0, 0]),
+    ("large result from a global table", &["BEGIN ISOLATION LEVEL READ COMMITTED", LARGE_RESULT, "COMMIT"], [0, 0]),
+    ("cursor over local rows", &CURSOR, [0, 0]),
     ("denied request", &[DENIED], [0, 0]),
     ("insert with a serial key and a foreign key", &[INSERT], [0, 1]),
     ("insert of three rows", &[INSERT_THREE], [0, 1]),

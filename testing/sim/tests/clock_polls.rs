@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, ScanRequest, Txn, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{Isolation, Key, Timestamp, Wait, keys};
+use flotilla_types::{Isolation, Key, KeySpan, Timestamp, Wait, keys};
 use futures::future::join;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -56,7 +56,7 @@ fn a_statement_ignores_a_commit_that_follows_its_poll_and_need_not_wait() {
         pause(&router).await;
         commit(&router, 2, deadline).await?;
         assert_eq!(read(&mut txn, deadline).await?, Some(1));
-        txn.end_uncertainty(deadline).await?;
+        txn.end_uncertainty(vec![KeySpan::ALL], deadline).await?;
         assert!(router.clock().mono() < began + router.clock().max_offset());
         txn.begin_statement()?;
         read(&mut txn, deadline).await
@@ -132,7 +132,7 @@ fn the_limit_stays_if_a_store_is_unknown_or_does_not_respond() {
         let done = cluster.call(5, LONG, |router, deadline| async move {
             let (mut txn, began) = (statement(&router)?, router.clock().now()?);
             pause(&router).await;
-            txn.end_uncertainty(deadline).await?;
+            txn.end_uncertainty(vec![KeySpan::ALL], deadline).await?;
             Ok(txn.read_timestamp() > Some(began.plus(router.clock().max_offset() / 2)))
         });
         assert_eq!(done.unwrap().result, Ok(true), "unknown: {is_unknown}");

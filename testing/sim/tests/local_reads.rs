@@ -8,7 +8,8 @@ use flotilla_placement::{FailureDomain, Home, Policy};
 use flotilla_sim::Cluster;
 use flotilla_system::policies::derived;
 use flotilla_types::{
-    Command, ConditionalOp, ConditionalTxn, Isolation, Key, KeySpan, StoreId, Strength, TxnOp, Wait, keys,
+    Command, ConditionalOp, ConditionalTxn, Isolation, Key, KeySpan, RangeRequest, StoreId, Strength, Timestamp, TxnOp,
+    Wait, keys,
 };
 
 const ONE_WAY: Duration = Duration::from_millis(30);
@@ -121,6 +122,105 @@ fn reads_stay_in_the_region_unless_the_transaction_has_locks_in_the_range() {
     let mut sent = cluster.take_wan_requests();
     sent.retain(|(from, request)| *from == StoreId(GATEWAY) && is_plain_get(&request.command));
     assert!(matches!(&sent[..], [(_, request)] if !request.command.suits_read_lease()), "{sent:?}");
+    assert_eq!(cluster.failures(), [""; 0]);
+}
+
+/// A scan outside a transaction, and one at each isolation level.
+const READERS: [Option<Isolation>; 4] =
+    [None, Some(Isolation::Serializable), Some(Isolation::Snapshot), Some(Isolation::ReadCommitted)];
+const ROWS: [&str; 3] = ["1", "2", "9"];
+
+/// Writes `value` to `keys`, of which the first is the anchor. Commits at the present, above the intents.
+async fn write_all(router: &Router, keys: &[Key], value: u8, deadline: Duration) -> Result<Timestamp, KvError> {
+    let mut txn = router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
+    for key in keys {
+        txn.write(key.clone(), Some(Bytes::from(vec![value])), Wait::Block, deadline).await?;
+    }
+    txn.forward_to(router.clock().now()?, deadline).await?;
+    Ok(txn.commit(deadline).await?.at)
+}
+
+/// Returns the first byte of each row under `prefix`, reading one row per chunk. Overwrites `overwritten` with zeros
+/// after the first chunk.
+async fn scan_in_chunks(
+    router: Router,
+    isolation: Option<Isolation>,
+    prefix: &str,
+    overwritten: Vec<Key>,
+    deadline: Duration,
+) -> Result<Vec<u8>, KvError> {
+    let mut txn =
+        isolation.map(|isolation| router.begin(TxnOptions { isolation, ..TxnOptions::default() })).transpose()?;
+    let (mut span, mut at, mut values) = (KeySpan::prefix(key(prefix)), None, Vec::new());
+    loop {
+        let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: 1, at };
+        let chunk = match &mut txn {
+            Some(txn) => txn.scan(ScanRequest { at: None, ..request }, Wait::Block, deadline).await?,
+            None => router.scan(request, deadline).await?,
+        };
+        if at.replace(chunk.timestamp).is_none() && !overwritten.is_empty() {
+            write_all(&router, &overwritten, 0, deadline).await?;
+        }
+        values.extend(chunk.rows.iter().map(|row| row.value[0]));
+        let Some(resume) = chunk.resume else { return Ok(values) };
+        span.start = resume;
+    }
+}
+
+/// Checks that no kind of scan of the global keys or of those at home leaves the region, or sees a later write.
+fn check_local_scans(cluster: &mut Cluster) {
+    let rows = |prefix: &str| ROWS.map(|row| key(&format!("{prefix}{row}"))).to_vec();
+    let all = [rows("h/"), rows("g/")].concat();
+    for (isolation, value) in READERS.into_iter().zip(1..) {
+        let all = all.clone();
+        run(cluster, |router, deadline| async move { write_all(&router, &all, value, deadline).await });
+        cluster.run_for(Duration::from_secs(1));
+        cluster.take_wan_requests();
+        for (prefix, overwritten) in [("g/", Vec::new()), ("h/", rows("h/"))] {
+            let scan = |router, deadline| scan_in_chunks(router, isolation, prefix, overwritten, deadline);
+            assert_eq!(run(cluster, scan), (vec![value; 3], true), "{prefix} at {isolation:?}");
+        }
+        let is_for_scan = |request: &RangeRequest| {
+            request.range.0 == 0 || request.command.span().is_some_and(|span| span.overlaps(&keys::user_span()))
+        };
+        let mut sent = cluster.take_wan_requests();
+        sent.retain(|(from, request)| *from == StoreId(GATEWAY) && is_for_scan(request));
+        assert!(sent.is_empty(), "{isolation:?}: {sent:?}");
+    }
+}
+
+#[test]
+fn scans_of_several_chunks_stay_in_the_region_and_see_commits_from_a_faster_clock() {
+    let cluster = &mut cluster();
+    assert!(cluster.split(&key("g/5")) && cluster.split(&key("h/5")));
+    cluster.run_for(Duration::from_secs(3));
+    for prefix in ["g/", "h/"] {
+        run(cluster, |router, deadline| scan_in_chunks(router, None, prefix, Vec::new(), deadline));
+    }
+    check_local_scans(cluster);
+
+    // The gateway keeps the descriptors from before these changes.
+    assert!(cluster.merge(&key("h/5")) && cluster.split(&key("h/2")));
+    let scan = |router, deadline| scan_in_chunks(router, Some(Isolation::Snapshot), "h/", vec![key("h/9")], deadline);
+    assert_eq!(run(cluster, scan).0, [0; 3]);
+
+    // The commit is acknowledged in `eu`, while its intent is unresolved, and before any other region knows of its
+    // timestamp. The reader's first chunk is in another range. Node 1 is near the leader, and node 3 near a holder.
+    cluster.step_clock(GATEWAY, 100);
+    let (mut value, mut were_ahead) = (10, 0);
+    for (reader, isolation) in [1, 3].into_iter().flat_map(|reader| READERS.map(|isolation| (reader, isolation))) {
+        value += 1;
+        let write = |router: Router, deadline| async move {
+            write_all(&router, &[key("h/1"), key("g/9")], value, deadline).await
+        };
+        let (committed_at, _) = run(cluster, write);
+        were_ahead += usize::from(cluster.router(reader).unwrap().clock().now().unwrap() < committed_at);
+        let scan = |router, deadline| scan_in_chunks(router, isolation, "g/", Vec::new(), deadline);
+        let values = cluster.call(reader, TIMEOUT, scan).unwrap().result.unwrap();
+        assert_eq!(values, [4, 4, value], "node {reader} at {isolation:?}");
+        cluster.run_for(Duration::from_secs(1));
+    }
+    assert!(were_ahead > READERS.len(), "the clocks were not skewed enough to test anything");
     assert_eq!(cluster.failures(), [""; 0]);
 }
 

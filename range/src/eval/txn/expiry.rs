@@ -5,6 +5,9 @@
 //! by its own load. Aborting a live transaction is safe, but discards its work. A *long* transaction therefore expires
 //! after `LONG_EXPIRY`, or after `EXPIRY` if waiters have also pushed it for `BLOCKING_MAX` since its last heartbeat.
 //!
+//! A stalled range does not explain the failure of a gateway, so a blocking transaction then expires at once, even if
+//! it is long. Only a *costly* one still gets `BLOCKING_MAX`, in case its gateway has merely paused.
+//!
 //! HAZARD: all times are read from the leader's clock. A jump forward can make a transaction expire early. A time that
 //! lies in the future counts as zero time ago, which only delays the expiry.
 
@@ -26,10 +29,25 @@ const PUSH_GAP_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of transactions in [`BlockingTimes`].
 const TXNS_MAX: usize = 1024;
 
-/// Returns whether the transaction was old at its last heartbeat, or had many locks. Every lock is on a single key, so
-/// a record has a wider span only if its coordinator has streamed writes or merged more than 64 locks.
+/// Returns whether the transaction was old at its last heartbeat, or had many locks.
 pub(super) fn is_long(record: &TxnRecord) -> bool {
-    record.heartbeat.since(record.meta.anchored_at) >= LONG_AGE || record.lock_spans.iter().any(|span| !span.is_point())
+    is_old(record) || has_many_locks(record)
+}
+
+/// Returns whether the transaction was old at its last heartbeat, and had many locks. Age alone is no sign of work that
+/// an abort would discard: a session may hold one row lock or advisory lock for hours.
+pub(super) fn is_costly(record: &TxnRecord) -> bool {
+    is_old(record) && has_many_locks(record)
+}
+
+fn is_old(record: &TxnRecord) -> bool {
+    record.heartbeat.since(record.meta.anchored_at) >= LONG_AGE
+}
+
+/// Every lock is on a single key, so a record has a wider span only if its coordinator has streamed writes or merged
+/// more than 64 locks.
+fn has_many_locks(record: &TxnRecord) -> bool {
+    record.lock_spans.iter().any(|span| !span.is_point())
 }
 
 #[derive(Debug)]

@@ -387,10 +387,13 @@ impl RecordContext {
                 _ => Ok(Decision::Wait { is_staged: true, is_timed: false }),
             };
         }
-        let is_long = records.open.as_ref().is_some_and(expiry::is_long);
+        // A reader can pass the transaction, so it has no reason to discard a long one.
+        let has_waiter = is_blocking && matches!(push.kind, PushKind::End);
+        let needs_grace = if has_failed && has_waiter { expiry::is_costly } else { expiry::is_long };
+        let has_grace = records.open.as_ref().is_some_and(needs_grace);
         let is_overdue = self.now.since(last_active.max(self.lease_start)) > LONG_EXPIRY;
-        let is_timed = is_long && is_blocking;
-        let expired = expired && (!is_long || is_overdue || self.blocking_time >= BLOCKING_MAX);
+        let is_timed = has_grace && is_blocking;
+        let expired = expired && (!has_grace || is_overdue || self.blocking_time >= BLOCKING_MAX);
         match push.kind {
             _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, records),
             PushKind::End if push.force => self.abort_for(push, AbortCause::Deadlock, records),

@@ -80,10 +80,10 @@ impl ClosedStreams {
     fn close(&mut self, ctx: &Ctx<'_>, sleep: &mut SleepTracker, replicas: &mut ReplicaTable) {
         let target = ctx.now.minus(CLOSED_TIMESTAMP_LAG);
         if self.covered_until <= target {
-            // A leader that falls asleep later has a lease until that time, which is above `now`.
+            // The result is capped at `now`, because a leader that falls asleep later has a lease at least until then.
             self.covered_until = sleep.leases_until(ctx).min(ctx.now);
         }
-        // A leader that has lost its quorum holds the others back until it has been woken.
+        // A sleeping leader that has lost its quorum keeps the timestamp of all ranges from advancing, until it wakes.
         let closed = self.sender.advance(target.min(self.covered_until.minus(Duration::from_nanos(1))));
         let store = replicas.store();
         for range in sleep.take_active() {

@@ -86,7 +86,7 @@ impl Sender {
         self.members.insert(range, member);
     }
 
-    /// Starts the stream to `store` again, because that could not apply the update that `shard` sent at `sent_at`.
+    /// Restarts the stream to `store`, which could not apply the update that `shard` sent at `sent_at`.
     pub(super) fn restart(&mut self, store: StoreId, shard: u8, sent_at: Timestamp) {
         if let Some(stream) = self.streams.get_mut(&store).filter(|_| shard == self.shard) {
             stream.sent.take_if(|sent| sent.first < sent_at);
@@ -106,7 +106,8 @@ impl Sender {
                 stream.sent = None;
                 continue;
             }
-            // Unlike additions, removals cannot wait for a later update.
+            // A removal cannot be postponed, or the receiver would apply the new timestamp to that range. With too many
+            // of them, the stream restarts instead.
             stream.sent.take_if(|sent| sent.removed.len() > CHANGES_MAX);
             let sent = stream.sent.get_or_insert_with(|| {
                 let members = self.members.iter().filter(|(_, member)| member.followers.contains(store));

@@ -20,9 +20,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, ConditionalOp, EndKind, Isolation, Key, KeySpan, Outcome, PushKind, PushResult,
-    PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget,
-    Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, ConditionalOp, EndKind, Isolation, Key, KeySpan, LockIf, Outcome, PushKind,
+    PushResult, PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve,
+    ResolveTarget, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -238,14 +238,17 @@ impl Evaluator<'_> {
                 self.garbage.protect(&self.core.state, *timestamp, window.at)?;
             }
             let (locks, scanner) = (self.caches.txns.locks(&short, may_have_locks), self.caches.deleted.scanner());
-            let result = reads::unless_blocked(locks, &scanner, read, window, pushed_txns);
+            let result =
+                reads::unless_blocked(locks, &scanner, read, window, self.core.newest_timestamp(), pushed_txns);
             self.caches.deleted.finish_scan(scanner);
             if matches!(result, Ok(Evaluated::Blocked(_))) {
                 *saved = Some(window);
                 return result;
             }
             // A failed read is recorded too, because its error reveals something about the keys.
-            self.record_read(span, window.at, None);
+            if !matches!(read, Read::LocalLimit { .. }) {
+                self.record_read(span, window.at, None);
+            }
             match result {
                 // Retry at the uncertain version's timestamp: a leader whose clock was ahead may have acknowledged it
                 // before this read began.
@@ -456,6 +459,14 @@ impl Evaluator<'_> {
         loop {
             let window = match op {
                 TxnOp::Refresh { to: at, .. } | TxnOp::QueryIntent { at, .. } => ReadWindow::exactly(*at),
+                // Even if this lock is lost, the key must stay absent up to the transaction's earlier locks
+                // (docs/design/transactions.md, "Best-effort locks").
+                TxnOp::Get { .. } | TxnOp::GetMany { .. }
+                    if header.locking.condition == LockIf::Absent && !header.is_serializable() =>
+                {
+                    let at = read.max(header.write);
+                    ReadWindow { at, limit: header.limit.max(at) }
+                }
                 _ => ReadWindow { at: read, limit: header.limit.max(read) },
             };
             if counts_as_read && !self.core.can_serve(ctx, window, proof) {

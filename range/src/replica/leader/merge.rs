@@ -245,7 +245,8 @@ impl Leader {
                     MergeRequest::Probe { gc } if gc > core.state.thresholds.gc => {
                         self.request_gc_threshold(gc, ctx.mono)
                     }
-                    // The commit needs this, and the right range should not stay frozen for another round trip.
+                    // The merge can commit only after the read leases have ended. Revoking them now keeps the right
+                    // range from staying frozen for another round trip.
                     MergeRequest::Freeze { .. } if core.group.follows(ReadLeaseRule::RevokeMerge) => {
                         self.sequencer.revoke_read_leases(ctx.mono);
                     }

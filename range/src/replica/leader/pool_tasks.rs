@@ -92,6 +92,7 @@ pub(super) struct DetachedRequest {
     command: RangeCommand,
     class: ReadClass,
     now: Timestamp,
+    newest: Timestamp,
     may_have_locks: bool,
     pushed_txns: PushedTxns,
     aborted: AbortedTxns,
@@ -111,6 +112,7 @@ impl DetachedRequest {
             // Point reads must not queue behind the prefetches of a large statement.
             class: if pending.bulk_keys() > 0 { ReadClass::Scan } else { read_class(&pending.request) },
             now,
+            newest: core.newest_timestamp(),
             may_have_locks: !core.has_no_replicated_locks(),
             pushed_txns: pending.lock_wait.pushed_txns.clone(),
             aborted: caches.txns.aborted().clone(),
@@ -193,7 +195,7 @@ impl DetachedRequest {
         let reader: &dyn Reader = if let Some(sorted) = &sorted { sorted } else { reader };
         match &self.command {
             RangeCommand::Read { read, .. } => {
-                reads::unless_blocked(self.locks(reader), &self.scanner, read, window, &self.pushed_txns)
+                reads::unless_blocked(self.locks(reader), &self.scanner, read, window, self.newest, &self.pushed_txns)
             }
             RangeCommand::Txn { header, op } if !op.locks() => self.evaluation(reader, header, window.at).run(op),
             command => unreachable!("{command:?} is not a non-locking read"),

@@ -2,8 +2,8 @@
 //!
 //! New keys begin in the range of their neighbours, which may be in any region. Before a transaction writes confined
 //! rows to new storage, it therefore stores a policy for that storage outside the transaction, and waits until the
-//! placement driver has moved the empty ranges. The commit replaces that record. Otherwise the job that disposes of the
-//! storage removes it.
+//! placement driver has moved the empty ranges. The commit replaces that record. After a rollback, the job that clears
+//! the storage removes it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl Layout {
         self.stores.get(&store)?.region_name()
     }
 
-    /// Returns whether the replicas of `range` are in the regions that `home` asks for.
+    /// Returns whether the replicas of `range` are in the regions that `home` requires.
     pub(crate) fn is_placed(&self, range: &RangeDescriptor, home: &Home) -> bool {
         let policy = home.policy();
         let localities = || range.replicas.iter().map(|replica| self.stores.get(&replica.store));
@@ -132,7 +132,8 @@ fn records_for(context: &ExecContext, table: &Table, storage: impl Iterator<Item
     });
     let homes = |storage: StorageId| {
         let mut homes = homes_of_storage(regions, table, storage);
-        if !is_alike && storage == table.primary_index().storage {
+        // A table that stops being homed by row writes no more markers, and its committed record keeps them in place.
+        if !is_alike && table.homing.is_some() && storage == table.primary_index().storage {
             homes.extend(homes_of_storage(regions, table, MOVE_MARKERS));
         }
         (record_id(id, Some(storage)), homes)

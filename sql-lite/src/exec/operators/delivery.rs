@@ -3,10 +3,11 @@
 //! A plan that runs ahead of its client must not do anything that the client could notice. It pauses before it locks a
 //! row or calls a function with an effect, and it keeps an error in its data until the client reaches it.
 
-use flotilla_types::Isolation;
+use flotilla_types::{Isolation, KeySpan};
 use futures::future::BoxFuture;
 
 use super::Runtime;
+use super::spans::statement_spans;
 use crate::error::{Result, SqlError};
 use crate::exec::output::{Mode, Output};
 use crate::plan::{Node, Plan};
@@ -95,10 +96,19 @@ impl<'p> Runtime<'p> {
         let is_released = self.delivery.as_ref().is_some_and(|delivery| delivery.output.mode() != Mode::Held);
         let is_uncertain = txn.isolation() == Isolation::ReadCommitted || self.has_deferred_limit;
         if is_uncertain && !is_released && reads_tables(self.root) {
-            Box::pin(txn.end_uncertainty()).await?;
+            self.end_uncertainty().await?;
         }
         self.is_restartable = false;
         Ok(())
+    }
+
+    /// Waits until no concurrent write can make the remaining reads of the statement fail.
+    fn end_uncertainty(&mut self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let txn = self.context.txn();
+            let spans = if txn.uses_local_limits().await { statement_spans(self).await } else { vec![KeySpan::ALL] };
+            txn.end_uncertainty(spans).await
+        })
     }
 
     /// Returns whether the session can still repeat the statement.
@@ -117,10 +127,11 @@ impl<'p> Runtime<'p> {
     /// Stops holding the output, which gets `mode`, and pauses if it has enough rows.
     pub(super) fn pause(&mut self, mode: Mode) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let Some(delivery) = &mut self.delivery else { return Ok(()) };
-            if mode != Mode::Detached && delivery.output.mode() == Mode::Held && reads_tables(delivery.root) {
-                self.context.txn().end_uncertainty().await?;
+            let is_held = self.delivery.as_ref().is_some_and(|delivery| delivery.output.mode() == Mode::Held);
+            if mode != Mode::Detached && is_held && reads_tables(self.root) {
+                self.end_uncertainty().await?;
             }
+            let Some(delivery) = &mut self.delivery else { return Ok(()) };
             delivery.output.set_mode(mode);
             delivery.output.wait().await;
             delivery.steps_ahead = delivery.output.steps_ahead();

@@ -8,6 +8,7 @@ use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_types::{Key, KeySpan, PackedRows, ScanOutput};
 
 use super::Runtime;
+use super::spans::statement_spans;
 use crate::codec::IndexCodec;
 use crate::context::{Reservation, Transaction, span_scan};
 use crate::error::Result;
@@ -127,6 +128,9 @@ impl SpanReader {
         rows_max: Option<usize>,
         runtime: &mut Runtime<'_>,
     ) -> Result<Option<ScanOutput>> {
+        if rows_max.is_none() && !runtime.can_restart() && Box::pin(source.txn.may_await_local_limit()).await {
+            self.scan.expect_reads(statement_spans(runtime).await);
+        }
         let spare = runtime.memory().spare_bytes().saturating_add(self.memory.bytes());
         let mut bytes_max = chunk_bytes(spare, runtime);
         let chunks_ahead = std::mem::replace(&mut self.chunks_ahead, CHUNKS_MAX);

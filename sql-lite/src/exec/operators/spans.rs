@@ -3,12 +3,14 @@
 use std::ops::Bound;
 
 use flotilla_types::KeySpan;
+use futures::future::BoxFuture;
 
 use super::Runtime;
-use crate::codec::{IndexCodec, display_key, span_in_region};
+use crate::codec::{IndexCodec, display_key, region_of, relation_span, span_in_region};
 use crate::error::Result;
 use crate::exec::regions::regions;
-use crate::plan::{Expr, KeyRange, KeyValues, Scan};
+use crate::functions::{Body, Volatility};
+use crate::plan::{Action, Expr, ExprKind, KeyRange, KeyValues, Modify, Node, Plan, Scan};
 use crate::value::Datum;
 
 /// Maximum size of the cross product of several lists of key values. Beyond it, the later keys are left to the filter.
@@ -59,6 +61,69 @@ async fn evaluate_regions<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Resu
         regions.retain(|region| values.iter().any(|value| matches!(value, Datum::Text(text) if **text == **region)));
     }
     Ok(regions)
+}
+
+/// Returns spans that contain all keys that the statement may read at its snapshot, in any order.
+pub(super) fn statement_spans<'a>(runtime: &'a mut Runtime<'_>) -> BoxFuture<'a, Vec<KeySpan>> {
+    Box::pin(async move {
+        let nodes: Vec<_> = Node::Plan(runtime.root).descendants().collect();
+        let mut spans = Vec::new();
+        for node in nodes {
+            match node {
+                Node::Plan(plan @ Plan::Scan(scan)) => {
+                    spans.extend(possible_spans(plan, scan, runtime).await.unwrap_or_else(|_| vec![KeySpan::ALL]));
+                }
+                Node::Plan(Plan::Modify(modify)) => spans.extend(checked_spans(modify, runtime)),
+                _ => {}
+            }
+        }
+        spans
+    })
+}
+
+/// Returns spans that contain all keys that any start of the scan node `plan` may read.
+async fn possible_spans<'p>(plan: &'p Plan, scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
+    let (table, unbounded) = (&*scan.table, Bound::Unbounded);
+    let whole = |index: usize| IndexCodec::new(table, &table.indexes[index]).span(&[], unbounded, unbounded);
+    let are_ranges_fixed = plan.exprs().into_iter().all(is_fixed);
+    let mut spans =
+        if are_ranges_fixed { evaluate_spans(scan, runtime).await? } else { Vec::from_iter(whole(scan.index)?) };
+    if !scan.is_covering() {
+        spans.extend(whole(0)?);
+    }
+    if table.homing.is_none() {
+        return Ok(spans);
+    }
+    let regions = match &scan.regions {
+        Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) if !is_fixed(value) => regions(table).collect(),
+        _ => evaluate_regions(scan, runtime).await?,
+    };
+    let (mut stored, regionless): (Vec<_>, Vec<_>) =
+        spans.into_iter().partition(|span| region_of(&span.start).is_some());
+    for span in &regionless {
+        stored.extend(regions.iter().map(|region| span_in_region(span, region)));
+    }
+    Ok(stored)
+}
+
+/// Returns whether `expr` has one value throughout its statement, and may be evaluated at any time.
+fn is_fixed(expr: &Expr) -> bool {
+    let varies = |node: Node<'_>| match node {
+        Node::Expr(Expr { kind: ExprKind::Var(_) | ExprKind::Subquery(_), .. }) => true,
+        Node::Expr(Expr { kind: ExprKind::Call(call), .. }) if matches!(call.function.body, Body::Effect(_)) => true,
+        node => node.own_volatility() == Volatility::Volatile,
+    };
+    !Node::Expr(expr).descendants().any(varies)
+}
+
+/// Returns the spans that the foreign key checks of `modify` may read. Referential actions can reach any table.
+fn checked_spans(modify: &Modify, runtime: &Runtime<'_>) -> Vec<KeySpan> {
+    let table = &modify.target.table;
+    let only_inserts = matches!(modify.action, Action::Insert { on_conflict: None, .. });
+    if !only_inserts && runtime.env().snapshot.foreign_keys_to(table.header.id).next().is_some() {
+        return vec![KeySpan::ALL];
+    }
+    table.foreign_keys.iter().map(|key| relation_span(key.referenced_table)).collect()
 }
 
 pub(super) fn span_bytes(span: &KeySpan) -> usize {

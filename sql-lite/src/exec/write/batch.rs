@@ -12,7 +12,7 @@ use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
 
 use super::ELEMENT_BYTES;
 use super::row::{Entry, has_row_id, index_codec, row_decoder};
-use super::unique::{claim_in_order, in_all_regions, needs_claim, table_of};
+use super::unique::{Claim, claim_in_order, needs_claim, table_of};
 use crate::codec::{storage_span, without_region};
 use crate::context::{Environment, KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError};
@@ -244,12 +244,13 @@ impl Batch {
         let mut claims = Vec::new();
         for KeyWrite { key, .. } in self.insertions.iter().filter(|write| write.must_be_absent) {
             if claims.is_empty() {
-                // A record in another region would add a round trip to the commit.
+                // A transaction record in another region would add a round trip to the commit.
                 txn.prefer_anchor(key).await?;
             }
             let is_claimed = self.claimed.contains(key);
-            let mut claim = if is_claimed { in_all_regions(table_of(key, tables)?, key) } else { vec![key.clone()] };
-            claim.retain(|key| !deleted.contains(key));
+            let mut claim =
+                if is_claimed { Claim::everywhere(table_of(key, tables)?, key, txn) } else { Claim::only(key) };
+            claim.keys.retain(|key| !deleted.contains(key));
             claims.push(claim);
         }
         Ok(claim_in_order(&claims, txn).await?.map(|(_, row)| row))

@@ -6,7 +6,7 @@
 //! In a table that is homed by row, a key is first read in the region of the proposed row. If it is absent there, it is
 //! claimed in all regions (`unique`). The statement keeps what it knows under regionless keys.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use flotilla_types::{Key, Row, Strength, Wait};
@@ -16,8 +16,8 @@ use smallvec::SmallVec;
 use super::ELEMENT_BYTES;
 use super::batch::Batch;
 use super::row::{index_codec, key_values, row_decoder};
-use super::unique::{Claim, claim_in_order, in_all_regions, needs_claim};
-use crate::codec::{existence, in_region, without_region};
+use super::unique::{CLAIM_LOCKS, Claim, claim_in_order, keys_with_lock, needs_claim};
+use crate::codec::{existence, in_region, region_of, without_region};
 use crate::context::{Environment, InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, error};
 use crate::exec::ExecContext;
@@ -55,6 +55,8 @@ pub(super) struct Clause<'a> {
 pub(super) struct Conflicts {
     /// The row that has each arbiter key that was read. A key without one is locked.
     stored: HashMap<Key, Option<StoredRow>>,
+    /// In a table that is homed by row, the free keys of `stored`, each in the region for which it was claimed.
+    claimed: HashSet<Key>,
     /// The lock on the rows in `stored`. It can differ between the clauses of a statement.
     stored_lock: Option<Strength>,
     stored_memory: Reservation,
@@ -83,6 +85,7 @@ impl Conflicts {
     pub(super) fn new(context: &ExecContext) -> Box<Self> {
         Box::new(Self {
             stored: HashMap::new(),
+            claimed: HashSet::new(),
             stored_lock: None,
             stored_memory: context.memory.reserve(),
             inserted: KeySet::new(&context.env),
@@ -140,13 +143,14 @@ impl Conflicts {
         Ok(())
     }
 
-    /// Returns whether `key` is known to be absent and locked, in every region that could have it.
+    /// Returns whether the statement has taken the claim with which it may write the stored key `key`.
     pub(super) fn has_claimed(&self, key: &Key) -> bool {
-        matches!(self.stored.get(&without_region(key)), Some(None))
+        self.claimed.contains(key)
     }
 
     fn forget(&mut self, lock: Option<Strength>) {
         self.stored.clear();
+        self.claimed.clear();
         self.stored_memory.clear();
         self.stored_lock = lock;
     }
@@ -259,11 +263,10 @@ impl Conflicts {
     ) -> Result<bool> {
         let (count, mut free) = (keys.len(), Vec::new());
         for ((_, key), row) in keys.into_iter().zip(found) {
-            let key = without_region(&key);
             let row_bytes = row.as_ref().map_or(0, |(key, value)| key.as_bytes().len() + value.len());
             self.stored_memory.grow(ELEMENT_BYTES + key.as_bytes().len() + row_bytes)?;
             if row.is_some() {
-                self.stored.insert(key, row);
+                self.stored.insert(without_region(&key), row);
             } else {
                 free.push(key);
             }
@@ -271,7 +274,10 @@ impl Conflicts {
         let are_needed =
             self.stored_lock.is_some() || free.len() == count || self.unknown_keys(rows).await?.len() == free.len();
         if are_needed {
-            self.stored.extend(free.into_iter().map(|key| (key, None)));
+            self.stored.extend(free.iter().map(|key| (without_region(key), None)));
+            free.retain(|key| region_of(key).is_some());
+            self.stored_memory.grow(free.iter().map(|key| ELEMENT_BYTES + key.as_bytes().len()).sum())?;
+            self.claimed.extend(free);
         }
         Ok(are_needed)
     }
@@ -288,9 +294,9 @@ impl Conflicts {
     ) -> Result<Read> {
         let Clause { target, lock, context } = clause;
         let claim_of = |(_, key): &ArbiterKey| match locations.get(key) {
-            Some(None) => in_all_regions(&target.table, key),
-            Some(Some(stored)) => vec![stored.clone()],
-            None => vec![key.clone()],
+            Some(None) => Claim::everywhere(&target.table, key, context.txn()),
+            Some(Some(stored)) => Claim::only(stored),
+            None => Claim::only(key),
         };
         let claims: Vec<Claim> = keys.iter().map(claim_of).collect();
         // Only the row that an entry belongs to is used, so an update of its columns must not invalidate this read.
@@ -348,8 +354,8 @@ fn is_located(
     let (mut is_located, regions) = (true, target.table.homing.as_ref().map_or(1, |homing| homing.regions.len()));
     for (((position, key), claim), entry) in keys.iter().zip(claims).zip(entries) {
         let location = match entry {
-            Some(entry) if claim.len() > 1 => Some(entry.key.detached()),
-            None if claim.len() < regions && needs_claim(&target.table, *position, &target.random_columns) => None,
+            Some(entry) if claim.keys.len() > 1 => Some(entry.key.detached()),
+            None if claim.keys.len() < regions && needs_claim(&target.table, *position, &target.random_columns) => None,
             _ => continue,
         };
         locations.insert(key.clone(), location);
@@ -365,12 +371,19 @@ async fn take_claims(
     may_divide: bool,
     wait: Wait,
 ) -> Result<Option<Vec<Option<Row>>>> {
-    if wait != Wait::Block || claims.iter().all(|claim| claim.len() == 1) {
-        let Some(rows) = lock_all(txn, claims.concat(), KeyLock::Absent, may_divide, wait).await? else {
-            return Ok(None);
-        };
-        let mut rows = rows.into_iter();
-        return Ok(Some(claims.iter().map(|claim| rows.by_ref().take(claim.len()).fold(None, Option::or)).collect()));
+    if wait != Wait::Block || claims.iter().all(|claim| claim.keys.len() == 1) {
+        let mut entries = vec![None; claims.len()];
+        for lock in CLAIM_LOCKS {
+            let (keys, positions) = keys_with_lock(claims, lock);
+            if keys.is_empty() {
+                continue;
+            }
+            let Some(rows) = lock_all(txn, keys, lock, may_divide, wait).await? else { return Ok(None) };
+            for (position, row) in positions.into_iter().zip(rows).filter(|(_, row)| row.is_some()) {
+                entries[position] = row;
+            }
+        }
+        return Ok(Some(entries));
     }
     let mut entries = Vec::new();
     while let Some((position, entry)) = claim_in_order(&claims[entries.len()..], txn).await? {

@@ -58,7 +58,7 @@ struct Stream {
     /// The old and the new key of each row whose primary key has changed. Each becomes a tombstone at the end, by which
     /// a waiting READ COMMITTED statement finds the row under its new key; see [`moves`].
     moved: Sorter,
-    /// With `may_remove`, the keys to claim in the other regions once no later batch can delete them there.
+    /// The keys of the batches that could not claim them in advance, because a later batch had to delete one first.
     claimed: Sorter,
 }
 
@@ -114,18 +114,21 @@ impl Writer {
             });
             assert_eq!(may_remove, stream.may_remove, "the batches of a writer differ in whether it may remove keys");
             let mut batch = std::mem::replace(&mut self.batch, Batch::new(context));
-            // A claim that followed the write could deadlock with an insert of the same key in another region.
-            let claims_first = !may_remove && !batch.claimed.is_empty();
+            let postpones = may_remove && (stream.has_collided || batch.has_dependent_insertions);
+            // A claim that follows the write can deadlock with one of the same key in another region. But a postponed
+            // write needs that, because the claims of later batches do not find it.
+            let claims_first = !postpones && !batch.claimed.is_empty();
             if claims_first {
-                let duplicate = batch.lock_new_keys(&self.tables, txn).await?;
-                check_no_duplicates(duplicate.as_slice(), &self.tables, context)?;
-                batch.claimed.clear();
+                match batch.lock_new_keys(&self.tables, txn).await? {
+                    None => batch.claimed.clear(),
+                    Some(_) if may_remove => {}
+                    Some(duplicate) => check_no_duplicates(&[duplicate], &self.tables, context)?,
+                }
             }
             // This locks the keys for which the streamed writes alone would be too weak a lock, or out of order.
             batch.prepare_stream(!may_remove && !claims_first, txn).await?;
             let blind = |(key, value): (Key, Option<Bytes>)| KeyWrite { key, value, must_be_absent: false };
             let mut writes = std::mem::take(&mut batch.deletions);
-            let postpones = may_remove && (stream.has_collided || batch.has_dependent_insertions);
             for write in std::mem::take(&mut batch.insertions) {
                 let is_postponed = postpones && write.must_be_absent;
                 if is_postponed { stream.postpone(&write).await? } else { writes.push(write) }

@@ -150,7 +150,7 @@ fn duplicates_query(snapshot: &Snapshot, table: &Table, index: &Index) -> Result
     let filter = if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) };
     let (mut keys, name) = (keys.join(", "), relation_name(table.header.id));
     if index.id == table.primary_index().id {
-        // The planner would rely on the primary key, and take each row for a group.
+        // The planner assumes that the primary key is unique, and would make each row a group of its own.
         keys = format!("concat_ws(', ', {keys})");
     }
     Ok(format!("SELECT {keys} FROM {name}{filter} GROUP BY {keys} HAVING count(*) > 1"))

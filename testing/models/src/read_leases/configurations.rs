@@ -8,7 +8,7 @@ pub struct Budget {
     /// Grants to all holders of a range, beyond those of the initial state.
     pub grants: u8,
     pub renewals: u8,
-    /// By key.
+    /// Indexed by key.
     pub writes: [u8; KEYS],
     pub transfers: u8,
     pub failovers: u8,

@@ -35,7 +35,7 @@ pub struct Holder {
     pub boot: u8,
     /// Whether the logs name this store's replicas as holders.
     pub is_named: bool,
-    /// By range.
+    /// Indexed by range.
     pub replicas: [Option<Replica>; 2],
     /// The messages from and to this store that may still arrive, by range.
     pub network: [Vec<Message>; 2],

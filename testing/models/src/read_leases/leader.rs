@@ -21,7 +21,7 @@ pub struct Grant {
     pub blocked: Keys,
 }
 
-/// What needs a round to the holders.
+/// An operation that must wait for the holders to acknowledge a grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// A write of a version, without a transaction or in a one-phase commit.

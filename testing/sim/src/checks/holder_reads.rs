@@ -3,6 +3,7 @@
 //!
 //! - **L1.** The read returns the newest version below its timestamp, and no store writes another one later.
 //! - **L2.** When the read arrived, no store had written a version between its timestamp and its uncertainty limit.
+//!   Nor had any written one above a local limit that it returns, up to the uncertainty limit of a current read.
 //!
 //! Neither check relies on clocks, or on a client that happens to read the key twice.
 
@@ -75,6 +76,24 @@ impl HolderReads {
             Command::Read { at: ReadAt::Timestamp { limit, .. }, .. } => (None, at.max(*limit)),
             _ => (None, at.plus(MAX_OFFSET)),
         };
+        if let (
+            Command::Read { read: Read::LocalLimit { span, reader }, .. },
+            Reply::LocalLimit { limit: local, resume },
+        ) = (&read.command, &reply.reply)
+        {
+            let checked = KeySpan { start: span.start.clone(), end: resume.as_ref().unwrap_or(&span.end).clone() };
+            let is_missed =
+                |it: &Version| reader.map(RequestId::from) != Some(it.writer) && it.written_at < read.arrived_at;
+            for (key, history) in versions.of_span(&checked) {
+                let mut above = history.range((Excluded(limit.min(*local)), Included(limit)));
+                if let Some((missed, _)) = above.find(|(_, version)| is_missed(version)) {
+                    self.fail(
+                        key,
+                        format!("L2: {store} returned the limit {local} after {key} was written at {missed}"),
+                    )?;
+                }
+            }
+        }
         let is_other = |version: &&Version| reader != Some(version.writer);
         if let (
             Command::Txn { op: TxnOp::Refresh { spans, to }, .. },

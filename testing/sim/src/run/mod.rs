@@ -216,7 +216,7 @@ impl Run {
         world.trace.verbose = options.trace;
         world.ignore_lost_locks = options.ignore_lost_locks;
         let profile = Profile::draw(&mut world.random, setup.sites());
-        let administrator = Administrator::new(&mut world.random, profile.sites, profile.damage);
+        let administrator = Administrator::new(&mut world.random, profile.sites, profile.damage, setup.has_sql);
         world.duplicate_rate = profile.duplicate_rate;
         let idle_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
         let idle_ms = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };

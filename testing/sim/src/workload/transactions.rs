@@ -232,8 +232,10 @@ impl Session {
         let (deadline, reverse) = (self.deadline(), self.random.random_bool(0.3));
         let (mut rest, mut found) = (span.clone(), BTreeMap::new());
         let rows_max = self.random.random_range(0..40);
+        // A first read of several chunks needs a local limit.
+        let bytes_max = if rows_max % 2 == 0 && self.txn.uses_local_limits() { 256 } else { 1 << 16 };
         loop {
-            let request = ScanRequest { span: rest.clone(), reverse, rows_max, bytes_max: 1 << 16, at: None };
+            let request = ScanRequest { span: rest.clone(), reverse, rows_max, bytes_max, at: None };
             let chunk = self.txn.scan(request, Wait::Block, deadline).await?;
             found.extend(chunk.rows.into_iter().map(|row| (row.key, row.value)));
             match chunk.resume {

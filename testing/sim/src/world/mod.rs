@@ -147,6 +147,7 @@ pub(crate) struct World {
     hands_over_locks: bool,
     shards: u8,
     condenses_locks: bool,
+    has_regions: bool,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
     queue: BTreeMap<(Duration, u64), SimEvent>,
@@ -197,6 +198,7 @@ impl World {
             hands_over_locks: setup.hands_over_locks,
             shards: setup.shards,
             condenses_locks: setup.condenses_locks,
+            has_regions: setup.has_regions,
             driver_term: None,
             queue: BTreeMap::new(),
             next_seq: 0,
@@ -224,6 +226,7 @@ impl World {
         host.omitted_rule = self.omitted_rule;
         if self.holder_reads.is_some() {
             host.history_from = Some(Key::MIN);
+            host.avoids_clock_polls = self.has_regions && store != StoreId(1);
         }
         if let Some(records) = system_records {
             let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);

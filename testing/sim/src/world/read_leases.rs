@@ -1,4 +1,4 @@
-//! The world's part in testing read leases: faults of single kinds of messages, reads that are sent directly to
+//! Support for testing read leases: faults that affect one kind of message, reads that are sent directly to
 //! holders, and the calls of their [checker](crate::checks::holder_reads).
 
 use std::time::Duration;
@@ -94,6 +94,9 @@ impl World {
         let checked = reads.check_reply(&self.versions.lock(), &read, reply);
         checked.unwrap_or_else(|violation| self.fail(violation));
         self.trace.count(READS_CHECKED);
+        if matches!(read.command, Command::Read { read: Read::LocalLimit { .. }, .. }) {
+            return self.trace.count("local limits of holders checked");
+        }
         if let Some(span) = read.command.span().filter(|_| has_client && read.command.historical_timestamp().is_none())
         {
             self.trace.count(counter_of(&span.start));

@@ -53,7 +53,11 @@ impl SqlCluster {
 
     /// Starts a cluster like [`Cluster::over_regions`].
     pub(crate) fn over_regions(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
-        let cluster = Cluster::over_regions(seed, stores, one_way, settings);
+        Self::running_on(Cluster::over_regions(seed, stores, one_way, settings), stores)
+    }
+
+    /// Uses the engines that the `stores` nodes of `cluster` run already.
+    pub(crate) fn running_on(cluster: Cluster, stores: u64) -> Self {
         let engines = (1..=stores).map(|node| (node, cluster.sql(node).expect("the node is down"))).collect();
         Self { cluster, engines, connections: 0 }
     }

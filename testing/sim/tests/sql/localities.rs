@@ -246,6 +246,8 @@ fn confined_rows_are_never_stored_in_another_region() {
             "ANALYZE homed".to_owned(),
             // The rewrite leaves rows of Europe in storage that is unused.
             "ALTER TABLE homed RESET (home_region), SET (region_column = 'r')".to_owned(),
+            "ALTER TABLE homed RESET (region_column), SET (home_region = 'eu')".to_owned(),
+            "ALTER TABLE homed RESET (home_region), SET (region_column = 'r')".to_owned(),
             "CREATE INDEX ON homed (k) INCLUDE (s)".to_owned(),
             format!("TRUNCATE homed; INSERT INTO homed {} UNION ALL {}", rows("us"), rows("eu")),
             "ALTER DATABASE flotilla WITH regions = 'us,eu,asia'; INSERT INTO homed VALUES (0, 'asia', 'secret-asia')"

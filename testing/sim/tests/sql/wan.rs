@@ -6,11 +6,17 @@ use std::time::Duration;
 use flotilla_sim::{Cluster, RegionalCluster};
 use flotilla_system::events::EventLog;
 use flotilla_system::settings::{self, Assignment};
-use flotilla_types::StoreId;
+use flotilla_types::{Command, Read, StoreId};
 
 use super::harness::{Connection, SqlCluster, TIMEOUT, with_stack};
 
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
+
+/// Returns whether `node` sends its SQL clients elsewhere.
+fn is_cut_off(cluster: &mut Cluster, node: u64) -> bool {
+    let engine = cluster.sql(node).unwrap();
+    cluster.call(node, TIMEOUT, move |_, _| async move { Ok(engine.is_cut_off().await) }).unwrap().result.unwrap()
+}
 
 /// Sets `sql.cut_off_period`, and waits until the nodes have put it into effect.
 fn set_period(cluster: &mut Cluster, period: &str) {
@@ -23,13 +29,49 @@ fn set_period(cluster: &mut Cluster, period: &str) {
     cluster.run_for(Duration::from_secs(5));
 }
 
-/// Both parts share one cluster, because placing its replicas takes most of the time.
+/// Checks that statements which cannot be repeated ask no other region, and that later writes do not make them fail.
+fn check_unrepeatable_statements(sql: &mut SqlCluster) {
+    let [reader, writer] = [2, 5].map(|node| sql.connect_as(node, "root", "shop").unwrap());
+    let update = "UPDATE orders SET total = total + 1";
+    sql.run(&writer, update);
+    sql.run(&reader, "SET flotilla.scan_chunk_size = 1");
+    sql.cluster.take_wan_requests();
+    let query = "SELECT id, total, repeat(code, 20000) FROM orders JOIN currencies ON code = currency";
+    for level in LEVELS {
+        let before = BTreeSet::from_iter(sql.run(&reader, query));
+        assert!(before.iter().map(String::len).sum::<usize>() > 3 << 19, "the server could hold all rows back");
+        let began = sql.cluster.now();
+        let open = format!("BEGIN ISOLATION LEVEL {level}; DECLARE c CURSOR FOR {query}");
+        sql.run(&reader, &open);
+        let first = sql.run(&reader, "FETCH 1 FROM c");
+        sql.run(&writer, update);
+        assert!(sql.cluster.now() - began < Duration::from_millis(100), "{level}: that took a round trip");
+        let rest = sql.run(&reader, "FETCH ALL FROM c");
+        assert!(first.into_iter().chain(rest).collect::<BTreeSet<_>>() == before, "{level}: the snapshot has changed");
+        sql.run(&reader, "COMMIT");
+    }
+    sql.run(&reader, "BEGIN ISOLATION LEVEL READ COMMITTED");
+    sql.run(&reader, "SELECT pg_advisory_lock(id), pg_advisory_unlock(id) FROM orders WHERE id = 1");
+    sql.run(&reader, "COMMIT");
+
+    // The probes of a clock poll are addressed to range 0.
+    let is_limit = |command: &Command| matches!(command, Command::Read { read: Read::LocalLimit { .. }, .. });
+    let mut sent = sql.cluster.take_wan_requests();
+    sent.retain(|(from, request)| from.0 == reader.node && (request.range.0 == 0 || is_limit(&request.command)));
+    assert!(sent.is_empty(), "{sent:?}");
+}
+
+/// All parts share one cluster, because placing its replicas takes most of the time.
 #[test]
 fn statements_take_no_needless_round_trip_and_a_region_keeps_serving_when_cut_off() {
     with_stack(|| {
         let mut regions = RegionalCluster::start().unwrap();
         let table = regions.count_round_trips().unwrap();
         assert!(table.failures.is_empty(), "{table}\n{}", table.failures.join("\n"));
+
+        let mut sql = SqlCluster::running_on(regions.cluster, 9);
+        check_unrepeatable_statements(&mut sql);
+        regions.cluster = sql.cluster;
 
         set_period(&mut regions.cluster, "20s");
         regions.cluster.run_for(Duration::from_secs(2));
@@ -45,10 +87,17 @@ fn statements_take_no_needless_round_trip_and_a_region_keeps_serving_when_cut_of
         for (node, count) in [(2, "1"), (8, "2")] {
             assert_eq!(regions.run(node, "root", "shop", &work).unwrap().0, [[count]]);
         }
-        regions.run(2, "root", "shop", &["SET statement_timeout = 500", "SELECT * FROM currencies"]).unwrap_err();
+        // A statement that needs another region fails without waiting for its deadline, and its session goes on.
+        let began = regions.cluster.now();
+        let error = regions.run(2, "root", "shop", &["SELECT * FROM currencies"]).unwrap_err();
+        let took = regions.cluster.now() - began;
+        assert!(error.contains("58000") && took < Duration::from_secs(5), "after {took:?}: {error}");
+        assert!(!is_cut_off(&mut regions.cluster, 2));
         let left = (cut_at + Duration::from_secs(19)).saturating_sub(regions.cluster.now());
         regions.cluster.run_for(left);
         assert_eq!(regions.run(2, "root", "shop", &work).unwrap().0, [["3"]]);
+        regions.cluster.run_for(Duration::from_secs(3));
+        assert_eq!([1, 2, 8].map(|node| is_cut_off(&mut regions.cluster, node)), [false, true, true]);
         assert_eq!(regions.cluster.failures(), Vec::<String>::new());
     });
 }

@@ -7,8 +7,9 @@
 //!          └─────────────────────────────────────────┘ expires, restarts, is no longer named, or the term is ending
 //! ```
 //!
-//! A holder that is not granted gets only revocations. They end its lease early if it still has one, and otherwise show
-//! whether it is ready for one. In both states, writes wait for the holder unless `until` is zero.
+//! A holder in the state "not granted" is sent only *revocations*: grants that block all keys. If it still has a lease,
+//! a revocation ends that early. Otherwise the acknowledgement shows that the holder is running and can get one. In
+//! both states, writes wait for the holder unless `until` is zero.
 
 use std::time::Duration;
 
@@ -43,8 +44,8 @@ pub(super) struct Holder {
     boot: u32,
     /// The holder's boot count according to store liveness, which may learn of a restart first.
     liveness_boot: u64,
-    /// The holder serves nothing at or above this timestamp, except through renewals that are still running. Zero if
-    /// it serves nothing at all, and its reads are recorded.
+    /// The end of the holder's lease, which renewals may have extended further until `stop_renewing` is called. Zero if
+    /// the holder serves nothing at all, and the leader has recorded its reads.
     until: Timestamp,
     /// The sequence numbers of the last grant that was sent, and of the last one that was acknowledged.
     sent: u64,
@@ -90,6 +91,7 @@ pub(super) fn monotonic(at: Timestamp, ctx: &Ctx<'_>) -> Duration {
 /// Returns the latest `until` that a grant may have.
 fn lease_end(core: &mut ReplicaCore, ctx: &Ctx<'_>) -> Timestamp {
     let end = core.group.lead_support_until(ctx);
+    // Only the simulator omits the rule. Any long duration would do for that.
     if core.group.follows(ReadLeaseRule::WithinLease) { end } else { end.plus(RESEND_INTERVAL_MAX) }
 }
 
@@ -181,6 +183,7 @@ impl Holder {
             self.end_lease(leader, ack.clock);
             self.boot = ack.boot;
         } else if sequence == 0 {
+            // The holder requests a grant.
             (self.resend_at, self.resends) = (Duration::ZERO, 0);
             return false;
         } else if sequence <= self.acknowledged {
@@ -199,6 +202,7 @@ impl Holder {
                 }
                 return false;
             }
+            // Only the acknowledgement of a revocation proves that the holder has stopped serving.
             if sequence <= self.revoked_after {
                 return false;
             }
@@ -207,8 +211,9 @@ impl Holder {
         self.is_named && ctx.mono >= self.rejoin_at
     }
 
-    /// Gives the holder a lease, unless the leader's is too short. `sequence` is the number of the last grant to any
-    /// holder. The next one lists all blocks, so the writes that are waiting need not wait for this holder.
+    /// Gives the holder a lease, unless the leader's own lease ends within the maximum clock offset. `sequence` is the
+    /// number of the last grant to any holder. The next grant lists all blocks, so the writes that are already waiting
+    /// need not wait for this holder.
     pub(super) fn grant(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, sequence: u64) {
         assert_eq!(self.until, Timestamp::ZERO, "{}: {} gets a second lease", core.range(), self.replica);
         let until = lease_end(core, ctx);
@@ -235,6 +240,7 @@ impl Holder {
         has_changed: bool,
         sequence: u64,
     ) -> bool {
+        // The upper half of an epoch is the boot count. A holder that has restarted needs a new grant at once.
         let liveness_boot = ctx.support.given(self.store).map_or(0, |given| given.epoch >> 32);
         if std::mem::replace(&mut self.liveness_boot, liveness_boot) != liveness_boot {
             (self.resend_at, self.resends) = (Duration::ZERO, 0);
@@ -258,7 +264,7 @@ impl Holder {
         is_due
     }
 
-    /// Has the store renew the last grant, if the holder has acknowledged it.
+    /// Registers the last grant with `renewals`, if the holder has acknowledged it.
     pub(super) fn start_renewing(&self, core: &mut ReplicaCore, renewals: &Renewals) {
         let is_outdated = !core.group.is_renewing(self.store) || !core.group.follows(ReadLeaseRule::RenewAcknowledged);
         if self.is_granted && self.acknowledged == self.sent && is_outdated {

@@ -1,13 +1,17 @@
 //! The leader's side of read leases (docs/design/read-leases.md).
 //!
-//! A write *blocks* its keys before it requests latches. Every grant lists all blocked keys, so the write may continue
-//! once each holder has acknowledged a grant that was sent since, or can no longer serve. It keeps the [`Block`] until
-//! it is applied or has failed. Writes to the same keys therefore wait for the holders at the same time, and the
-//! leader's own reads do not wait at all.
+//! A read lease lets another replica, its *holder*, serve consistent reads. The leader gives it in messages called
+//! *grants*. Each grant lists all *blocked* keys, which the holder must not serve because a write is in flight.
+//!
+//! A write first blocks its keys. It continues once each holder has acknowledged a grant that lists them, or that
+//! holder's lease has expired. The write keeps its [`Block`] until it is applied or has failed.
+//!
+//! A write holds no latches while it waits for the holders. Writes to the same keys can therefore wait concurrently,
+//! and the leader's own reads do not wait at all.
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | this module | the rounds of grants, and the writes that wait for them |
+//! | this module | sending grants, and the writes that wait for their acknowledgements |
 //! | `holder` | what the leader knows about one holder |
 //! | `blocks` | the blocked keys |
 //! | `requests` | the calls from the leader's request path |
@@ -32,7 +36,7 @@ use crate::read_lease::{ReadLeaseRule, Renewals};
 use crate::replica::core::ReplicaCore;
 use crate::replica::request::{Block, PendingRequest};
 
-/// After revoking all grants, the leader gives no new ones for this long, so that it can end its lease.
+/// After revoking all grants, the leader gives no new ones for this long, so that it can propose `EndLease`.
 const REVOKED_FOR: Duration = Duration::from_millis(500);
 /// How long, beyond two round trips, the keys of a rejected write stay blocked for its transaction's next attempt.
 const RETRY_TIME: Duration = Duration::from_millis(20);
@@ -42,12 +46,15 @@ struct Waiting {
     pending: PendingRequest,
     /// The first grant that lists its keys.
     sequence: u64,
-    /// No earlier grant lasts beyond this timestamp.
+    /// The grants before `sequence`, which do not list its keys, have all expired at this timestamp.
     expiry: Timestamp,
+    /// The monotonic time at which the wait began.
     since: Duration,
 }
 
-/// Where the leader records the reads of its holders.
+/// The parts of the leader that record its holders' reads, so that later writes land above them.
+///
+/// Here and below, `follows` is always true in production. The simulator omits rules to test its own checks.
 struct ReadRecorder<'a> {
     core: &'a mut ReplicaCore,
     reads: &'a mut TimestampCache,
@@ -72,27 +79,29 @@ impl ReadRecorder<'_> {
 
 /// The read leases of a range during one term.
 pub(super) struct Grantor {
-    /// The named holders, and former ones whose leases may not have ended yet.
+    /// The holders that the replicated state names, and former ones whose leases may not have ended yet.
     holders: Vec<Holder>,
     blocks: Blocks,
     /// In the order of their `sequence`.
     waiting: VecDeque<Waiting>,
     /// A lower bound for the deadlines of the waiting requests.
     earliest_deadline: Option<Duration>,
-    /// The sequence number of the last grant. The grants of one iteration share a number.
+    /// The sequence number of the last grant. The grants of one raftstore iteration share a number.
     sequence: u64,
-    /// Writes up to this index have no block, so no lease is granted before it is applied.
-    unblocked_through: LogIndex,
+    /// The last log index from before the range had holders. The writes up to it have not blocked their keys, so no
+    /// lease is granted until it is applied.
+    index_at_start: LogIndex,
     /// Whether the leader waits for all leases to end.
     is_revoking: bool,
     /// No lease is granted before this monotonic time.
     paused_until: Duration,
+    /// The monotonic time at which `send` must run again.
     wake_at: Option<Duration>,
 }
 
 impl Grantor {
-    /// Returns the state of a leader that has no holders yet, or `None` if the range names no other store.
-    /// `sequence` is the number of the last grant of this term.
+    /// Returns the state of a leader that has no holders yet, or `None` if the range's state names no other store
+    /// as a holder. `sequence` is the number of the last grant of this term.
     fn start(core: &ReplicaCore, sequence: u64) -> Option<Box<Self>> {
         holder::named(core).next()?;
         Some(Box::new(Self {
@@ -101,7 +110,7 @@ impl Grantor {
             waiting: VecDeque::new(),
             earliest_deadline: None,
             sequence,
-            unblocked_through: core.group.last().index,
+            index_at_start: core.group.last().index,
             is_revoking: false,
             paused_until: Duration::ZERO,
             wake_at: None,
@@ -118,6 +127,7 @@ impl Grantor {
         self.waiting.len()
     }
 
+    /// Returns whether all holders have acknowledged the block of the oldest waiting write.
     pub(super) fn has_work(&self) -> bool {
         self.waiting.front().is_some_and(|oldest| self.is_acknowledged(oldest.sequence))
     }
@@ -136,7 +146,7 @@ impl Grantor {
     }
 
     /// Returns whether `pending` has a block from this leader, for which it has already waited.
-    fn has_blocked(&self, pending: &PendingRequest) -> bool {
+    fn owns_block_of(&self, pending: &PendingRequest) -> bool {
         pending.block.as_ref().is_some_and(|block| self.blocks.owns(block))
     }
 
@@ -153,8 +163,10 @@ impl Grantor {
             return Some(pending);
         }
         pending.block = Some(self.blocks.insert(spans));
+        // Renewals would keep extending the grants that do not list these keys.
         self.holders.iter_mut().for_each(|holder| holder.stop_renewing(leader, ctx));
         let (sequence, expiry) = (self.sequence + 1, self.holders.iter().map(Holder::until).max().unwrap_or_default());
+        // Zero means that no holder has a lease.
         if expiry == Timestamp::ZERO || !leader.core.group.follows(ReadLeaseRule::WaitForHolders) {
             return Some(pending);
         }
@@ -163,8 +175,8 @@ impl Grantor {
         None
     }
 
-    /// Keeps the block of a write that was rejected for a moment. If a reader has pushed the transaction, its next
-    /// attempt then needs no round, during which it could be pushed again.
+    /// Briefly keeps the block of a rejected write, so that the transaction's next attempt need not wait for the
+    /// holders. Otherwise their reads during each wait could push the transaction's timestamp again and again.
     pub(super) fn retain(&mut self, txn: TxnId, block: Block, mono: Duration) {
         self.blocks.retain(txn, block, mono + self.round_trip() * 2 + RETRY_TIME);
     }
@@ -206,6 +218,7 @@ impl Grantor {
         expired.into_iter().map(|waiting| waiting.pending).collect()
     }
 
+    /// Removes all waiting writes. Holders may still serve their keys, so they must not be evaluated in this term.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = PendingRequest> {
         self.earliest_deadline = None;
         self.waiting.drain(..).map(|waiting| waiting.pending)
@@ -221,7 +234,7 @@ impl Grantor {
 
     /// Returns whether a holder that has no lease may get one now.
     fn may_grant(&self, core: &ReplicaCore, mono: Duration) -> bool {
-        !self.is_revoking && mono >= self.paused_until && core.state.applied.pos.index >= self.unblocked_through
+        !self.is_revoking && mono >= self.paused_until && core.state.applied.pos.index >= self.index_at_start
     }
 
     /// Handles an acknowledgement of the current term from the store `from`.
@@ -235,8 +248,9 @@ impl Grantor {
         }
     }
 
-    /// Ends the leases that have expired, sends the grants that are due, and has the store renew the acknowledged ones.
-    /// Called at the end of each iteration, while the leader's lease is usable.
+    /// Ends the leases that have expired, sends the grants that are due, and registers the acknowledged ones with
+    /// `renewals`, which extends them periodically. Called at the end of each iteration, while the leader's lease is
+    /// usable.
     fn send(&mut self, leader: &mut ReadRecorder<'_>, ctx: &Ctx<'_>, renewals: &Renewals, out: &mut IterationOutput) {
         holder::update_list(&mut self.holders, leader.core);
         let (has_changed, round_trip) = (self.blocks.take_changed(ctx.mono), self.round_trip());
@@ -249,6 +263,7 @@ impl Grantor {
             if holder.take_due_grant(leader, ctx, has_changed, id.sequence) {
                 let (until, blocked) = match holder.is_granted() {
                     true => (holder.until(), blocked.get_or_insert_with(|| self.blocks.spans()).clone()),
+                    // A revocation.
                     false => (Timestamp::ZERO, vec![KeySpan::ALL]),
                 };
                 let (range, index) = (leader.core.range(), leader.core.state.applied.pos.index);
@@ -263,6 +278,7 @@ impl Grantor {
                 out.effects.push(Effect::Count("flotilla_read_lease_timeouts_total", 1));
             }
         }
+        // Once the last lease has ended, the command that waits for that must be retried at once.
         let is_revoked = self.is_revoking && self.revoke_all(ctx.mono);
         let expiry = self.waiting.front().map(|oldest| holder::monotonic(oldest.expiry, ctx));
         let holders = self.holders.iter().filter_map(|holder| holder.next_wake(ctx));

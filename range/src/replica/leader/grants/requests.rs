@@ -20,7 +20,7 @@ impl Leader {
         let Some(grants) = &self.sequencer.grants else { return false };
         let command = &pending.request.command;
         changes_reads(command)
-            && !grants.has_blocked(pending)
+            && !grants.owns_block_of(pending)
             && (!matches!(command, RangeCommand::Admin(_)) || core.group.follows(ReadLeaseRule::RevokeSplit))
     }
 
@@ -79,7 +79,8 @@ impl Leader {
         }
     }
 
-    /// Sends the grants that are due. Once the lease is ending, the last grants must stay in force.
+    /// Sends the grants that are due. Sends none once the leader's lease is ending, so that no holder gets a new lease
+    /// and no key is unblocked.
     pub(in crate::replica) fn send_grants(
         &mut self,
         core: &mut ReplicaCore,

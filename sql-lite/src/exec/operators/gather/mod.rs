@@ -3,6 +3,9 @@
 //! `program` describes that part for them, and `worker` runs it there. Pushdown is only an optimisation. If a node
 //! declines, for example because an expression fails or memory is short, the ordinary operators read the rest of that
 //! range. Every error therefore comes from those operators, at the row where it would without pushdown.
+//!
+//! If a scan merges the regions of a table, the ordinary operators run in any case. The nodes then only leave out
+//! entries that the filters reject (`scan::merge`).
 
 mod program;
 mod worker;
@@ -61,7 +64,7 @@ struct Remote {
 enum State {
     Unstarted,
     Remote(Box<Remote>),
-    /// The scan is not pushed down at all.
+    /// All rows come from the ordinary operators.
     Local,
 }
 
@@ -95,6 +98,11 @@ impl<'p> Gather<'p> {
             return self.continue_locally(runtime);
         };
         let spans = start_spans(scan_node, scan, runtime).await?;
+        if scan.is_merged() {
+            let remaining = Remaining { spans: spans.into(), program: Some(program), ..Remaining::default() };
+            (self.state, runtime.preloaded) = (State::Local, Some((scan, remaining)));
+            return self.continue_locally(runtime);
+        }
         let bytes = program.len() + spans.iter().map(span_bytes).sum::<usize>();
         let mut reader = SpanReader::new(spans.into(), scan.reverse, Some(program), runtime)?;
         if self.demand == Demand::All {

@@ -64,6 +64,7 @@ const COMPUTE: usize = 1;
 const ROWS: usize = 0;
 const GROUPS: usize = 1;
 const TOP: usize = 2;
+const ENTRIES: usize = 3;
 
 /// The start of a program: for whom it runs, and the settings that matter.
 pub(crate) struct ProgramHeader {
@@ -100,8 +101,16 @@ pub(super) enum Step {
 /// What happens to the rows that pass all steps.
 pub(super) enum Sink {
     Rows,
-    Groups { group_by: Vec<Var>, aggregates: Vec<PartialAggregate> },
-    Top { keys: Vec<SortKey>, count: usize },
+    Groups {
+        group_by: Vec<Var>,
+        aggregates: Vec<PartialAggregate>,
+    },
+    Top {
+        keys: Vec<SortKey>,
+        count: usize,
+    },
+    /// The output is their stored entries, as `PackedRows`, with a few that have not passed.
+    Entries,
 }
 
 pub(super) struct PartialAggregate {
@@ -130,8 +139,13 @@ pub(super) fn encode(pipeline: &Pipeline<'_>, runtime: &Runtime<'_>) -> Option<B
         writer.step(step, pipeline)?;
         early_slots.get_or_insert(writer.slots.len());
     }
-    writer.sink(&pipeline.nodes)?;
-    writer.vars(pipeline.columns);
+    if pipeline.scan.is_merged() {
+        writer.number(ENTRIES);
+        writer.vars(&[]);
+    } else {
+        writer.sink(&pipeline.nodes)?;
+        writer.vars(pipeline.columns);
+    }
 
     let (table, index) = (&pipeline.scan.table, pipeline.scan.index);
     for is_early in [true, false] {
@@ -449,6 +463,7 @@ impl<'a> Reader<'a> {
         let key = |it: &mut Self| Ok(SortKey { var: it.var()?, descending: it.flag()?, nulls_first: it.flag()? });
         Ok(match self.number()? {
             ROWS => Sink::Rows,
+            ENTRIES => Sink::Entries,
             GROUPS => Sink::Groups { group_by: self.list(Self::var)?, aggregates: self.list(aggregate)? },
             TOP => Sink::Top { count: self.number()?.max(1), keys: self.list(key)? },
             _ => return Err(invalid()),

@@ -4,7 +4,7 @@
 //! up to that one: their results, the states of their groups, or the first of them in the sort order.
 
 use flotilla_kv::LocalScan;
-use flotilla_types::{RangeError, RangeReply};
+use flotilla_types::{RangeError, RangeReply, RowPacker};
 
 use super::super::aggregate::{accumulate, new_states};
 use super::super::runtime::borrow_or_evaluate;
@@ -58,12 +58,17 @@ pub(crate) async fn run_program(mut scan: LocalScan, env: &Environment) -> Resul
         }
         let mut offset = 0;
         while let Some((key, value)) = rows.next_row(&mut offset) {
-            worker.add(key, value)?;
+            let has_passed = worker.add(key, value)?;
             rows_read += 1;
             let mut is_last = worker.is_full(rows_max, bytes_max);
             if env.work.is_due() {
                 env.work.yield_if_due().await;
                 is_last |= scan.is_due();
+            }
+            // This entry tells the merge how far the region has been read. It could otherwise yield nothing until every
+            // region had a row that passes.
+            if !has_passed && (is_last || offset == rows.size_bytes()) && matches!(program.sink, Sink::Entries) {
+                worker.write_entry(key, value)?;
             }
             if is_last {
                 // After a whole chunk, the scan knows better where the next row is, or that there is none.
@@ -88,6 +93,7 @@ struct Worker<'a> {
     passed: Vec<u64>,
     output: Vec<u8>,
     output_rows: u64,
+    entries: RowPacker,
     /// Numbers the groups. `group_values` has the keys of each in turn, and `states` a list for each aggregate.
     groups: KeyTable,
     group_values: Vec<Datum>,
@@ -112,6 +118,7 @@ impl<'a> Worker<'a> {
             passed: vec![0; program.steps.len()],
             output: Vec::new(),
             output_rows: 0,
+            entries: RowPacker::default(),
             groups: KeyTable::new(env.spill.hash_seed()),
             group_values: Vec::new(),
             states: Vec::new(),
@@ -136,7 +143,7 @@ impl<'a> Worker<'a> {
             // A single group does not grow with its rows.
             Sink::Groups { group_by, .. } if group_by.is_empty() => 0,
             Sink::Groups { .. } => self.memory.bytes() / GROUP_MEMORY_FACTOR,
-            Sink::Rows | Sink::Top { .. } => self.memory.bytes(),
+            Sink::Rows | Sink::Top { .. } | Sink::Entries => self.memory.bytes(),
         }
     }
 
@@ -158,8 +165,8 @@ impl<'a> Worker<'a> {
         vars.iter().try_for_each(|var| self.env.statement_memory.track(&self.slots[var.0]))
     }
 
-    /// Passes one stored row through the program.
-    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+    /// Passes one stored row through the program. Returns whether it has passed all steps.
+    fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool> {
         let Program { columns: [early, late], steps, sink, .. } = self.program;
         self.env.work.add(ROW_STEPS + value.len());
         self.decode(if steps.is_empty() { late } else { early }, key, value)?;
@@ -167,7 +174,7 @@ impl<'a> Worker<'a> {
             match step {
                 Step::Filter(predicate) => {
                     if !predicate.holds_now(self.inputs())? {
-                        return Ok(());
+                        return Ok(false);
                     }
                 }
                 Step::Compute(exprs) => {
@@ -184,11 +191,21 @@ impl<'a> Worker<'a> {
         match sink {
             Sink::Rows => {
                 self.write_row()?;
-                self.memory.resize(self.output.len())
+                self.memory.resize(self.output.len())?;
             }
-            Sink::Groups { group_by, aggregates } => self.aggregate(group_by, aggregates),
-            Sink::Top { keys, count } => self.sort(keys, *count),
+            Sink::Groups { group_by, aggregates } => self.aggregate(group_by, aggregates)?,
+            Sink::Top { keys, count } => self.sort(keys, *count)?,
+            Sink::Entries => {
+                self.output_rows += 1;
+                self.write_entry(key, value)?;
+            }
         }
+        Ok(true)
+    }
+
+    fn write_entry(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.entries.push(key, value);
+        self.memory.grow(size_of::<u64>() + key.len() + value.len())
     }
 
     fn write_row(&mut self) -> Result<()> {
@@ -258,9 +275,14 @@ impl<'a> Worker<'a> {
     }
 
     /// Returns the output: its rows, the number of rows that have passed each step, and the number of its rows.
+    /// That of [`Sink::Entries`] has no such numbers.
     fn finish(mut self) -> Result<Vec<u8>> {
         match &self.program.sink {
             Sink::Rows => {}
+            Sink::Entries => {
+                let output = Vec::from(self.entries.finish().into_bytes());
+                return check_output_size(output.len()).map(|()| output);
+            }
             Sink::Groups { group_by, aggregates } => {
                 let mut values = std::mem::take(&mut self.group_values).into_iter();
                 for group in 0..self.groups.len() {

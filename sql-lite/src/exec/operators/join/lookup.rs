@@ -270,6 +270,7 @@ impl<'p> LookupJoin<'p> {
                 entries,
                 references: keys.by_ref().take(count - fetched).collect(),
                 spans,
+                program: None,
             });
         }
         Ok(())
@@ -282,7 +283,7 @@ impl<'p> LookupJoin<'p> {
         }
         let Located { entries, spans } = self.located.pop_front()?;
         let entries = entries.into_iter().flat_map(|positions| self.found[positions].iter().cloned()).collect();
-        Some(Remaining { entries, references: VecDeque::new(), spans })
+        Some(Remaining { entries, spans, ..Remaining::default() })
     }
 }
 

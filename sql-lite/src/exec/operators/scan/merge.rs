@@ -3,14 +3,18 @@
 //! Each region has a cursor with one chunk of entries. An entry can be yielded only while every unfinished cursor has
 //! one, so the cursors that have run out are refilled together, in one round trip. A `LIMIT` of n rows thus reads
 //! about n entries from each region, and fetches n rows.
+//!
+//! With a program (`gather`), the leaseholders' nodes leave out most of the entries that the filters above the scan
+//! reject. Those filters still check all entries that arrive.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
+use bytes::Bytes;
+use flotilla_types::{Key, KeySpan, PackedRows, ScanOutput, Wait};
 
 use crate::codec::{after_region, region_of};
 use crate::context::Reservation;
-use crate::error::Result;
+use crate::error::{Result, SqlError};
 use crate::exec::operators::reader::{Entry, Source, SpanReader};
 use crate::exec::operators::{BATCH_ROWS, Runtime};
 
@@ -20,9 +24,10 @@ pub(super) struct RegionMerge {
 }
 
 struct Cursor {
-    /// The unread spans, until `reader` takes them over. `SKIP LOCKED` has no reader.
+    /// The unread spans of `SKIP LOCKED`, which has no readers.
     spans: VecDeque<KeySpan>,
-    reader: Option<SpanReader>,
+    /// The reader of the region, and after it one for the next keys if a node has declined to run the program on them.
+    readers: Vec<SpanReader>,
     entries: VecDeque<Entry>,
     memory: Reservation,
 }
@@ -34,18 +39,23 @@ pub(in crate::exec::operators) fn precedes(a: &Key, b: &Key, reverse: bool) -> b
 
 impl RegionMerge {
     /// Prepares to read `spans`. Those of each region must be in the order of the scan.
-    pub(super) fn new(spans: &VecDeque<KeySpan>, source: Source<'_>, runtime: &Runtime<'_>) -> Result<Self> {
+    pub(super) fn new(
+        spans: &VecDeque<KeySpan>,
+        program: Option<&Bytes>,
+        source: Source<'_>,
+        runtime: &Runtime<'_>,
+    ) -> Result<Self> {
         let mut by_region = BTreeMap::<_, VecDeque<KeySpan>>::new();
         for span in spans {
             by_region.entry(region_of(&span.start)).or_default().push_back(span.clone());
         }
         let (reverse, mut cursors) = (source.scan.reverse, Vec::new());
         for mut spans in by_region.into_values() {
-            let reader = match source.scan.wait {
-                Wait::Skip => None,
-                _ => Some(SpanReader::new(std::mem::take(&mut spans), reverse, None, runtime)?),
+            let readers = match source.scan.wait {
+                Wait::Skip => Vec::new(),
+                _ => vec![SpanReader::new(std::mem::take(&mut spans), reverse, program.cloned(), runtime)?],
             };
-            cursors.push(Cursor { spans, reader, entries: VecDeque::new(), memory: runtime.memory().reserve() });
+            cursors.push(Cursor { spans, readers, entries: VecDeque::new(), memory: runtime.memory().reserve() });
         }
         Ok(Self { cursors, reverse })
     }
@@ -62,7 +72,7 @@ impl RegionMerge {
         runtime: &mut Runtime<'_>,
     ) -> Result<Vec<Entry>> {
         for cursor in self.cursors.iter_mut().filter(|cursor| cursor.is_exhausted()).skip(1) {
-            if let Some(reader) = &mut cursor.reader {
+            if let Some(reader) = cursor.reader() {
                 reader.request(source, rows_max, runtime).await?;
             }
         }
@@ -82,7 +92,13 @@ impl RegionMerge {
 
 impl Cursor {
     fn has_unread(&self) -> bool {
-        !self.spans.is_empty() || self.reader.as_ref().is_some_and(|reader| !reader.is_done())
+        !self.spans.is_empty() || self.readers.iter().any(|reader| !reader.is_done())
+    }
+
+    /// Returns the reader of the next keys.
+    fn reader(&mut self) -> Option<&mut SpanReader> {
+        self.readers.retain(|reader| !reader.is_done());
+        self.readers.last_mut()
     }
 
     /// Returns whether the region's next entry is unknown.
@@ -91,9 +107,20 @@ impl Cursor {
     }
 
     async fn refill(&mut self, source: Source<'_>, rows_max: Option<usize>, runtime: &mut Runtime<'_>) -> Result<()> {
-        if let Some(reader) = &mut self.reader {
-            if let Some(ScanOutput::Rows(rows)) = reader.next(source, rows_max, runtime).await? {
-                self.entries.extend(rows.entries());
+        if let Some(reader) = self.reader() {
+            match reader.next(source, rows_max, runtime).await? {
+                Some(ScanOutput::Rows(rows)) => self.entries.extend(rows.entries()),
+                Some(ScanOutput::Processed { output, rows_read }) => {
+                    let rows = PackedRows::from_bytes(output);
+                    let rows = rows.ok_or_else(|| SqlError::internal("a program's output is malformed"))?;
+                    runtime.record(source.plan, |statistics| statistics.rows += rows_read.saturating_sub(rows.count()));
+                    self.entries.extend(rows.entries());
+                }
+                Some(ScanOutput::Declined) => {
+                    let declined = SpanReader::new(reader.take_declined(), source.scan.reverse, None, runtime)?;
+                    self.readers.push(declined);
+                }
+                None => {}
             }
             return self.memory.resize(self.entries.len() * size_of::<Entry>());
         }

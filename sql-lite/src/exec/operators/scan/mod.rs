@@ -74,6 +74,8 @@ pub(super) struct Remaining {
     /// The primary keys of rows that have not been fetched.
     pub(super) references: VecDeque<Key>,
     pub(super) spans: VecDeque<KeySpan>,
+    /// For a merge of regions, the program with which the leaseholders' nodes filter the entries of `spans`.
+    pub(super) program: Option<Bytes>,
 }
 
 /// The order in which a scan reads the regions of its table.
@@ -407,7 +409,9 @@ impl<'p> IndexScan<'p> {
         let merge = match &mut self.order {
             RegionOrder::Merged(Some(merge)) => merge,
             RegionOrder::Merged(none) => {
-                none.insert(Box::new(RegionMerge::new(&std::mem::take(&mut self.remaining.spans), source, runtime)?))
+                let (spans, program) = (std::mem::take(&mut self.remaining.spans), self.remaining.program.take());
+                self.spans_memory.grow(program.as_ref().map_or(0, Bytes::len))?;
+                none.insert(Box::new(RegionMerge::new(&spans, program.as_ref(), source, runtime)?))
             }
             _ => return Ok(()),
         };

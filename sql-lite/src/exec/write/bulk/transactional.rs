@@ -1,20 +1,20 @@
 //! Writes encoded index entries as ordinary writes of the user's transaction.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_kv::KeyWrite;
 use flotilla_types::Key;
 
-use crate::codec::storage_span;
+use crate::codec::{storage_span, without_region};
 use crate::context::Reservation;
 use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
 use crate::exec::write::row::{duplicate_entry, has_row_id};
-use crate::exec::write::unique::{claim_written, needs_claim};
+use crate::exec::write::unique::{Claim, claim_in_order, needs_claim};
 use crate::exec::write::{ELEMENT_BYTES, batch_bytes};
 use crate::schema::Table;
-use crate::spill::Sorter;
 
 /// How the keys of one index are written.
 struct Move {
@@ -32,8 +32,8 @@ pub(super) struct TransactionalWriter<'a> {
     moves: Vec<Move>,
     batch: Vec<KeyWrite>,
     batch_bytes: usize,
-    /// The written keys that must be absent in all other regions too.
-    claimed: Sorter,
+    /// The positions in `batch` of the keys that must be absent in all other regions too.
+    claimed: Vec<usize>,
     memory: Reservation,
 }
 
@@ -53,7 +53,7 @@ impl<'a> TransactionalWriter<'a> {
             must_be_absent: index.unique && !(at == 0 && has_row_id(table)),
             needs_claim: needs_claim(table, at, random_columns),
         });
-        let (moves, claimed, memory) = (moves.collect(), Sorter::new(&context.env), context.memory.reserve());
+        let (moves, claimed, memory) = (moves.collect(), Vec::new(), context.memory.reserve());
         Self { table, context, moves, batch: Vec::new(), batch_bytes: batch_bytes(context), claimed, memory }
     }
 
@@ -63,8 +63,9 @@ impl<'a> TransactionalWriter<'a> {
         self.memory.grow(key.len() + value.len() + ELEMENT_BYTES)?;
         let (key, value) = (Key::new([index.to.as_bytes(), columns].concat()), Some(Bytes::copy_from_slice(value)));
         if index.needs_claim {
-            self.claimed.push(key.as_bytes(), &[])?;
-            self.claimed.flush().await?;
+            let regions = self.table.homing.as_ref().map_or(0, |homing| homing.regions.len());
+            self.memory.grow(regions * (ELEMENT_BYTES + key.as_bytes().len()))?;
+            self.claimed.push(self.batch.len());
         }
         self.batch.push(KeyWrite { key, value, must_be_absent: index.must_be_absent });
         if self.memory.bytes() >= self.batch_bytes {
@@ -73,7 +74,26 @@ impl<'a> TransactionalWriter<'a> {
         Ok(())
     }
 
+    /// Claims the keys of the batch, and fails if one has a duplicate.
+    async fn claim(&mut self) -> Result<()> {
+        let (txn, positions) = (self.context.txn(), std::mem::take(&mut self.claimed));
+        let (mut regionless, mut claims) = (HashSet::new(), Vec::new());
+        for position in &positions {
+            let key = &self.batch[*position].key;
+            if !regionless.insert(without_region(key)) {
+                return self.check(&self.batch[*position..=*position]);
+            }
+            claims.push(Claim::everywhere(self.table, key, txn));
+        }
+        txn.prefer_anchor(&self.batch[0].key).await?;
+        let Some((_, row)) = claim_in_order(&claims, txn).await? else { return Ok(()) };
+        Err(duplicate_entry(self.table, &row.key, &row.value, &self.context.env))
+    }
+
     async fn flush(&mut self) -> Result<()> {
+        if !self.claimed.is_empty() {
+            Box::pin(self.claim()).await?;
+        }
         let collisions = self.context.txn().stream_writes(std::mem::take(&mut self.batch)).await?;
         self.memory.clear();
         self.context.env.work.yield_after_batch().await;
@@ -87,7 +107,6 @@ impl<'a> TransactionalWriter<'a> {
         }
         let collisions = self.context.txn().finish_writes().await?;
         self.check(&collisions)?;
-        Box::pin(claim_written(self.claimed, std::slice::from_ref(self.table), self.context)).await?;
         self.context.txn().show_writes().await
     }
 

@@ -15,6 +15,7 @@ const EU: u64 = 2;
 const ASIA: u64 = 3;
 const REGION: &str = "region text NOT NULL DEFAULT gateway_region()";
 const BY_ROW: &str = "WITH (region_column = 'region')";
+const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
 /// Returns a cluster whose default database has three regions, with nearly no delay between them.
 pub(super) fn with_regions(seed: u64) -> SqlCluster {
@@ -22,6 +23,16 @@ pub(super) fn with_regions(seed: u64) -> SqlCluster {
     let root = sql.connect(US);
     sql.run(&root, "ALTER DATABASE flotilla WITH regions = 'us,eu,asia' survive = 'region'");
     sql
+}
+
+/// Waits until all ranges are where their policies want them.
+#[track_caller]
+fn wait_for_placement(sql: &mut SqlCluster, session: &Connection) {
+    let deadline = sql.cluster.now() + Duration::from_secs(300);
+    while !sql.run(session, "SHOW PLACEMENT").iter().all(|row| row.ends_with(" 0")) {
+        assert!(sql.cluster.now() < deadline, "the ranges were not placed in time");
+        sql.cluster.run_for(Duration::from_secs(1));
+    }
 }
 
 /// Checks that every index of `table` has exactly the entries that its rows need.

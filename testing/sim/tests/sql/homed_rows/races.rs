@@ -1,11 +1,13 @@
 //! Transactions in different regions that write the same key.
 
+use std::time::Duration;
+
 use flotilla_sim::Pending;
+use flotilla_sql_lite::data_span;
+use flotilla_types::Key;
 
-use super::{ASIA, BY_ROW, EU, REGION, US, check_table, with_regions};
+use super::{ASIA, BY_ROW, EU, LEVELS, REGION, US, check_table, wait_for_placement, with_regions};
 use crate::sql::harness::{Connection, QueryResult, Recorder, SqlCluster, with_stack};
-
-const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
 fn with_table() -> (SqlCluster, [Connection; 3]) {
     let mut sql = with_regions(1);
@@ -45,18 +47,64 @@ fn an_insert_waits_for_one_of_the_same_key_in_another_region_at_every_mix_of_lev
 }
 
 #[test]
-fn large_inserts_of_the_same_keys_in_two_regions_do_not_deadlock() {
+fn no_duplicate_commits_when_the_locks_of_a_claim_are_lost() {
+    with_stack(|| {
+        let settings = [("placement.move_cooldown", "0s"), ("placement.balance_leaders", "false")];
+        let mut sql = SqlCluster::over_regions(1, 9, Duration::from_millis(2), &settings);
+        let [a, b] = [EU, US].map(|node| sql.connect(node));
+        sql.run(&a, "ALTER DATABASE flotilla WITH regions = 'us,eu' survive = 'datacenter'");
+        sql.run(&a, &format!("CREATE TABLE t (k int PRIMARY KEY, {REGION}) {BY_ROW}"));
+        wait_for_placement(&mut sql, &a);
+        let ids = sql.run(&a, "SELECT oid, relfilenode FROM pg_class WHERE relname = 't'");
+        let ids: Vec<u32> = ids[0].split(' ').map(|id| id.parse().unwrap()).collect();
+        // The first key of each region, and a node there that has no session.
+        let leaders = [("\x02us\0", US + 3), ("\x02eu\0", EU + 3)]
+            .map(|(region, node)| (Key::new([data_span(&ids).start.as_bytes(), region.as_bytes()].concat()), node));
+        let mut k = 0;
+        for (first, second) in LEVELS.into_iter().flat_map(|first| LEVELS.map(|second| (first, second))) {
+            for keeps_own_lock in [true, false] {
+                k += 1;
+                let crashed = &leaders[..if keeps_own_lock { 1 } else { 2 }];
+                for (key, node) in crashed {
+                    assert!(sql.cluster.leader(key) == Some(*node) || sql.cluster.transfer(key, *node));
+                }
+                sql.run(&a, &format!("BEGIN ISOLATION LEVEL {first}; INSERT INTO t VALUES ({k})"));
+                crashed.iter().for_each(|(_, node)| sql.cluster.crash(*node, Duration::from_secs(1)));
+                sql.cluster.run_for(Duration::from_secs(6));
+                let insert = format!("BEGIN ISOLATION LEVEL {second}; INSERT INTO t VALUES ({k}); COMMIT");
+                if keeps_own_lock {
+                    let waiting = start_waiting(&mut sql, &b, &insert);
+                    sql.run(&a, "COMMIT");
+                    assert_eq!(sql.wait(&waiting).unwrap_err().state.code(), "23505", "{first}, then {second}");
+                    sql.run(&b, "ROLLBACK");
+                } else {
+                    sql.run(&b, &insert);
+                    assert_eq!(sql.error(&a, "COMMIT"), "40001", "{first}, then {second}");
+                }
+            }
+        }
+        assert_eq!(sql.run(&a, "SELECT count(*), count(DISTINCT k) FROM t"), ["18 18"]);
+    });
+}
+
+#[test]
+fn large_writes_of_the_same_keys_in_two_regions_do_not_deadlock() {
     with_stack(|| {
         let (mut sql, [a, b, _]) = with_table();
-        // The table is not empty, so the rows are not loaded in bulk.
-        sql.run(&a, "INSERT INTO t VALUES (0)");
         sql.run(&a, "SET write_batch_size = 2048");
         sql.run(&b, "SET write_batch_size = 2048");
-        let insert = "INSERT INTO t SELECT generate_series(1, 40)";
-        let pending = [&a, &b].map(|session| sql.start(session, insert, Recorder::default()));
-        let mut errors = pending.map(|pending| sql.wait(&pending).err().map(|error| error.state.code()));
-        errors.sort_unstable();
-        assert_eq!(errors, [None, Some("23505")]);
+        let race = |sql: &mut SqlCluster, statement: &str| {
+            let pending = [&a, &b].map(|session| sql.start(session, statement, Recorder::default()));
+            let mut errors = pending.map(|pending| sql.wait(&pending).err().map(|error| error.state.code()));
+            errors.sort_unstable();
+            assert_eq!(errors, [None, Some("23505")], "{statement}");
+        };
+        // The first of these is a load, because the table is empty.
+        race(&mut sql, "INSERT INTO t SELECT generate_series(1, 40)");
+        race(&mut sql, "INSERT INTO t SELECT generate_series(41, 80)");
+        sql.run(&a, "INSERT INTO t SELECT generate_series(101, 140)");
+        sql.run(&b, "INSERT INTO t SELECT generate_series(201, 240)");
+        race(&mut sql, "UPDATE t SET u = k % 100 WHERE region = gateway_region() AND k > 100");
     });
 }
 
