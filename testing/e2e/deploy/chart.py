@@ -3,8 +3,7 @@
 import base64
 import json
 
-from cluster import BINARY, ROOT
-from engine import require
+from cluster import BINARY, ROOT, require
 
 HELM = ROOT / "deploy" / "helm"
 CHART = HELM / "flotilla"

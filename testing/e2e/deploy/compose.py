@@ -16,8 +16,8 @@ import sys
 import time
 import urllib.request
 
-from cluster import BINARY, Failed, run_script, wait_for
-from engine import Engine, check_sql, debian_root, require, run
+from cluster import BINARY, Failed, require, run_script, wait_for
+from engine import Engine, check_sql, debian_root, run
 from project import Project
 from region_loss import RegionLoss
 from workload import PREFIX, Workload
@@ -140,6 +140,7 @@ class Scenario:
         (isolated,) = self.project.published(servers=lost)
         loss = RegionLoss(self.project.rows, REGIONS, self.as_app, self.workload.addresses)
         self.settle()
+        loss.wait_for_placement()
         with loss.histories:
             with self.workload.phase("cut off a region"):
                 for container in containers.values():
@@ -159,6 +160,7 @@ class Scenario:
                     docker("network", "connect", "--alias", name, wan, container)
                 self.wait_for_live()
                 self.settle()
+                loss.wait_for_placement()
         return loss.counts()
 
     def served_certificates(self):

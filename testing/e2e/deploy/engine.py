@@ -19,7 +19,7 @@ import sys
 import tempfile
 import zlib
 
-from cluster import BIN_DIR, ROOT, Failed, wait_for
+from cluster import BIN_DIR, ROOT, Failed, require, wait_for
 
 IMAGE = "flotilla:local"
 # The release of the Dockerfile's default base image.
@@ -40,11 +40,6 @@ dockerd --containerd /run/containerd/containerd.sock --data-root "$1/data" --hos
     --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/${1##*/}" &
 read -r _
 """
-
-
-def require(condition, problem):
-    if not condition:
-        raise Failed(problem)
 
 
 def check_sql(cli, address):

@@ -11,8 +11,8 @@ import pathlib
 import sys
 
 from chart import NAME, Release, create_namespace
-from cluster import BINARY, Failed, flotilla, run_script, wait_for
-from engine import check_sql, require
+from cluster import BINARY, Failed, flotilla, require, run_script, wait_for
+from engine import check_sql
 from kube import ON_CLIENTS, ZONES, Kubernetes
 from region_loss import RegionLoss
 from workload import PREFIX, Workload
@@ -72,7 +72,9 @@ class Scenario:
             pods = ["pods", f"--namespace={name}", "--selector=app.kubernetes.io/component in (node, gateway)"]
             self.kubernetes.kubectl("wait", "--for=condition=Ready", "--timeout=4m", *pods)
         self.wait_for_live()
-        localities = sorted(node["locality"] for node in self.admin("node", "ls"))
+        nodes = self.admin("node", "ls")
+        self.admin("ready", "--host", ",".join(node["address"] for node in nodes))
+        localities = sorted(node["locality"] for node in nodes)
         expected = sorted(f"region={region},dc={region}{letter}" for region in REGIONS.values() for letter in "abc")
         require(localities == expected, f"the localities are {localities}")
 
@@ -101,6 +103,7 @@ class Scenario:
         lost = next(iter(REGIONS))
         loss = RegionLoss(self.admin, list(REGIONS.values()), self.as_app, self.workload.addresses)
         self.settle()
+        loss.wait_for_placement()
         with loss.histories:
             with self.workload.phase("cut off a region"):
                 self.kubernetes.disconnect(MACHINES[lost])
@@ -110,6 +113,7 @@ class Scenario:
                 self.kubernetes.connect(MACHINES[lost])
                 self.wait_for_live()
                 self.settle()
+                loss.wait_for_placement()
         return loss.counts()
 
     def verify(self):

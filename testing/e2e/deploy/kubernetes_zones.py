@@ -15,8 +15,8 @@ import sys
 import threading
 
 from chart import NAME, Release, check_values, create_namespace
-from cluster import BENCH, BINARY, Failed, run_script, wait_for
-from engine import check_sql, require, run
+from cluster import BENCH, BINARY, Failed, require, run_script, wait_for
+from engine import check_sql, run
 from kube import ON_CLIENTS, ZONES, Kubernetes
 from workload import PREFIX, Workload
 

@@ -11,8 +11,8 @@ import os
 import pathlib
 import sys
 
-from cluster import BIN_DIR, BINARY, ROOT, Failed, run_script, wait_for
-from engine import SUITE, Engine, check_sql, debian_root, require, run
+from cluster import BIN_DIR, BINARY, ROOT, Failed, require, run_script, wait_for
+from engine import SUITE, Engine, check_sql, debian_root, run
 from workload import PREFIX, Workload
 
 NODES = ["east1", "central1", "west1"]

@@ -60,10 +60,10 @@ def commit_without_quorum(cluster, connection, others):
         commit = in_background(connection.execute, "COMMIT")
         seconds = cluster.wait("the commit to fail", commit.done)
     error = commit.exception()
-    require(getattr(error, "sqlstate", None) in ("40003", "58000"), f"the commit ended with {error!r}")
+    require(getattr(error, "sqlstate", None) in ("40003", "57P03"), f"the commit ended with {error!r}")
     say(f"after {seconds:.0f} s: {error.sqlstate} {error.diag.message_primary}")
     status = connection.info.transaction_status
-    require(status == TransactionStatus.IDLE, f"the session's status is {status.name}")
+    require(error.sqlstate == "57P03" or status == TransactionStatus.IDLE, f"the session's status is {status.name}")
     for node in cluster.nodes:
         cluster.wait_for_sql(node)
     return error
@@ -72,13 +72,15 @@ def commit_without_quorum(cluster, connection, others):
 def check_unknown_outcome(cluster, _):
     """Pause two of the three nodes during a commit, which must fail with 40003."""
     session, *others = cluster.nodes
-    with cluster.connect(session) as connection:
+    with contextlib.ExitStack() as stack:
+        connection = stack.enter_context(cluster.connect(session))
         connection.execute("CREATE TABLE pairs (id int PRIMARY KEY)")
         connection.execute("ALTER TABLE pairs SPLIT AT VALUES (2)")
         for _ in range(COMMIT_ATTEMPTS_MAX):
             if isinstance(commit_without_quorum(cluster, connection, others), StatementCompletionUnknown):
                 break
             # The commit failed before it was sent, for example while it checked the table's descriptor.
+            connection = stack.enter_context(cluster.connect(session))
             found = rows(connection, "SELECT id FROM pairs")
             require(found == [], f"a transaction that was reported as failed wrote {found}")
         else:
