@@ -208,7 +208,7 @@ async fn cluster_replicates_and_replaces_its_cas_without_a_restart() {
             assert!(eventually("a read through every node", read).await.into_inner().value.is_some(), "{key}");
         }
     }
-    let stop = async |server: TestNode| server.node.stop().await;
+    let stop = |server: TestNode| async move { server.node.stop().await };
     try_join_all(servers.into_iter().map(stop)).await.unwrap();
 }
 

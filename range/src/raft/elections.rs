@@ -56,7 +56,7 @@ const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// First retry delay of a split child. Other stores drop its vote requests until they have applied the split, which
 /// usually takes only a moment.
 const EAGER_FIRST: Duration = Duration::from_millis(15);
-const EAGER_TRIES: u32 = 6;
+const EAGER_TRIES: u8 = 6;
 /// Number of times that the retry delay doubles, up to 500 ms × 2^3 = 4 s.
 const RETRY_DOUBLINGS: u32 = 3;
 /// After this many failed attempts, a replica campaigns even if a quorum does not support its store.
@@ -72,7 +72,7 @@ pub(crate) struct Elections {
     /// When the last leader message was accepted, in monotonic time.
     pub(crate) last_leader_contact: Duration,
     /// The number of fast retries that remain.
-    eager_tries_left: u32,
+    eager_tries_left: u8,
     /// How often the current attempt has repeated its vote requests.
     repeats: u8,
     /// Whether the last leader message was accepted without active lead support.
@@ -80,6 +80,9 @@ pub(crate) struct Elections {
     /// The leader that this replica campaigns to replace. Zero if it has not campaigned on its own since it last heard
     /// from a leader, or if the range never had one.
     pub(crate) replacing: ReplicaId,
+    /// Until when the messages of a leader that has lost its support are dropped, in monotonic time. `None` until an
+    /// election can be won after the latest withdrawal. The box keeps the replicas that never fail over small.
+    pub(crate) ignores_leader_until: Option<Box<Duration>>,
     rng: ElectionRng,
 }
 
@@ -93,6 +96,7 @@ impl Elections {
             repeats: 0,
             heard_without_support: false,
             replacing: ReplicaId(0),
+            ignores_leader_until: None,
             rng,
         }
     }

@@ -4,15 +4,15 @@
 //! The election order is the range's successor list, followed by the voters that it does not name. A *hint* is another
 //! store's report that it has withdrawn its support.
 //!
-//! Everything here only moves timers. Whether a replica may campaign or vote is decided by `tick`, `filter` and
-//! raft-rs, so a stale successor list or a wrong hint costs time but never safety.
+//! Everything here only moves timers or drops messages. Whether a replica may campaign or vote is decided by `tick`,
+//! `filter` and raft-rs, so a stale successor list or a wrong hint costs time but never safety.
 
 use std::time::Duration;
 
 use flotilla_storage::log::LeadSupport;
 use flotilla_types::{ReplicaId, StoreId};
 use raft::INVALID_ID;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 
 use super::group::Group;
 use super::support::Ctx;
@@ -20,6 +20,9 @@ use super::support::Ctx;
 /// How long a voter that has won out of order serves before it hands over. The requests that have waited for the
 /// election reach it in this time, and would otherwise wait for the transfer as well.
 const HANDOVER_DELAY: Duration = Duration::from_millis(200);
+/// How long the old leader is ignored once an election can be won. It covers the campaigns of two successors, and is
+/// limited because a leader without support is better than none.
+const IGNORE_TIME: Duration = Duration::from_millis(1500);
 
 impl Group {
     /// Handles this store's durable withdrawal of support for `peer` in `epoch`. This replica's promise not to campaign
@@ -31,6 +34,7 @@ impl Group {
                 return;
             }
             group.withdrawn_support = Some(Box::new(lead_support));
+            group.elections.ignores_leader_until = None;
             group.forget_leader(ctx);
             group.elections.schedule_after_timeout(ctx.mono, group.config.election_timeout);
             group.schedule_if_winnable(ctx, &lead_support);
@@ -53,12 +57,26 @@ impl Group {
         if !self.is_winnable(ctx, withdrawn) {
             return;
         }
+        if self.elections.ignores_leader_until.is_none() {
+            self.elections.ignores_leader_until = Some(Box::new(ctx.mono + IGNORE_TIME));
+            // A message since this store's own withdrawal may have made it the known leader again.
+            self.forget_leader(ctx);
+        }
         // Voters that still supported the old leader may have ignored the first pre-vote, so retry once without
         // backoff. Clearing `withdrawn_support` prevents further early retries.
         if self.elections.tries > 0 {
             self.withdrawn_support = None;
         }
         self.schedule_ranked_election(ctx, withdrawn.leader_replica);
+    }
+
+    /// Returns whether `message` comes from the leader that is being replaced, and must be dropped
+    /// (docs/design/leases.md, 8.8). It would cancel this replica's campaign, and make it reject those of others.
+    pub(super) fn ignores_old_leader(&self, ctx: &Ctx<'_>, from: StoreId, message: &Message) -> bool {
+        self.elections.ignores_leader_until.as_deref().is_some_and(|until| ctx.mono < *until)
+            && matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat)
+            && self.lead_support.is_some_and(|old| old.leader_store == from && old.term.0 == message.term)
+            && !ctx.support.supports(from)
     }
 
     fn is_winnable(&self, ctx: &Ctx<'_>, withdrawn: &LeadSupport) -> bool {

@@ -130,6 +130,9 @@ impl Group {
     }
 
     pub(super) fn filter_and_step(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, lead_epoch: u64) {
+        if self.ignores_old_leader(ctx, from, &message) {
+            return;
+        }
         if always_passes(&message, self.node.raft.term) {
             return self.step(ctx, from, message, lead_epoch);
         }

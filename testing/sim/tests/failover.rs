@@ -87,7 +87,7 @@ fn writes_resume_in_time_after_a_crash_a_pause_and_a_partition() {
 }
 
 #[test]
-fn writes_resume_after_a_one_way_partition() {
+fn writes_resume_in_time_after_a_one_way_partition() {
     for (one_way, target) in TARGETS {
         for (seed, is_inbound) in (0..4).zip([true, false].into_iter().cycle()) {
             let mut cluster = active(seed, one_way);
@@ -96,12 +96,7 @@ fn writes_resume_after_a_one_way_partition() {
             (2..=4).for_each(|other| if is_inbound { cluster.cut(other, 1) } else { cluster.cut(1, other) });
             let gaps = writers.map(|writer| cluster.wait(&writer, TIMEOUT).unwrap().result.unwrap());
             // A store that receives nothing requests full support for one more heartbeat (docs/design/leases.md, 2.3).
-            // Between regions, its Raft heartbeats are also likely to interrupt the early election (8.8).
-            let allowed = match (is_inbound, one_way < MS) {
-                (false, _) => GAP_MIN..=target,
-                (true, true) => GAP_MIN..=target + MS * 150,
-                (true, false) => GAP_MIN..=Duration::from_secs(12),
-            };
+            let allowed = GAP_MIN..=target + MS * 150 * u32::from(is_inbound);
             assert!(gaps.iter().all(|gap| allowed.contains(gap)), "inbound: {is_inbound}, {one_way:?}: {gaps:?}");
             assert_eq!(cluster.failures(), Vec::<String>::new());
         }
