@@ -68,7 +68,7 @@ async fn ended_credential_ends_streams_and_transactions() {
     let not_after = SystemTime::now() + Duration::from_secs(20);
     cluster.certs.issue_client("brief", Validity { not_after, ..Validity::from_now(LIFETIME) });
     let (brief, brief_kv) = (cluster.certs.client(&cluster.server.node, "brief").await, cluster.kv("brief").await);
-    let expiring = OpenStream::open(brief_kv.clone(), None).await.unwrap();
+    let mut expiring = OpenStream::open(brief_kv.clone(), None).await.unwrap();
     brief.put("key", "before").await.unwrap();
     cluster.certs.issue_client("brief", Validity::from_now(LIFETIME));
 
@@ -94,7 +94,9 @@ async fn ended_credential_ends_streams_and_transactions() {
     assert_eq!(reason(&open().await.err().unwrap()), Reason::Unauthenticated);
     assert_rejected(changed.put("key", "value").await, Reason::Unauthenticated);
 
-    assert_ends(expiring).await;
+    // The listener also closes a connection whose certificate has expired, and may do so before the stream has ended.
+    let end = tokio::time::timeout(TIMEOUT, expiring.responses.message()).await.unwrap();
+    assert!(matches!(end, Ok(None) | Err(_)), "{end:?}");
     assert!(SystemTime::now() + Duration::from_secs(1) >= not_after, "the stream ended before its certificate expired");
     let expired = || async { (SystemTime::now() > not_after + Duration::from_secs(1)).then_some(()) };
     eventually("the certificate to expire", expired).await;
