@@ -1,11 +1,13 @@
-//! Checks the models of range merges (docs/design/merges.md) and read leases (docs/design/read-leases.md) with
-//! stateright.
+//! Checks the models of range merges (docs/design/merges.md), read leases (docs/design/read-leases.md), and local
+//! limits and best-effort locks (docs/design/transactions.md) with stateright.
 //!
 //! A run has two parts for each model. With all rules, every configuration is explored completely and must satisfy
 //! every property. Then each rule is removed in turn, which must produce a counterexample. That shows both that the
 //! rule is needed and that the model is detailed enough to notice its absence.
 
+mod best_effort_locks;
 mod check;
+mod local_limits;
 mod merges;
 mod read_leases;
 mod rules;
@@ -16,7 +18,7 @@ use clap::{Parser, ValueEnum};
 
 use crate::check::Check;
 
-/// Model-checks the protocols of range merges and read leases.
+/// Model-checks the protocols of range merges, read leases, local limits and best-effort locks.
 #[derive(Debug, Parser)]
 struct Args {
     /// Check only this model.
@@ -37,11 +39,18 @@ struct Args {
 enum Protocol {
     Merges,
     ReadLeases,
+    LocalLimits,
+    BestEffortLocks,
 }
 
 impl Args {
     fn checks(&self) -> Vec<Check> {
-        let models = [(Protocol::Merges, merges::checks()), (Protocol::ReadLeases, read_leases::checks())];
+        let models = [
+            (Protocol::Merges, merges::checks()),
+            (Protocol::ReadLeases, read_leases::checks()),
+            (Protocol::LocalLimits, local_limits::checks()),
+            (Protocol::BestEffortLocks, best_effort_locks::checks()),
+        ];
         let chosen = models.into_iter().filter(|(protocol, _)| self.model.is_none_or(|model| model == *protocol));
         let is_wanted = |check: &Check| {
             let name = self.configuration.as_ref().or(self.without.as_ref());

@@ -81,3 +81,14 @@ impl<R: Copy + PartialEq> Rules<R> {
         condition || !self.has(rule)
     }
 }
+
+/// Disables a step unless `condition` is met.
+pub fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
+}
+
+/// Takes one event from `budget`, or disables the step if none is left.
+pub fn spend(budget: &mut u8) -> Option<()> {
+    *budget = budget.checked_sub(1)?;
+    Some(())
+}

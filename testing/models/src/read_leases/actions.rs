@@ -7,6 +7,7 @@ use super::holder::{Message, Replica};
 use super::leader::{FIRST_GRANT_END, Grant, HOLDERS, Kind, LATER_LEASE_END, Leader, Operation, Phase, Slot};
 use super::range::{CLOCK_MAX, KEYS, Key, Keys, LEFT, MAX_OFFSET, RIGHT, RangeId, RangeState};
 use super::rules::{Rule, Rules};
+use crate::rules::{require, spend};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
@@ -119,15 +120,6 @@ pub fn candidates(cluster: &Cluster, has_free_clocks: bool, actions: &mut Vec<Ac
             actions.push(Action::DropGrants { holder, range });
         }
     }
-}
-
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
-}
-
-fn spend(budget: &mut u8) -> Option<()> {
-    *budget = budget.checked_sub(1)?;
-    Some(())
 }
 
 impl Action {
