@@ -18,7 +18,13 @@ spec:
       command: [sleep, {{ quote $duration }}]
       env:
         {{- include "flotilla.securityEnv" . | nindent 8 }}
-        - {name: FLOTILLA_HOST, value: {{ include "flotilla.clientAddress" . | quote }}}
+        # The Service has no endpoints while no node is ready, as after the loss of a majority. The other addresses
+        # keep commands such as `node ls` and `recover` working then.
+        {{- $hosts := list (include "flotilla.clientAddress" .) }}
+        {{- range splitList " " (include "flotilla.seeds" .) }}
+        {{- $hosts = append $hosts (printf "%s:26257" .) }}
+        {{- end }}
+        - {name: FLOTILLA_HOST, value: {{ join "," $hosts | quote }}}
         # Some commands query every node.
         - {name: FLOTILLA_DISCOVERY, value: always}
         # For the history of `flotilla sql`.
