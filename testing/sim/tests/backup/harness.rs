@@ -421,9 +421,14 @@ impl BackupCluster {
 
     /// Starts to restore all data files under `prefix`, and blocks the storage when half of them have been loaded.
     pub(super) fn restore_half(&mut self, prefix: &str) -> JobId {
+        self.restore_partly(prefix, |files| files / 2)
+    }
+
+    /// Like [`Self::restore_half`], but `loaded` computes the number of files to load from the number of all files.
+    pub(super) fn restore_partly(&mut self, prefix: &str, loaded: fn(usize) -> usize) -> JobId {
         let files = self.storage.files().keys().filter(|path| is_data(path)).count();
         // The job reads each file once to verify it, and once to load it.
-        self.storage.inject_after(Operation::Get, files + files / 2, Fault::Block);
+        self.storage.inject_after(Operation::Get, files + loaded(files), Fault::Block);
         let job = self.start_restore(copy_to(prefix), None).unwrap();
         self.wait_until(|sim| sim.storage.blocked() > 0 && sim.job(job).progress.status.ends_with("keys written"));
         job

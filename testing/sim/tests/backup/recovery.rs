@@ -44,7 +44,12 @@ fn no_backup_spans_a_recovery() {
 fn restore_fails_if_a_loaded_range_came_online_and_keeps_the_writes_of_clients() {
     let (mut sim, _) = BackupCluster::with_backup(400);
     sim.split_at("new/002").unwrap();
-    let job = sim.restore_half("new/");
+    // The nodes load the files in no fixed order, so the first range need not be among the first half.
+    let job = sim.restore_partly("new/", |files| files - 1);
+    sim.wait_until(|sim| {
+        let first = sim.ok(sim.router().first_offline_row(job.0, &span("new/"), sim.deadline()));
+        first.rows.iter().any(|row| row.key == key("new/001"))
+    });
     set_phase(&mut sim, job, RestorePhase::Ended);
     sim.write(&["new/0"], "client");
     sim.storage.heal();
