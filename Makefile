@@ -43,7 +43,7 @@ Usage: make TARGET [VARIABLE=value ...]
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   sim-scale-out      Count the messages per operation in simulated clusters of 10 and 100 stores.  STORES=10,100
-  models             Model-check range merges and read leases, with all rules and without each one.
+  models             Model-check merges, read leases, local limits and best-effort locks, and each of their rules.
                      ARGS="--list"  ARGS="--without barrier-flush"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
                      TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|import_rows|

@@ -84,6 +84,16 @@ async fn repeated_init_succeeds_but_failed_init_does_not() {
 }
 
 #[tokio::test]
+async fn node_ls_prefers_a_server_that_is_not_cut_off() {
+    let cluster = Cluster::start(3).await;
+    for (cut_off, live) in [(vec![0, 1], 3), (vec![0, 2], 3), (vec![1, 2], 3), (vec![0, 1, 2], 1)] {
+        cluster.world().cut_off = cut_off;
+        let nodes = flotilla(&cluster, &["node", "ls"]).await;
+        assert_eq!(done(&nodes).matches(" yes ").count(), live, "{}", nodes.text);
+    }
+}
+
+#[tokio::test]
 async fn cluster_and_range_commands_work() {
     let cluster = Cluster::start(3).await;
     assert!(done(&flotilla(&cluster, &["init"]).await).contains("07070707"));

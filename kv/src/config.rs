@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use flotilla_types::SafetyRule;
+
 /// Router configuration. The defaults suit a cluster that spans several datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterConfig {
@@ -26,6 +28,8 @@ pub struct RouterConfig {
     pub txn: TxnConfig,
     /// Limits on watches.
     pub watch: WatchConfig,
+    /// A safety rule to break. Only the simulator sets this, to show that its checks notice.
+    pub omitted_rule: Option<SafetyRule>,
 }
 
 impl Default for RouterConfig {
@@ -41,6 +45,7 @@ impl Default for RouterConfig {
             seed: 0,
             txn: TxnConfig::default(),
             watch: WatchConfig::default(),
+            omitted_rule: None,
         }
     }
 }

@@ -72,7 +72,8 @@ pub use state::txn::registry::{LockWait, OpenTxn};
 pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::{Attempt, Trace};
 pub use txn::{
-    AsOf, Committed, GetManyRequest, KeyWrite, Projected, Projection, Savepoint, Txn, TxnOptions, TxnResult, WaitHandle,
+    AsOf, Committed, GetManyRequest, GuardCache, KeyWrite, Projected, Projection, Savepoint, Txn, TxnOptions,
+    TxnResult, WaitHandle,
 };
 pub use txn_handle::TxnHandle;
 pub use watch::{ChangeScan, Watch, WatchRequest};

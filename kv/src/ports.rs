@@ -151,6 +151,12 @@ pub trait Clock: Send + Sync + 'static {
     /// disk is stalled.
     fn now(&self) -> Result<Timestamp, ClockError>;
 
+    /// Returns for how long the stores have been unable to accept this node's timestamps, because its log disk is
+    /// stalled or its clock is not trusted. Returns `None` if neither is the case now.
+    fn unusable_for(&self) -> Option<Duration> {
+        None
+    }
+
     /// On a dedicated gateway, returns the highest clock reading that has come from a store. On a node, whose own clock
     /// is that of a store, returns [`Timestamp::MAX`].
     fn reached_by_a_store(&self) -> Timestamp {

@@ -252,6 +252,30 @@ async fn unflushed_split_survives_a_crash_on_every_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_with_a_stuck_thread_fails_its_requests_until_the_thread_runs_again() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.write(put("k", "before")).await;
+    let stuck = cluster.handle(cluster.leader().await);
+    let release = cluster.block_sends(stuck.store());
+    let execute = |request| tokio::time::timeout(Duration::from_secs(60), stuck.request(request));
+    let in_flight = execute(world::put_request("other", "lost")).await.unwrap();
+    assert!(matches!(in_flight, Err(RangeError::Ambiguous { .. })), "{in_flight:?}");
+    let later = execute(world::get_request("k")).await.unwrap();
+    assert!(matches!(later, Err(RangeError::StoreNotServing { .. })), "{later:?}");
+    cluster.write(put("k", "after")).await;
+
+    drop(release);
+    let serves = async {
+        while matches!(stuck.request(world::get_request("k")).await, Err(RangeError::StoreNotServing { .. })) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), serves).await.unwrap();
+    assert_eq!(cluster.get("k").await, Some("after".to_owned()));
+    cluster.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clock_jump_suspends_only_its_own_store() {
     let mut cluster = Cluster::start(3).await;
     cluster.write(put("k", "before")).await;

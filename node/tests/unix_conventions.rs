@@ -57,7 +57,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("timeout 20 $F start --store $'\\xff' --listen 127.0.0.1:0 2>&1 | grep -c UTF-8; ls", "1"),
     // The demo is interrupted once it has started its node.
     (
-        "TMPDIR=. $F demo --nodes 1 >/dev/null & until [ -e */node1 ]; do sleep 0.05; done
+        "TMPDIR=. $F demo --nodes 1 >/dev/null & until [ -e */east-*[0-9] ]; do sleep 0.05; done
          kill $!; wait $!; echo $?; ls",
         "143",
     ),

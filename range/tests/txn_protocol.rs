@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::engine::{Engine as _, WriteBatch};
 use flotilla_storage::mvcc;
 use flotilla_types::{
@@ -379,6 +380,27 @@ fn leader_without_lease_does_not_acknowledge_resolution() {
     let caller = world.submit(old, resolve(&meta, Outcome::Committed { at }, "k", &[]));
     world.run_for(Duration::from_secs(8));
     assert!(!matches!(world.responses.get(&caller), Some(Ok(_))), "{:?}", world.responses.get(&caller));
+}
+
+#[test]
+fn deposed_leader_does_not_serve_a_transaction_that_has_written_at_its_successor() {
+    let mut world =
+        World::with_times(LivenessConfig::with_one_pace(Duration::from_millis(500), Duration::from_millis(100)));
+    world.write(1, put("k", "1")).unwrap();
+    let (old, mine, other, at) =
+        (world.leader(USER).unwrap(), meta(&world, 10, "k"), meta(&world, 11, "k"), now(&world));
+    World::isolate(&[1, 2, 3], old, &mut world.cut);
+    let successor =
+        |world: &World| world.nodes.iter().find(|(store, node)| **store != old && node.leads(USER)).map(|it| *it.0);
+    world.run_until("another leader", |world| successor(world).is_some());
+    world.request(successor(&world).unwrap(), txn(&mine, at, 1, write("k", "2"))).unwrap();
+
+    let get = TxnOp::Get { key: user("k"), lock: None };
+    let historical = Box::new(TxnHeader { historical: true, ..header(&other, at, 1) });
+    let served = world.request(old, Command::Txn { header: historical, op: get.clone() });
+    assert!(served.is_ok() && world.nodes[&old].leads(USER), "the old lease must cover the timestamp: {served:?}");
+    let read = world.request(old, txn(&mine, at, 2, get));
+    assert!(read.is_err(), "the transaction has missed its own write: {read:?}");
 }
 
 #[test]

@@ -61,7 +61,7 @@ pub enum RangeError {
         /// The cause, for display.
         reason: String,
     },
-    /// The store is temporarily not serving: it has just started, its clock is not trusted, or its log disk is stalled.
+    /// The store is temporarily not serving: it has just started, its clock is not trusted, or it is stalled.
     #[error("{store} is not serving: {reason}")]
     StoreNotServing {
         /// The store that received the request.

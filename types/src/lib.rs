@@ -12,6 +12,7 @@
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
 //! - Limits on the resources that clients share: [`budget`].
+//! - The rules that the simulator can omit: [`SafetyRule`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
 //! # Invariants
@@ -51,6 +52,7 @@ mod report;
 mod request;
 mod restore;
 mod row;
+mod safety_rule;
 mod settings;
 mod txn;
 mod version;
@@ -86,6 +88,7 @@ pub use request::{
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};
+pub use safety_rule::SafetyRule;
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, Grants, HISTORY_MAX, InFlightWrite,

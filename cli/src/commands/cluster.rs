@@ -7,6 +7,7 @@ use flotilla_proto::v1;
 use flotilla_types::{ClusterId, KeySpan, Timestamp, keys};
 use serde_json::{Value, json};
 
+use super::node::warn_of_minority_view;
 use super::placement::ranges;
 use crate::args::{Encoding, RangeCommand};
 use crate::failure::{Failure, Outcome};
@@ -15,6 +16,10 @@ use crate::output::{Output, counted};
 pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let status = client.status().await?;
     let id = cluster_id(&status.cluster_id)?;
+    if status.nodes > 0 && status.nodes_live * 2 <= status.nodes {
+        let node = || format!("node {}", status.node_id);
+        warn_of_minority_view(&status.gateway_address.as_ref().map_or_else(node, |at| format!("gateway {at}")));
+    }
     let result = json!({
         "cluster_id": id,
         "version": status.version,

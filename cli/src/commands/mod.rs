@@ -146,7 +146,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Topic(topic) => coordination::topic::run(&connect().await?, topic, &mut output).await,
         Command::Group(group) => coordination::group::run(&connect().await?, group.command, &mut output).await,
         Command::Barrier(barrier) => coordination::barrier::run(&connect().await?, barrier.command, &mut output).await,
-        Command::Node(node) => node::run(&connect().await?, node.command, &mut output).await,
+        Command::Node(node) => node::run(&connect().await?, &options, node.command, &mut output).await,
         Command::Recover(recover) => recover::run(&connect().await?, recover.command, &mut output).await,
         Command::Range(range) => cluster::range(&connect().await?, range.encoding, range.command, &mut output).await,
         Command::Placement(placement) => placement::run(&connect().await?, placement.command, &mut output).await,

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use flotilla_client::json::field::membership;
-use flotilla_client::{Client, Error, json};
+use flotilla_client::{Client, Error, Options, json};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
+use futures::stream::{FuturesUnordered, StreamExt};
 use serde_json::{Value, json};
 
 use super::cluster::cell;
@@ -16,13 +17,27 @@ use crate::output::{Output, counted, print_stderr, table_text};
 
 /// Pause between the checks of `can-stop --wait`. Each check contacts every node.
 const CAN_STOP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long `ls` waits for the other servers in `--host`, after one has responded that it is cut off.
+const OTHER_SERVERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn run(client: &Client, command: NodeCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+/// Runs `command`. `options` are those of `client`.
+pub(crate) async fn run(
+    client: &Client,
+    options: &Options,
+    command: NodeCommand,
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
     match command {
         NodeCommand::Ls { all } => {
-            let nodes = if all { client.all_nodes().await? } else { client.nodes().await? };
+            let mut response = client.node_list(all).await?;
+            if response.cut_off_server.is_some() {
+                response = list_from_majority(&client.seeds(), options, all).await.unwrap_or(response);
+            }
+            if let Some(server) = &response.cut_off_server {
+                warn_of_minority_view(server);
+            }
             let columns = ["node", "address", "locality", "live", "membership", "version", "replicas", "leaders"];
-            list(&columns, &nodes.iter().map(json::node).collect::<Vec<_>>(), output)
+            list(&columns, &response.nodes.iter().map(json::node).collect::<Vec<_>>(), output)
         }
         NodeCommand::CanStop { nodes, wait } => can_stop(client, &nodes, wait, output).await,
         NodeCommand::Drain { node, force, no_wait } => {
@@ -35,6 +50,31 @@ pub(crate) async fn run(client: &Client, command: NodeCommand, output: &mut Outp
         }
         NodeCommand::Recommission { nodes } => list_changes(&client.recommission_nodes(&nodes).await?, output),
     }
+}
+
+/// Requests the list from each of several `hosts`, and returns the first one from a server that is not cut off.
+async fn list_from_majority(hosts: &[String], options: &Options, all: bool) -> Option<v1::NodesResponse> {
+    if hosts.len() < 2 {
+        return None;
+    }
+    let request = |host: String| async move { Client::connect([host], options.clone()).await?.node_list(all).await };
+    let mut responses: FuturesUnordered<_> = hosts.iter().cloned().map(request).collect();
+    let first = async {
+        loop {
+            if let Some(response) = responses.next().await?.ok().filter(|it| it.cut_off_server.is_none()) {
+                return Some(response);
+            }
+        }
+    };
+    tokio::time::timeout(OTHER_SERVERS_TIMEOUT.min(options.timeout), first).await.ok()?
+}
+
+/// Warns that the liveness in the output comes from `server`, which reaches no majority of the nodes.
+pub(super) fn warn_of_minority_view(server: &str) {
+    print_stderr(&format!(
+        "warning: {server} is cut off from the majority of the nodes, and this is its own view. The nodes that it \
+         cannot reach may be healthy; ask one of them with --host"
+    ));
 }
 
 /// Waits for the jobs of `changes`, which run concurrently. The outcome is negative unless all of them succeed.

@@ -36,10 +36,10 @@ pub enum ChildError {
         source: std::io::Error,
     },
     /// A node exited unexpectedly.
-    #[error("node {number} exited unexpectedly ({status}); the end of its log:\n{log_tail}")]
+    #[error("node {name} exited unexpectedly ({status}); the end of its log:\n{log_tail}")]
     Exited {
-        /// Position of the node in the demo, starting at 1.
-        number: usize,
+        /// The node's datacenter and client port.
+        name: String,
         /// Exit status of the process.
         status: std::process::ExitStatus,
         /// The last lines of the node's log, copied because the temporary directory is about to be removed.
@@ -123,8 +123,15 @@ impl Children {
         self.ports.iter().map(|ports| ports.sql.as_str()).collect()
     }
 
+    /// Returns the name of a node's store and log, such as `east-40123`: its datacenter and client port, which
+    /// `flotilla node ls` shows. A number would be mistaken for the node id, which depends on the order of joining.
+    fn name(&self, n: usize) -> String {
+        let datacenter = self.localities[n].rsplit('=').next().unwrap_or_default();
+        format!("{datacenter}-{}", self.ports[n].client.rsplit(':').next().unwrap_or_default())
+    }
+
     fn log(&self, n: usize) -> PathBuf {
-        self.dir.join(format!("node{}.log", n + 1))
+        self.dir.join(format!("{}.log", self.name(n)))
     }
 
     fn spawn(&self, n: usize) -> Result<Child, ChildError> {
@@ -137,7 +144,7 @@ impl Children {
             .arg("start")
             .args(["--insecure", "--until-stdin-closes", "--cache", "64MiB", "--disk-reserve", "256MiB"])
             .arg("--store")
-            .arg(self.dir.join(format!("node{}", n + 1)))
+            .arg(self.dir.join(self.name(n)))
             .args(["--listen", &ports.client, "--peer-listen", &ports.peer, "--http", &ports.http])
             .args(["--sql-listen", &ports.sql, "--peer-advertise", &self.advertised[n]])
             .args(["--join", &self.advertised.join(","), "--locality", &self.localities[n]])
@@ -157,7 +164,7 @@ impl Children {
         while TcpStream::connect(&self.ports[n].client).await.is_err() {
             self.check(n)?;
             if started.elapsed() > super::STEP_TIMEOUT {
-                return Err(DemoError::Timeout(format!("node {} to listen", n + 1)));
+                return Err(DemoError::Timeout(format!("node {} to listen", self.name(n))));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -171,7 +178,7 @@ impl Children {
         let log = std::fs::read_to_string(self.log(n)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let log_tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-        Err(ChildError::Exited { number: n + 1, status, log_tail })
+        Err(ChildError::Exited { name: self.name(n), status, log_tail })
     }
 
     /// Fails if any node has exited without being killed by the demo.
@@ -185,7 +192,7 @@ impl Children {
         while !healthy(&self.ports[n].http).await {
             self.check(n)?;
             if started.elapsed() > timeout {
-                return Err(DemoError::Timeout(format!("node {} to pass its health check", n + 1)));
+                return Err(DemoError::Timeout(format!("node {} to pass its health check", self.name(n))));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

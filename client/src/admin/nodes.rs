@@ -17,7 +17,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn nodes(&self) -> Result<Vec<v1::Node>, Error> {
-        self.list_nodes(v1::NodesRequest { include_removed: false, for_discovery: false }).await
+        Ok(self.node_list(false).await?.nodes)
     }
 
     /// Lists the nodes of the cluster, and those that were removed from it.
@@ -25,7 +25,16 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn all_nodes(&self) -> Result<Vec<v1::Node>, Error> {
-        self.list_nodes(v1::NodesRequest { include_removed: true, for_discovery: false }).await
+        Ok(self.node_list(true).await?.nodes)
+    }
+
+    /// Lists the nodes, and reports whether the responding server is cut off from them. Liveness is that server's view.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn node_list(&self, include_removed: bool) -> Result<v1::NodesResponse, Error> {
+        let request = v1::NodesRequest { include_removed, for_discovery: false };
+        self.admin(Idempotent, request, |mut admin, r| async move { admin.nodes(r).await }).await
     }
 
     /// Checks whether every range keeps a quorum of live, up-to-date voters if these nodes are stopped now.
@@ -74,10 +83,6 @@ impl Client {
     /// `NODE_NOT_FOUND` also if the node was removed. See also [`Error`].
     pub async fn remaining_on_node(&self, node_id: u64) -> Result<v1::RemainingResponse, Error> {
         self.lifecycle(v1::RemainingRequest { node_id }, |mut stub, r| async move { stub.remaining(r).await }).await
-    }
-
-    async fn list_nodes(&self, request: v1::NodesRequest) -> Result<Vec<v1::Node>, Error> {
-        Ok(self.admin(Idempotent, request, |mut admin, r| async move { admin.nodes(r).await }).await?.nodes)
     }
 
     /// Calls an RPC of the Nodes service with retries.

@@ -43,14 +43,16 @@ impl Admin for Node {
 
     async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
         let world = self.world.lock();
+        let cut_off_server = world.cut_off.contains(&self.number).then(|| format!("node {}", self.number + 1));
         let node = |(i, address): (usize, &String)| v1::Node {
             node_id: i as u64 + 1,
             address: address.clone(),
             locality: "region=eu".to_owned(),
-            live: true,
+            live: cut_off_server.is_none() || i == self.number,
             ..v1::Node::default()
         };
-        Ok(Response::new(v1::NodesResponse { nodes: world.node_addresses.iter().enumerate().map(node).collect() }))
+        let nodes = world.node_addresses.iter().enumerate().map(node).collect();
+        Ok(Response::new(v1::NodesResponse { nodes, cut_off_server }))
     }
 
     type RangesStream = Chunks<v1::RangesResponse>;

@@ -73,6 +73,8 @@ pub struct World {
     pub messages: Vec<(usize, usize)>,
     /// The node that leads all ranges. The other nodes send it as a leader hint.
     pub leader: Option<usize>,
+    /// The nodes that list only themselves as live.
+    pub cut_off: Vec<usize>,
     /// Whether the `success` branch ran, by request id.
     branches: HashMap<Bytes, bool>,
     protections: Vec<v1::Protection>,

@@ -4,6 +4,8 @@
 //! The SDK moves to another node at no cost, so its requests fail as soon as a quorum of their range is silent. Other
 //! callers, such as SQL sessions and jobs, lose their work. Their requests outlast a brief partition, and keep waiting
 //! if this node reaches a majority of the nodes, because no other node would do better then.
+//!
+//! Every message carries a timestamp, so a node whose clock is unusable counts as cut off from all others.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,11 +37,17 @@ impl Router {
         self.lost_majority().is_some_and(|lost| !range.is_quorum(|replica| !lost.contains(&replica.store)))
     }
 
+    /// Returns whether the clock has been [unusable](crate::Clock::unusable_for) for longer than this handle waits.
+    pub(super) fn has_lost_clock(&self) -> bool {
+        self.shared.clock.unusable_for().is_some_and(|time| self.fails_when_cut_off || time >= LOST_AFTER)
+    }
+
     /// Returns the stores of the lost nodes, if they are most of the other nodes.
     fn lost_majority(&self) -> Option<Vec<StoreId>> {
-        let peers = self.shared.transport.peers();
+        let (peers, has_lost_clock) = (self.shared.transport.peers(), self.has_lost_clock());
         let is_lost = |peer: &&PeerStatus| {
-            peer.unreachable_for.is_some_and(|time| time >= LOST_AFTER) && self.shared.routes.get(peer.store).is_none()
+            let is_unreachable = peer.unreachable_for.is_some_and(|time| time >= LOST_AFTER);
+            has_lost_clock || (is_unreachable && self.shared.routes.get(peer.store).is_none())
         };
         let lost: Vec<_> = peers.iter().filter(is_lost).map(|peer| peer.store).collect();
         (lost.len() * 2 > peers.len()).then_some(lost)
@@ -62,6 +70,7 @@ impl Router {
     /// because another node may still turn out to reach the range.
     pub(super) fn waits_for_relay(&self, since: Duration) -> bool {
         !self.fails_when_cut_off
+            && !self.has_lost_clock()
             && self.shared.clock.mono() < since + RELAY_WAIT
             && self.shared.transport.peers().iter().any(|peer| peer.unreachable_for.is_none())
     }

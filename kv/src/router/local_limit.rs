@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_types::condensed::merge_overlaps;
-use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Read, ReadAt, Reply, Timestamp, TxnId};
+use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Read, ReadAt, Reply, SafetyRule, Timestamp, TxnId};
 use futures::future::{BoxFuture, Either, select};
 use futures::{FutureExt, StreamExt, stream};
 
@@ -89,9 +89,10 @@ impl Router {
         let (mut limits, mut at) =
             (stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS).boxed(), Timestamp::ZERO);
         while let Some(limit) = limits.next().await {
-            at = at.max(limit?);
+            at = if self.follows(SafetyRule::HighestResponse) { at.max(limit?) } else { limit? };
         }
         merge_overlaps(&mut spans);
+        let spans = if self.follows(SafetyRule::OnlyAskedSpans) { spans } else { vec![KeySpan::ALL] };
         Some(LocalLimit { at, spans })
     }
 

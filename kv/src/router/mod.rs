@@ -21,7 +21,7 @@ use std::time::Duration;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{
     Account, ClusterVersion, GatewayId, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId,
-    RequestId, StoreId, Timestamp, WorkClass, nanoseconds,
+    RequestId, SafetyRule, StoreId, Timestamp, WorkClass, nanoseconds,
 };
 use futures::future::{Either, select};
 use parking_lot::Mutex;
@@ -148,6 +148,12 @@ impl Router {
             txn: None,
             fails_when_cut_off: false,
         }
+    }
+
+    /// Returns `true`, unless the simulator has switched `rule` off.
+    #[must_use]
+    pub fn follows(&self, rule: SafetyRule) -> bool {
+        self.shared.config.omitted_rule != Some(rule)
     }
 
     /// Returns a handle whose writes wait until their deadline while a store is behind with compactions or splits,

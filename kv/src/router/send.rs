@@ -53,8 +53,9 @@ const RESPONSE_SLACK: Duration = Duration::from_millis(250);
 const CONCLUSIVE_SLACK: Duration = Duration::from_millis(100);
 /// The remaining time is not divided between two attempts if each would get less than this, plus four round trips.
 const SHARE_MIN: Duration = Duration::from_millis(40);
-/// How often a waiting attempt of [`Router::failing_when_cut_off`] checks whether this node has been cut off.
+/// How often a waiting attempt checks whether this node has been cut off, if that may end it soon, and otherwise.
 const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an attempt waits beyond its time limit for a store that is live, and how often it checks that.
 const LATENESS_MAX: Duration = Duration::from_secs(10);
 const LIVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -268,8 +269,11 @@ impl Attempts {
     /// For a single key, the rejection is definite: had the earlier attempt been applied, this one would have found the
     /// transaction's own lock first. A `DeleteRange` stays ambiguous, because other transactions can insert keys
     /// between the keys that it locked. So does a one-phase commit, because a deposed leader may have rejected it.
+    /// `Pushed` is an exception: the coordinator does not conclude from it that no copy of the commit is applied.
     fn reject_txn_op(&self, command: &Command, rejection: Failed) -> Next {
+        let is_pushed = matches!(rejection, Failed::Rejected(TxnRejection::Pushed { .. }));
         match (&self.maybe_applied, command) {
+            (_, Command::Txn { op: TxnOp::Commit(_), .. }) if is_pushed => Next::Fail(rejection),
             (Some(message), Command::Txn { op: TxnOp::DeleteRange { .. } | TxnOp::Commit(_), .. }) => {
                 Next::Fail(KvError::Ambiguous { message: message.clone() }.into())
             }
@@ -540,11 +544,14 @@ impl Router {
         let checks_quorum = self.fails_when_cut_off && command.historical_timestamp().is_none();
         let may_be_late = route.is_none() && limit != Limit::Half;
         let response = loop {
-            let pause = if checks_quorum { time_left.min(CUT_OFF_CHECK_INTERVAL) } else { time_left };
+            let may_end_soon = checks_quorum || shared.clock.unusable_for().is_some();
+            let pause = time_left.min(if may_end_soon { CUT_OFF_CHECK_INTERVAL } else { CLOCK_CHECK_INTERVAL });
             if let Either::Left((response, _)) = select(&mut sent, shared.clock.sleep(pause)).await {
                 break response;
             }
-            if checks_quorum && self.has_lost_quorum(descriptor) {
+            if (checks_quorum && self.has_lost_quorum(descriptor))
+                || (self.has_lost_clock() && self.is_cut_off_from(descriptor))
+            {
                 attempts.sent.conclusive = false;
                 let range = descriptor.range;
                 break Err(SendError::Lost(format!("this node cannot reach a quorum of the replicas of {range}")));

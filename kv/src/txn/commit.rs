@@ -257,8 +257,8 @@ impl Txn {
 
     /// Attempts a one-phase commit of the last `writes`. Returns `None` if they must become intents instead.
     ///
-    /// If the range cannot refresh the reads itself, the coordinator does so and tries once more. After that, intents
-    /// keep readers from pushing the commit any further.
+    /// If the range cannot refresh the reads itself, or the guards have expired, the coordinator refreshes them and
+    /// tries once more. After that, intents keep readers from pushing the commit any further.
     async fn commit_in_one_phase(
         &mut self,
         meta: &TxnMeta,
@@ -295,7 +295,10 @@ impl Txn {
                 Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
                     let now = self.router.shared.clock.now()?;
                     self.raise_write_timestamp(above.next().max(now));
-                    commit.reads = None;
+                    // The range checks the limit before the reads, so it may still be able to refresh those.
+                    if commit.commit_max.is_none_or(|max| above <= max) {
+                        commit.reads = None;
+                    }
                 }
                 Err(Failed::Kv(KvError::CrossesRanges { .. })) => break,
                 // The caller reports this only if it succeeds in aborting the record.
@@ -359,6 +362,7 @@ impl Txn {
             }
         };
         let (target, heartbeat) = (Target::Key(meta.anchor.clone()), Arc::clone(&self.heartbeat));
+        heartbeat.mark_committing();
         let Some(sent) = heartbeat.unless_aborted(self.router.send(&target, deadline, build)).await else {
             return Err(self.aborted().into());
         };

@@ -15,10 +15,11 @@
 //! trip, or fail a READ COMMITTED transaction whose results were all valid.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use flotilla_types::{Key, KeySpan, RefreshSpan, Seq, Timestamp, Wait};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, pending, select};
 
 use super::compare::Comparison;
 use super::refresh::refresh;
@@ -30,10 +31,24 @@ const ROW_GUARD_BYTES_MAX: usize = 256 << 10;
 /// The memory of a row guard apart from its key, in bytes.
 const ROW_GUARD_BYTES: usize = 128;
 
+/// The cache that a transaction's guards stand for. It may learn that they are still valid while the transaction waits.
+pub trait GuardCache: Send + Sync {
+    /// Waits until the cache is valid at the timestamp `at`, which may be never. Returns the guarded spans that it then
+    /// knows to be unchanged, each with the `valid_until` that [`Txn::guard`] would take.
+    fn unchanged_at(&self, at: Timestamp) -> BoxFuture<'_, Vec<(KeySpan, Timestamp)>>;
+}
+
+impl fmt::Debug for dyn GuardCache {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("GuardCache")
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Guards {
     /// The timestamp up to which each span is known to be unchanged.
     spans: BTreeMap<KeySpan, Timestamp>,
+    cache: Option<Box<dyn GuardCache>>,
     /// The guarded rows, with the timestamp up to which each is known to be the same in the projection.
     rows: BTreeMap<Projection, BTreeMap<Key, Timestamp>>,
     row_bytes: usize,
@@ -59,6 +74,12 @@ impl Txn {
     pub fn guard(&mut self, span: KeySpan, valid_until: Timestamp) {
         let known = self.guards.spans.entry(span).or_default();
         *known = valid_until.max(*known);
+    }
+
+    /// Lets `cache` renew the guards that expire from now on. A commit that has waited for a failover then needs no
+    /// round trip to check them.
+    pub fn set_guard_cache(&mut self, cache: Box<dyn GuardCache>) {
+        self.guards.cache = Some(cache);
     }
 
     /// Makes the commit fail with `RetryTxn` unless, apart from this transaction's writes, each of `keys` is then the
@@ -180,8 +201,24 @@ impl Txn {
             let expired: Vec<_> = expired.map(|(span, until)| RefreshSpan::new(span.clone(), *until)).collect();
             let Some(first) = expired.first() else { return Ok(()) };
             let header = self.header(&first.span.start, Seq::default(), Wait::Error)?;
-            refresh(&self.router, &header, expired, to, deadline).await?;
-            self.guards.spans.values_mut().for_each(|until| *until = to.max(*until));
+            let Guards { spans, cache, .. } = &mut self.guards;
+            let cached = match cache {
+                Some(cache) => cache.unchanged_at(to),
+                None => Box::pin(pending()),
+            };
+            // `select` polls the cache first, so no request is sent if that is valid already.
+            match select(cached, refresh(&self.router, &header, expired, to, deadline)).await {
+                Either::Left((unchanged, refreshed)) => {
+                    for (span, valid_until) in unchanged {
+                        spans.entry(span).and_modify(|until| *until = valid_until.max(*until));
+                    }
+                    if spans.values().any(|until| *until < to) {
+                        refreshed.await?;
+                    }
+                }
+                Either::Right((refreshed, _)) => refreshed?,
+            }
+            spans.values_mut().for_each(|until| *until = to.max(*until));
             Ok(())
         })
     }

@@ -14,6 +14,9 @@ use crate::{Router, TxnHandle};
 
 /// The heartbeat interval. A transaction that misses five heartbeats may be considered abandoned.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How much later the first heartbeat is sent during a one-phase commit. It is due just when a failover ends, and the
+/// commit would have to wait at the new leader until the record is replicated.
+const COMMIT_DELAY: Duration = Duration::from_millis(500);
 /// Time limit for a heartbeat. It is short, so that a store that has failed cannot use up the transaction's time.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit after a failure. The range may be slow, and would then reject every heartbeat with the short one.
@@ -29,10 +32,14 @@ impl Heartbeat {
     }
 
     async fn run(&self, router: &Router, meta: &TxnMeta) {
-        let (mut pause, mut timeout) = (INTERVAL, TIMEOUT);
+        let (mut pause, mut timeout, mut is_first) = (INTERVAL, TIMEOUT, true);
         loop {
             if let Either::Left(_) = select(pin!(self.stopped()), router.shared.clock.sleep(pause)).await {
                 return;
+            }
+            if std::mem::take(&mut is_first) && self.is_committing() {
+                pause = COMMIT_DELAY;
+                continue;
             }
             let too_old = meta.min_ts.plus(router.txn_age_max());
             if router.shared.clock.now().is_ok_and(|now| now > too_old) {

@@ -84,6 +84,7 @@ use crate::{KvError, Router, ScanMeter, TxnHandle};
 
 pub use commit::Committed;
 pub use get_many::GetManyRequest;
+pub use guards::GuardCache;
 pub use one_shot::TxnResult;
 pub use reads::{Projected, Projection};
 pub use reported_waits::WaitHandle;

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Isolation, Key, KeySpan, LockOptions, RangeDescriptor, RangeReply, Reply, Row, ScanResult, Seq, SeqRange,
-    Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait, WorkClass,
+    Command, Isolation, Key, KeySpan, LockOptions, RangeDescriptor, RangeReply, Reply, Row, SafetyRule, ScanResult,
+    Seq, SeqRange, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait, WorkClass,
 };
 use futures::future::{BoxFuture, Either, select};
 
@@ -569,7 +569,9 @@ impl Txn {
             timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
             // Only a statement of several steps can be restarted by an uncertain version.
             self.clock_poll = if self.has_explicit_statements { self.router.join_clock_poll_if_near() } else { None };
-            self.local_limit = None;
+            if self.router.follows(SafetyRule::LimitPerStatement) {
+                self.local_limit = None;
+            }
             self.reads = super::Reads::default();
         }
         Ok(())

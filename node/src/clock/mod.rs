@@ -9,7 +9,7 @@
 mod verifier;
 
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_types::{ClockError, Hlc, StoreId, Timestamp, nanoseconds};
@@ -19,6 +19,8 @@ use tokio::sync::Notify;
 
 use self::verifier::ClockVerifier;
 pub use self::verifier::Unverified;
+
+const NEVER: u64 = u64::MAX;
 
 /// Returns an interval for periodic tasks. All intervals share one origin, so their ticks coincide and wake an idle CPU
 /// only once. The first tick is immediate, and missed ticks are skipped. Must be called within a tokio runtime.
@@ -50,7 +52,10 @@ pub struct NodeClock {
     bound_raised: Notify,
     /// Whether the upper bound has been raised since the process started.
     started: AtomicBool,
-    distrusted: AtomicBool,
+    /// The monotonic times, in nanoseconds, since which the clock has been untrusted and since which the log disk has
+    /// been stalled. Each is [`NEVER`] while that is not the case.
+    distrusted_since: AtomicU64,
+    stalled_since: AtomicU64,
     /// Set only on a gateway.
     verifier: Option<Mutex<ClockVerifier>>,
     /// Artificial offset added to the wall clock, in nanoseconds. Used by tests.
@@ -78,16 +83,16 @@ impl NodeClock {
         let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
         let state =
             Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO, received: Timestamp::ZERO });
-        let (distrusted, skew_ns) = (AtomicBool::new(false), AtomicI64::new(0));
         Self {
             state,
             max_offset,
             origin: Instant::now(),
             bound_raised: Notify::new(),
             started: AtomicBool::new(false),
-            distrusted,
+            distrusted_since: AtomicU64::new(NEVER),
+            stalled_since: AtomicU64::new(NEVER),
             verifier: None,
-            skew_ns,
+            skew_ns: AtomicI64::new(0),
         }
     }
 
@@ -222,13 +227,23 @@ impl NodeClock {
     /// Marks the clock as untrusted, or as trusted again. An untrusted clock may issue timestamps below those that
     /// other nodes have already returned to clients (docs/design/leases.md, 1.4).
     pub(crate) fn set_distrusted(&self, distrusted: bool) {
-        self.distrusted.store(distrusted, Ordering::Release);
+        self.distrusted_since.store(if distrusted { nanoseconds(self.mono()) } else { NEVER }, Ordering::Release);
+    }
+
+    /// Sets the monotonic time since which the log disk has been stalled, if that has stopped the clock.
+    pub(crate) fn set_stalled_since(&self, since: Option<Duration>) {
+        self.stalled_since.store(since.map_or(NEVER, nanoseconds), Ordering::Relaxed);
+    }
+
+    /// Returns whether a stalled log disk has stopped the clock. A start or a pause of the process does not count.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled_since.load(Ordering::Relaxed) != NEVER
     }
 
     /// Returns whether requests may take their timestamps from this clock.
     #[must_use]
     pub fn is_trusted(&self) -> bool {
-        !self.distrusted.load(Ordering::Acquire) && self.verify().is_ok()
+        self.distrusted_since.load(Ordering::Acquire) == NEVER && self.verify().is_ok()
     }
 
     /// Checks that the nodes have confirmed a gateway's clock. Always succeeds on a node.
@@ -267,6 +282,11 @@ impl NodeClock {
 impl flotilla_kv::Clock for NodeClock {
     fn now(&self) -> Result<Timestamp, ClockError> {
         Self::now(self)
+    }
+
+    fn unusable_for(&self) -> Option<Duration> {
+        let since = self.distrusted_since.load(Ordering::Relaxed).min(self.stalled_since.load(Ordering::Relaxed));
+        (since != NEVER).then(|| Self::mono(self).saturating_sub(Duration::from_nanos(since)))
     }
 
     fn reached_by_a_store(&self) -> Timestamp {

@@ -60,9 +60,11 @@ pub trait NodeContext: Send + Sync + 'static {
     /// Returns the access to the cluster version, or `None` if the store is not open yet.
     fn versions(&self) -> Option<Arc<Versions>>;
     /// Returns the reason why the node is not ready, or `None` if it is. This backs `/readyz` and the gRPC health
-    /// service. A node that is catching up, draining or decommissioning has a reason, but still serves requests.
+    /// service. A node that is catching up, draining, decommissioning or cut off has a reason, but still accepts
+    /// requests.
     fn not_serving(&self) -> Option<String>;
-    /// Returns the reason why this gateway is cut off from the cluster, or `None` if it is not, or is a node.
+    /// Returns the reason why this process can send no request to any range: it is a gateway that is cut off from the
+    /// cluster, or a node whose log disk is stalled.
     fn cut_off(&self) -> Option<String>;
     /// Returns the number of replicas on this node, and how many of them are leaders.
     fn counts(&self) -> BoxFuture<'static, (u64, u64)>;

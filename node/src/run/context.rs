@@ -45,6 +45,8 @@ pub(super) struct NodeState {
     stopping: AtomicBool,
     /// Whether the threads of the SQL sessions have stopped running new tasks.
     pub(super) sql_is_stalled: AtomicBool,
+    /// The last result of [`Engine::is_cut_off`].
+    pub(super) is_cut_off: AtomicBool,
     catalog: Arc<CatalogCache>,
     login_throttle: Arc<Mutex<Throttle>>,
     certificate: CertificateStatus,
@@ -84,6 +86,7 @@ impl NodeState {
             components,
             stopping,
             sql_is_stalled: AtomicBool::new(false),
+            is_cut_off: AtomicBool::new(false),
             catalog,
             login_throttle,
             certificate,
@@ -126,7 +129,12 @@ impl NodeState {
         self.components.load().as_ref().and_then(|components| components.store.clone())
     }
 
-    fn waiting_for_catalog(&self) -> Option<String> {
+    /// Returns what this process needs from the other nodes before it can serve clients, if anything.
+    fn waiting_for_cluster(&self, router: &Router) -> Option<String> {
+        // The router notices the end of a partition before the next check does.
+        if self.is_cut_off.load(Ordering::Relaxed) && router.is_cut_off() {
+            return Some("cut off from the majority of the nodes".to_owned());
+        }
         (!self.catalog.current().is_loaded()).then(|| "waiting to read the users and roles".to_owned())
     }
 
@@ -140,7 +148,7 @@ impl NodeState {
             return Some(format!("gateway has not found a cluster: {advice}"));
         };
         match self.clock.verify() {
-            Ok(()) => components.cluster.cannot_route().or_else(|| self.waiting_for_catalog()),
+            Ok(()) => components.cluster.cannot_route().or_else(|| self.waiting_for_cluster(&components.router)),
             Err(unverified) => Some(format!("gateway is not serving: {unverified}")),
         }
     }
@@ -246,7 +254,9 @@ impl NodeContext for NodeState {
             return Some(self.clock.unready_reason().to_owned());
         }
         match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
-            Membership::Active => components.cluster.catching_up().or_else(|| self.waiting_for_catalog()),
+            Membership::Active => {
+                components.cluster.catching_up().or_else(|| self.waiting_for_cluster(&components.router))
+            }
             Membership::Draining => Some("node is draining".to_owned()),
             Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),
             Membership::Removed => Some("node was removed from the cluster".to_owned()),
@@ -255,7 +265,7 @@ impl NodeContext for NodeState {
 
     fn cut_off(&self) -> Option<String> {
         match self.role {
-            Role::Node(..) => None,
+            Role::Node(..) => self.clock.is_stalled().then(|| self.clock.unready_reason().to_owned()),
             Role::Gateway(_) => self.components.load().as_ref()?.cluster.cut_off(),
         }
     }

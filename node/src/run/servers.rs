@@ -26,6 +26,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which the SQL threads are probed, and the number of intervals after which they count as stalled.
 const SQL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const SQL_PROBE_MISSES: u32 = 3;
+const MAJORITY_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Result<Listener, NodeError> {
     let (purpose, option) = match port {
@@ -87,7 +88,7 @@ impl Listeners {
             rpc::services(Arc::clone(&context), admission, render_metrics, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
         let grpc = rpc::serve(dispatch, self.client, buffers.clone(), stop.clone().cancelled_owned());
-        let mut tasks = vec![tokio::spawn(grpc)];
+        let mut tasks = vec![tokio::spawn(grpc), tokio::spawn(probe_majority(Arc::clone(&state), stop.clone()))];
         let sql = self.sql.map(|listener| sql_server.serve(listener, buffers.clone()));
         let sql = sql.transpose().map_err(NodeError::SqlThreads)?;
         if let Some(sql) = &sql {
@@ -117,6 +118,21 @@ async fn probe_sql(threads: Handle, state: Arc<NodeState>, stop: CancellationTok
                 state.sql_is_stalled.store(misses >= SQL_PROBE_MISSES, Ordering::Relaxed);
             }
             state.sql_is_stalled.store(false, Ordering::Relaxed);
+        }
+    };
+    let _: Option<()> = stop.run_until_cancelled(probe).await;
+}
+
+/// Makes the process unready while it is cut off, by the rule that also sends its SQL clients elsewhere. That rule may
+/// have to read the catalog, for which a health check must not wait.
+async fn probe_majority(state: Arc<NodeState>, stop: CancellationToken) {
+    let probe = async {
+        let mut ticks = crate::clock::ticks(MAJORITY_PROBE_INTERVAL);
+        loop {
+            ticks.tick().await;
+            if let Some(engine) = state.sql_engine() {
+                state.is_cut_off.store(engine.is_cut_off().await, Ordering::Relaxed);
+            }
         }
     };
     let _: Option<()> = stop.run_until_cancelled(probe).await;

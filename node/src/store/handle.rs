@@ -18,7 +18,7 @@ use flotilla_types::{
 };
 use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::disk::Space;
 use super::liveness::LivenessMailbox;
@@ -36,6 +36,8 @@ use crate::clock::NodeClock;
 
 /// A status query is repeated up to this many times while replicas move between the raftstore threads.
 const STATUS_ATTEMPTS: usize = 8;
+/// The reason in the errors of a stalled store.
+const STALLED: &str = "the store's Raft log or one of its raftstore threads is stalled";
 
 /// A cheaply cloneable handle to a store. Its methods never block on disk I/O. A handle may outlive the store, in which
 /// case requests fail with `StoreNotServing`.
@@ -66,6 +68,8 @@ pub(crate) struct Shared {
     pub(crate) totals: Arc<Totals>,
     /// Whether the store is suspended because its clock is not trusted.
     pub(crate) suspended: Arc<AtomicBool>,
+    /// Whether the store fails its requests because it is stalled (docs/design/leases.md, 2.14). Only changes are sent.
+    pub(crate) stalled: watch::Sender<bool>,
     /// Whether [`StoreHandle::drain`] has been called.
     pub(crate) draining: AtomicBool,
     /// Admits incoming snapshots. Cleared when the store closes, so that a handle does not keep the engine open.
@@ -167,18 +171,29 @@ impl StoreHandle {
     ///
     /// # Errors
     /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store has
-    /// stopped or its clock issues no timestamps, and `Ambiguous` if the store stopped while a request other than a
-    /// read was in flight.
+    /// stopped, is stalled or its clock issues no timestamps, and `Ambiguous` if the store stopped or stalled while a
+    /// request other than a read was in flight.
     pub async fn request_from(&self, gateway: StoreId, request: RangeRequest) -> Result<RangeReply, RangeError> {
         let is_read = matches!(request.command, Command::Read { .. } | Command::Feed(_));
+        let not_serving = |reason: &str| RangeError::StoreNotServing { store: self.store(), reason: reason.to_owned() };
+        let mut stalled = self.shared.stalled.subscribe();
+        if *stalled.borrow_and_update() {
+            return Err(not_serving(STALLED));
+        }
         let (responder, outcome) = Responder::channel();
         self.shared.mailbox.request(QueuedRequest { request, gateway, responder, queued_at: Instant::now() })?;
-        outcome.await.unwrap_or_else(|_| {
-            if is_read {
-                return Err(self.shared.mailbox.stopped());
-            }
-            Err(RangeError::Ambiguous { reason: "the store stopped while the request was in flight".to_owned() })
-        })
+        let reason = tokio::select! {
+            biased;
+            outcome = outcome => match outcome {
+                Ok(result) => return result,
+                Err(_) => "the store is stopping",
+            },
+            _ = stalled.changed() => STALLED,
+        };
+        if is_read {
+            return Err(not_serving(reason));
+        }
+        Err(RangeError::Ambiguous { reason: format!("the request is still in flight, and {reason}") })
     }
 
     /// Starts receiving a snapshot.

@@ -6,8 +6,9 @@
 //! the bounds.
 //!
 //! A store must only appear live while it can commit. Liveness records therefore go through the same log writer as Raft
-//! entries, although they skip its queue, and support is requested only while the raftstore keeps iterating. The thread
-//! also monitors the wall clock, and suspends the store if the clock cannot be trusted (docs/design/leases.md, 1.4).
+//! entries, although they skip its queue, and support is requested only while the raftstore keeps iterating. If either
+//! stalls, this thread ends the store's requests, which the raftstore can no longer do (docs/design/leases.md, 2.14).
+//! It also monitors the wall clock, and suspends the store if the clock cannot be trusted (docs/design/leases.md, 1.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use flotilla_storage::log::LogOp;
 use flotilla_storage::log::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
 use parking_lot::{Condvar, Mutex};
+use tokio::sync::watch;
 
 use super::disk::LowSpace;
 use super::fatal::{Failure, OnFailure};
@@ -185,6 +187,8 @@ pub(crate) struct LivenessLoop {
     pub(crate) low_space: Arc<LowSpace>,
     pub(crate) watch: ClockWatch,
     pub(crate) suspended: Arc<AtomicBool>,
+    /// The latest result of [`Liveness::is_stalled`]. Only changes are sent.
+    pub(crate) stalled: watch::Sender<bool>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -226,7 +230,15 @@ impl LivenessLoop {
                 effects.append(&mut self.liveness.step(event, now));
             }
             self.execute(effects);
+            self.publish_stalls();
         }
+    }
+
+    fn publish_stalls(&self) {
+        let now = self.now();
+        self.clock.set_stalled_since(self.liveness.log_stalled_since(now));
+        let is_stalled = self.liveness.is_stalled(now);
+        self.stalled.send_if_modified(|known| std::mem::replace(known, is_stalled) != is_stalled);
     }
 
     /// Counts peers' rejections as evidence against the wall clock, but only while the HLC tracks the wall clock. After

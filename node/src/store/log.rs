@@ -16,8 +16,9 @@ use super::fatal::OnFailure;
 use super::metrics::LogMetrics;
 use crate::ports::Network;
 
-/// The time constant of the moving average of log write durations.
-const MEAN_TIME_CONSTANT: Duration = Duration::from_secs(5);
+/// The time constant of the moving average of log write durations. A stall that causes no election must leave the
+/// average well within ten seconds, after which the placement driver would move all leaders off this store.
+const MEAN_TIME_CONSTANT: Duration = Duration::from_secs(1);
 
 /// Times the writes of the Raft log, each of which includes a sync.
 #[derive(Debug, Default)]
@@ -221,7 +222,11 @@ mod tests {
         assert!(timer.recent_mean(at(12_000)) > Duration::from_millis(500), "the pending write counts");
         timer.finish(at(12_000));
         assert!(timer.recent_mean(at(12_000)) > Duration::from_millis(500));
-        assert!(timer.recent_mean(at(72_000)) < Duration::from_millis(50));
+        for write in 1..=7 {
+            timer.start(at(12_000 + write * 800));
+            timer.finish(at(12_002 + write * 800));
+        }
+        assert!(timer.recent_mean(at(17_602)) < Duration::from_millis(50), "one stall does not make a store slow");
     }
 
     #[test]

@@ -14,7 +14,7 @@ use flotilla_storage::log::writer::LogWriter;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_storage::rocks::PointReader;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::config::StoreConfig;
 use super::disk::{LowSpace, Space};
@@ -70,6 +70,8 @@ pub(crate) struct Wiring {
     space: Arc<Mutex<(Space, u64)>>,
     /// Whether the store is suspended because its clock is not trusted.
     suspended: Arc<AtomicBool>,
+    /// The latest result of [`Liveness::is_stalled`].
+    stalled: watch::Sender<bool>,
 }
 
 /// Recovers the raftstore from the engine and the log. Returns its shards with their initial effects.
@@ -131,6 +133,7 @@ impl Wiring {
             low_space: Arc::default(),
             space: Arc::clone(&booted.disk.latest),
             suspended: Arc::default(),
+            stalled: watch::Sender::default(),
         };
         Ok((wiring, liveness))
     }
@@ -163,6 +166,7 @@ impl Wiring {
             space: Arc::clone(&self.space),
             write_timer: Arc::clone(&self.write_timer),
             suspended: Arc::clone(&self.suspended),
+            stalled: self.stalled.clone(),
             totals: Arc::clone(&self.totals),
             draining: AtomicBool::new(false),
             incoming: ArcSwapOption::new(Some(incoming)),
@@ -238,6 +242,7 @@ impl Wiring {
             low_space: Arc::clone(&self.low_space),
             watch: ClockWatch::new(self.ports.clock.max_offset()),
             suspended: Arc::clone(&self.suspended),
+            stalled: self.stalled.clone(),
             on_failure: self.config.on_failure.clone(),
         }
     }

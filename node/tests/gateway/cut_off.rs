@@ -50,6 +50,7 @@ impl Setup {
 
     /// Opens a session on node 1 and one on the gateway, and then stops the other nodes.
     async fn cut_off(&mut self) -> Vec<SqlConnection> {
+        eventually("the node to be ready", async || self.cluster.running[&1].not_ready().is_none().then_some(())).await;
         let mut sessions = Vec::new();
         for address in self.addresses() {
             sessions.push(eventually("a login", async || self.log_in(address).await.ok()).await);
@@ -78,6 +79,7 @@ async fn sql_clients_of_a_minority_are_sent_elsewhere() {
         assert_eq!(rejected.code(), Some(&SqlState::CANNOT_CONNECT_NOW), "{rejected:?}");
     }
     eventually("the gateway to leave the load balancer", async || setup.gateway.not_ready()).await;
+    eventually("the node to leave the load balancer", async || setup.cluster.running[&1].not_ready()).await;
     setup.stop().await;
 }
 
@@ -95,7 +97,7 @@ async fn a_minority_accepts_passwords_and_stays_ready_during_the_cut_off_period(
     // Without the period, the gateway's next read of the registry would fail in this time, and end its readiness.
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(router.is_cut_off());
-    assert_eq!(setup.gateway.not_ready(), None);
+    assert_eq!((setup.gateway.not_ready(), setup.cluster.running[&1].not_ready()), (None, None));
     for ((client, _), address) in sessions.into_iter().zip(setup.addresses()) {
         client.batch_execute("SELECT 1").await.unwrap();
         setup.log_in(address).await.unwrap();

@@ -124,8 +124,21 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     // The announcement of the change can time out, and the node's own poll needs a quorum.
     wait_until_ready(&cluster, 3).await;
     cluster.stop(1).await;
+    let (code, text) = flotilla(third, "node ls").await;
+    assert!(code == 0 && !text.contains("cut off") && is_ready(third).await, "two nodes are a majority: {text}");
+
     cluster.stop(2).await;
-    assert!(is_ready(third).await, "readiness does not depend on other nodes once the node has caught up");
+    eventually("the minority to leave the load balancer", async || (!is_ready(third).await).then_some(())).await;
+    for (command, status, expected) in
+        [("ready", 1, "cut off"), ("node ls", 0, "node 3 is cut off"), ("status", 0, "node 3 is cut off")]
+    {
+        let (code, text) = flotilla(third, command).await;
+        assert!(code == status && text.contains(expected), "{command}: {text}");
+    }
+    // A node that is not ready still serves its peers.
+    cluster.restart(2).await;
+    wait_until_ready(&cluster, 2).await;
+    wait_until_ready(&cluster, 3).await;
     cluster.shut_down().await;
 }
 

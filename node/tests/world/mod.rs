@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use crossbeam::channel::{Receiver, Sender, bounded};
 use flotilla_node::clock::NodeClock;
 use flotilla_node::ports::{Network, Ports, Push, RangeTasks, SnapshotSink, TransferError};
 use flotilla_node::store::{
@@ -188,6 +189,8 @@ pub async fn get(handle: &StoreHandle, key: &str) -> Option<String> {
 #[derive(Default)]
 struct Switch {
     up: Mutex<BTreeMap<StoreId, StoreHandle>>,
+    /// See [`Cluster::block_sends`].
+    blocked: Mutex<BTreeMap<StoreId, Receiver<()>>>,
 }
 
 /// One store's endpoint of the in-memory network. It delivers messages synchronously.
@@ -212,6 +215,10 @@ impl Endpoint {
 
 impl Network for Endpoint {
     fn send(&self, batch: Vec<(StoreId, PeerMessage)>) {
+        let blocked = self.switch.blocked.lock().get(&self.me).cloned();
+        if let Some(released) = blocked {
+            let _ = released.recv();
+        }
         let mut by_store: BTreeMap<StoreId, Vec<PeerMessage>> = BTreeMap::new();
         for (to, message) in batch {
             by_store.entry(to).or_default().push(message);
@@ -322,6 +329,13 @@ impl Cluster {
         let store = self.stores.remove(&id).unwrap();
         close(store).await;
         self.dirs.insert(id, (copy, to));
+    }
+
+    /// Blocks each thread of a store that sends a Raft message, until the result is dropped.
+    pub fn block_sends(&self, id: StoreId) -> Sender<()> {
+        let (release, released) = bounded(0);
+        self.switch.blocked.lock().insert(id, released);
+        release
     }
 
     pub fn handle(&self, id: StoreId) -> StoreHandle {

@@ -357,6 +357,29 @@ impl Liveness {
         self.pace.duration(Duration::ZERO, mono)
     }
 
+    /// Returns the monotonic time since which a write of the HLC upper bound has been waiting for the log disk, if the
+    /// clock has passed the bound meanwhile. The process can then send nothing (docs/design/leases.md, 1.3).
+    #[must_use]
+    pub fn log_stalled_since(&self, now: LivenessNow) -> Option<Duration> {
+        // A start, a pause or a step also takes the clock past the bound, but only until the next sync.
+        let is_overdue = now.mono >= self.next_bound_at.max(self.pace.catching_up_until());
+        (self.bound_write.is_some() && is_overdue && self.bound < now.hlc)
+            .then(|| self.next_bound_at.saturating_sub(self.config.bound_interval))
+    }
+
+    /// Returns whether the store must fail its requests, because a stalled log disk or raftstore thread has ended its
+    /// support, and other stores are taking over (docs/design/leases.md, 2.14).
+    #[must_use]
+    pub fn is_stalled(&self, now: LivenessNow) -> bool {
+        let is_stuck = now.mono > self.raftstore_deadline().max(self.pace.catching_up_until());
+        !self.is_alone() && (is_stuck || self.log_stalled_since(now).is_some())
+    }
+
+    /// Returns the monotonic time at which this store's support ends, unless the raftstore makes progress.
+    fn raftstore_deadline(&self) -> Duration {
+        self.raftstore_progressed_at + self.config.bound_lead + self.config.bound_interval * 2
+    }
+
     /// Processes one event and returns the effects to carry out, in order.
     pub fn step(&mut self, event: LivenessEvent, now: LivenessNow) -> Vec<LivenessEffect> {
         let mut effects = Vec::new();
@@ -510,13 +533,13 @@ impl Liveness {
     /// Builds a heartbeat for `peer`. Returns `None` if the raftstore or the Raft connection to the peer is stuck: a
     /// store must not keep its leases when it cannot commit writes.
     fn heartbeat_for(&self, peer: StoreId, now: LivenessNow) -> Option<LivenessEffect> {
-        let LivenessConfig { bound_lead, bound_interval, .. } = self.config;
+        let bound_lead = self.config.bound_lead;
         let unknown = Receiving::default();
         let receiving = self.receiving.get(&peer).unwrap_or(&unknown);
         let duration = self.pace.duration(receiving.round_trip, now.mono);
         // Both limits are on the end of the support, so that they are the same at either pace.
         let ends_after = |since: Duration| now.mono.saturating_sub(since) + duration;
-        if ends_after(self.raftstore_progressed_at) > bound_lead + bound_interval * 2
+        if now.mono + duration > self.raftstore_deadline()
             || self.unacknowledged.get(&peer).is_some_and(|since| ends_after(*since) >= bound_lead * 2)
             || self.bound < now.hlc
         {

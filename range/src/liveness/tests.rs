@@ -346,6 +346,37 @@ fn store_with_stuck_raftstore_requests_no_support() {
 }
 
 #[test]
+fn store_is_stalled_only_once_a_stall_has_ended_its_support() {
+    let state = |world: &World| {
+        let store = &world.stores[&id(1)];
+        let now = LivenessNow { hlc: store.clock.clone().peek(world.wall(id(1))), mono: world.time };
+        (store.liveness.is_stalled(now), store.liveness.log_stalled_since(now).is_some())
+    };
+    let stalls: [fn(&mut Store, bool); 2] = [|it, on| it.disk_stalls = on, |it, on| it.raftstore_hangs = on];
+    for (stall, is_log) in stalls.into_iter().zip([true, false]) {
+        for stores in [1, 3] {
+            let mut world = World::with_config(stores, DEFAULT);
+            world.run(DEFAULT.bound_lead);
+            stall(world.store(1), true);
+            world.run(MS * 2000);
+            assert_eq!(state(&world), (false, false));
+            world.run(MS * 3000);
+            assert_eq!(state(&world), (stores > 1, is_log), "nobody takes over from a store without peers");
+            stall(world.store(1), false);
+            world.run(MS * 1000);
+            assert_eq!(state(&world), (false, false));
+        }
+    }
+
+    let mut world = World::active();
+    world.store(1).is_paused = true;
+    world.run(MS * 10_000);
+    world.store(1).is_paused = false;
+    world.step(id(1), LivenessEvent::Tick);
+    assert_eq!(state(&world), (false, false), "a process that resumes is not stalled");
+}
+
+#[test]
 fn stuck_raft_connection_stops_heartbeats_to_that_peer() {
     let mut world = World::new(2);
     world.run(INTERVAL * 4);

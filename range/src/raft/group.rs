@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use flotilla_storage::log::{HardState, LeadSupport, LogOp, LogPos};
 use flotilla_storage::state::LeaseState;
-use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, ReplicaKind, StoreId, Term, Timestamp};
+use flotilla_types::{
+    LogIndex, RangeDescriptor, RangeId, ReplicaId, ReplicaKind, SafetyRule, StoreId, Term, Timestamp,
+};
 use raft::eraftpb::{ConfState, Message};
 use raft::{ProgressState, RawNode, StateRole};
 
@@ -17,7 +19,7 @@ use super::elections::{ElectionRng, Elections};
 use super::log::LogView;
 use super::support::Ctx;
 use super::types::{AfterEnd, GroupBoot, GroupConfig, Peer, QuarantineReason, Reader, Role, RoleState, SnapshotIn};
-use crate::read_lease::{RangeRenewals, ReadLeaseRule};
+use crate::read_lease::RangeRenewals;
 use crate::util::lazy_box::{ConstDefault, LazyBox};
 use crate::util::max_by_replica::MaxByReplica;
 
@@ -588,13 +590,13 @@ impl Group {
         self.config.hands_over_locks
     }
 
-    /// Returns `GroupConfig::omitted_read_lease_rule`.
-    pub(crate) fn omitted_rule(&self) -> Option<ReadLeaseRule> {
-        self.config.omitted_read_lease_rule
+    /// Returns `GroupConfig::omitted_rule`.
+    pub(crate) fn omitted_rule(&self) -> Option<SafetyRule> {
+        self.config.omitted_rule
     }
 
     /// Returns `true`, unless the simulator has switched `rule` off.
-    pub(crate) fn follows(&self, rule: ReadLeaseRule) -> bool {
+    pub(crate) fn follows(&self, rule: SafetyRule) -> bool {
         self.omitted_rule() != Some(rule)
     }
 

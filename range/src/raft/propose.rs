@@ -73,11 +73,24 @@ impl Group {
         if !self.needs_lease_start() {
             return Err(ProposeError::NotUsable);
         }
+        self.restart_probes();
         let at = self.append(ctx, EntryType::EntryNormal, data, Bytes::new())?;
         if let Some(leader) = &mut self.leader {
             leader.start_proposed = true;
         }
         Ok(at)
+    }
+
+    /// Makes the next proposal probe the followers again, and drops the probes that have not left yet.
+    ///
+    /// raft-rs probes with the empty entry of the new term, and sends nothing more until a follower has responded.
+    /// `LeaseStart` would thus commit two round trips after the election instead of one.
+    fn restart_probes(&mut self) {
+        let raft = &mut self.node.raft;
+        let probed: Vec<u64> =
+            raft.prs().iter().filter(|(_, progress)| progress.state == ProgressState::Probe).map(|it| *it.0).collect();
+        raft.msgs.retain(|message| message.get_msg_type() != MessageType::MsgAppend || !probed.contains(&message.to));
+        raft.mut_prs().iter_mut().for_each(|(_, progress)| progress.resume());
     }
 
     /// Sets whether followers learn of each commit immediately, instead of with the next heartbeat.

@@ -7,12 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_storage::log::{LogEntry, LogHead, LogOp, LogPos, ReadLogError};
 use flotilla_storage::state::LeaseState;
-use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
+use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, SafetyRule, StoreId, Term};
 use raft::eraftpb::ConfState;
 use thiserror::Error;
 
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
-use crate::read_lease::ReadLeaseRule;
 
 /// Reads log entries that are not in the group's entry cache.
 pub trait LogRead: Send + Sync {
@@ -49,8 +48,8 @@ pub struct GroupConfig {
     /// Whether a split or a transfer replicates the unreplicated locks. Only the simulator turns this off, so that
     /// locks are lost as in a crash, but far more often.
     pub hands_over_locks: bool,
-    /// A safety rule of read leases to break. Only the simulator sets this, to show that its checks notice.
-    pub omitted_read_lease_rule: Option<ReadLeaseRule>,
+    /// A safety rule to break. Only the simulator sets this, to show that its checks notice.
+    pub omitted_rule: Option<SafetyRule>,
     /// Maximum bytes of the unreplicated locks of all ranges of a store. Further locks are replicated.
     pub store_lock_bytes_max: usize,
     /// The bytes that those locks occupy. Clones of this configuration share the counter.
@@ -86,7 +85,7 @@ impl Default for GroupConfig {
             seed: 0,
             verify_entries: true,
             hands_over_locks: true,
-            omitted_read_lease_rule: None,
+            omitted_rule: None,
             store_lock_bytes_max: 64 << 20,
             store_lock_bytes: Arc::default(),
             deleted_keys_min: 16,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::{ReadWindow, Scanner};
 use flotilla_types::{
-    Command, KeySpan, RangeError, RangeRequest, Read, ReadAt, StoreId, Timestamp, TxnHeader, TxnOp, Wait,
+    Command, KeySpan, RangeError, RangeRequest, Read, ReadAt, SafetyRule, StoreId, Timestamp, TxnHeader, TxnOp, Wait,
 };
 
 use super::Replica;
@@ -22,7 +22,7 @@ use crate::event::ReadTask;
 use crate::iteration::IterationOutput;
 use crate::message::{Grant, GrantAck, GrantId, PeerMessage, ReadLeaseMessage, ServedRead};
 use crate::raft::{Ctx, Role};
-use crate::read_lease::{Coverage, HeldLease, ReadLeaseRule, ReceivedRenewals, Renewals};
+use crate::read_lease::{Coverage, HeldLease, ReceivedRenewals, Renewals};
 
 /// The time that a blocked read waits in addition to a round trip, for the log syncs of the write.
 const WAIT_MARGIN: Duration = Duration::from_millis(10);
@@ -120,7 +120,7 @@ impl Replica {
         // clock too, because a transaction must see its own writes at any timestamp. If such a write has not waited,
         // its reply has advanced the gateway's clock beyond the lease, and this request has brought that reading here.
         let latest =
-            if core.group.follows(ReadLeaseRule::UncertaintyLimit) { window.limit.max(ctx.now) } else { window.at };
+            if core.group.follows(SafetyRule::UncertaintyLimit) { window.limit.max(ctx.now) } else { window.at };
         let blocked = LeasedRead::Blocked(held.round_trip() + WAIT_MARGIN);
         let engine = match (held.coverage(&spans, latest, core.state.applied.pos.index, renewals), engine) {
             (Coverage::Expired, _) => return LeasedRead::Expired,
@@ -128,8 +128,10 @@ impl Replica {
             (Coverage::Covered, Some(engine)) if window.at <= ctx.now => engine,
             _ => return blocked,
         };
+        let is_local_limit = matches!(command, Command::Read { read: Read::LocalLimit { .. }, .. });
+        let rule = if is_local_limit { SafetyRule::AwaitIntents } else { SafetyRule::NoIntents };
         let may_have_locks = match core.may_have_locks(ctx, engine) {
-            Ok(may_have_locks) => may_have_locks && core.group.follows(ReadLeaseRule::NoIntents),
+            Ok(may_have_locks) => may_have_locks && core.group.follows(rule),
             Err(error) => return LeasedRead::Attempted(FollowerRead::Evaluated(Err(error.into()))),
         };
         let read = CoveredRead { window, now: ctx.now, newest: core.newest_timestamp(), may_have_locks };
@@ -144,7 +146,7 @@ impl Replica {
             Err(_) if can_forward => window.at.max(ctx.now.min(window.limit)),
             _ => window.at,
         };
-        if !matches!(command, Command::Read { read: Read::LocalLimit { .. }, .. }) {
+        if !is_local_limit {
             spans.iter().for_each(|span| held.record_read(span, at, owner));
         }
         if !matches!(result, Err(EvalError::WouldBlock)) {

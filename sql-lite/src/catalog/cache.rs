@@ -14,7 +14,8 @@ use std::time::Duration;
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_system::{IdAllocator, nodes};
 use flotilla_types::{Key, Purpose, Row, Timestamp};
-use futures::future::{join, try_join_all};
+use futures::channel::oneshot;
+use futures::future::{self, FutureExt, join, try_join_all};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
@@ -61,11 +62,15 @@ pub struct CatalogTotals {
 #[derive(Clone)]
 pub(crate) struct Catalog(Arc<Shared>);
 
+type Signal = (oneshot::Sender<()>, future::Shared<oneshot::Receiver<()>>);
+
 struct Shared {
     router: Router,
     memory: NodeMemory,
     scheduler: Scheduler,
     cached: Mutex<Option<Version>>,
+    /// Exists while a task waits for `cached` to change. Dropping it wakes those tasks.
+    next_change: Mutex<Option<Signal>>,
     /// Held while descriptors are read, so that concurrent statements share one scan.
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
@@ -114,6 +119,7 @@ impl Catalog {
             memory,
             scheduler,
             cached: Mutex::new(None),
+            next_change: Mutex::new(None),
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
             locks: NodeLocks::default(),
@@ -220,6 +226,23 @@ impl Catalog {
         Some(cached)
     }
 
+    /// Waits until the cached version is valid at least until `at`, and returns it. Reads nothing itself, so the caller
+    /// needs another way to end the wait.
+    pub(super) async fn cached_until(&self, at: Timestamp) -> Version {
+        let new_signal = || {
+            let (sender, receiver) = oneshot::channel();
+            (sender, receiver.shared())
+        };
+        loop {
+            let change = self.0.next_change.lock().get_or_insert_with(new_signal).1.clone();
+            let cached = self.0.cached.lock().clone();
+            if let Some(cached) = cached.filter(|cached| cached.valid_until >= at) {
+                return cached;
+            }
+            let _ = change.await;
+        }
+    }
+
     /// Returns whether no window can start before this node would have noticed its announcement.
     pub(super) fn is_quiet(&self) -> bool {
         let Ok(now) = self.router().clock().now() else { return false };
@@ -255,6 +278,7 @@ impl Catalog {
         let mut cached = self.0.cached.lock();
         if cached.as_ref().is_none_or(|old| (old.number, old.valid_until) <= (version.number, version.valid_until)) {
             *cached = Some(version.clone());
+            *self.0.next_change.lock() = None;
         }
         Ok(version)
     }

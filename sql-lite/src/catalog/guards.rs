@@ -8,10 +8,14 @@
 //! it uses. The schema change that ends the epoch deletes that key, and the MVCC tombstone invalidates those guards. A
 //! change that affects neither readers nor writers, such as `COMMENT`, deletes no such key, so all guards stay valid.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use flotilla_types::{Key, KeySpan};
+use flotilla_kv::GuardCache;
+use flotilla_types::{Key, KeySpan, Timestamp};
+use futures::future::BoxFuture;
 
+use super::cache::Catalog;
 use super::keys;
 use crate::schema::{Epochs, Header, Oid, Snapshot};
 
@@ -19,7 +23,7 @@ use crate::schema::{Epochs, Header, Oid, Snapshot};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Guard {
     relation: Oid,
-    writes: bool,
+    pub(super) writes: bool,
     epoch: u64,
 }
 
@@ -47,6 +51,23 @@ impl Guard {
     pub(super) fn holds_in(self, snapshot: &Snapshot) -> bool {
         let epochs = snapshot.get(self.relation).map(|descriptor| descriptor.header().epochs);
         epochs.is_some_and(|epochs| self.epoch >= if self.writes { epochs.writers_min } else { epochs.readers })
+    }
+}
+
+/// The guards of a committing transaction, with the node's cache. The task that follows the table locks keeps that
+/// renewed for as long as the commit waits.
+pub(super) struct CachedGuards {
+    pub(super) catalog: Catalog,
+    pub(super) used: BTreeSet<Guard>,
+}
+
+impl GuardCache for CachedGuards {
+    fn unchanged_at(&self, at: Timestamp) -> BoxFuture<'_, Vec<(KeySpan, Timestamp)>> {
+        Box::pin(async move {
+            let latest = self.catalog.cached_until(at).await;
+            let valid = self.used.iter().filter(|guard| guard.holds_in(&latest.snapshot));
+            valid.map(|guard| (guard.span(), latest.valid_until)).collect()
+        })
     }
 }
 

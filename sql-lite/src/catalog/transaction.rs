@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 use super::cache::{Catalog, Version};
 use super::changes::Changes;
-use super::guards::Guard;
+use super::guards::{CachedGuards, Guard};
 use super::locks::{Access, LockId, LockMode, TxnLocks};
 use super::{StagedLoad, commit, keys, window};
 use crate::codec::storage_span;
@@ -667,6 +667,13 @@ impl TxnCatalog {
     /// error if the changes conflict with a concurrent schema change. Every transaction commits through this.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         self.renew_guards().await?;
+        let used = {
+            let view = self.0.view.lock();
+            view.used.iter().any(|guard| guard.writes).then(|| view.used.clone())
+        };
+        if let Some(used) = used {
+            self.0.txn.set_guard_cache(Box::new(CachedGuards { catalog: self.0.catalog.clone(), used })).await?;
+        }
         let changes = {
             let view = self.0.view.lock();
             assert!(view.staged.is_empty(), "a transaction commits without its staged rows");

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_kv::{
-    GetManyRequest, KeyWrite, KvError, Projection, RetryReason, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn,
-    TxnOptions, WaitHandle,
+    GetManyRequest, GuardCache, KeyWrite, KvError, Projection, RetryReason, Router, Savepoint, ScanChunk, ScanRequest,
+    Trace, Txn, TxnOptions, WaitHandle,
 };
 use flotilla_system::policies::derived;
 use flotilla_types::budget::Consumer;
@@ -389,6 +389,11 @@ impl Transaction {
     /// written since, and fails with a retryable error otherwise. Guarding the same span again raises its timestamp.
     pub(crate) async fn guard(&self, span: KeySpan, valid_until: Timestamp) -> Result<()> {
         self.0.state.lock().await.txn().map(|txn| txn.guard(span, valid_until))
+    }
+
+    /// Lets `cache` renew the guards that expire from now on; see [`Txn::set_guard_cache`].
+    pub(crate) async fn set_guard_cache(&self, cache: Box<dyn GuardCache>) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.set_guard_cache(cache))
     }
 
     /// Makes the commit check that rows which the statement has just read are the same in `projection`. Returns `false`

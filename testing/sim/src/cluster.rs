@@ -19,7 +19,8 @@ use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{
-    ClusterId, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreId, Timestamp, Write, WriteResult,
+    ClusterId, Command, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreId, Timestamp, Write,
+    WriteResult,
 };
 use parking_lot::Mutex;
 
@@ -64,7 +65,7 @@ impl<T> Pending<T> {
 /// simulation or wait for a result. Invariants are checked throughout, so a test should assert at its end that
 /// [`Cluster::failures`] is empty.
 pub struct Cluster {
-    world: World,
+    pub(crate) world: World,
     /// Range id for the right-hand side of the next split.
     next_range: u64,
 }
@@ -150,7 +151,12 @@ impl Cluster {
     pub fn over_regions(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
         let settings = settings.iter().map(|(name, value)| Assignment::set(name, value).expect("a valid setting"));
         let (wan, settings) = (Some(one_way), Some(settings.collect()));
-        let mut world = World::new(seed, &Setup { wan, has_regions: true, settings, ..Setup::without_driver(stores) });
+        Self::with_exact_delays(seed, &Setup { wan, has_regions: true, settings, ..Setup::without_driver(stores) })
+    }
+
+    /// Starts the cluster of `setup`, with the network, disks and transactions of [`Cluster::over_regions`].
+    pub(crate) fn with_exact_delays(seed: u64, setup: &Setup) -> Self {
+        let mut world = World::new(seed, setup);
         world.network.fixed = Some(Duration::from_micros(100));
         for host in world.hosts.values_mut() {
             host.has_read_faults = false;
@@ -465,7 +471,19 @@ impl Cluster {
 
     /// Makes every request that resolves a lock on `key` take `delay` to arrive.
     pub fn delay_resolution(&mut self, key: &Key, delay: Duration) {
-        self.world.slow_resolution = Some((key.clone(), delay));
+        let key = key.clone();
+        self.delay_requests(delay, move |_, command| {
+            matches!(command, Command::Resolve(it) if it.span().is_some_and(|span| span.contains(&key)))
+        });
+    }
+
+    /// Makes the requests that `accepts` selects by their sender take `delay` to arrive, in place of any earlier ones.
+    pub(crate) fn delay_requests(
+        &mut self,
+        delay: Duration,
+        accepts: impl Fn(StoreId, &Command) -> bool + Send + 'static,
+    ) {
+        self.world.slow_requests = Some((Box::new(accepts), delay));
     }
 
     /// Returns the keys of the replicated locks on a store, in order. Unlike a request, this resolves none of them.

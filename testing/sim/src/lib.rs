@@ -4,11 +4,11 @@
 //! The simulator runs the production `RaftStore`, `Liveness`, `Router`, placement driver, system services and SQL
 //! engine unchanged. It replaces only the node's I/O layer: threads, sockets, disks and clocks.
 //!
-//! There are three entry points:
+//! There are four entry points:
 //!
 //! - [`run()`] executes one seed. It runs random workloads under random faults, heals the cluster, checks the results
 //!   and returns a [`Report`].
-//! - [`ReadLeaseScenario`] aims faults at the holders of read leases, with all safety rules or without one.
+//! - [`Scenario`] creates a situation in which a safety rule matters, with all rules or without one.
 //! - [`Cluster`] lets a test inject chosen faults and send chosen requests.
 //! - [`MessageCounts`] measures the messages per operation in a cluster of any size.
 //!
@@ -43,6 +43,7 @@ mod node;
 mod run;
 mod runtime;
 mod scale_out;
+mod scenarios;
 mod services;
 mod setup;
 mod sql;
@@ -53,10 +54,10 @@ mod world;
 
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
-pub use flotilla_range::read_lease::ReadLeaseRule;
-pub use run::read_lease_scenarios::ReadLeaseScenario;
+pub use flotilla_types::SafetyRule;
 pub use run::{Options, Report, SqlSeeds, run};
 pub use scale_out::MessageCounts;
+pub use scenarios::{ReadLeaseScenario, Scenario};
 pub use setup::REGIONS;
 pub use sql::{IS_SPILL_DISK_FULL, Recorder, SMALL_THRESHOLDS, THREAD_BYTES, with_stack};
 pub use wan::{RegionalCluster, WanRoundTrips};

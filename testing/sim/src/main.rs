@@ -12,9 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use flotilla_sim::{
-    MessageCounts, Options, ReadLeaseRule, ReadLeaseScenario, RegionalCluster, Report, SqlSeeds, run, with_stack,
-};
+use flotilla_sim::{MessageCounts, Options, RegionalCluster, Report, SafetyRule, Scenario, SqlSeeds, run, with_stack};
 use parking_lot::Mutex;
 
 /// With the system allocator, about a fifth of a seed's CPU time goes to allocation.
@@ -49,13 +47,13 @@ struct Args {
     /// Turn off the detection of lost in-memory locks, to check that seeds with SQL then fail.
     #[arg(long)]
     ignore_lost_locks: bool,
-    /// Leave out a safety rule of read leases, to check that seeds with regions then fail.
-    #[arg(long, value_name = "RULE", value_parser = read_lease_rule)]
-    omit_rule: Option<ReadLeaseRule>,
-    /// Run no random workloads. Instead, run each scenario of read leases with every seed, and check that the omission
-    /// of each safety rule is detected. With --omit-rule, check only that rule.
+    /// Leave out a safety rule, to check that seeds with regions then fail.
+    #[arg(long, value_name = "RULE", value_parser = safety_rule)]
+    omit_rule: Option<SafetyRule>,
+    /// Run no random workloads. Instead, run each scenario with every seed, and check that the omission of each safety
+    /// rule is detected. With --omit-rule, check only that rule.
     #[arg(long)]
-    read_lease_scenarios: bool,
+    scenarios: bool,
     /// Run no seeds. Instead, count the messages per operation in clusters with these numbers of stores, for example
     /// 10,100, and fail if they grow by a quarter.
     #[arg(long, value_name = "STORES", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(3..=1000))]
@@ -66,9 +64,9 @@ struct Args {
     wan_round_trips: bool,
 }
 
-fn read_lease_rule(name: &str) -> Result<ReadLeaseRule, String> {
-    let found = ReadLeaseRule::ALL.into_iter().find(|rule| rule.name() == name);
-    found.ok_or_else(|| format!("the rules are {}", ReadLeaseRule::ALL.map(ReadLeaseRule::name).join(", ")))
+fn safety_rule(name: &str) -> Result<SafetyRule, String> {
+    let found = SafetyRule::ALL.into_iter().find(|rule| rule.name() == name);
+    found.ok_or_else(|| format!("the rules are {}", SafetyRule::ALL.map(SafetyRule::name).join(", ")))
 }
 
 /// The driver's counters, as (key in the result line, name). None may be zero after `COVERAGE_SEEDS` full-length seeds.
@@ -136,7 +134,7 @@ fn main() -> ExitCode {
     if args.wan_round_trips {
         return count_round_trips();
     }
-    if args.read_lease_scenarios {
+    if args.scenarios {
         return run_scenarios(&args);
     }
     if !args.scale_out.is_empty() {
@@ -210,11 +208,11 @@ fn main() -> ExitCode {
     if failed == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs the scenarios of read leases with all rules, and then without each.
+/// Runs the scenarios with all rules, and then without each.
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
 fn run_scenarios(args: &Args) -> ExitCode {
     let (mut runs, mut failed) = (0, 0);
-    for scenario in ReadLeaseScenario::ALL.into_iter().filter(|_| args.omit_rule.is_none()) {
+    for scenario in Scenario::all().filter(|_| args.omit_rule.is_none()) {
         for seed in args.first..args.first + args.seeds {
             runs += 1;
             if let Err(failure) = scenario.run(seed, None, args.trace) {
@@ -223,10 +221,10 @@ fn run_scenarios(args: &Args) -> ExitCode {
             }
         }
     }
-    let rules = args.omit_rule.map_or_else(|| ReadLeaseRule::ALL.to_vec(), |rule| vec![rule]);
+    let rules = args.omit_rule.map_or_else(|| SafetyRule::ALL.to_vec(), |rule| vec![rule]);
     for rule in &rules {
-        let (name, scenario) = (rule.name(), ReadLeaseScenario::aimed_at(*rule));
-        match ReadLeaseScenario::detect(*rule, args.trace) {
+        let (name, scenario) = (rule.name(), Scenario::aimed_at(*rule));
+        match Scenario::detect(*rule, args.trace) {
             Some((seed, violation)) => println!("without {name:21} {scenario:?} fails with seed {seed}: {violation}"),
             None => {
                 failed += 1;

@@ -22,7 +22,6 @@ use flotilla_range::liveness::{
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::{GroupConfig, LogRead};
 use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet};
-use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
@@ -34,7 +33,7 @@ use flotilla_storage::log::memory::MemoryLog;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_types::{
     Change, CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
-    ReplicaHash, StoreHealth, StoreId, Timestamp,
+    ReplicaHash, SafetyRule, StoreHealth, StoreId, Timestamp,
 };
 use parking_lot::Mutex;
 use rand::Rng;
@@ -244,8 +243,8 @@ pub(crate) struct Host {
     /// The first key whose versions the store adds to the true history, or `None` if it adds none.
     pub(crate) history_from: Option<Key>,
     pub(crate) liveness: LivenessConfig,
-    /// A safety rule of read leases that the store does not follow.
-    pub(crate) omitted_rule: Option<ReadLeaseRule>,
+    /// A safety rule that the node does not follow.
+    pub(crate) omitted_rule: Option<SafetyRule>,
 }
 
 /// The context of one call into a host: the true time, the random number generator, and the outputs produced.
@@ -333,7 +332,7 @@ impl Host {
         let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
         let hands_over_locks = self.hands_over_locks;
         let mut group = GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() };
-        group.omitted_read_lease_rule = self.omitted_rule;
+        group.omitted_rule = self.omitted_rule;
         // The workloads have few keys. Half of the seeds treat them like a long queue and like large transactions.
         if seed / 9 % 2 == 1 {
             (group.deleted_keys_min, group.intent_spans_max) = (1, 2);
@@ -366,6 +365,7 @@ impl Host {
         };
         let txn = self.txn.unwrap_or(drawn);
         let mut config = RouterConfig { seed: env.random.random(), txn, watch: self.watch, ..RouterConfig::default() };
+        config.omitted_rule = self.omitted_rule;
         if self.avoids_clock_polls {
             config.wan_round_trip = Duration::ZERO;
         }
@@ -798,6 +798,7 @@ impl Host {
         }
         let Some(node) = &mut self.node else { return };
         let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
+        node.clock.set_stalled_since(node.liveness.log_stalled_since(now));
         if changed {
             let previous = std::mem::replace(&mut node.view, node.liveness.view(now.hlc));
             if !node.view.is_equivalent(&previous) {

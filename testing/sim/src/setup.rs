@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use flotilla_kv::WatchConfig;
-use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{Locality, StoreId, Tier};
+use flotilla_types::{Locality, SafetyRule, StoreId, Tier};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -54,8 +53,8 @@ pub(crate) struct Setup {
     pub(crate) shards: u8,
     /// Whether the reads of holders and followers are compared with the true history of all keys.
     pub(crate) checks_holder_reads: bool,
-    /// A safety rule of read leases that no store follows.
-    pub(crate) omitted_rule: Option<ReadLeaseRule>,
+    /// A safety rule that no node follows.
+    pub(crate) omitted_rule: Option<SafetyRule>,
 }
 
 /// The three localities between which messages take longer, and which faults and policies name.

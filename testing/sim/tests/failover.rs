@@ -129,6 +129,39 @@ fn node_that_is_cut_off_sends_its_grpc_clients_elsewhere_in_time() {
 }
 
 #[test]
+fn node_whose_clock_is_unusable_sends_its_clients_elsewhere_in_time() {
+    let stall: fn(&mut Cluster) = |cluster| cluster.stall_disk(1, MS * 6000);
+    let jump: fn(&mut Cluster) = |cluster| cluster.step_clock(1, 5000);
+    for (is_stall, fault) in [(true, stall), (false, jump)] {
+        let mut cluster = active(0, TARGETS[0].0);
+        let writes = [true, false].map(|is_grpc| {
+            let write = cluster.start(1, TIMEOUT, move |router, deadline| {
+                let id = router.request_id().unwrap();
+                let router = if is_grpc { router.failing_when_cut_off() } else { router };
+                async move { router.write(id, Write::Put { key: key(), value: Bytes::new() }, deadline).await }
+            });
+            write.unwrap()
+        });
+        fault(&mut cluster);
+        let began = cluster.now();
+        let [grpc, sql] = writes.map(|write| cluster.wait(&write, TIMEOUT).unwrap());
+        // The clock passes its bound within 2.5 s. SQL waits for 3 s from the start of the write of the next bound.
+        assert!(grpc.result.is_err() && grpc.at - began < MS * 3500, "stall: {is_stall}, {grpc:?}");
+        assert!(sql.result.is_err() && (MS * 2900..MS * 4500).contains(&(sql.at - began)), "{is_stall}, {sql:?}");
+        let is_cut_off = |cluster: &mut Cluster| {
+            cluster.call(1, TIMEOUT, |router, _| async move { Ok(router.is_cut_off()) }).unwrap().result.unwrap()
+        };
+        assert!(is_cut_off(&mut cluster));
+        if is_stall {
+            cluster.run_for(MS * 3500);
+            assert!(!is_cut_off(&mut cluster));
+            assert_eq!(cluster.put(1, &key(), "new", TIMEOUT).unwrap().result, Ok(()));
+        }
+        assert_eq!(cluster.failures(), Vec::<String>::new());
+    }
+}
+
+#[test]
 fn locks_of_a_failed_gateway_expire_with_its_support() {
     for (one_way, target) in TARGETS {
         for (seed, fault) in (0..).zip(Fault::ALL) {
@@ -164,10 +197,13 @@ fn disk_stalls_and_short_pauses_cause_no_election() {
             (&[1], Cluster::pause, 600),
             (&[1, 2, 3], Cluster::pause, 1500),
         ];
-        for (stores, stall, milliseconds) in stalls {
+        // A stall restarts the schedule of the bound, so growing pauses make the leader's next stalls begin in every
+        // phase of it.
+        let phases = (0..10).map(|phase| (stalls[0], 1000 + 50 * phase));
+        for ((stores, stall, milliseconds), pause) in phases.chain(stalls.map(|stall| (stall, 2130))) {
             stores.iter().for_each(|store| stall(&mut cluster, *store, MS * milliseconds));
             assert_eq!(cluster.put(4, &key(), "new", TIMEOUT).unwrap().result, Ok(()));
-            cluster.run_for(MS * 2130);
+            cluster.run_for(MS * pause);
             assert_eq!(changes(&cluster), before, "{stores:?} stalled for {milliseconds} ms at {one_way:?}");
         }
         assert_eq!(cluster.failures(), Vec::<String>::new());

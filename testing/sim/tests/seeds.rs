@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_sim::{Options, ReadLeaseRule, ReadLeaseScenario, SqlSeeds, run};
+use flotilla_sim::{Options, SafetyRule, Scenario, SqlSeeds, run};
 
 const MINUTE: Options = Options {
     seconds: 60,
@@ -120,16 +120,16 @@ fn coordination_workload_fails_without_request_ids() {
 }
 
 #[test]
-fn read_lease_scenarios_pass_with_all_rules() {
-    for scenario in ReadLeaseScenario::ALL {
+fn scenarios_pass_with_all_rules() {
+    for scenario in Scenario::all() {
         assert_eq!(scenario.run(0, None, false), Ok(()), "{scenario:?}");
     }
 }
 
 #[test]
-fn each_omitted_rule_of_read_leases_is_detected() {
+fn each_omitted_rule_is_detected() {
     let undetected: Vec<_> =
-        ReadLeaseRule::ALL.into_iter().filter(|rule| ReadLeaseScenario::detect(*rule, false).is_none()).collect();
+        SafetyRule::ALL.into_iter().filter(|rule| Scenario::detect(*rule, false).is_none()).collect();
     assert_eq!(undetected, []);
 }
 

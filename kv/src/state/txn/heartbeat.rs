@@ -26,6 +26,8 @@ pub(crate) struct Heartbeat {
     abort_waker: AtomicWaker,
     /// Set before the first heartbeat is sent, which creates the record.
     sent: AtomicBool,
+    /// Set before a one-phase commit is sent.
+    committing: AtomicBool,
     /// The keys that the transaction has, or may have, locked.
     locks: Mutex<LockSet>,
     /// Locates the transaction record. Set when the heartbeats start.
@@ -93,6 +95,15 @@ impl Heartbeat {
     /// Records that a heartbeat is about to be sent.
     pub(crate) fn mark_sent(&self) {
         self.sent.store(true, Ordering::Release);
+    }
+
+    /// Records that a one-phase commit is about to be sent.
+    pub(crate) fn mark_committing(&self) {
+        self.committing.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_committing(&self) -> bool {
+        self.committing.load(Ordering::Acquire)
     }
 
     /// Marks the transaction as aborted and interrupts its running operation.

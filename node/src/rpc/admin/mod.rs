@@ -115,8 +115,15 @@ impl Admin for AdminService {
                     .map_err(|error| kv_status(&error))?
             }
         };
+        let members = || nodes.iter().filter(|node| node.membership != Membership::Removed);
+        let reaches_majority = members().filter(|node| node.live).count() * 2 > members().count();
+        let cut_off_server = match (context.gateway_address(), context.identity()) {
+            _ if reaches_majority || request.get_ref().for_discovery => None,
+            (Some(address), _) => Some(format!("gateway {address}")),
+            (None, identity) => identity.map(|(_, node)| format!("node {}", node.0)),
+        };
         nodes.retain(|node| request.get_ref().include_removed || node.membership != Membership::Removed);
-        Ok(Response::new(v1::NodesResponse { nodes: nodes.into_iter().map(convert::node).collect() }))
+        Ok(Response::new(v1::NodesResponse { nodes: nodes.into_iter().map(convert::node).collect(), cut_off_server }))
     }
 
     type RangesStream = ReceiverStream<Result<v1::RangesResponse, Status>>;

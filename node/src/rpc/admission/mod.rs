@@ -200,8 +200,8 @@ impl Admission {
         })
     }
 
-    /// Like [`Self::router`], but also fails on a gateway that is cut off. Its requests would wait until their deadline
-    /// and then blame a range, so the SDK would keep sending it a share of all requests.
+    /// Like [`Self::router`], but also fails on a gateway that is cut off, or a node whose log disk is stalled. Their
+    /// errors would otherwise blame a range, so the SDK would keep sending them a share of all requests.
     pub(crate) fn kv_router(&self) -> Result<Router, Status> {
         let router = self.router()?;
         self.context.cut_off().map_or(Ok(router), |reason| Err(not_serving(&reason)))

@@ -18,6 +18,23 @@ fn new_lease_starts_after_the_crashed_leaders_lease() {
     assert!(net.nodes[&leader].lease.start.wall >= until);
 }
 
+#[test]
+fn lease_starts_three_round_trips_after_the_campaign_begins() {
+    let mut net = Net::voters(3);
+    net.with(1, |group, ctx| group.campaign_soon(ctx));
+    net.with(1, |group, ctx| group.tick(ctx));
+    net.drain(1);
+    let mut message_delays = 0;
+    while net.usable().is_none() && !net.post.is_empty() {
+        for (from, to, post) in std::mem::take(&mut net.post) {
+            net.deliver(from, to, &post);
+            net.drain(to);
+        }
+        message_delays += 1;
+    }
+    assert_eq!((net.usable(), message_delays), (Some(1), 6), "the pre-vote, the vote, and `LeaseStart`");
+}
+
 /// Returns a group of `voters` in which the stores in `withdrawn` have just withdrawn their support for leader 1.
 fn failed_over(voters: usize, successors: &[u64], withdrawn: &[u64]) -> Net {
     let mut net = Net::voters(voters);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
     Admin, ConfTarget, Generation, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeReply, ReplicaDescriptor,
-    ReplicaId, ReplicaKind, Reply, SplitExpiry, StoreId, Term, stable_hash,
+    ReplicaId, ReplicaKind, Reply, SafetyRule, SplitExpiry, StoreId, Term, stable_hash,
 };
 use raft::eraftpb::ConfChangeV2;
 
@@ -24,7 +24,6 @@ use super::txn_state::TxnState;
 use crate::codec::command::Command;
 use crate::event::{CallerId, Effect};
 use crate::raft::{AfterEnd, CAUGHT_UP_LAG, Ctx, ProposeError};
-use crate::read_lease::ReadLeaseRule;
 use crate::replica::core::{ReplicaCore, internal};
 use crate::replica::membership::{self, Step};
 use crate::replica::sleep::is_live;
@@ -377,7 +376,7 @@ impl RangeAdmin {
         ctx: &Ctx<'_>,
         command: &Command,
     ) -> Result<LogPos, ProposeError> {
-        if core.group.follows(ReadLeaseRule::RevokeMerge) && !sequencer.revoke_read_leases(ctx.mono) {
+        if core.group.follows(SafetyRule::RevokeMerge) && !sequencer.revoke_read_leases(ctx.mono) {
             return Err(ProposeError::RevokingReadLeases);
         }
         // The clock covers the resolved timestamps of idle watch segments, which are not recorded as reads yet.
@@ -419,7 +418,7 @@ impl RangeAdmin {
             AfterEnd::SelfTransfer if !core.group.usable() => return Err(ProposeError::NotUsable),
             AfterEnd::SelfTransfer => {}
         }
-        if core.group.follows(ReadLeaseRule::RevokeTransfer) && !sequencer.revoke_read_leases(ctx.mono) {
+        if core.group.follows(SafetyRule::RevokeTransfer) && !sequencer.revoke_read_leases(ctx.mono) {
             self.ending.get_or_insert((then, None));
             return Err(ProposeError::RevokingReadLeases);
         }

@@ -22,7 +22,7 @@ use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
     BatchOp, Command as RangeCommand, ConditionalOp, EndKind, Isolation, Key, KeySpan, LockIf, Outcome, PushKind,
     PushResult, PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve,
-    ResolveTarget, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Write,
+    ResolveTarget, SafetyRule, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -226,7 +226,9 @@ impl Evaluator<'_> {
         };
         self.check_not_in_future(window.at)?;
         self.core.state.check_gc_threshold(window.at)?;
-        let may_have_locks = self.core.may_have_locks(ctx, engine)?;
+        let is_local_limit = matches!(read, Read::LocalLimit { .. });
+        let checks_locks = !is_local_limit || self.core.group.follows(SafetyRule::AwaitIntents);
+        let may_have_locks = checks_locks && self.core.may_have_locks(ctx, engine)?;
         let short = reads::if_short(engine);
         let mut retries = 0;
         loop {
@@ -246,7 +248,7 @@ impl Evaluator<'_> {
                 return result;
             }
             // A failed read is recorded too, because its error reveals something about the keys.
-            if !matches!(read, Read::LocalLimit { .. }) {
+            if !is_local_limit {
                 self.record_read(span, window.at, None);
             }
             match result {
@@ -455,6 +457,10 @@ impl Evaluator<'_> {
         let engine = MeteredReader::new(if op.locks() { self.engine } else { &short });
         let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
         let counts_as_read = op.reads() || !header.is_serializable();
+        // A transaction must see its own intents at any timestamp. If a later leader has written one, the response has
+        // advanced the gateway's clock beyond this lease, and this request has brought that reading here.
+        let ignores_own_writes = header.historical || matches!(op, TxnOp::Refresh { .. } | TxnOp::QueryIntent { .. });
+        let own_writes_until = if ignores_own_writes { Timestamp::ZERO } else { ctx.now };
         let mut retries = 0;
         loop {
             let window = match op {
@@ -462,14 +468,17 @@ impl Evaluator<'_> {
                 // Even if this lock is lost, the key must stay absent up to the transaction's earlier locks
                 // (docs/design/transactions.md, "Best-effort locks").
                 TxnOp::Get { .. } | TxnOp::GetMany { .. }
-                    if header.locking.condition == LockIf::Absent && !header.is_serializable() =>
+                    if header.locking.condition == LockIf::Absent
+                        && !header.is_serializable()
+                        && self.core.group.follows(SafetyRule::AbsentUpToWrite) =>
                 {
                     let at = read.max(header.write);
                     ReadWindow { at, limit: header.limit.max(at) }
                 }
                 _ => ReadWindow { at: read, limit: header.limit.max(read) },
             };
-            if counts_as_read && !self.core.can_serve(ctx, window, proof) {
+            let covered = ReadWindow { limit: window.limit.max(own_writes_until), ..window };
+            if counts_as_read && !self.core.can_serve(ctx, covered, proof) {
                 return Ok(Evaluated::NeedsReadIndex(window));
             }
             let (locks, requests) = (self.caches.txns.locks(&engine, may_have_locks), &self.caches.requests);

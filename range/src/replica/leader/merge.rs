@@ -19,7 +19,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_storage::state::MergeState;
-use flotilla_types::{Generation, LogIndex, RangeDescriptor, RangeError, RangeReply, Reply, StoreId, Timestamp, keys};
+use flotilla_types::{
+    Generation, LogIndex, RangeDescriptor, RangeError, RangeReply, Reply, SafetyRule, StoreId, Timestamp, keys,
+};
 
 use super::Leader;
 use super::admin::{self, MEMBERSHIP_CHANGING, not_ready};
@@ -29,7 +31,6 @@ use crate::event::{CallerId, Effect};
 use crate::iteration::IterationOutput;
 use crate::message::{MergeBody, MergeMessage, MergeRequest, MergeResponse};
 use crate::raft::Ctx;
-use crate::read_lease::ReadLeaseRule;
 use crate::replica::apply::AppliedEntry;
 use crate::replica::core::ReplicaCore;
 use crate::replica::merge::apply::common_gc_threshold;
@@ -247,7 +248,7 @@ impl Leader {
                     }
                     // The merge can commit only after the read leases have ended. Revoking them now keeps the right
                     // range from staying frozen for another round trip.
-                    MergeRequest::Freeze { .. } if core.group.follows(ReadLeaseRule::RevokeMerge) => {
+                    MergeRequest::Freeze { .. } if core.group.follows(SafetyRule::RevokeMerge) => {
                         self.sequencer.revoke_read_leases(ctx.mono);
                     }
                     // The right range may have left these stores, or may no longer exist.

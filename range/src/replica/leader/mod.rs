@@ -62,7 +62,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
     Admin, CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, LogIndex, Origin, PushResult, RangeError, RangeId,
-    RangeReply, RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
+    RangeReply, RangeRequest, ReplicaId, RequestId, SafetyRule, StoreId, Term, Timestamp, Write,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -93,7 +93,6 @@ use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
 use crate::raft::{Ctx, ProposeError};
-use crate::read_lease::ReadLeaseRule;
 use crate::stats::leader::LeaderStats;
 
 /// Bytes that one range may read and propose in one iteration before the other ranges are served.
@@ -545,7 +544,7 @@ impl Leader {
             self.propose(core, ctx, entry, effects);
         }
         let PendingRequest { caller, request, deadline, block, .. } = *pending;
-        let _block = block.filter(|_| core.group.follows(ReadLeaseRule::BlockedUntilApplied));
+        let _block = block.filter(|_| core.group.follows(SafetyRule::BlockedUntilApplied));
         let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
         self.caches.record_writes(id, &command, ctx.mono);
         self.caches.txns.on_evaluated(&command);

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use super::ELEMENT_BYTES;
 use super::batch::Batch;
 use super::row::{index_codec, key_values, row_decoder};
-use super::unique::{CLAIM_LOCKS, Claim, claim_in_order, keys_with_lock, needs_claim};
+use super::unique::{Claim, claim_in_order, claim_locks, keys_with_lock, needs_claim};
 use crate::codec::{existence, in_region, region_of, without_region};
 use crate::context::{Environment, InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, error};
@@ -373,7 +373,7 @@ async fn take_claims(
 ) -> Result<Option<Vec<Option<Row>>>> {
     if wait != Wait::Block || claims.iter().all(|claim| claim.keys.len() == 1) {
         let mut entries = vec![None; claims.len()];
-        for lock in CLAIM_LOCKS {
+        for lock in claim_locks(txn) {
             let (keys, positions) = keys_with_lock(claims, lock);
             if keys.is_empty() {
                 continue;

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use flotilla_kv::ScanRequest;
-use flotilla_types::{Isolation, Key, KeySpan, Row, Timestamp, Wait};
+use flotilla_types::{Isolation, Key, KeySpan, Row, SafetyRule, Timestamp, Wait};
 use futures::TryFutureExt;
 use futures::future::{BoxFuture, try_join_all};
 
@@ -40,8 +40,11 @@ const ATTEMPTS_MAX: usize = 100;
 /// Maximum size of the entries that the search for duplicates holds for one region, in bytes.
 const CHUNK_BYTES: u64 = 512 << 10;
 
-/// The locks of claims, in the order in which they must be taken.
-pub(super) const CLAIM_LOCKS: [KeyLock; 2] = [KeyLock::Absent, KeyLock::AbsentBestEffort];
+/// Returns the locks of claims, in the order in which they must be taken.
+pub(super) fn claim_locks(txn: &Transaction) -> [KeyLock; 2] {
+    let (own, others) = (KeyLock::Absent, KeyLock::AbsentBestEffort);
+    if txn.router().follows(SafetyRule::OwnKeyFirst) { [own, others] } else { [others, own] }
+}
 
 /// The locks that keep one regionless key absent.
 pub(super) struct Claim {
@@ -102,7 +105,7 @@ pub(super) fn table_of<'a>(key: &Key, tables: &'a [Arc<Table>]) -> Result<&'a Ta
 }
 
 /// Takes `claims` in order. Stops at the first claim whose key already exists in some region, and returns that claim's
-/// position and the existing entry. Without conflicts this is one round trip for each of [`CLAIM_LOCKS`].
+/// position and the existing entry. Without conflicts this is one round trip for each of [`claim_locks`].
 pub(super) fn claim_in_order<'a>(
     claims: &'a [Claim],
     txn: &'a Transaction,
@@ -127,7 +130,7 @@ pub(super) fn claim_in_order<'a>(
 /// Like [`claim_in_order`], but fails with SQLSTATE 55P03 instead of waiting.
 async fn try_claims(claims: &[Claim], txn: &Transaction) -> Result<Option<(usize, Row)>> {
     let mut found: Option<(usize, Row)> = None;
-    for lock in CLAIM_LOCKS {
+    for lock in claim_locks(txn) {
         let end = found.as_ref().map_or(claims.len(), |(position, _)| *position);
         let ((keys, positions), mut done) = (keys_with_lock(&claims[..end], lock), 0);
         while done < keys.len() {

@@ -7,7 +7,6 @@
 
 pub(crate) mod final_checks;
 mod range_changes;
-pub(crate) mod read_lease_scenarios;
 mod read_leases;
 
 use std::collections::BTreeMap;
@@ -15,8 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_check::{Operation, Outcome};
-use flotilla_range::read_lease::ReadLeaseRule;
-use flotilla_types::{Isolation, Key, StoreId, nanoseconds};
+use flotilla_types::{Isolation, Key, SafetyRule, StoreId, nanoseconds};
 use parking_lot::Mutex;
 use rand::Rng;
 
@@ -82,8 +80,8 @@ pub struct Options {
     pub ignore_lost_locks: bool,
     /// Gives the duplicates of coordination requests new ids, as if they had none, to check that the run then fails.
     pub omit_request_ids: bool,
-    /// A safety rule of read leases to leave out, to check that the run then fails.
-    pub omitted_rule: Option<ReadLeaseRule>,
+    /// A safety rule to leave out, to check that the run then fails.
+    pub omitted_rule: Option<SafetyRule>,
 }
 
 /// The result of one run.

@@ -120,12 +120,15 @@ pub(crate) struct NodeClock {
     hlc: Mutex<Hlc>,
     /// While set, the router gets no timestamps: a store that distrusts its clock serves no clients
     /// (docs/design/leases.md, 1.4).
-    suspended: Mutex<bool>,
+    suspended_since: Mutex<Option<Duration>>,
+    /// The latest result of `Liveness::log_stalled_since`.
+    stalled_since: Mutex<Option<Duration>>,
 }
 
 impl NodeClock {
     pub(crate) fn new(time: Arc<Time>, wall: Arc<Mutex<WallClock>>, bound: Timestamp) -> Self {
-        Self { time, wall, hlc: Mutex::new(Hlc::starting_at(bound, MAX_OFFSET)), suspended: Mutex::new(false) }
+        let hlc = Mutex::new(Hlc::starting_at(bound, MAX_OFFSET));
+        Self { time, wall, hlc, suspended_since: Mutex::default(), stalled_since: Mutex::default() }
     }
 
     pub(crate) fn physical(&self) -> Duration {
@@ -151,11 +154,15 @@ impl NodeClock {
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        *self.suspended.lock()
+        self.suspended_since.lock().is_some()
     }
 
     pub(crate) fn suspend(&self, suspended: bool) {
-        *self.suspended.lock() = suspended;
+        *self.suspended_since.lock() = suspended.then(|| self.time.now());
+    }
+
+    pub(crate) fn set_stalled_since(&self, since: Option<Duration>) {
+        *self.stalled_since.lock() = since;
     }
 }
 
@@ -167,6 +174,11 @@ impl Clock for NodeClock {
             return Err(ClockError::BeyondBound { reading, bound: hlc.bound() });
         }
         self.reading()
+    }
+
+    fn unusable_for(&self) -> Option<Duration> {
+        let since = [*self.suspended_since.lock(), *self.stalled_since.lock()].into_iter().flatten().min()?;
+        Some(self.time.now().saturating_sub(since))
     }
 
     fn physical(&self) -> Timestamp {

@@ -27,14 +27,13 @@ use flotilla_range::event::{CallerId, Event, ShardId};
 use flotilla_range::liveness::LivenessEvent;
 use flotilla_range::message::SnapshotId;
 use flotilla_range::raftstore::boot::bootstrap;
-use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogBatch, LogStore};
 use flotilla_storage::mvcc;
 use flotilla_system::settings::initial_records;
 use flotilla_types::{
     Command, EndKind, EndTxn, Key, Locality, Origin, PeerStatus, PushTxn, RangeDescriptor, RangeError, RangeId,
-    RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, TxnOp, nanoseconds,
+    RangeReply, RangeRequest, Read, ReadAt, RecordOp, Reply, SafetyRule, StoreId, Term, Timestamp, TxnOp, nanoseconds,
 };
 use futures::channel::oneshot;
 use parking_lot::Mutex;
@@ -103,6 +102,9 @@ enum SimEvent {
 /// Finished administrative requests, as (names of the counters for success and failure, description, result).
 pub(crate) type Changes = Arc<Mutex<Vec<([&'static str; 2], String, Result<(), String>)>>>;
 
+/// Selects requests by their sender and their command.
+pub(crate) type RequestFilter = Box<dyn Fn(StoreId, &Command) -> bool + Send>;
+
 /// All state of a simulated cluster.
 pub(crate) struct World {
     pub(crate) seed: u64,
@@ -117,8 +119,8 @@ pub(crate) struct World {
     pub(crate) crash_trigger: Option<CrashTrigger>,
     /// The latest write request that also stages a transaction record.
     staging_call: Option<CallId>,
-    /// Requests that resolve a lock on this key take this long to arrive.
-    pub(crate) slow_resolution: Option<(Key, Duration)>,
+    /// The requests that the filter accepts take this long to arrive.
+    pub(crate) slow_requests: Option<(RequestFilter, Duration)>,
     /// Number of upcoming commit requests to reject with `Overloaded`.
     pub(crate) commits_to_reject: u32,
     /// See [`Options::ignore_lost_locks`](crate::Options::ignore_lost_locks).
@@ -131,7 +133,7 @@ pub(crate) struct World {
     /// `None` unless the reads of holders and followers are checked.
     holder_reads: Option<HolderReads>,
     tracked_reads: BTreeMap<CallerId, TrackedRead>,
-    omitted_rule: Option<ReadLeaseRule>,
+    omitted_rule: Option<SafetyRule>,
     /// Stores on which a log entry was corrupted on purpose. Any of their replicas may be quarantined, because
     /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
@@ -139,7 +141,7 @@ pub(crate) struct World {
     pub(crate) changes: Changes,
     /// Correctness violations found so far, oldest first.
     pub(crate) failures: Vec<String>,
-    outbox: Outbox,
+    pub(crate) outbox: Outbox,
     pub(crate) directory: Directory,
     /// Whether nodes run the placement driver and the other system services.
     has_driver: bool,
@@ -178,7 +180,7 @@ impl World {
             duplicate_rate: 0.0,
             crash_trigger: None,
             staging_call: None,
-            slow_resolution: None,
+            slow_requests: None,
             commits_to_reject: 0,
             ignore_lost_locks: false,
             executor: Executor::default(),
@@ -551,9 +553,7 @@ impl World {
         if matches!(&request.command, Command::Txn { header, .. } if header.staging.is_some()) {
             self.staging_call = Some(call);
         }
-        if let Some((key, delay)) = self.slow_resolution.clone()
-            && matches!(&request.command, Command::Resolve(it) if it.span().is_some_and(|span| span.contains(&key)))
-        {
+        if let Some(&(_, delay)) = self.slow_requests.as_ref().filter(|(accepts, _)| accepts(from, &request.command)) {
             let packet = Packet::Request(call, request);
             return self.schedule(delay, SimEvent::Arrival { from, to, sent, delay, redeliveries: 0, packet });
         }

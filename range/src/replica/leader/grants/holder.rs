@@ -13,12 +13,12 @@
 
 use std::time::Duration;
 
-use flotilla_types::{ReplicaDescriptor, ReplicaId, StoreId, Timestamp};
+use flotilla_types::{ReplicaDescriptor, ReplicaId, SafetyRule, StoreId, Timestamp};
 
 use super::ReadRecorder;
 use crate::message::{GrantAck, GrantId};
 use crate::raft::Ctx;
-use crate::read_lease::{ReadLeaseRule, Renewals};
+use crate::read_lease::Renewals;
 use crate::replica::core::ReplicaCore;
 use crate::replica::sleep::is_live;
 
@@ -92,7 +92,7 @@ pub(super) fn monotonic(at: Timestamp, ctx: &Ctx<'_>) -> Duration {
 fn lease_end(core: &mut ReplicaCore, ctx: &Ctx<'_>) -> Timestamp {
     let end = core.group.lead_support_until(ctx);
     // Only the simulator omits the rule. Any long duration would do for that.
-    if core.group.follows(ReadLeaseRule::WithinLease) { end } else { end.plus(RESEND_INTERVAL_MAX) }
+    if core.group.follows(SafetyRule::WithinLease) { end } else { end.plus(RESEND_INTERVAL_MAX) }
 }
 
 impl Holder {
@@ -120,7 +120,7 @@ impl Holder {
 
     /// Stops the renewals, which makes `until` exact, and ends the lease if it has expired.
     pub(super) fn stop_renewing(&mut self, leader: &mut ReadRecorder<'_>, ctx: &Ctx<'_>) {
-        if self.is_granted && leader.core.group.follows(ReadLeaseRule::RenewAcknowledged) {
+        if self.is_granted && leader.core.group.follows(SafetyRule::RenewAcknowledged) {
             self.until = self.until.max(leader.core.group.stop_renewing(self.store));
         }
         if self.until > Timestamp::ZERO && self.until <= ctx.now {
@@ -140,7 +140,7 @@ impl Holder {
     /// Stops extending the lease, and makes the following grants revocations.
     pub(super) fn revoke(&mut self, core: &mut ReplicaCore) {
         if std::mem::take(&mut self.is_granted) {
-            if core.group.follows(ReadLeaseRule::RenewAcknowledged) {
+            if core.group.follows(SafetyRule::RenewAcknowledged) {
                 self.until = self.until.max(core.group.stop_renewing(self.store));
             }
             (self.revoked_after, self.resend_at, self.resends) = (self.sent, Duration::ZERO, 0);
@@ -266,7 +266,7 @@ impl Holder {
 
     /// Registers the last grant with `renewals`, if the holder has acknowledged it.
     pub(super) fn start_renewing(&self, core: &mut ReplicaCore, renewals: &Renewals) {
-        let is_outdated = !core.group.is_renewing(self.store) || !core.group.follows(ReadLeaseRule::RenewAcknowledged);
+        let is_outdated = !core.group.is_renewing(self.store) || !core.group.follows(SafetyRule::RenewAcknowledged);
         if self.is_granted && self.acknowledged == self.sent && is_outdated {
             core.group.start_renewing(renewals, self.store, GrantId { term: core.group.term(), sequence: self.sent });
         }

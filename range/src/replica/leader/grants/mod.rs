@@ -23,7 +23,7 @@ mod requests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotilla_types::{KeySpan, LogIndex, StoreId, Timestamp, TxnId};
+use flotilla_types::{KeySpan, LogIndex, SafetyRule, StoreId, Timestamp, TxnId};
 
 use self::blocks::Blocks;
 use self::holder::Holder;
@@ -32,7 +32,7 @@ use crate::event::Effect;
 use crate::iteration::IterationOutput;
 use crate::message::{Grant, GrantAck, GrantId, PeerMessage, ReadLeaseMessage};
 use crate::raft::Ctx;
-use crate::read_lease::{ReadLeaseRule, Renewals};
+use crate::read_lease::Renewals;
 use crate::replica::core::ReplicaCore;
 use crate::replica::request::{Block, PendingRequest};
 
@@ -62,7 +62,7 @@ struct ReadRecorder<'a> {
 
 impl ReadRecorder<'_> {
     fn record(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
-        if self.core.group.follows(ReadLeaseRule::TimestampCache) {
+        if self.core.group.follows(SafetyRule::TimestampCache) {
             self.reads.read(span, at, owner);
             self.core.record_served(at);
         }
@@ -70,7 +70,7 @@ impl ReadRecorder<'_> {
 
     /// Accounts for a holder whose reads are unknown, except that they are not above `at`.
     fn record_unknown(&mut self, at: Timestamp) {
-        if self.core.group.follows(ReadLeaseRule::ExpiryFloor) {
+        if self.core.group.follows(SafetyRule::ExpiryFloor) {
             self.reads.raise_low_water(at);
             self.core.record_served(at);
         }
@@ -167,7 +167,7 @@ impl Grantor {
         self.holders.iter_mut().for_each(|holder| holder.stop_renewing(leader, ctx));
         let (sequence, expiry) = (self.sequence + 1, self.holders.iter().map(Holder::until).max().unwrap_or_default());
         // Zero means that no holder has a lease.
-        if expiry == Timestamp::ZERO || !leader.core.group.follows(ReadLeaseRule::WaitForHolders) {
+        if expiry == Timestamp::ZERO || !leader.core.group.follows(SafetyRule::WaitForHolders) {
             return Some(pending);
         }
         self.earliest_deadline = Some(self.earliest_deadline.map_or(pending.deadline, |at| at.min(pending.deadline)));

@@ -1,6 +1,6 @@
 //! Connects the path of a request through the leader with the range's read leases.
 
-use flotilla_types::{Command as RangeCommand, KeySpan, StoreId, Write};
+use flotilla_types::{Command as RangeCommand, KeySpan, SafetyRule, StoreId, Write};
 
 use super::blocks::changes_reads;
 use super::{Grantor, ReadRecorder};
@@ -9,7 +9,7 @@ use crate::event::Effect;
 use crate::iteration::IterationOutput;
 use crate::message::GrantAck;
 use crate::raft::Ctx;
-use crate::read_lease::{ReadLeaseRule, Renewals};
+use crate::read_lease::Renewals;
 use crate::replica::core::ReplicaCore;
 use crate::replica::leader::Leader;
 use crate::replica::request::PendingRequest;
@@ -21,7 +21,7 @@ impl Leader {
         let command = &pending.request.command;
         changes_reads(command)
             && !grants.owns_block_of(pending)
-            && (!matches!(command, RangeCommand::Admin(_)) || core.group.follows(ReadLeaseRule::RevokeSplit))
+            && (!matches!(command, RangeCommand::Admin(_)) || core.group.follows(SafetyRule::RevokeSplit))
     }
 
     /// Blocks the keys that an admitted request latches for writing, if necessary. Returns the request unless it

@@ -1,8 +1,7 @@
-//! Short runs that aim one combination of faults at a read lease (docs/design/simulation.md, "Read leases").
+//! Short runs that aim one combination of faults at a read lease (docs/design/simulation.md, "Omitted rules").
 //!
-//! Most safety rules matter only in a narrow situation, which a random run may never reach. A scenario creates that
-//! situation, while six keys in two ranges are written all the time and every holder reads them every few
-//! milliseconds. With all rules it must pass, and without the rule the checker must report L1 or L2.
+//! Six keys in two ranges are written all the time, and every holder reads them every few milliseconds. Without one of
+//! the rules, the checker must report L1 or L2.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig, TxnOptions};
 use flotilla_range::liveness::LivenessConfig;
-use flotilla_range::read_lease::ReadLeaseRule;
 use flotilla_storage::engine::Engine;
-use flotilla_types::{Admin, Key, RangeId, StoreId, Wait, Write, keys};
+use flotilla_types::{Admin, Key, RangeId, SafetyRule, StoreId, Wait, Write, keys};
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use super::{TIMEOUT, key, millis};
 use crate::faults::Fault;
 use crate::runtime::network::Disturbance;
 use crate::setup::Setup;
@@ -42,17 +41,6 @@ const BOUNDARY: &str = "m";
 const LIVENESS: LivenessConfig = LivenessConfig::with_one_pace(millis(2500), millis(500));
 const ONE_WAY: Duration = millis(10);
 const PROBE_INTERVAL: Duration = millis(4);
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// The seed decides which writes are in flight when the faults begin. This many are tried for an omitted rule.
-const SEEDS_MAX: u64 = 30;
-
-const fn millis(count: u64) -> Duration {
-    Duration::from_millis(count)
-}
-
-fn key(name: &str) -> Key {
-    keys::user(name.as_bytes())
-}
 
 /// A combination of faults that is aimed at the holder of a read lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,8 +68,7 @@ pub enum ReadLeaseScenario {
 }
 
 impl ReadLeaseScenario {
-    /// All scenarios.
-    pub const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Writes,
         Self::LateLog,
         Self::ReplayedGrants,
@@ -94,40 +81,9 @@ impl ReadLeaseScenario {
         Self::Merge,
     ];
 
-    /// Returns the scenario in which `rule` matters.
-    #[must_use]
-    pub const fn aimed_at(rule: ReadLeaseRule) -> Self {
-        use ReadLeaseRule as Rule;
-        match rule {
-            Rule::WaitForHolders | Rule::TimestampCache | Rule::BlockedUntilApplied | Rule::NoIntents => Self::Writes,
-            Rule::ApplyFirst | Rule::BlockOnReceipt => Self::LateLog,
-            Rule::NewestGrant => Self::ReplayedGrants,
-            Rule::BootCount => Self::Restart,
-            Rule::ExpiryFloor | Rule::RenewAcknowledged => Self::LostGrants,
-            Rule::UncertaintyLimit => Self::SlowClock,
-            Rule::WithinLease => Self::LeaderCrash,
-            Rule::RevokeTransfer => Self::Transfer,
-            Rule::RevokeSplit => Self::Split,
-            Rule::RevokeMerge => Self::Merge,
-        }
-    }
-
-    /// Runs the scenario of `rule` without that rule. Returns the first seed that violates L1 or L2, and the violation.
-    /// With `trace`, prints every trace line to standard error.
-    #[must_use]
-    pub fn detect(rule: ReadLeaseRule, trace: bool) -> Option<(u64, String)> {
-        (0..SEEDS_MAX).find_map(|seed| {
-            let failure = Self::aimed_at(rule).run(seed, Some(rule), trace).err()?;
-            (failure.starts_with("L1: ") || failure.starts_with("L2: ")).then_some((seed, failure))
-        })
-    }
-
-    /// Runs the scenario, with all rules or without one. With `trace`, prints every trace line to standard error.
-    ///
-    /// # Errors
-    /// Returns the first violation. Also fails if the holders serve nothing, or the writers make no progress, before
-    /// the faults or after them.
-    pub fn run(self, seed: u64, omitted_rule: Option<ReadLeaseRule>, trace: bool) -> Result<(), String> {
+    /// Fails with the first violation, or if the holders serve nothing or the writers make no progress, before the
+    /// faults or after them.
+    pub(super) fn run(self, seed: u64, omitted_rule: Option<SafetyRule>, trace: bool) -> Result<(), String> {
         let (wan, shards) = (Some(ONE_WAY), if seed.is_multiple_of(2) { 1 } else { 2 });
         let setup = Setup {
             wan,

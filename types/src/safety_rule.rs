@@ -1,0 +1,104 @@
+//! The rules that the simulator can omit, in order to show that its checks notice (docs/design/simulation.md, "Omitted
+//! rules").
+
+/// A condition that read leases, local limits or best-effort locks rely on. A node always follows all of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SafetyRule {
+    /// A grant ends no later than its leader's lease.
+    WithinLease,
+    /// A holder ignores a grant that is older than one that it has received.
+    NewestGrant,
+    /// A holder ignores a grant for an earlier boot of its store.
+    BootCount,
+    /// A holder blocks the keys of a grant before it has applied the grant's index.
+    BlockOnReceipt,
+    /// A holder relies on a grant only after it has applied the grant's index.
+    ApplyFirst,
+    /// A grant must cover the uncertainty limit of a read, and the holder's clock.
+    UncertaintyLimit,
+    /// A holder does not read past an intent.
+    NoIntents,
+    /// A write waits until each holder has acknowledged its block, or its lease has expired.
+    WaitForHolders,
+    /// The leader records the reads that its holders report.
+    TimestampCache,
+    /// If a holder's reads are unknown, all keys count as read at the end of its lease.
+    ExpiryFloor,
+    /// The keys of a write stay blocked until the write is applied.
+    BlockedUntilApplied,
+    /// A leader revokes all grants before it transfers its leadership.
+    RevokeTransfer,
+    /// A split blocks the right-hand side.
+    RevokeSplit,
+    /// Both leaders of a merge revoke all grants before they end their leases.
+    RevokeMerge,
+    /// Renewals extend only the latest grant, and only once it is acknowledged.
+    RenewAcknowledged,
+    /// A local limit waits for the intents that may belong to an acknowledged commit.
+    AwaitIntents,
+    /// A local limit is the highest response of all ranges of its spans.
+    HighestResponse,
+    /// A local limit applies only to the spans for which it was requested.
+    OnlyAskedSpans,
+    /// A READ COMMITTED statement discards the local limit of the one before.
+    LimitPerStatement,
+    /// An insert takes its best-effort locks only after it has locked its own key.
+    OwnKeyFirst,
+    /// A locking read of absent keys is recorded at its transaction's write timestamp.
+    AbsentUpToWrite,
+}
+
+impl SafetyRule {
+    /// All rules.
+    pub const ALL: [Self; 21] = [
+        Self::WithinLease,
+        Self::NewestGrant,
+        Self::BootCount,
+        Self::BlockOnReceipt,
+        Self::ApplyFirst,
+        Self::UncertaintyLimit,
+        Self::NoIntents,
+        Self::WaitForHolders,
+        Self::TimestampCache,
+        Self::ExpiryFloor,
+        Self::BlockedUntilApplied,
+        Self::RevokeTransfer,
+        Self::RevokeSplit,
+        Self::RevokeMerge,
+        Self::RenewAcknowledged,
+        Self::AwaitIntents,
+        Self::HighestResponse,
+        Self::OnlyAskedSpans,
+        Self::LimitPerStatement,
+        Self::OwnKeyFirst,
+        Self::AbsentUpToWrite,
+    ];
+
+    /// Returns the name of the rule on the simulator's command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::WithinLease => "within-lease",
+            Self::NewestGrant => "newest-grant",
+            Self::BootCount => "boot-count",
+            Self::BlockOnReceipt => "block-on-receipt",
+            Self::ApplyFirst => "apply-first",
+            Self::UncertaintyLimit => "uncertainty-limit",
+            Self::NoIntents => "no-intents",
+            Self::WaitForHolders => "wait-for-holders",
+            Self::TimestampCache => "timestamp-cache",
+            Self::ExpiryFloor => "expiry-floor",
+            Self::BlockedUntilApplied => "blocked-until-applied",
+            Self::RevokeTransfer => "revoke-transfer",
+            Self::RevokeSplit => "revoke-split",
+            Self::RevokeMerge => "revoke-merge",
+            Self::RenewAcknowledged => "renew-acknowledged",
+            Self::AwaitIntents => "await-intents",
+            Self::HighestResponse => "highest-response",
+            Self::OnlyAskedSpans => "only-asked-spans",
+            Self::LimitPerStatement => "limit-per-statement",
+            Self::OwnKeyFirst => "own-key-first",
+            Self::AbsentUpToWrite => "absent-up-to-write",
+        }
+    }
+}
