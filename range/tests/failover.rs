@@ -75,6 +75,22 @@ fn transactions_of_a_failed_gateway_expire_with_its_support_but_staged_ones_need
     assert!(matches!(pushed(&mut world, &later), PushResult::Waiting { .. }));
 }
 
+/// A gateway with a stalled disk sends until its support ends, and a successor holds these requests until it leads.
+#[test]
+fn heartbeat_that_is_evaluated_just_after_the_failure_of_its_gateway_is_no_sign_of_life() {
+    let mut world = active();
+    let on_third = |meta| TxnMeta { gateway: GatewayId { store: 3, boot: 1 }, ..meta };
+    let (held, alive) = (on_third(meta(&world, 10, "a")), on_third(meta(&world, 11, "b")));
+    world.kill(StoreId(3));
+    let is_aborted = [(held, MS * 1200), (alive, MS * 1000)].map(|(meta, pause)| {
+        world.run_for(pause);
+        let heartbeat = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: Vec::new() };
+        assert_eq!(exec(&mut world, record(heartbeat)), Reply::Alive);
+        matches!(exec(&mut world, push(&meta, PushKind::End)), Reply::Pushed(PushResult::Final { .. }))
+    });
+    assert_eq!(is_aborted, [true, false]);
+}
+
 #[test]
 fn only_an_old_transaction_with_many_locks_outlasts_the_failure_of_its_gateway() {
     let mut world = active();

@@ -38,7 +38,7 @@ impl Router {
     }
 
     /// Returns whether the clock has been [unusable](crate::Clock::unusable_for) for longer than this handle waits.
-    pub(super) fn has_lost_clock(&self) -> bool {
+    pub(crate) fn has_lost_clock(&self) -> bool {
         self.shared.clock.unusable_for().is_some_and(|time| self.fails_when_cut_off || time >= LOST_AFTER)
     }
 

@@ -49,7 +49,8 @@ pub struct Committed {
 
 impl Router {
     /// Performs the commit wait: waits until this node's HLC has reached `at` or, if `all` is set, until every clock in
-    /// the cluster has. Returns `false` if the deadline passes first.
+    /// the cluster has. Returns `false` if the deadline passes first, or if the clock has stopped and this handle gives
+    /// up on it. The client can then learn the outcome from another node.
     pub(super) async fn await_clocks(&self, at: Timestamp, all: bool, deadline: Duration) -> bool {
         let clock = &self.shared.clock;
         let mut since = None;
@@ -57,8 +58,12 @@ impl Router {
             let (reading, target) = if all {
                 (clock.physical(), at.plus(clock.max_offset()))
             } else {
-                // Keep waiting if the clock is unavailable: it may recover soon, and the commit cannot be undone.
-                (clock.now().unwrap_or_default(), at)
+                match clock.now() {
+                    Ok(now) => (now, at),
+                    Err(_) if self.has_lost_clock() => return false,
+                    // The clock may recover soon, and the commit cannot be undone.
+                    Err(_) => (Timestamp::ZERO, at),
+                }
             };
             if reading >= target {
                 if let Some(since) = since {
@@ -183,7 +188,7 @@ impl Txn {
         {
             return Ok(());
         }
-        let message = format!("the transaction committed at {at}, but the commit wait timed out");
+        let message = format!("the transaction committed at {at}, but this node could not finish the commit wait");
         Err(match self.handle() {
             Some(handle) => KvError::CommitUnknown { handle: Box::new(handle), message },
             None => KvError::DeadlineExceeded { message: "timed out waiting for this node's clock".to_owned() },

@@ -162,6 +162,26 @@ fn node_whose_clock_is_unusable_sends_its_clients_elsewhere_in_time() {
 }
 
 #[test]
+fn commit_wait_ends_when_a_stalled_disk_has_stopped_the_clock() {
+    let mut cluster = active(0, TARGETS[0].0);
+    let commit = cluster.start(1, TIMEOUT, |router, deadline| async move {
+        let router = router.failing_when_cut_off();
+        let mut txn = router.begin(TxnOptions::default())?;
+        txn.get(key(), Wait::Block, deadline).await?;
+        while router.clock().now().is_ok() {
+            router.clock().sleep(MS).await;
+        }
+        txn.commit(deadline).await
+    });
+    cluster.run_for(MS * 200);
+    cluster.stall_disk(1, TIMEOUT / 2);
+    let began = cluster.now();
+    let ended = cluster.wait(&commit.unwrap(), TIMEOUT).unwrap();
+    assert!(ended.result.is_err() && ended.at - began < MS * 3500, "{ended:?}");
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
 fn locks_of_a_failed_gateway_expire_with_its_support() {
     for (one_way, target) in TARGETS {
         for (seed, fault) in (0..).zip(Fault::ALL) {

@@ -22,6 +22,8 @@ pub(super) const EXPIRY: Duration = Duration::from_secs(5);
 pub(super) const LONG_EXPIRY: Duration = Duration::from_secs(30);
 /// Once a long transaction has blocked requests for this long without a heartbeat, `EXPIRY` applies to it too.
 pub(super) const BLOCKING_MAX: Duration = Duration::from_secs(4);
+/// How long before its evaluation a heartbeat may have been sent: a successor holds requests during a failover.
+pub(super) const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The age from which a transaction is long. A bulk load holds few locks, so only its age identifies it.
 const LONG_AGE: Duration = Duration::from_secs(10);
 /// The most that one gap between pushes adds. Waiters push every 250 ms, so a longer gap suggests a stall of the range.

@@ -20,7 +20,7 @@ use flotilla_types::{
     TxnRecord, TxnRejection, TxnState, TxnStatus,
 };
 
-use super::expiry::{self, BLOCKING_MAX, EXPIRY, LONG_EXPIRY};
+use super::expiry::{self, BLOCKING_MAX, EXPIRY, HEARTBEAT_DELAY_MAX, LONG_EXPIRY};
 use super::resolve;
 use crate::codec::edit::Edit;
 use crate::eval::outcome::{EvalError, Evaluated};
@@ -360,11 +360,11 @@ impl RecordContext {
             return self.respond(final_result(Outcome::Aborted, Vec::new(), Vec::new()));
         }
         let staged = records.open.as_ref().and_then(staged);
-        let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
-        let last_active = last_active.max(pushee.anchored_at);
+        let heartbeat = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
         // A lock is no sign of life here: its request may have been waiting since before the failure.
-        let has_failed = self.gateway_failed_at.is_some_and(|failed_at| last_active < failed_at);
-        let last_active = last_active.max(push.lock_acquired_at);
+        let alive_at = heartbeat.minus(HEARTBEAT_DELAY_MAX).max(pushee.anchored_at);
+        let has_failed = self.gateway_failed_at.is_some_and(|failed_at| alive_at < failed_at);
+        let last_active = heartbeat.max(pushee.anchored_at).max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.force;
         // A stream of readers would overtake every attempt to commit, so they wait for the second one. Only a forced
         // push that names its pusher breaks a deadlock.
