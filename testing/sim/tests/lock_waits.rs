@@ -288,3 +288,25 @@ fn chunked_scan_reads_one_snapshot() {
         );
     }
 }
+
+/// The first attempts of a one-shot write to all ranges at once, so these transactions deadlock in many ways.
+#[test]
+fn burst_of_conflicting_one_shots_over_several_ranges_commits() {
+    let mut cluster = Cluster::over_datacenters(7, 3, Duration::from_micros(200));
+    let register = |n: u64| keys::user(&[b'r', (n % 8) as u8]);
+    for n in [2, 4, 6] {
+        assert!(cluster.split(&register(n)) && cluster.transfer(&register(n), n / 2));
+    }
+    let start = |n: u64| {
+        let write = |step| ConditionalOp::Write(register(n + step * 3), Some(Bytes::from(n.to_string())));
+        let one_shot = ConditionalTxn { success: (0..2 + n % 3).map(write).collect(), ..ConditionalTxn::default() };
+        let pending = cluster.start(1 + n % 3, Duration::from_secs(5), move |router, deadline| async move {
+            router.transact(router.request_id()?, &one_shot, deadline).await.map(drop)
+        });
+        pending.unwrap()
+    };
+    let pending: Vec<_> = (0..32).map(start).collect();
+    for pending in &pending {
+        assert_eq!(result_of(&mut cluster, pending), Ok(()));
+    }
+}

@@ -113,6 +113,9 @@ pub(crate) struct Session {
     element: u64,
     /// Whether this is a read-only historical transaction, which followers may serve.
     historical: bool,
+    /// The locking reads that were rolled back without a release. A later release of the same key removes their locks
+    /// too, so each counts only until the next request that may lock its key.
+    kept_locks: Vec<(Key, Option<Bytes>, Strength)>,
 }
 
 impl Session {
@@ -279,6 +282,9 @@ impl Session {
 
     async fn list_with(&mut self, n: u8, appends: bool, lock: Option<Strength>, wait: Wait) -> Result<(), KvError> {
         let (key, name) = (key(b'l', n), u64::from(n));
+        if appends || lock.is_some() {
+            self.kept_locks.retain(|(kept, ..)| *kept != key);
+        }
         let value = self.read(&key, lock, wait).await?;
         if wait == Wait::Skip && value.is_none() {
             return Ok(());
@@ -377,6 +383,7 @@ impl Session {
             self.record.locked_reads.truncate(locks);
         } else {
             self.txn.rollback_to(savepoint)?;
+            self.kept_locks.extend(self.record.locked_reads.drain(locks..));
         }
         // The rollback undoes only the writes. Reads of other transactions' values must still be serializable.
         self.record.writes = writes;
@@ -479,12 +486,21 @@ pub(crate) async fn perform(
     let Ok(txn) = router.begin(options) else {
         return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });
     };
-    let (element, shared_log, historical) = ((index as u64 + 1) << 8, Arc::clone(&log), historical.is_some());
-    let mut session = Session { router: router.clone(), txn, record, random, log: shared_log, element, historical };
+    let mut session = Session {
+        router: router.clone(),
+        txn,
+        record,
+        random,
+        log: Arc::clone(&log),
+        element: (index as u64 + 1) << 8,
+        historical: historical.is_some(),
+        kept_locks: Vec::new(),
+    };
     let done = session.steps().await;
     let gives_up = session.random.random_bool(0.05);
     let deadline = session.deadline();
-    let Session { txn, mut record, .. } = session;
+    let Session { txn, mut record, kept_locks, .. } = session;
+    record.locked_reads.extend(kept_locks);
     record.handle = txn.handle();
     if done.is_err() || gives_up {
         record.status = TxnStatus::Aborted;
@@ -536,10 +552,14 @@ pub(crate) fn end(log: &Log, index: usize, router: &Router, record: Record) {
 /// Returns whether a transaction's outcome is unknown and can now be determined.
 ///
 /// A one-shot with comparisons must wait 15 s. Its original request may still be in flight, and a retry that writes
-/// nothing would not prevent that request from taking effect later.
+/// nothing would not prevent that request from taking effect later. Like the SDK, the workload retries a request id for
+/// only a minute. Later retries would take locks and then be rejected, for the rest of the run.
 pub(crate) fn may_resolve(record: &Record, now: Duration) -> bool {
-    let conditional = record.one_shot.as_ref().is_some_and(|(_, one_shot)| !one_shot.compares.is_empty());
-    record.status == TxnStatus::Unknown && (!conditional || now > record.ended_at + Duration::from_secs(15))
+    let may_retry = |(_, one_shot): &(RequestId, ConditionalTxn)| {
+        let has_settled = one_shot.compares.is_empty() || now > record.ended_at + Duration::from_secs(15);
+        has_settled && now < record.began + Duration::from_secs(60)
+    };
+    record.status == TxnStatus::Unknown && record.one_shot.as_ref().is_none_or(may_retry)
 }
 
 /// Determines the outcome of an ambiguous transaction and updates its record. Leaves the record unchanged on failure.
