@@ -407,7 +407,8 @@ impl Txn {
     }
 
     /// Undoes all writes since `savepoint`. The savepoint and all locks are kept. A failed transaction becomes usable
-    /// again. [`Self::rollback_and_unlock`] also releases the locks.
+    /// again. [`Self::rollback_and_unlock`] also releases the locks. A lock that is kept here is released by a later
+    /// call of that function if the transaction has locked or written the same key again since that call's savepoint.
     ///
     /// # Errors
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
