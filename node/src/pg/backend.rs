@@ -75,6 +75,9 @@ impl Writer {
                 let severity = if severity == Severity::Warning { "WARNING" } else { "NOTICE" };
                 self.push(&response::NoticeResponse::new(fields(severity, &content, "")))
             }
+            Output::Notification(it) => {
+                self.push(&response::NotificationResponse::new(it.process_id, it.channel, it.payload))
+            }
             Output::CopyIn(format, columns) => self.push(&copy::CopyInResponse::new(
                 (format == Format::Binary).into(),
                 columns,
@@ -158,6 +161,7 @@ fn fields(severity: &str, error: &SqlError, sql: &str) -> Vec<(u8, String)> {
         (b's', error.schema.as_deref()),
         (b't', error.table.as_deref()),
         (b'c', error.column.as_deref()),
+        (b'd', error.data_type.as_deref()),
         (b'n', error.constraint.as_deref()),
         (b'R', error.routine),
     ];

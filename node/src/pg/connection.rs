@@ -6,7 +6,7 @@
 //! while the frames of two earlier reads are waiting. A disconnect is not noticed during that time.
 //!
 //! Output is buffered, so that a pipeline of requests is answered with few writes. The buffer is sent with
-//! `ReadyForQuery`, at `Flush`, after an error, before a wait for `COPY` data, and when it is full.
+//! `ReadyForQuery`, at `Flush`, after an error or a notification, before a wait for `COPY` data, and when it is full.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -234,7 +234,7 @@ impl Connection<'_> {
             let frame = tokio::select! {
                 biased;
                 error = must_end => return Err(error),
-                frame = self.transport.next() => frame?,
+                frame = self.next_message(is_idle) => frame?,
                 Some(error) = OptionFuture::from(idle_timeout) => return Err(error),
             };
             // A pipeline of messages that need no I/O would otherwise never yield.
@@ -266,7 +266,21 @@ impl Connection<'_> {
         }
     }
 
+    /// Returns the next message. If the session `is_idle`, sends its notifications in the meantime.
+    async fn next_message(&mut self, is_idle: bool) -> Result<Received, SqlError> {
+        loop {
+            tokio::select! {
+                biased;
+                frame = self.transport.next() => return frame,
+                () = self.session.notified(), if is_idle => {}
+            }
+            self.session.send_notifications(&mut self.transport).await?;
+            self.transport.writer.flush().await?;
+        }
+    }
+
     async fn send_ready(&mut self) -> Result<(), SqlError> {
+        self.session.send_notifications(&mut self.transport).await?;
         let writer = &mut self.transport.writer;
         for (name, value) in self.session.take_changed_settings() {
             writer.push(&ParameterStatus::new(name, value))?;

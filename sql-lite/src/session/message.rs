@@ -4,6 +4,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::error::{Notice, SqlError};
+use crate::notify::Notification;
 
 /// The encoding of a parameter or a result column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +74,8 @@ pub enum Output {
     PortalSuspended,
     /// A notice or a warning.
     Notice(Notice),
+    /// A notification on a channel on which the session listens.
+    Notification(Notification),
     /// Starts `COPY FROM STDIN`, with the format and the number of columns.
     CopyIn(Format, i16),
     /// Starts `COPY TO STDOUT`.

@@ -32,9 +32,10 @@ use super::shared::Shared;
 use super::statistics::StatementKey;
 use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
-use super::{Output, TransactionStatus};
+use super::{Output, TransactionStatus, notifications};
 use crate::ddl::{TxnPosition, audit_commit};
 use crate::error::{Result, SqlError, SqlState, error};
+use crate::notify::NotifySavepoint;
 
 /// Runs the statements of a session, and owns its current transaction and its portals.
 pub(super) struct Runner {
@@ -47,6 +48,7 @@ pub(super) struct Runner {
 struct Attempt {
     checkpoint: Checkpoint,
     settings: SessionSettings,
+    notifications: NotifySavepoint,
     /// Whether the KV transaction had not begun yet. A retry can then replace it with a new one.
     is_first: bool,
 }
@@ -242,6 +244,7 @@ impl Runner {
         };
         let (time, usage) = request.end_statement();
         query.metrics.record(time);
+        self.session.counters.count_rows(query.kind, usage.rows);
         node.statistics.record(key, time, usage, failed);
     }
 
@@ -325,12 +328,21 @@ impl Runner {
             if txn.work.as_ref().is_some_and(|work| !work.deferred.is_empty()) {
                 Box::pin(check_deferred(&session, txn, request)).await?;
             }
+        }
+        let has_notify_commands = session.notifications.has_commands();
+        if let Some(txn) = self.txn.as_mut().filter(|_| has_notify_commands) {
+            Box::pin(notifications::before_commit(&session, txn, request.limits())).await?;
+        }
+        if let Some(txn) = self.txn.as_mut().filter(|txn| txn.work.is_some()) {
             committed = Box::pin(commit_work(&session, txn, request)).await?;
         }
         // No retry may go back to a point before the commit.
         session.note_side_effect();
         session.settings.lock().commit();
         self.end_transaction(true).await;
+        if has_notify_commands {
+            Box::pin(notifications::after_commit(&session)).await;
+        }
         let Some(Work { mut schema_changes, changed_roles, .. }) = committed else { return Ok(()) };
         if changed_roles {
             session.node.roles.refresh(session.node.deadline()).await;
@@ -347,13 +359,15 @@ impl Runner {
             *self.session.settings.lock() = txn.settings_before.clone();
             txn.discard_work().await;
         }
+        self.session.notifications.end_transaction(false);
         self.end_transaction(false).await;
     }
 
     async fn end_transaction(&mut self, is_committed: bool) {
         self.portals.end_transaction(is_committed);
         if self.txn.take().is_some() {
-            self.session.activity.lock().transaction_time = None;
+            self.session.activity.lock().end_transaction();
+            self.session.counters.count_transaction(is_committed);
             self.session.advisory_locks.lock().await.end_transaction().await;
         }
     }
@@ -370,7 +384,8 @@ impl Runner {
 impl Attempt {
     fn begin(session: &Shared, txn: &SqlTransaction, request: &Request<'_>) -> Self {
         let settings = session.settings.lock().clone();
-        Self { checkpoint: request.checkpoint(), settings, is_first: txn.work.is_none() }
+        let notifications = session.notifications.savepoint();
+        Self { checkpoint: request.checkpoint(), settings, notifications, is_first: txn.work.is_none() }
     }
 
     /// Returns to the state before the attempt, or returns `error` if the statement cannot be repeated.
@@ -390,6 +405,7 @@ impl Attempt {
             return Err(error);
         }
         *session.settings.lock() = self.settings;
+        session.notifications.rollback_to(self.notifications);
         request.rewind(self.checkpoint).await
     }
 }
@@ -440,5 +456,6 @@ async fn commit_work(
         action.finish(result.as_ref().map(drop).map_err(|error| error.state.code()));
     }
     request.usage.round_trips += work.take_round_trips();
-    result.map(|_| txn.work.take())
+    session.notifications.set_committed_at(result?);
+    Ok(txn.work.take())
 }
