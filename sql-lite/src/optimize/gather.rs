@@ -125,6 +125,20 @@ impl Pass<'_, '_> {
     /// Divides an aggregation into a partial and a final one.
     fn split_aggregate(&mut self, plan: &mut Plan, is_limited: bool) -> bool {
         let Plan::Aggregate { input, group_by, aggregates } = plan else { return false };
+        // With grouping sets, the nodes group by all keys, and only their states are repeated for each set.
+        let mut group_by = group_by.clone();
+        if let Plan::Expand(expand) = &**input {
+            let copies = input.produced_vars();
+            group_by.retain(|var| !copies.contains(var));
+            group_by.extend(expand.keys.iter().map(|(_, source)| *source));
+            group_by.sort_unstable();
+            group_by.dedup();
+        }
+        let group_by = &group_by;
+        let input = match &mut **input {
+            Plan::Expand(expand) => &mut expand.input,
+            input => input,
+        };
         let is_splittable = |(_, aggregate): &(Var, AggregateCall)| {
             aggregate.call.function.stages.is_some()
                 && !aggregate.distinct
@@ -152,7 +166,7 @@ impl Pass<'_, '_> {
             partial.call.function = first;
             partials.push((state, partial));
         }
-        **input =
+        *input =
             gather(Plan::Aggregate { input: Box::new(take(input)), group_by: group_by.clone(), aggregates: partials });
         true
     }
@@ -215,7 +229,7 @@ fn gather(input: Plan) -> Plan {
 fn is_movable(expr: &Expr) -> bool {
     let is_known = match &expr.kind {
         ExprKind::Parameter(_) | ExprKind::Folded { .. } => return true,
-        ExprKind::Subquery(_) => false,
+        ExprKind::Subquery(_) | ExprKind::Domain { .. } => false,
         ExprKind::Call(Call { function, .. }) | ExprKind::Quantified { op: QuantifiedOp::Call(function), .. } => {
             matches!(function.body, Body::Scalar(_)) && function_id(function).is_some()
         }
@@ -245,7 +259,7 @@ fn depends_only_on_format(expr: &Expr) -> bool {
         "to_timestamp",
     ];
     // The text of these types can have names from the catalog.
-    let is_plain = |ty: &Type| !ty.base.is_reg() && ty.base != BaseType::Record;
+    let is_plain = |ty: &Type| !ty.base.is_reg() && !matches!(ty.base, BaseType::Record | BaseType::Enum(_));
     match &expr.kind {
         ExprKind::Cast { input, .. } => is_plain(&input.ty) && is_plain(&expr.ty),
         ExprKind::Call(call) => FUNCTIONS.contains(&call.function.name) && call.types.iter().all(is_plain),

@@ -59,6 +59,10 @@ impl Plan {
                     wanted = Wanted::All;
                     &**input
                 }
+                Self::Expand(expand) => {
+                    wanted = Wanted::All;
+                    &expand.input
+                }
                 Self::Window(window) => {
                     wanted = Wanted::All;
                     &window.input

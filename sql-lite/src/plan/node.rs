@@ -45,6 +45,7 @@ pub(crate) enum Plan {
         ordinality: Option<Var>,
     },
     Join(Box<Join>),
+    Expand(Box<Expand>),
     /// Yields `group_by` and the results of the aggregates, in no particular order. Without `group_by` there is exactly
     /// one row.
     Aggregate {
@@ -348,6 +349,34 @@ pub(crate) enum JoinMethod {
     Lookup,
 }
 
+/// Yields each input row once for each grouping set, for the aggregation above it.
+///
+/// A set without any key has a group even if the input is empty. In that case, the node yields one row for each such
+/// set, in which the variables of the input are NULL. The filters of the aggregates reject that row.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Expand {
+    pub(crate) input: Plan,
+    /// The keys that all sets have, which are variables of the input.
+    pub(crate) shared: Vec<Var>,
+    /// The other keys. The first variable has the value of the second in the sets that have the key, and else is NULL.
+    pub(crate) keys: Vec<(Var, Var)>,
+    /// For each set, the positions of its `keys` in ascending order. There are at least two sets, which may be equal.
+    pub(crate) sets: Vec<Vec<usize>>,
+    /// The number of the set, from 1.
+    pub(crate) number: Var,
+}
+
+impl Expand {
+    pub(crate) fn has_empty_set(&self) -> bool {
+        self.shared.is_empty() && self.sets.iter().any(Vec::is_empty)
+    }
+
+    /// Returns the variables of the input that are the keys of `set`.
+    pub(crate) fn sources_of(&self, set: &[usize]) -> Vec<Var> {
+        self.shared.iter().copied().chain(set.iter().map(|key| self.keys[*key].1)).collect()
+    }
+}
+
 /// An aggregate, or any function in a window.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct AggregateCall {
@@ -393,16 +422,11 @@ pub(crate) enum FrameBound {
     /// `UNBOUNDED PRECEDING` as a start, and `UNBOUNDED FOLLOWING` as an end.
     Unbounded,
     CurrentRow,
-    /// For `ROWS` and `GROUPS`: a `bigint` that uses no variable of the input.
+    /// `count` uses no variable of the input. It is a `bigint` for `ROWS` and `GROUPS`. For `RANGE`, it is an interval
+    /// or has the `Datum` variant of the only sort key.
     Offset {
         preceding: bool,
         count: Expr,
-    },
-    /// For `RANGE`: `value` is the row's only sort key moved by `offset`, in the `Datum` variant of that key. `offset`
-    /// is there to be checked for NULL and negative values.
-    Value {
-        offset: Expr,
-        value: Expr,
     },
 }
 

@@ -22,6 +22,7 @@ macro_rules! children {
                     }
                     ExprKind::Call(call) => call.args.$iter().collect(),
                     ExprKind::Cast { input, .. }
+                    | ExprKind::Domain { input, .. }
                     | ExprKind::IsNull(input)
                     | ExprKind::Not(input)
                     | ExprKind::Folded { value: input, .. }
@@ -70,6 +71,7 @@ macro_rules! children {
                     | Self::Lock { input, .. } => vec![input],
                     Self::Join(join) => vec![&$($mut)? join.left, &$($mut)? join.right],
                     Self::Window(window) => vec![&$($mut)? window.input],
+                    Self::Expand(expand) => vec![&$($mut)? expand.input],
                     Self::SetOperation { inputs, .. } => inputs.$iter().map(|input| &$($mut)? input.plan).collect(),
                     Self::With { ctes, input } => {
                         ctes.$iter().map(|cte| &$($mut)? cte.body.plan).chain([&$($mut)? **input]).collect()
@@ -127,7 +129,6 @@ macro_rules! children {
                         for bound in [&$($mut)? window.frame.start, &$($mut)? window.frame.end] {
                             match bound {
                                 FrameBound::Offset { count, .. } => exprs.push(count),
-                                FrameBound::Value { offset, value } => exprs.extend([offset, value]),
                                 FrameBound::Unbounded | FrameBound::CurrentRow => {}
                             }
                         }
@@ -154,6 +155,7 @@ macro_rules! children {
                         exprs.extend(relation_filter);
                     }
                     Self::Distinct { .. }
+                    | Self::Expand(_)
                     | Self::Sort { .. }
                     | Self::SetOperation { .. }
                     | Self::With { .. }
@@ -204,6 +206,9 @@ impl<'a> Node<'a> {
     pub(crate) fn size_bytes(self) -> usize {
         let bytes = |node| match node {
             Self::Plan(Plan::Values { rows, .. }) => size_of::<Plan>() + rows.packed_bytes(),
+            Self::Plan(Plan::Expand(expand)) => {
+                size_of::<Plan>() + expand.sets.iter().map(|set| size_of_val(set) + size_of_val(&set[..])).sum::<usize>()
+            }
             Self::Plan(_) => size_of::<Plan>(),
             Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),
             Self::Expr(_) => size_of::<Expr>(),
@@ -318,6 +323,7 @@ impl Plan {
             Self::Compute { exprs, .. } => firsts(exprs),
             Self::ProjectSet { calls, ordinality, .. } => firsts(calls).into_iter().chain(*ordinality).collect(),
             Self::Aggregate { aggregates, .. } => firsts(aggregates),
+            Self::Expand(expand) => firsts(&expand.keys).into_iter().chain([expand.number]).collect(),
             Self::Window(window) => firsts(&window.calls),
             Self::Recursive(union) => union.vars.clone(),
             Self::Modify(modify) => {
@@ -346,6 +352,7 @@ impl Plan {
                 let sorted = aggregates.iter().flat_map(|(_, aggregate)| &aggregate.order_by).map(|key| key.var);
                 group_by.iter().copied().chain(sorted).collect()
             }
+            Self::Expand(expand) => expand.shared.iter().copied().chain(expand.keys.iter().map(|key| key.1)).collect(),
             Self::Distinct { on: vars, .. } | Self::Limit { ties: vars, .. } => vars.clone(),
             Self::Window(window) => {
                 window.partition_by.iter().copied().chain(window.order_by.iter().map(|key| key.var)).collect()

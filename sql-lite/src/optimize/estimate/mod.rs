@@ -281,6 +281,14 @@ impl<'a> Estimator<'a> {
                 let rows = calls.iter().map(|(_, call)| call_rows(call, self.arguments, self.env)).fold(1.0, f64::max);
                 input.streamed(input.rows * self.planned_rows(rows))
             }
+            Plan::Expand(expand) => {
+                expand.keys.iter().for_each(|(var, source)| self.define_copy(*var, *source));
+                self.define_computed([expand.number], expand.sets.len() as f64);
+                return input.streamed(input.rows * expand.sets.len() as f64);
+            }
+            Plan::Aggregate { input: below, aggregates, .. } if matches!(**below, Plan::Expand(_)) => {
+                input.grouped(self.groups_of_sets(below, input.rows), aggregates.len())
+            }
             Plan::Aggregate { group_by, aggregates, .. } => {
                 // The number of a row determines its columns.
                 let keys = if plan.numbered_input().is_some() { &group_by[..1] } else { &group_by[..] };
@@ -314,6 +322,13 @@ impl<'a> Estimator<'a> {
         };
         self.define_computed(plan.produced_vars(), estimate.rows);
         estimate
+    }
+
+    /// Returns the number of groups in all grouping sets of `plan`, an `Expand` node that yields `rows`.
+    fn groups_of_sets(&self, plan: &Plan, rows: f64) -> f64 {
+        let Plan::Expand(expand) = plan else { return rows };
+        let input_rows = (rows / expand.sets.len() as f64).max(1.0);
+        expand.sets.iter().map(|set| self.groups(&expand.sources_of(set), input_rows)).sum()
     }
 
     fn define_expr(&self, var: Var, expr: &Expr, rows: f64) {

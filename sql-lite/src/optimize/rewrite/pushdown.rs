@@ -209,6 +209,8 @@ fn blocked_vars(plan: &Plan) -> Option<VarSet> {
         Plan::Compute { .. } | Plan::Aggregate { .. } | Plan::Sort { .. } | Plan::With { .. } => {
             Some(plan.produced_vars().into_iter().collect())
         }
+        // Without rows, the node would yield the row for an empty set, to which the condition must apply too.
+        Plan::Expand(expand) if !expand.has_empty_set() => Some(plan.produced_vars().into_iter().collect()),
         Plan::Distinct { on, .. } => all_except(on),
         Plan::Window(window) => all_except(&window.partition_by),
         _ => None,

@@ -80,6 +80,11 @@ fn own_vars(plan: &mut Plan) -> Vec<&mut Var> {
         Plan::Compute { exprs, .. } => exprs.iter_mut().map(|(var, _)| var).collect(),
         Plan::ProjectSet { calls, ordinality, .. } => calls.iter_mut().map(|(var, _)| var).chain(ordinality).collect(),
         Plan::Aggregate { group_by, aggregates, .. } => group_by.iter_mut().chain(of_calls(aggregates)).collect(),
+        Plan::Expand(expand) => {
+            let expand = &mut **expand;
+            let keys = expand.keys.iter_mut().flat_map(|(var, source)| [var, source]);
+            keys.chain(&mut expand.shared).chain([&mut expand.number]).collect()
+        }
         Plan::Window(window) => {
             let window = &mut **window;
             let sorted = window.order_by.iter_mut().map(|key| &mut key.var);

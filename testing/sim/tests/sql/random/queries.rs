@@ -31,7 +31,9 @@ impl Generator {
                 let column = outer + self.below(self.scope.len() - outer);
                 let (key, ty) = self.scope[column].clone();
                 let target = |it: &String| if *it == ty { key.clone() } else { self.aggregate(it) };
-                (types.iter().map(target).collect::<Vec<_>>().join(", "), format!("GROUP BY {key}"))
+                let targets = types.iter().map(target).collect::<Vec<_>>().join(", ");
+                let sets = [format!("ROLLUP ({key})"), format!("GROUPING SETS ({key}, (), {key})"), key.clone(), key];
+                (targets, format!("GROUP BY {}", sets[self.below(sets.len())]))
             }
             2 | 3 => (self.list(types, "<window $T>"), String::new()),
             4 => (self.expand("{DISTINCT|DISTINCT ON (1)} ") + &self.list(types, "<$T>"), String::new()),
