@@ -33,6 +33,11 @@ const SCRIPTS: &[(&str, &str)] = &[
         "a:2: ERROR:  duplicate key value violates unique constraint \"t_pkey\"\n\
          DETAIL:  Key (id)=(1) already exists.\nSQLSTATE: 23505\n2\ncount\n2",
     ),
+    (
+        r#"sql -e 'LISTEN c' -e "NOTIFY c, 'hi'; NOTIFY c" 2>&1 | sed 's/PID [0-9]*/PID n/' | tail -n 2"#,
+        "Asynchronous notification \"c\" with payload \"hi\" received from server process with PID n.\n\
+         Asynchronous notification \"c\" received from server process with PID n.",
+    ),
     (r"echo '\i c' >c; sql -f c 2>&1", "c:1: error: scripts are nested more than 16 deep"),
     (
         "sql -e 'DROP TABLE IF EXISTS u' -e BEGIN 2>&1",
@@ -75,4 +80,52 @@ async fn the_shell_runs_statements_scripts_and_commands() {
         let (printed, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert_eq!(printed.trim_end(), *expected, "{script}\n{errors}");
     }
+}
+
+/// A dump with each kind of finding. The roles `ann` and `readers` do not exist.
+const DUMP: &str = r"\restrict key
+CREATE DATABASE shop TABLESPACE = fast;
+\connect shop
+CREATE FUNCTION public.tax(integer) RETURNS integer LANGUAGE plpgsql AS $$ BEGIN
+  RETURN 1; END $$;
+COMMENT ON FUNCTION public.tax(integer) IS 'x';
+CREATE TABLE public.film (id int NOT NULL, words tsvector, tax int DEFAULT public.tax(1)) PARTITION BY HASH (id);
+ALTER TABLE public.film OWNER TO ann;
+CREATE VIEW public.taxes AS SELECT public.tax(film.id) AS tax FROM public.film;
+COPY public.film (id) FROM stdin;
+1
+\.
+CREATE INDEX film_words ON public.film USING gin (words);
+CREATE ROLE bob;
+GRANT SELECT ON TABLE public.taxes TO readers, bob;
+SELECT nope FROM pg_class;
+";
+
+#[tokio::test]
+async fn check_lists_what_a_node_would_reject_and_leaves_no_files() {
+    let (dir, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let check = async |input: &str| {
+        std::fs::write(dir.path().join("d"), input).unwrap();
+        let mut command = Command::new(BINARY);
+        command.args(["sql", "check", "d"]).current_dir(&dir).env("TMPDIR", temporary.path()).kill_on_drop(true);
+        let output = soon("the check", command.output()).await.unwrap();
+        assert_eq!(temporary.path().read_dir().unwrap().count(), 0);
+        (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let (status, printed) = check(DUMP).await;
+    let findings: Vec<_> = printed.lines().filter(|line| line.starts_with("d:")).collect();
+    let expected = [
+        "d:2: CREATE DATABASE with tablespace = fast is not supported",
+        "d:4: CREATE FUNCTION is not supported",
+        "d:6: depends on line 4: COMMENT ON FUNCTION is not supported",
+        "d:7: table partitioning is not supported",
+        "d:7: the type tsvector is not supported",
+        "d:9: depends on line 4: function tax(integer) does not exist",
+        "d:13: index access method \"gin\" is not supported",
+        "d:16: column \"nope\" does not exist (SQLSTATE 42703)",
+    ];
+    assert_eq!((status, &findings[..]), (1, &expected[..]), "{printed}");
+    assert!(printed.contains("11 statements: 4 accepted, 5 rejected, 2 dependent"), "{printed}");
+    let (status, printed) = check("PGDMP").await;
+    assert!(status == 2 && printed.contains("pg_restore"), "{printed}");
 }

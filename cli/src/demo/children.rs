@@ -140,7 +140,10 @@ impl Children {
             OpenOptions::new().create(true).append(true).open(self.log(n)).map_err(system("open a node's log"))?;
         let errors = log.try_clone().map_err(system("open a node's log"))?;
         let ports = &self.ports[n];
-        Command::new(program)
+        let mut command = Command::new(program);
+        // The user's environment may name the certificates of another cluster, which conflict with `--insecure`.
+        command
+            .env_remove("FLOTILLA_CERTS_DIR")
             .arg("start")
             .args(["--insecure", "--until-stdin-closes", "--cache", "64MiB", "--disk-reserve", "256MiB"])
             .arg("--store")

@@ -111,6 +111,24 @@ pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
     }
 }
 
+/// Runs `work` with the SQL address of a new cluster of one node, and then removes that with all its files, also after
+/// SIGINT or SIGTERM.
+pub(crate) async fn with_temporary_node<T>(work: impl AsyncFnOnce(String) -> T) -> Result<T, DemoError> {
+    let mut signals = Signals::install()?;
+    let (dir, temporary) = data_dir(None)?;
+    let locality = children::datacenter(0);
+    let mut nodes = Children::start(&dir, vec![locality.to_owned()], None).await?;
+    let steps = async {
+        init_cluster(&mut nodes, &[]).await?;
+        let result = work(nodes.sql_addresses()[0].to_owned()).await;
+        nodes.check_all().map(|()| result).map_err(DemoError::from)
+    };
+    let result = signals.interrupt(steps).await;
+    nodes.kill(locality).await?;
+    drop(temporary);
+    result?
+}
+
 /// Prints a line to standard output, on another thread so that a slow reader delays neither the workload nor signals.
 /// Ignores write errors such as a closed pipe, so that the demo still finishes and sets its exit code.
 async fn print(text: impl Into<String>) {

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use flotilla_client::Security;
 use flotilla_client::args::SecurityArgs;
 use flotilla_security::password::Password;
@@ -13,6 +13,7 @@ use flotilla_security::tls::{ALPN_SQL, client_config};
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode, SslNegotiation};
 
+use super::check::CheckArgs;
 use super::connection::Target;
 use super::error::{Error, with_causes};
 use super::output::Format;
@@ -56,6 +57,14 @@ pub struct SqlArgs {
     history_file: Option<PathBuf>,
     #[command(flatten)]
     security: SecurityArgs,
+    #[command(subcommand)]
+    pub(super) command: Option<SqlCommand>,
+}
+
+#[derive(Debug, Clone, Subcommand)]
+pub(super) enum SqlCommand {
+    /// List the statements of a PostgreSQL dump that Flotilla would reject. Needs no cluster.
+    Check(CheckArgs),
 }
 
 impl SqlArgs {

@@ -36,7 +36,7 @@ pub(super) fn list(listing: Listing, pattern: Option<&str>) -> String {
                       ARRAY(SELECT pg_get_userbyid(roleid) FROM pg_catalog.pg_auth_members
                             WHERE member = r.oid ORDER BY 1) AS "Member of"
                FROM pg_catalog.pg_roles r WHERE {} ORDER BY 1"#,
-            filter("rolname", "true")
+            filter("rolname", "rolname !~ '^pg_'")
         ),
         Listing::Relations(kinds) => {
             let schema =

@@ -144,6 +144,8 @@ pub(super) enum Event {
     CopyOut,
     CopyData(Bytes),
     Notice(Report),
+    /// A notification of `NOTIFY`, in the words of psql.
+    Notification(String),
     Error(Report),
     /// The end of the response.
     Ready,
@@ -210,6 +212,13 @@ impl Connection {
             Message::CopyOutResponse(_) => Event::CopyOut,
             Message::CopyData(body) => Event::CopyData(body.into_bytes()),
             Message::NoticeResponse(body) => Event::Notice(report(body.fields())?),
+            Message::NotificationResponse(body) => {
+                let (channel, payload, sender) = (body.channel()?, body.message()?, body.process_id());
+                let payload = if payload.is_empty() { String::new() } else { format!(" with payload \"{payload}\"") };
+                Event::Notification(format!(
+                    "Asynchronous notification \"{channel}\"{payload} received from server process with PID {sender}."
+                ))
+            }
             Message::ErrorResponse(body) => Event::Error(report(body.fields())?),
             Message::ReadyForQuery(body) => {
                 self.status = match body.status() {

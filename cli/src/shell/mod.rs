@@ -13,6 +13,7 @@
 
 mod args;
 mod catalog;
+mod check;
 mod command;
 mod connection;
 mod error;
@@ -29,6 +30,7 @@ use std::time::Instant;
 use flotilla_sql_lite::Splitter;
 
 pub use self::args::SqlArgs;
+use self::args::SqlCommand;
 use self::command::{Command, HELP};
 use self::connection::{Event, Request, Status};
 use self::error::Error;
@@ -46,7 +48,14 @@ type Outcome = Result<ControlFlow<()>, Error>;
 
 /// Runs the shell, and returns an exit status as [`crate::run`] does. Blocks the calling thread.
 pub async fn run(args: SqlArgs) -> ExitCode {
-    let Err(error) = connect_and_run(&args).await else { return ExitCode::SUCCESS };
+    let result = match &args.command {
+        Some(SqlCommand::Check(args)) => check::run(args).await,
+        None => connect_and_run(&args).await.map(|()| ExitCode::SUCCESS),
+    };
+    let error = match result {
+        Ok(status) => return status,
+        Err(error) => error,
+    };
     if !matches!(&error, Error::Output(error) if error.kind() == io::ErrorKind::BrokenPipe) {
         print_stderr(&error.to_string());
     }
@@ -252,6 +261,7 @@ impl Shell {
                 Event::CopyOut => has_copy_output = true,
                 Event::CopyData(data) => self.printer.data(&data)?,
                 Event::Notice(report) => self.printer.flush().map(|()| print_stderr(&report.render(sql)))?,
+                Event::Notification(text) => self.printer.message(&text)?,
                 Event::Error(_) | Event::Ready => unreachable!("the session handles these"),
             }
         }

@@ -4,8 +4,9 @@ use super::tokens::{Token, try_scan};
 
 /// Finds the ends of statements in a script that arrives line by line.
 ///
-/// As in psql, a statement ends at a semicolon outside quotes, comments and parentheses. Statements are not parsed, so
-/// they need not be valid. Finished tokens are not scanned again, so a long statement takes linear time.
+/// As in psql, a statement ends at a semicolon outside quotes, comments, parentheses and the `BEGIN ATOMIC` body of
+/// a function. Statements are not parsed, so they need not be valid. Finished tokens are not scanned again, so a long
+/// statement takes linear time.
 #[derive(Debug, Default)]
 pub struct Splitter {
     /// The input that has not been returned yet.
@@ -15,6 +16,9 @@ pub struct Splitter {
     /// The offset in `text` of the first token of the unfinished statement.
     start: Option<usize>,
     open_parentheses: usize,
+    /// The number of `END` keywords that are needed to leave the body of a function.
+    open_blocks: usize,
+    is_after_begin: bool,
     /// A character of the delimiter that closes the quote or comment at `scanned`, if there is one.
     closer: Option<char>,
 }
@@ -32,8 +36,13 @@ impl Splitter {
             return self.skip_malformed().into_iter().collect();
         };
         for token in tokens {
+            let is_after_begin = std::mem::replace(&mut self.is_after_begin, token.is("begin"));
             match token.text {
-                ";" if self.open_parentheses == 0 => {
+                _ if is_after_begin && token.is("atomic") || self.open_blocks > 0 && token.is("case") => {
+                    self.open_blocks += 1;
+                }
+                _ if token.is("end") => self.open_blocks = self.open_blocks.saturating_sub(1),
+                ";" if self.open_parentheses == 0 && self.open_blocks == 0 => {
                     let end = offset + token.end();
                     statements.extend(self.start.take().map(|start| self.text[start..end].to_owned()));
                     continue;
@@ -126,6 +135,8 @@ mod tests {
             "SELECT a$b$, U&'\n;', X'\n;';",
             "SELECT /* ; /* '\n */ ; */ 1 -- it's; \n;",
             "SELECT (1;\n2);",
+            "CREATE FUNCTION f() RETURNS int BEGIN\nATOMIC SELECT CASE WHEN true THEN 1 END;\nSELECT 2; END;",
+            "BEGIN;",
             "not SQL);",
         ];
         for separator in ["", " ", "\n", ";\n\n", " -- don't;\n", "/* ;\n */"] {
