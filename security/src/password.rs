@@ -13,6 +13,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use base64::Engine;
@@ -29,7 +30,11 @@ pub const PASSWORD_BYTES_MAX: usize = 1024;
 /// PBKDF2 iterations of new verifiers: four times PostgreSQL's default. In a SCRAM exchange the client does this work
 /// for every connection, so a much higher count would make SQL connections slow. Each verifier stores its own count.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(16_384).expect("the count is not zero");
+/// The iterations of a verifier that a client has computed. The minimum is that of RFC 7677, and what libpq uses. The
+/// maximum bounds the CPU time of a login in which the server checks the clear text, which anybody can attempt.
+pub const CLIENT_ITERATIONS: RangeInclusive<u32> = 4096..=100_000;
 const SALT_BYTES: usize = 16;
+const CLIENT_SALT_BYTES: RangeInclusive<usize> = 8..=64;
 const PREFIX: &str = "SCRAM-SHA-256$";
 
 type Hash = [u8; digest::SHA256_OUTPUT_LEN];
@@ -46,6 +51,9 @@ pub enum PasswordError {
     /// The text is not a verifier.
     #[error("a password verifier must have the form SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY")]
     MalformedVerifier,
+    /// A verifier from a client is too weak, or too expensive to check.
+    #[error("a password verifier must have 4096 to 100000 iterations, and a salt of 8 to 64 bytes")]
+    UnacceptableVerifier,
 }
 
 /// A clear-text password of 1 to [`PASSWORD_BYTES_MAX`] bytes.
@@ -107,6 +115,23 @@ impl Verifier {
         let mut salt = vec![0; SALT_BYTES];
         SystemRandom::new().fill(&mut salt).expect("the operating system must provide random numbers");
         Self::derive(password, salt, ITERATIONS)
+    }
+
+    /// Reads a verifier that a client has computed, as psql's `\password` does. Returns `None` if `text` does not start
+    /// like a verifier. As expensive as [`Verifier::verify`].
+    ///
+    /// # Errors
+    /// Fails if the verifier is malformed, has unacceptable parameters, or is that of the empty password.
+    pub fn from_client(text: &str) -> Result<Option<Self>, PasswordError> {
+        if !text.starts_with(PREFIX) {
+            return Ok(None);
+        }
+        let verifier: Self = text.parse()?;
+        if !CLIENT_ITERATIONS.contains(&verifier.iterations.get()) || !CLIENT_SALT_BYTES.contains(&verifier.salt.len())
+        {
+            return Err(PasswordError::UnacceptableVerifier);
+        }
+        if verifier.verify(&Password(String::new())) { Err(PasswordError::Empty) } else { Ok(Some(verifier)) }
     }
 
     /// Returns a verifier that matches no password and is as expensive to check as a new one. Checking it in place of a
@@ -172,6 +197,13 @@ impl Verifier {
             stored_key: hash(stored_key)?,
             server_key: hash(server_key)?,
         })
+    }
+}
+
+impl PartialEq for Verifier {
+    fn eq(&self, other: &Self) -> bool {
+        let has_same_keys = self.stored_key.ct_eq(&other.stored_key) & self.server_key.ct_eq(&other.server_key);
+        bool::from(has_same_keys) && self.iterations == other.iterations && self.salt == other.salt
     }
 }
 
@@ -270,6 +302,17 @@ mod tests {
         {
             assert!(PENCIL.replace(from, to).parse::<Verifier>().is_err(), "{from} replaced by {to}");
         }
+    }
+
+    #[test]
+    fn a_verifier_from_a_client_has_bounded_parameters() {
+        assert_eq!(Verifier::from_client(PENCIL), Ok(Some(PENCIL.parse().unwrap())));
+        assert_eq!(Verifier::from_client("pencil"), Ok(None));
+        for (from, to) in [("4096", "4095"), ("4096", "100001"), ("W22ZaJ0SNY7soEsUEjb6gQ==", "W22Z")] {
+            assert_eq!(Verifier::from_client(&PENCIL.replace(from, to)), Err(PasswordError::UnacceptableVerifier));
+        }
+        let empty = String::from(Verifier::new(&Password(String::new())));
+        assert_eq!(Verifier::from_client(&empty), Err(PasswordError::Empty));
     }
 
     #[test]

@@ -52,8 +52,8 @@ pub struct Claims {
     pub generation: u64,
     /// The first instant at which the token is no longer valid. A token stores it rounded down to whole seconds.
     pub expires: SystemTime,
-    /// `None` for a SQL session, which has proved the password itself and has no token.
-    pub token: Option<TokenId>,
+    /// Identifies the token and its key.
+    pub token: TokenId,
 }
 
 /// Identifies one token.
@@ -155,7 +155,7 @@ fn parse(payload: &str, key: u64) -> Option<Claims> {
     let (nonce, rest) = rest.split_once('.')?;
     let (generation, user) = rest.split_once('.')?;
     let expires = UNIX_EPOCH.checked_add(Duration::from_secs(expires.parse().ok()?))?;
-    let token = Some(TokenId { key, nonce: nonce.parse().ok()? });
+    let token = TokenId { key, nonce: nonce.parse().ok()? };
     Some(Claims { user: user.to_owned(), generation: generation.parse().ok()?, expires, token })
 }
 
@@ -194,7 +194,7 @@ mod tests {
         let token = key.sign("ann.lee", 7, at(1000));
         let claims = copy.verify(token.expose(), at(999)).unwrap();
         assert_eq!((claims.user.as_str(), claims.generation, claims.expires), ("ann.lee", 7, at(1000)));
-        assert_eq!(claims.token.unwrap().key, key.id());
+        assert_eq!(claims.token.key, key.id());
         assert_eq!(copy.verify(token.expose(), at(1000)), Err(TokenError::Expired));
         assert_eq!(TokenKey::generate().verify(token.expose(), at(999)), Err(TokenError::Invalid));
         assert_eq!(format!("{key:?} {token:?}"), "TokenKey(<redacted>) Token(<redacted>)");

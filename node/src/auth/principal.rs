@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use flotilla_security::token::Claims;
+use flotilla_security::token::{Claims, TokenError};
 use flotilla_system::auth::audit::{Auditor, SQL_ACTION};
-use flotilla_system::auth::{Actor, Privileges, ROOT};
+use flotilla_system::auth::{Actor, PasswordProof, Privileges, ROOT};
 use flotilla_types::budget::Consumer;
 use flotilla_types::{RequestId, Timestamp};
 use ring::digest;
@@ -42,6 +42,8 @@ pub(super) enum Credential {
     Certificate { user: String, not_after: SystemTime, withdrawn: CancellationToken },
     /// A token whose signature and expiry were verified when the request arrived.
     Token(Claims),
+    /// A password that a SQL connection has proved to know.
+    Password { user: String, proof: PasswordProof },
     /// Another node has authenticated and authorized the request, and forwarded it over the peer port.
     Forwarded { user: String },
 }
@@ -83,16 +85,20 @@ impl Principal {
         Self::new(credential, connection.remote, SQL_ACTION, catalog)
     }
 
-    /// Returns the principal of a SQL connection that has proved the password with this `generation`. It is treated
-    /// like a stream that was opened with a token, whose expiry does not matter any more.
+    /// Returns the principal of a SQL connection that has proved the password with this `generation`.
     pub(crate) fn of_sql_password(
         user: &str,
         generation: u64,
         remote: SocketAddr,
         catalog: &Arc<CatalogCache>,
     ) -> Self {
-        let claims = Claims { user: user.to_owned(), generation, expires: SystemTime::now(), token: None };
-        Self::new(Credential::Token(claims), remote, SQL_ACTION, catalog)
+        let credential = Credential::Password { user: user.to_owned(), proof: PasswordProof::new(generation) };
+        Self::new(credential, remote, SQL_ACTION, catalog)
+    }
+
+    /// Returns the password of a SQL connection that has logged in with one.
+    pub(crate) fn password(&self) -> Option<PasswordProof> {
+        if let Credential::Password { proof, .. } = &self.0.credential { Some(proof.clone()) } else { None }
     }
 
     /// Returns the principal of `request`. Fails if the request was not authenticated, which is a bug: its entry in
@@ -147,6 +153,7 @@ impl Principal {
             Credential::None => None,
             Credential::Token(Claims { user, .. })
             | Credential::Name { user }
+            | Credential::Password { user, .. }
             | Credential::Certificate { user, .. }
             | Credential::Forwarded { user } => Some(user),
         }
@@ -160,14 +167,17 @@ impl Principal {
     /// Returns the user and, for a token, its password generation. A transaction that changes users or roles checks
     /// both again.
     pub(crate) fn actor(&self) -> Actor<'_> {
-        let generation =
-            if let Credential::Token(claims) = &self.0.credential { Some(claims.generation) } else { None };
+        let generation = match &self.0.credential {
+            Credential::Token(claims) => Some(claims.generation),
+            Credential::Password { user, proof } => Some(proof.generation(&self.0.catalog.current(), user)),
+            _ => None,
+        };
         Actor { user: self.user(), generation }
     }
 
     /// Returns whether the request came with the certificate of `root`, or needs none.
     pub(super) fn is_root_certificate(&self) -> bool {
-        self.user() == ROOT && !matches!(self.0.credential, Credential::Token(_))
+        self.user() == ROOT && !matches!(self.0.credential, Credential::Token(_) | Credential::Password { .. })
     }
 
     /// Returns what the user may do now. Fails if the credential is no longer valid.
@@ -180,6 +190,8 @@ impl Principal {
             }
             Credential::Name { user } | Credential::Certificate { user, .. } => user,
             Credential::Token(claims) => catalog.check_claims(claims, SystemTime::now()).map(|()| &claims.user)?,
+            Credential::Password { user, proof } if proof.is_current(&catalog, user) => user,
+            Credential::Password { .. } => return Err(TokenError::Revoked.into()),
         };
         let privileges = catalog.privileges(user).ok_or_else(|| Denial::UnknownUser(user.to_owned()))?;
         if *self.0.created.get_or_init(|| privileges.created()) != privileges.created() {
@@ -259,7 +271,9 @@ impl Principal {
             let (not_after, withdrawn) = match &this.0.credential {
                 Credential::None | Credential::Forwarded { .. } => return pending().await,
                 Credential::Certificate { not_after, withdrawn, .. } => (Some(*not_after), withdrawn.clone()),
-                Credential::Name { .. } | Credential::Token(_) => (None, CancellationToken::new()),
+                Credential::Name { .. } | Credential::Token(_) | Credential::Password { .. } => {
+                    (None, CancellationToken::new())
+                }
             };
             let denial = loop {
                 let before = match held {

@@ -76,9 +76,11 @@ async fn grpc_and_sql_have_the_same_rules_for_users(cluster: &SecureNode, root: 
     let (by_certificate, _connection) = connect(cluster, "ann", Some("ann"), "").await.unwrap();
     assert_eq!(by_certificate.batch_execute(change).await.unwrap_err().code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE));
     let (by_password, connection) = connect(cluster, "ann", None, "another password").await.unwrap();
-    // The change ends the session, possibly before its result is sent.
-    let _ = by_password.batch_execute(change).await;
-    soon("the end of the session", connection).await.unwrap().unwrap_err();
+    let (other, other_connection) = connect(cluster, "ann", None, "another password").await.unwrap();
+    by_password.batch_execute(change).await.unwrap();
+    soon("the end of the other session", other_connection).await.unwrap().unwrap_err();
+    by_password.batch_execute("SELECT 1").await.expect("the session that has changed the password continues");
+    drop((other, connection));
     connect(cluster, "ann", None, "a third password").await.unwrap();
 
     let message = assert_rejected(cluster.root.drop_user("ann", false).await, Reason::WrongState);
@@ -109,7 +111,7 @@ async fn changes_of_the_own_password_are_limited(cluster: &SecureNode, root: &Cl
     root.batch_execute("CREATE USER carl PASSWORD 'a password'").await.unwrap();
     let (carl, _connection) = connect(cluster, "carl", None, "a password").await.unwrap();
     for _ in 0..100 {
-        // A change that succeeded would end the session. This one fails after it has been counted.
+        // This change fails after it has been counted.
         let error = carl.batch_execute("ALTER USER carl PASSWORD 'SCRAM-SHA-256$'").await.unwrap_err();
         if error.code() == Some(&SqlState::INSUFFICIENT_RESOURCES) {
             return;

@@ -72,6 +72,7 @@ pub(crate) const KINDS: &[&str] = &[
     "repair.needed",
     "replica.quarantined",
     "restore.deviated",
+    "role.altered",
     "role.created",
     "role.dropped",
     "role.granted",

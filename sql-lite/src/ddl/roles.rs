@@ -6,26 +6,52 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_security::password::{Password, Verifier};
-use flotilla_system::auth::{self, ADMIN, Actor, Change, Membership};
+use flotilla_system::auth::{self, ADMIN, Actor, Attribute, Change, Membership};
 use flotilla_system::{SystemError, records};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterRoleStmt, CreateRoleStmt, DefElem, DropRoleStmt, GrantRoleStmt, RoleSpec, RoleSpecType, RoleStmtType,
 };
 
+use super::access::settings;
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
 use crate::catalog::role_dependents;
 use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::PUBLIC_ROLE;
+use crate::schema::{DATABASE_OWNER_ROLE, PUBLIC_ROLE};
+use crate::value::{Type, from_text, parse_bool};
 
-/// Returns `name` if there is such a role. The node's cache may be outdated, so this reads the current roles.
-pub(super) async fn existing(editor: &mut Editor<'_>, name: &str) -> Result<String> {
+/// The predefined roles of PostgreSQL 15 that Flotilla lacks, without their prefix `pg_`.
+const PREDEFINED: [&str; 11] = [
+    "checkpoint",
+    "execute_server_program",
+    "monitor",
+    "read_all_data",
+    "read_all_settings",
+    "read_all_stats",
+    "read_server_files",
+    "signal_backend",
+    "stat_scan_tables",
+    "write_all_data",
+    "write_server_files",
+];
+
+/// Replaces the statement's roles with the current ones, because the node's cache may be outdated.
+async fn read_current(editor: &mut Editor<'_>) -> Result<()> {
     if let Some(roles) =
         auth::read_if_newer(editor.txn().router(), &editor.env().roles, editor.txn().deadline()).await?
     {
         editor.context.env.roles = Arc::new(roles);
     }
+    Ok(())
+}
+
+/// Returns `name` if there is such a role now.
+pub(super) async fn existing(editor: &mut Editor<'_>, name: &str) -> Result<String> {
+    if name == DATABASE_OWNER_ROLE || name.strip_prefix("pg_").is_some_and(|rest| PREDEFINED.contains(&rest)) {
+        return Err(SqlError::unsupported(format_args!("this use of the predefined role {name}")));
+    }
+    read_current(editor).await?;
     let role = editor.env().roles.roles().get(name);
     let role = role.ok_or_else(|| error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist"))?;
     editor.context.catalog.note_role(name, role.created);
@@ -36,44 +62,72 @@ pub(super) async fn resolve(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<
     match role.roletype() {
         RoleSpecType::RolespecCstring => existing(editor, &role.rolename).await,
         RoleSpecType::RolespecPublic => existing(editor, PUBLIC_ROLE).await,
+        RoleSpecType::RolespecSessionUser => Ok(editor.env().session_user.to_string()),
         _ => Ok(editor.env().user.to_string()),
     }
 }
 
-/// Resolves a role whose privileges the user has, such as one to which the user may give an object.
+/// Like [`resolve`], but also accepts [`DATABASE_OWNER_ROLE`].
+pub(super) async fn resolve_any(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
+    if role.rolename == DATABASE_OWNER_ROLE { Ok(role.rolename.clone()) } else { resolve(editor, role).await }
+}
+
+/// Resolves a role as which the user may act, such as one to which the user may give an object.
 pub(super) async fn new_owner(editor: &mut Editor<'_>, role: &RoleSpec) -> Result<String> {
     let name = resolve(editor, role).await?;
-    if editor.is_member(&name) {
-        Ok(name)
-    } else {
-        Err(error!(INSUFFICIENT_PRIVILEGE, "must be member of role \"{name}\""))
+    check_may_assume(editor, &name).map(|()| name)
+}
+
+pub(super) fn check_may_assume(editor: &Editor<'_>, name: &str) -> Result<()> {
+    if editor.env().roles.may_assume(&editor.env().user, name) {
+        return Ok(());
     }
+    Err(error!(INSUFFICIENT_PRIVILEGE, "must be member of role \"{name}\""))
+}
+
+/// Fails unless the user is an administrator, or has the attribute `CREATEDB` now.
+pub(super) async fn check_creates_databases(editor: &mut Editor<'_>, action: &str) -> Result<()> {
+    if !editor.is_member(ADMIN) {
+        read_current(editor).await?;
+    }
+    check_cached_creates_databases(editor, action)
+}
+
+/// Like [`check_creates_databases`], with the roles that the statement has.
+pub(super) fn check_cached_creates_databases(editor: &Editor<'_>, action: &str) -> Result<()> {
+    let role = editor.env().roles.roles().get(&*editor.env().user);
+    if role.is_some_and(|role| role.creates_databases) { Ok(()) } else { editor.check_admin(action) }
 }
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) -> Result<()> {
     editor.require_own_transaction("CREATE ROLE")?;
     editor.check_admin("create role")?;
-    let name = statement.role.clone();
+    let (name, options) = (statement.role.clone(), tree::options(&statement.options)?);
+    if name.starts_with("pg_") {
+        return Err(error!(RESERVED_NAME, "role name \"{name}\" is reserved"));
+    }
     let mut login = statement.stmt_type() == RoleStmtType::RolestmtUser;
-    let (mut password, mut member_of) = (None, BTreeSet::new());
-    for option in tree::options(&statement.options)? {
-        match (option.defname.as_str(), tree::child(&option.arg).ok()) {
-            ("password", _) => password = verifier(editor, option)?,
-            ("canlogin", _) => login = is_enabled(option)?,
-            ("superuser", _) => member_of.extend(is_enabled(option)?.then(|| ADMIN.to_owned())),
-            ("addroleto", Some(NodeEnum::List(roles))) => {
-                for role in nodes!(roles.items, RoleSpec)? {
-                    member_of.insert(resolve(editor, role).await?);
-                }
+    let (mut password, mut member_of, mut further) = (None, BTreeSet::new(), Vec::new());
+    let is_admin = flag(&options, "superuser")? == Some(true);
+    for option in options {
+        match option.defname.as_str() {
+            "password" => password = verifier(editor, option)?,
+            "canlogin" => login = is_enabled(option)?,
+            "superuser" => member_of.extend(is_admin.then(|| ADMIN.to_owned())),
+            "addroleto" => member_of.extend(listed_roles(editor, option).await?),
+            "rolemembers" => {
+                further
+                    .extend(listed_roles(editor, option).await?.iter().map(|member| membership(true, &name, member)));
             }
-            _ => check_default(option)?,
+            _ => further.extend(attribute_change(editor, &name, option, is_admin)?),
         }
     }
     let change = Change::Create { name: name.clone(), login, password, member_of, if_not_exists: false };
     if existing(editor, &name).await.is_ok() {
         return Err(error!(DUPLICATE_OBJECT, "role \"{name}\" already exists"));
     }
-    apply(editor, &[change]).await
+    further.insert(0, change);
+    apply(editor, &further).await
 }
 
 pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) -> Result<()> {
@@ -82,21 +136,36 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) ->
     let (options, mut changes) = (tree::options(&statement.options)?, Vec::new());
     // This comes first, because hashing a password is expensive.
     let sets_password = matches!(options[..], [option] if option.defname == "password" && password(option).is_some());
+    if !sets_password || name != *editor.env().user {
+        editor.check_admin("alter role")?;
+    }
     if sets_password {
         let change = Change::SetPassword { user: name.clone(), password: Some(Verifier::unmatchable()) };
         editor.env().roles.check_actor(actor(editor), &change).map_err(change_error)?;
         if !editor.is_member(ADMIN) {
-            (editor.services.admit_own_change)(&editor.env().user)?;
+            (editor.services.admit_own_change)(editor.env().login_user())?;
         }
-    } else {
-        editor.check_admin("alter role")?;
     }
+    let was_admin = editor.env().roles.is_admin(&name);
+    let is_admin = flag(&options, "superuser")?.unwrap_or(was_admin);
     for option in options {
         match option.defname.as_str() {
             "password" => changes.push(Change::SetPassword { user: name.clone(), password: verifier(editor, option)? }),
-            "superuser" => changes.push(membership(is_enabled(option)?, ADMIN, &name)),
-            "canlogin" if is_enabled(option)? == can_log_in(editor, &name) => {}
-            _ => check_default(option)?,
+            "superuser" if is_admin == was_admin => {}
+            "superuser" => {
+                let mut parents = editor.env().roles.roles().get(&name).into_iter().flat_map(|role| &role.member_of);
+                if let Some(parent) = parents.find(|it| !is_admin && *it != ADMIN && editor.env().roles.is_admin(it)) {
+                    return Err(error!(INVALID_GRANT_OPERATION, "{name} is a superuser as a member of {parent}")
+                        .with_hint("Revoke that role instead."));
+                }
+                changes.push(membership(is_admin, ADMIN, &name));
+            }
+            // `ALTER GROUP ... ADD USER` and `DROP USER`.
+            "rolemembers" => {
+                let members = listed_roles(editor, option).await?;
+                changes.extend(members.iter().map(|member| membership(statement.action > 0, &name, member)));
+            }
+            _ => changes.extend(attribute_change(editor, &name, option, is_admin)?),
         }
     }
     apply(editor, &changes).await
@@ -114,9 +183,16 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> R
             }
         }
     }
+    let in_use = [&editor.env().user, &editor.env().session_user];
+    if in_use.into_iter().any(|user| names.contains(&**user) && !auth::is_builtin(user)) {
+        return Err(change_error(SystemError::DropsCurrentUser));
+    }
     for name in &names {
         editor.context.catalog.lock_role(name).await?;
     }
+    // The locks come first, because waiting for them can repeat the statement, which must then still find the roles.
+    settings::remove_for_roles(editor, |role| names.contains(role));
+    Box::pin(editor.context.catalog.lock_changes()).await?;
     let change = |name: String| Change::Drop {
         login: can_log_in(editor, &name),
         name,
@@ -132,7 +208,17 @@ pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantRoleStmt) ->
     let tag = if statement.is_grant { "GRANT ROLE" } else { "REVOKE ROLE" };
     editor.require_own_transaction(tag)?;
     editor.check_admin("change the members of a role")?;
-    tree::reject(&[(!statement.opt.is_empty(), "a membership option"), (statement.grantor.is_some(), "GRANTED BY")])?;
+    for option in nodes!(statement.opt, DefElem)? {
+        // Newer versions of `pg_dumpall` spell out what all memberships have here.
+        let (name, value) = (option.defname.to_uppercase(), parse_bool(&tree::option_text(option)?));
+        if !statement.is_grant || value != Some(name != "ADMIN") {
+            return Err(SqlError::unsupported(format_args!("the membership option {name}")));
+        }
+    }
+    // PostgreSQL 15 only records the grantor.
+    if let Some(grantor) = &statement.grantor {
+        resolve(editor, grantor).await?;
+    }
     let mut changes = Vec::new();
     for role in nodes!(statement.granted_roles, AccessPriv)? {
         let role = existing(editor, &role.priv_name).await?;
@@ -156,16 +242,48 @@ fn is_enabled(option: &DefElem) -> Result<bool> {
     Ok(tree::option_text(option)? == "true")
 }
 
-/// Accepts an attribute that Flotilla does not store, if it has the value that all roles have.
-fn check_default(option: &DefElem) -> Result<()> {
-    match (option.defname.as_str(), tree::option_text(option).unwrap_or_default().as_str()) {
-        ("createdb" | "createrole" | "isreplication" | "bypassrls", "false")
-        | ("inherit", "true")
-        | ("connectionlimit", "-1")
-        | ("validUntil", "infinity") => Ok(()),
-        ("validUntil", _) => Err(SqlError::unsupported("VALID UNTIL")),
-        (name, _) => Err(SqlError::unsupported(format!("role option \"{name}\""))),
+/// Returns the value of the Boolean option `name`, if it is given.
+fn flag(options: &[&DefElem], name: &str) -> Result<Option<bool>> {
+    options.iter().find(|option| option.defname == name).map(|option| is_enabled(option)).transpose()
+}
+
+async fn listed_roles(editor: &mut Editor<'_>, option: &DefElem) -> Result<Vec<String>> {
+    let NodeEnum::List(list) = tree::child(&option.arg)? else { return Err(tree::malformed()) };
+    let mut names = Vec::new();
+    for role in nodes!(list.items, RoleSpec)? {
+        names.push(resolve(editor, role).await?);
     }
+    Ok(names)
+}
+
+/// Returns the change that an attribute of the role `name` needs, if any. An attribute that Flotilla does not store is
+/// accepted if it is true of the role anyway. `is_admin` says whether that is an administrator after the statement.
+fn attribute_change(editor: &Editor<'_>, name: &str, option: &DefElem, is_admin: bool) -> Result<Option<Change>> {
+    let attribute = match option.defname.as_str() {
+        "canlogin" => Attribute::Login(is_enabled(option)?),
+        "inherit" => Attribute::NoInherit(!is_enabled(option)?),
+        "createdb" if auth::is_builtin(name) && is_admin => return Ok(None),
+        "createdb" => Attribute::CreatesDatabases(is_enabled(option)?),
+        "connectionlimit" => match tree::option_text(option)?.as_str() {
+            "-1" => Attribute::ConnectionLimit(None),
+            text => {
+                let invalid = |_| error!(INVALID_PARAMETER_VALUE, "invalid connection limit: {text}");
+                Attribute::ConnectionLimit(Some(text.parse().map_err(invalid)?))
+            }
+        },
+        "validUntil" => {
+            let until = from_text(&tree::option_text(option)?, Type::TIMESTAMPTZ, editor.env())?;
+            Attribute::ValidUntil(Some(until.as_timestamp()?))
+        }
+        "createrole" | "isreplication" | "bypassrls" if is_admin || !is_enabled(option)? => return Ok(None),
+        "createrole" => {
+            return Err(SqlError::unsupported("CREATEROLE").with_hint("Only superusers can create and change roles."));
+        }
+        "isreplication" => return Err(SqlError::unsupported("the role attribute REPLICATION")),
+        "adminmembers" => return Err(SqlError::unsupported("the membership option ADMIN")),
+        other => return Err(SqlError::unsupported(format_args!("the role attribute {}", other.to_uppercase()))),
+    };
+    Ok(Some(Change::SetAttribute { name: name.to_owned(), attribute }))
 }
 
 /// Returns `None` for `PASSWORD NULL` and for an empty password.
@@ -178,20 +296,27 @@ fn verifier(editor: &mut Editor<'_>, option: &DefElem) -> Result<Option<Verifier
         editor.notice(error!(SUCCESSFUL_COMPLETION, "empty string is not a valid password, clearing password"));
     }
     let Some(text) = password(option) else { return Ok(None) };
+    if text.strip_prefix("md5").is_some_and(|hash| hash.len() == 32 && hash.bytes().all(|it| it.is_ascii_hexdigit())) {
+        return Err(SqlError::unsupported("a password that is hashed with MD5")
+            .with_hint("Send the password itself, or a SCRAM-SHA-256 verifier."));
+    }
     if editor.is_insecure {
         return Err(error!(
             OBJECT_NOT_IN_PREREQUISITE_STATE,
             "passwords require TLS, and this node runs with --insecure"
         ));
     }
-    let is_md5 = text.strip_prefix("md5").is_some_and(|hash| hash.len() == 32);
-    tree::reject(&[(is_md5 || text.starts_with("SCRAM-SHA-256$"), "a password that is already hashed")])?;
-    let password = Password::new(text).map_err(|error| error!(INVALID_PARAMETER_VALUE, "{error}"))?;
-    Ok(Some(Verifier::new(&password)))
+    let invalid = |error| error!(INVALID_PARAMETER_VALUE, "{error}");
+    match Verifier::from_client(&text).map_err(invalid)? {
+        Some(verifier) => Ok(Some(verifier)),
+        None => Ok(Some(Verifier::new(&Password::new(text).map_err(invalid)?))),
+    }
 }
 
+/// Returns the user who has logged in. The callers check that the current role may make the change too.
 fn actor<'a>(editor: &'a Editor<'_>) -> Actor<'a> {
-    Actor { user: &editor.env().user, generation: editor.password_generation }
+    let (user, roles) = (editor.env().login_user(), &editor.env().roles);
+    Actor { user, generation: editor.password.as_ref().map(|proof| proof.generation(roles, user)) }
 }
 
 /// Applies all changes or none.
@@ -201,6 +326,11 @@ async fn apply(editor: &mut Editor<'_>, changes: &[Change]) -> Result<()> {
     }
     let (router, actor, mut requests) = (editor.txn().router(), actor(editor), Vec::new());
     for change in changes {
+        if let (Some(proof), Change::SetPassword { user, password: Some(verifier) }) = (&editor.password, change)
+            && user == actor.user
+        {
+            proof.submit(verifier.clone());
+        }
         editor.audit.add(change);
         requests.push((router.request_id().map_err(SystemError::from)?, change.clone()));
     }

@@ -77,7 +77,8 @@ impl Logins {
         let source = Source::new(remote.ip(), user);
         // Attempts that were sent concurrently may have failed while this one was queued.
         self.check_throttle(&source)?;
-        if let Some(token) = catalog.log_in(user, password, SystemTime::now() + TOKEN_LIFETIME) {
+        let has_expired = catalog.has_expired_password(user, SystemTime::now());
+        if let Some(token) = catalog.log_in(user, password, SystemTime::now() + TOKEN_LIFETIME).filter(|_| !has_expired) {
             self.throttle.lock().record_success(&source);
             audit::password_login(user, remote, Ok(()));
             return Ok(v1::LoginResponse {
@@ -87,7 +88,8 @@ impl Logins {
         }
         self.throttle.lock().record_failure(source, Instant::now());
         let cause = match catalog.roles().get(user) {
-            Some(role) if role.has_password() => "wrong password",
+            Some(_) if has_expired => "the password has expired",
+            Some(role) if role.login && role.has_password() => "wrong password",
             Some(role) if role.login => "the user has no password",
             _ => "unknown user",
         };

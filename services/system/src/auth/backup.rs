@@ -56,8 +56,10 @@ fn merge(record: &mut Record, backup: Roles) -> Vec<String> {
         role.member_of.retain(|parent| !existing.contains(parent));
         match record.roles.get_mut(&name) {
             Some(own) if is_builtin(&name) => own.password = own.password.take().or(role.password),
-            Some(_) => {
-                notes.push(format!("the user or role {name} already exists, and got none of its grants or members"))
+            Some(own) => {
+                // Like the owners of SQL objects, the roles of stored SQL settings are thus matched by name.
+                own.origin = role.origin;
+                notes.push(format!("the user or role {name} already exists, and got none of its grants or members"));
             }
             None => drop(record.roles.insert(name, role)),
         }

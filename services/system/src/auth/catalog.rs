@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotilla_security::password::{Password, Verifier};
 use flotilla_security::token::{Claims, Token, TokenError};
 
 use super::change::{Actor, Change, Record};
-use super::role::{ADMIN, Privileges, Role, StoredPassword, is_member, with_inherited};
+use super::role::{ADMIN, Privileges, Role, StoredPassword, is_member, may_assume, with_inherited};
 use crate::SystemError;
 
 /// An immutable snapshot of all users, roles and grants, and of the key that signs tokens.
@@ -59,7 +59,7 @@ impl Catalog {
         &self.record.roles
     }
 
-    /// Returns the roles of which `name` is a direct or indirect member, sorted.
+    /// Returns the roles whose privileges `name` inherits, directly or indirectly, sorted.
     #[must_use]
     pub fn inherited_roles(&self, name: &str) -> Vec<String> {
         with_inherited(self.roles(), name).into_iter().filter(|role| *role != name).map(str::to_owned).collect()
@@ -69,6 +69,13 @@ impl Catalog {
     #[must_use]
     pub fn is_member(&self, name: &str, role: &str) -> bool {
         is_member(self.roles(), name, role)
+    }
+
+    /// Returns whether `name` may act as `role` after SQL's `SET ROLE`. Unlike [`Self::is_member`], this needs no
+    /// inheritance.
+    #[must_use]
+    pub fn may_assume(&self, name: &str, role: &str) -> bool {
+        may_assume(self.roles(), name, role)
     }
 
     /// Returns whether the user or role `name` may do everything.
@@ -105,6 +112,13 @@ impl Catalog {
         stored.verifier.verify(password).then(|| key.sign(user, stored.generation, expires))
     }
 
+    /// Returns whether `now` is after the [`Role::valid_until`] of `user`. Each login with a password must check this.
+    #[must_use]
+    pub fn has_expired_password(&self, user: &str, now: SystemTime) -> bool {
+        let micros = i64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(i64::MAX);
+        self.roles().get(user).and_then(|role| role.valid_until).is_some_and(|until| until < micros)
+    }
+
     /// Returns the SCRAM verifier of `user` and the generation of the password, or `None` if there is no password.
     #[must_use]
     pub fn verifier(&self, user: &str) -> Option<(Verifier, u64)> {
@@ -131,7 +145,7 @@ impl Catalog {
         if current { self.record.tokens.check(claims, now) } else { Err(TokenError::Revoked) }
     }
 
-    fn password(&self, user: &str) -> Option<&StoredPassword> {
-        self.roles().get(user)?.password.as_ref()
+    pub(super) fn password(&self, user: &str) -> Option<&StoredPassword> {
+        self.roles().get(user).filter(|role| role.login)?.password.as_ref()
     }
 }

@@ -10,7 +10,9 @@ use flotilla_types::{KeySpan, RequestId, keys};
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-use super::role::{ADMIN, Role, Roles, StoredPassword, builtin_roles, is_builtin, is_member, with_inherited};
+use super::role::{
+    ADMIN, Attribute, Role, Roles, StoredPassword, builtin_roles, is_builtin, may_assume, with_memberships,
+};
 use super::spans::SpanSet;
 use super::tokens::{TOKEN_LIFETIME, Tokens};
 use crate::SystemError;
@@ -97,12 +99,19 @@ pub enum Change {
     },
     /// Sets or removes a password, which revokes the user's tokens.
     SetPassword {
-        /// The user.
+        /// The user. The password of a role without [`Role::login`] is stored, but not accepted.
         user: String,
         /// The new password. Without one, the user can log in only with a certificate.
         password: Option<Verifier>,
     },
-    /// Adds a member to a role.
+    /// Changes an attribute of a user or role.
+    SetAttribute {
+        /// The user or role.
+        name: String,
+        /// The attribute with its new value.
+        attribute: Attribute,
+    },
+    /// Adds a member to a role or a user.
     GrantRole(Membership),
     /// Removes a direct member from a role.
     RevokeRole(Membership),
@@ -127,10 +136,11 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns whether the change makes the record no larger, except for splitting one span in two. The rotation of
-    /// the token key counts as such a change, because its state is bounded.
+    /// Returns whether the change makes the record no larger, except for splitting one span in two. Attributes and the
+    /// rotation of the token key count as such changes, because their state is bounded.
     pub(super) const fn only_removes(&self) -> bool {
-        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::Revoke(_) | Self::RotateTokenKey { .. })
+        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::Revoke(_))
+            || matches!(self, Self::SetAttribute { .. } | Self::RotateTokenKey { .. })
     }
 }
 
@@ -144,6 +154,7 @@ impl fmt::Display for Change {
             }
             Self::Drop { name, .. } => write!(f, "name={name}"),
             Self::SetPassword { user, password } => write!(f, "name={user} remove={}", password.is_none()),
+            Self::SetAttribute { name, attribute } => write!(f, "name={name} {attribute}"),
             Self::GrantRole(Membership { role, member }) | Self::RevokeRole(Membership { role, member }) => {
                 write!(f, "role={role} member={member} granted={}", matches!(self, Self::GrantRole(_)))
             }
@@ -197,7 +208,8 @@ impl Record {
                 return Err(SystemError::DropsCurrentUser);
             }
             Change::LogOut { claims, .. } if claims.user == user => return Ok(()),
-            _ if is_member(&self.roles, user, ADMIN) => return Ok(()),
+            // A user who does not inherit the role gets here only after SQL's `SET ROLE`.
+            _ if may_assume(&self.roles, user, ADMIN) => return Ok(()),
             // Without the proof, a stolen certificate could be turned into a password that never expires.
             _ if sets_own_password && generation.is_some() => return Ok(()),
             _ if sets_own_password => {
@@ -225,6 +237,7 @@ impl Record {
             Change::Drop { name, if_exists: true, .. } if !self.roles.contains_key(name) => None,
             Change::Drop { name, login, .. } => Some(self.drop_role(name, *login)?),
             Change::SetPassword { user, password } => self.set_password(user, password.as_ref())?,
+            Change::SetAttribute { name, attribute } => self.set_attribute(name, *attribute)?,
             Change::GrantRole(Membership { role, member }) => self.grant_role(role, member)?,
             Change::RevokeRole(Membership { role, member }) => self.revoke_role(role, member)?,
             Change::Grant(grant) => self
@@ -272,7 +285,9 @@ impl Record {
     }
 
     fn drop_role(&mut self, name: &str, login: bool) -> Result<Event, SystemError> {
-        self.existing(name, login)?;
+        if self.existing(name, login)?.login != login {
+            return Err(SystemError::Rejected(format!("{name} is a {}, not a {}", noun(!login), noun(login))));
+        }
         if is_builtin(name) {
             return Err(SystemError::Rejected(format!("{name} is built in and cannot be dropped")));
         }
@@ -296,6 +311,15 @@ impl Record {
         Ok(Some(Event::new("user.password_changed", format!("the password of {user} was {verb}"))))
     }
 
+    fn set_attribute(&mut self, name: &str, attribute: Attribute) -> Result<Option<Event>, SystemError> {
+        let mut role = self.existing(name, false)?.clone();
+        if !attribute.store(&mut role) {
+            return Ok(None);
+        }
+        *self.editable(name)? = role;
+        Ok(Some(Event::new("role.altered", format!("{name} now has {attribute}"))))
+    }
+
     fn rotate_token_key(&mut self, grace: Duration, now: SystemTime) -> Result<Event, SystemError> {
         if grace > TOKEN_LIFETIME {
             return Err(SystemError::Invalid(format!(
@@ -313,11 +337,14 @@ impl Record {
 
     fn grant_role(&mut self, role: &str, member: &str) -> Result<Option<Event>, SystemError> {
         self.existing(role, false)?;
-        if with_inherited(&self.roles, role).contains(member) {
+        if self.roles.get(member).is_some_and(|member| member.member_of.contains(role)) {
+            return Ok(None);
+        }
+        if with_memberships(&self.roles, role).contains(member) {
             return Err(SystemError::Rejected(format!("granting {role} to {member} would make it a member of itself")));
         }
-        let added = self.editable(member)?.member_of.insert(role.to_owned());
-        Ok(added.then(|| Event::new("role.granted", format!("role {role} was granted to {member}"))))
+        self.editable(member)?.member_of.insert(role.to_owned());
+        Ok(Some(Event::new("role.granted", format!("role {role} was granted to {member}"))))
     }
 
     fn revoke_role(&mut self, role: &str, member: &str) -> Result<Option<Event>, SystemError> {
@@ -344,13 +371,10 @@ impl Record {
         Ok(changed.then(|| format!("{access} on {span}")))
     }
 
-    /// Returns the user, if `login` is set, or else the role of this name.
+    /// Returns a user or role. `login` says which of the two an error calls it.
     fn existing(&mut self, name: &str, login: bool) -> Result<&mut Role, SystemError> {
-        match self.roles.get_mut(name) {
-            Some(role) if role.login == login => Ok(role),
-            Some(_) => Err(SystemError::Rejected(format!("{name} is a {}, not a {}", noun(!login), noun(login)))),
-            None => Err(SystemError::RoleNotFound(format!("{} {name:?} does not exist", noun(login)))),
-        }
+        let missing = || SystemError::RoleNotFound(format!("{} {name:?} does not exist", noun(login)));
+        self.roles.get_mut(name).ok_or_else(missing)
     }
 
     /// Returns a user or role whose memberships and grants may change.

@@ -1,8 +1,10 @@
 //! Users, roles, passwords and grants.
 //!
-//! As in PostgreSQL, users and roles share one namespace, and a member of a role inherits all its privileges. A grant
-//! gives read or write access to a span of application keys. There are no negative grants: whatever has not been
-//! granted is denied. The roles [`ADMIN`] and [`MONITOR`] and the users [`ROOT`] and [`METRICS`] always exist.
+//! As in PostgreSQL, users and roles share one namespace, and by default a member of a role inherits all its
+//! privileges. A grant gives read or write access to a span of application keys. There are no negative grants: whatever
+//! has not been granted is denied.
+//!
+//! The roles [`ADMIN`] and [`MONITOR`] and the users [`ROOT`] and [`METRICS`] always exist.
 //!
 //! Everything is stored in one record, so a [`Catalog`] is always consistent. A second, small record holds its version,
 //! so that polling is cheap. A change, the new version and the change's event are written in one transaction.
@@ -17,6 +19,7 @@ pub mod audit;
 mod backup;
 mod catalog;
 mod change;
+mod proof;
 mod role;
 mod spans;
 #[cfg(test)]
@@ -34,7 +37,8 @@ pub use flotilla_security::name::NAME_BYTES_MAX;
 
 use self::change::Record;
 pub use self::change::{Access, Actor, Change, FindDependents, Grant, Membership};
-pub use self::role::{ADMIN, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
+pub use self::proof::PasswordProof;
+pub use self::role::{ADMIN, Attribute, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
 pub use self::spans::SpanSet;
 pub use self::tokens::TOKEN_LIFETIME;
 use crate::events::EventLog;

@@ -1,6 +1,8 @@
 //! Users and roles, and the privileges that follow from them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::mem::replace;
 
 use flotilla_security::password::Verifier;
 use flotilla_types::{Key, KeySpan, Timestamp};
@@ -26,6 +28,17 @@ pub struct Role {
     /// A timestamp at or below the creation, and above the removal of any earlier role of this name. It tells roles of
     /// the same name apart. Zero for the built-in ones.
     pub created: Timestamp,
+    /// The value that `created` had at first. A restore keeps it, so data in a backup can refer to the role by it.
+    pub origin: Timestamp,
+    /// Whether the role lacks the privileges of the roles in `member_of` until it assumes one with SQL's `SET ROLE`. A
+    /// direct member of [`ADMIN`] is an administrator all the same.
+    pub no_inherit: bool,
+    /// Whether the role may create SQL databases. Members do not inherit this.
+    pub creates_databases: bool,
+    /// The number of SQL sessions that the user may have on each node or gateway. Administrators have no limit.
+    pub connection_limit: Option<u32>,
+    /// The time after which the password is not accepted, in microseconds since 1970.
+    pub valid_until: Option<i64>,
     /// The roles of which this one is a direct member.
     pub member_of: BTreeSet<String>,
     /// The keys on which `read` was granted directly.
@@ -40,6 +53,47 @@ impl Role {
     #[must_use]
     pub const fn has_password(&self) -> bool {
         self.password.is_some()
+    }
+}
+
+/// A new value for the field of [`Role`] that has the same name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attribute {
+    /// See [`Role::login`]. A user who loses it is disconnected.
+    Login(bool),
+    /// See [`Role::no_inherit`].
+    NoInherit(bool),
+    /// See [`Role::creates_databases`].
+    CreatesDatabases(bool),
+    /// See [`Role::connection_limit`].
+    ConnectionLimit(Option<u32>),
+    /// See [`Role::valid_until`].
+    ValidUntil(Option<i64>),
+}
+
+impl Attribute {
+    /// Stores the value in `role`, and returns whether that has changed it.
+    pub(super) fn store(self, role: &mut Role) -> bool {
+        match self {
+            Self::Login(value) => replace(&mut role.login, value) != value,
+            Self::NoInherit(value) => replace(&mut role.no_inherit, value) != value,
+            Self::CreatesDatabases(value) => replace(&mut role.creates_databases, value) != value,
+            Self::ConnectionLimit(value) => replace(&mut role.connection_limit, value) != value,
+            Self::ValidUntil(value) => replace(&mut role.valid_until, value) != value,
+        }
+    }
+}
+
+impl fmt::Display for Attribute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Login(value) => write!(f, "login={value}"),
+            Self::NoInherit(value) => write!(f, "inherit={}", !value),
+            Self::CreatesDatabases(value) => write!(f, "createdb={value}"),
+            Self::ConnectionLimit(limit) => write!(f, "connection_limit={}", limit.map_or(-1, i64::from)),
+            Self::ValidUntil(None | Some(i64::MAX)) => f.write_str("valid_until=infinity"),
+            Self::ValidUntil(Some(micros)) => write!(f, "valid_until={}", micros / 1_000_000),
+        }
     }
 }
 
@@ -69,16 +123,31 @@ pub(super) fn builtin_roles() -> Roles {
 }
 
 /// Returns `name` and all roles of which it is a direct or indirect member.
+pub(super) fn with_memberships<'a>(roles: &'a Roles, name: &'a str) -> BTreeSet<&'a str> {
+    reachable(roles, name, |_, _| true)
+}
+
+/// Returns `name` and all roles whose privileges it inherits.
 pub(super) fn with_inherited<'a>(roles: &'a Roles, name: &'a str) -> BTreeSet<&'a str> {
+    reachable(roles, name, |member, role| !member.no_inherit || role == ADMIN)
+}
+
+/// Follows the memberships from `name` for which `counts(member, role)` holds.
+fn reachable<'a>(roles: &'a Roles, name: &'a str, counts: fn(&Role, &str) -> bool) -> BTreeSet<&'a str> {
     let (mut found, mut pending) = (BTreeSet::new(), vec![name]);
     while let Some(name) = pending.pop() {
-        if let Some(role) = roles.get(name)
+        if let Some(member) = roles.get(name)
             && found.insert(name)
         {
-            pending.extend(role.member_of.iter().map(String::as_str));
+            pending.extend(member.member_of.iter().map(String::as_str).filter(|role| counts(member, role)));
         }
     }
     found
+}
+
+/// Returns whether `name` may act as `role`: by being an administrator, or a member even without inheritance.
+pub(super) fn may_assume(roles: &Roles, name: &str, role: &str) -> bool {
+    is_member(roles, name, role) || with_memberships(roles, name).contains(role)
 }
 
 /// Returns whether `name` has the privileges of `role`: by being it, a member of it, or an administrator.
@@ -90,10 +159,15 @@ pub(super) fn is_member(roles: &Roles, name: &str, role: &str) -> bool {
     inherited.contains(role) || inherited.contains(ADMIN)
 }
 
-/// Sets [`Role::created`] for the roles that a transaction with this read timestamp has added.
+/// Sets [`Role::created`] and [`Role::origin`] for the roles that a transaction with this read timestamp has added.
 pub(super) fn stamp_new_roles(roles: &mut Roles, read_timestamp: Timestamp) {
     let is_new = |name: &str, role: &Role| role.created == Timestamp::ZERO && !is_builtin(name);
-    roles.iter_mut().filter(|(name, role)| is_new(name, role)).for_each(|(_, role)| role.created = read_timestamp);
+    for (_, role) in roles.iter_mut().filter(|(name, role)| is_new(name, role)) {
+        role.created = read_timestamp;
+        if role.origin == Timestamp::ZERO {
+            role.origin = read_timestamp;
+        }
+    }
 }
 
 /// What a user may do: the union of the user's own grants and those of all inherited roles. Keys are logical keys.

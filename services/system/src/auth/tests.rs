@@ -32,6 +32,10 @@ fn set_password(user: &str, text: &str) -> Change {
     Change::SetPassword { user: user.to_owned(), password: Some(Verifier::new(&password(text))) }
 }
 
+fn set_attribute(name: &str, attribute: Attribute) -> Change {
+    Change::SetAttribute { name: name.to_owned(), attribute }
+}
+
 fn grant(name: &str, access: Access, span: KeySpan) -> Grant {
     Grant { name: name.to_owned(), access, span }
 }
@@ -92,6 +96,47 @@ fn a_user_has_the_union_of_all_inherited_grants() {
 }
 
 #[test]
+fn a_member_without_inheritance_can_only_assume_its_roles() {
+    let mut record = Record::default();
+    let changes = [
+        create("dba", false, &[ADMIN]),
+        create("ann", true, &["dba"]),
+        set_attribute("dba", Attribute::NoInherit(true)),
+        set_attribute("ann", Attribute::NoInherit(true)),
+    ];
+    let catalog = apply(&mut record, &changes);
+    assert!(catalog.is_admin("dba") && !catalog.privileges("ann").unwrap().is_monitor());
+    assert!(catalog.may_assume("ann", "dba") && !catalog.is_member("ann", "dba") && !catalog.may_assume("ann", ROOT));
+    let cycle = record.apply(next_request(&record), &Change::GrantRole(membership("ann", "dba")));
+    assert!(matches!(cycle, Err(SystemError::Rejected(_))), "{cycle:?}");
+}
+
+#[test]
+fn a_password_needs_the_attribute_login_and_can_expire() {
+    let (mut record, at) = (Record::default(), |seconds| UNIX_EPOCH + Duration::from_secs(seconds));
+    let catalog = apply(&mut record, &[create("app", false, &[]), set_password("app", "secret")]);
+    assert!(catalog.verifier("app").is_none() && catalog.log_in("app", &password("secret"), at(9)).is_none());
+    let changes = [Attribute::Login(true), Attribute::ValidUntil(Some(5_000_000))].map(|it| set_attribute("app", it));
+    let catalog = apply(&mut record, &changes);
+    assert!(catalog.verifier("app").is_some());
+    assert_eq!([4, 6].map(|seconds| catalog.has_expired_password("app", at(seconds))), [false, true]);
+}
+
+#[test]
+fn only_the_connection_that_has_changed_a_password_keeps_its_proof() {
+    let mut record = Record::default();
+    apply(&mut record, &[create("ann", true, &[]), set_password("ann", "one")]);
+    let proofs = [(); 2].map(|()| PasswordProof::new(record.version));
+    let current = |catalog: Catalog| proofs.each_ref().map(|proof| proof.is_current(&catalog, "ann"));
+    let verifier = Verifier::new(&password("two"));
+    proofs[0].submit(verifier.clone());
+    proofs[1].submit(Verifier::unmatchable());
+    let own_change = Change::SetPassword { user: "ann".to_owned(), password: Some(verifier) };
+    assert_eq!(current(apply(&mut record, &[own_change])), [true, false]);
+    assert_eq!(current(apply(&mut record, &[set_password("ann", "two")])), [false, false]);
+}
+
+#[test]
 fn impossible_changes_are_rejected() {
     let mut record = Record::default();
     apply(&mut record, &[create("staff", false, &[]), create("sales", false, &["staff"]), create("ann", true, &[])]);
@@ -105,11 +150,10 @@ fn impossible_changes_are_rejected() {
         (create("none", true, &[]), "reserved"),
         (create("pg_monitor", false, &[]), "reserved"),
         (create("bob", true, &["nobody"]), "role \"nobody\" does not exist"),
-        (create("bob", true, &[ROOT]), "root is a user, not a role"),
         (remove(ROOT, true), "built in"),
         (remove(MONITOR, false), "built in"),
         (remove("staff", true), "staff is a role, not a user"),
-        (set_password("staff", "secret"), "staff is a role, not a user"),
+        (set_attribute(ROOT, Attribute::Login(false)), "built in"),
         (Change::GrantRole(membership("sales", "staff")), "a member of itself"),
         (Change::GrantRole(membership("sales", "sales")), "a member of itself"),
         (Change::GrantRole(membership(ADMIN, METRICS)), "built in"),

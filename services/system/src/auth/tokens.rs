@@ -66,17 +66,19 @@ impl Tokens {
     /// Revokes the token of `claims`, and returns true. Returns false if `claims` has no token, or if the token was
     /// already logged out, or if it expires later than any token that a node has issued.
     pub(super) fn log_out(&mut self, claims: &Claims, now: SystemTime) -> bool {
-        let Some(token) = claims.token.filter(|_| !self.is_logged_out(claims)) else { return false };
+        if self.is_logged_out(claims) {
+            return false;
+        }
         // Such a token was forged with a stolen key. As `all_until`, its expiry would lock the user out for ever.
         if seconds(claims.expires) > seconds(now) + TOKEN_LIFETIME.as_secs() + CLOCK_MARGIN_SECONDS {
             return false;
         }
-        let horizon = seconds(now).saturating_sub(CLOCK_MARGIN_SECONDS);
+        let (horizon, nonce) = (seconds(now).saturating_sub(CLOCK_MARGIN_SECONDS), claims.token.nonce);
         self.logouts.retain(|_, logouts| {
             logouts.tokens.retain(|(expires, _)| *expires > horizon);
             logouts.all_until > horizon || !logouts.tokens.is_empty()
         });
-        self.logouts.entry(claims.user.clone()).or_default().tokens.insert((seconds(claims.expires), token.nonce));
+        self.logouts.entry(claims.user.clone()).or_default().tokens.insert((seconds(claims.expires), nonce));
         // A logout must not fail or be forgotten for lack of space. Revoking more tokens than requested is safe, so the
         // user with the most entries has the oldest one replaced by `all_until`.
         if self.logouts.values().map(|logouts| logouts.tokens.len()).sum::<usize>() > LOGOUTS_MAX
@@ -99,16 +101,16 @@ impl Tokens {
     /// Returns `Revoked` if the token of `claims` was logged out, or if its key is not accepted at `now`. Claims
     /// without a token, such as those of a SQL session, always pass.
     pub(super) fn check(&self, claims: &Claims, now: SystemTime) -> Result<(), TokenError> {
-        let Some(token) = claims.token else { return Ok(()) };
+        let token = claims.token;
         let has_valid_key = self.signing_key.as_ref().is_some_and(|key| key.id() == token.key)
             || self.retired.iter().any(|(key, until)| key.id() == token.key && seconds(now) < *until);
         if has_valid_key && !self.is_logged_out(claims) { Ok(()) } else { Err(TokenError::Revoked) }
     }
 
     fn is_logged_out(&self, claims: &Claims) -> bool {
-        self.logouts.get(&claims.user).zip(claims.token).is_some_and(|(logouts, token)| {
+        self.logouts.get(&claims.user).is_some_and(|logouts| {
             let expires = seconds(claims.expires);
-            expires <= logouts.all_until || logouts.tokens.contains(&(expires, token.nonce))
+            expires <= logouts.all_until || logouts.tokens.contains(&(expires, claims.token.nonce))
         })
     }
 }
@@ -148,7 +150,6 @@ mod tests {
         let mut tokens = with_key();
         // The thief of a key can choose any expiry.
         let (forged, stream) = (sign(&tokens, "ann", 1 << 40), log_in(&tokens, "ann", 50));
-        let sql_session = Claims { token: None, ..stream.clone() };
         tokens.rotate_key(at(100), Duration::from_secs(60));
         let second = sign(&tokens, "ann", 5000);
         tokens.rotate_key(at(110), TOKEN_LIFETIME);
@@ -162,7 +163,6 @@ mod tests {
             assert!(!is_accepted(&tokens, &token, 0), "a clock that is behind accepts {token}");
         }
         assert!(is_accepted(&tokens, &sign(&tokens, "ann", 5000), 120));
-        assert_eq!(tokens.check(&sql_session, at(120)), Ok(()));
 
         (0..2 * RETIRED_KEYS_MAX).for_each(|_| tokens.rotate_key(at(130), TOKEN_LIFETIME));
         assert_eq!(tokens.retired.len(), RETIRED_KEYS_MAX);
