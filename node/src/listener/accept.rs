@@ -67,6 +67,11 @@ impl Listener {
         self.address
     }
 
+    /// Returns the number of connections that the port allows. The client port and the SQL port share theirs.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.slots.limit
+    }
+
     /// Makes `runtime` detect new connections, instead of the runtime that bound the port.
     pub(crate) fn move_to(self, runtime: &Handle) -> io::Result<Self> {
         let (socket, _entered) = (self.socket.into_std()?, runtime.enter());
@@ -189,7 +194,7 @@ impl Acceptor {
         slot: &Arc<Slot>,
         handshake_done: &Arc<AtomicBool>,
     ) -> Result<Connection, Rejection> {
-        let mut first = [0];
+        let (mut first, local) = ([0], socket.local_addr().ok());
         let configured = socket.set_nodelay(true).and_then(|()| limit_unsent_bytes(&socket));
         if configured.is_err() || !matches!(socket.peek(&mut first).await, Ok(1..)) {
             return Err(Rejection::Disconnected);
@@ -214,6 +219,7 @@ impl Acceptor {
             certificate_used: false.into(),
             rejections: Some(Arc::clone(&self.rejections)),
             remote,
+            local,
             certificate: trust.as_ref().map(|trust| trust.certificate.clone()),
             certificate_withdrawn: trust.as_ref().map(|trust| trust.on_withdrawal.clone()).unwrap_or_default(),
             secure: self.tls.is_some(),

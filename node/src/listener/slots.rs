@@ -35,6 +35,7 @@ pub fn remote_host(address: IpAddr) -> IpAddr {
 
 /// The slots of one port.
 pub(super) struct Slots {
+    pub(super) limit: usize,
     free: Arc<Semaphore>,
     unauthenticated_max: usize,
     unauthenticated: Arc<Mutex<Unauthenticated>>,
@@ -85,12 +86,12 @@ impl Slots {
     /// slots in use.
     pub(super) fn new(limit: usize, unauthenticated_max: usize, open: Gauge) -> Self {
         let free = Arc::new(Semaphore::new(limit));
-        Self { free, unauthenticated_max, unauthenticated: Arc::default(), users: None, open }
+        Self { limit, free, unauthenticated_max, unauthenticated: Arc::default(), users: None, open }
     }
 
     /// Divides the slots among users. Call it before any is taken.
     pub(super) fn with_shares(self) -> Self {
-        let limit = self.free.available_permits();
+        let limit = self.limit;
         let reserve = limit.div_ceil(RESERVE_DIVISOR).min(limit / 4);
         Self { users: Some(Budget::with_reserve(limit - 2 * reserve, reserve)), ..self }
     }

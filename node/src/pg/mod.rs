@@ -26,6 +26,7 @@ mod startup;
 
 use std::io;
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -68,6 +69,24 @@ pub(crate) struct SqlConfig {
     pub(crate) spill: Arc<SpillFile>,
     /// How long open transactions may continue once the sessions have been signalled to close.
     pub(crate) drain_timeout: Duration,
+    /// The directory of the store, and the size of its block cache in bytes. `None` on a gateway.
+    pub(crate) store: Option<(PathBuf, usize)>,
+}
+
+impl SqlConfig {
+    /// Returns the values of PostgreSQL's settings that describe a server with this port.
+    fn server_settings(&self, listener: &Listener) -> Vec<(&'static str, String)> {
+        let mut settings = vec![
+            ("listen_addresses", listener.address().ip().to_string()),
+            ("port", listener.address().port().to_string()),
+            ("max_connections", i32::try_from(listener.connections_max()).unwrap_or(i32::MAX).to_string()),
+        ];
+        if let Some((directory, cache_bytes)) = &self.store {
+            settings.push(("data_directory", directory.display().to_string()));
+            settings.push(("shared_buffers", format!("{}MB", cache_bytes >> 20)));
+        }
+        settings
+    }
 }
 
 /// The state that all SQL connections of a process share.
@@ -75,6 +94,8 @@ pub(crate) struct Server {
     context: Arc<dyn NodeContext>,
     clock: Arc<NodeClock>,
     config: SqlConfig,
+    /// The result of [`SqlConfig::server_settings`]. Set when the port is served.
+    settings: OnceLock<Vec<(&'static str, String)>>,
     /// Set when the process has joined its cluster.
     engine: OnceLock<(Engine, SqlInstance)>,
     /// The sequence number of the next process id. It starts at random, so that a restarted process, or another one
@@ -94,6 +115,7 @@ impl Server {
             context,
             clock,
             config,
+            settings: OnceLock::new(),
             engine: OnceLock::new(),
             next_sequence: AtomicU32::new(rand::random()),
             cancel_limiter: CancelLimiter::new(),
@@ -146,6 +168,7 @@ impl Server {
         // A statement can keep its thread for a time slice, during which a second one serves the other sessions.
         let count = std::thread::available_parallelism().map_or(1, NonZeroUsize::get).max(2);
         let threads = SqlThreads::start("sql", count)?;
+        self.settings.get_or_init(|| self.config.server_settings(&listener));
         let (server, stop) = (Arc::clone(self), self.stop.clone().cancelled_owned());
         let run = move |connection| startup::run(server, buffers, connection);
         let serving = threads.handle().spawn(listener.serve(run, stop));

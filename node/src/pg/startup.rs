@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
-use flotilla_security::password::Verifier;
+use flotilla_security::password::{CLIENT_ITERATIONS, Verifier};
 use flotilla_sql_lite::{ConnectOptions, Login, Session, SqlError, SqlState};
 use flotilla_system::auth::NAME_BYTES_MAX;
 use pgwire::messages::startup::{Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey};
@@ -29,12 +29,12 @@ use crate::rpc::Buffers;
 
 /// Serves one connection until it closes.
 pub(super) async fn run(server: Arc<Server>, buffers: Buffers, Connection { stream, control, .. }: Connection) {
-    let is_encrypted = stream.is_encrypted();
+    let tls = stream.tls_parameters();
     let (reader, writer) = tokio::io::split(stream);
     let mut handshake =
         Handshake { server: &server, control: &control, reader, input: BytesMut::new(), writer: Writer::new(writer) };
     let closing = server.closing.lock().child_token();
-    match handshake.run(is_encrypted, &closing).await {
+    match handshake.run(tls, &closing).await {
         Ok(Some((session, principal))) => {
             control.set_handshake_done();
             let Handshake { reader, input: buffer, writer, .. } = handshake;
@@ -68,7 +68,7 @@ impl Handshake<'_> {
     /// Returns the new session, or `None` for a cancel request.
     async fn run(
         &mut self,
-        is_encrypted: bool,
+        tls: Option<(String, String)>,
         closing: &CancellationToken,
     ) -> Result<Option<(Session, Principal)>, SqlError> {
         let server = self.server;
@@ -82,7 +82,7 @@ impl Handshake<'_> {
             }
             Startup::Connect { minor_version, parameters } => self.negotiate(minor_version, parameters)?,
         };
-        if self.control.info.secure && !is_encrypted {
+        if self.control.info.secure && tls.is_none() {
             let user = parameters.get("user").map(String::as_str);
             return Err(self
                 .reject_login(user, "this server requires TLS")
@@ -107,18 +107,24 @@ impl Handshake<'_> {
 
         let (process_id, cancel_secret) = (server.unused_process_id(engine, *instance)?, rand::random());
         let database = parameters.remove("database").filter(|name| !name.is_empty()).unwrap_or_else(|| user.clone());
-        let (settings, client_address) =
-            (parameters.into_iter().collect(), Some(self.control.info.remote.ip().to_string()));
+        let settings = parameters.into_iter().collect();
+        let (client_address, server_address) = (Some(self.control.info.remote), self.control.info.local);
         let login = Login {
-            password_generation: principal.actor().generation,
+            password: principal.password(),
             is_insecure: !self.control.info.secure,
             auditor: principal.auditor(),
         };
-        let options = ConnectOptions { user, login, database, settings, client_address, process_id, cancel_secret };
-        let session = match engine.connect(options).await {
+        let mut server_settings = server.settings.get().cloned().unwrap_or_default();
+        server_settings.push(("ssl", self.control.info.secure.to_string()));
+        let options =
+            ConnectOptions { user, login, database, settings, server_settings, client_address, server_address, tls, process_id, cancel_secret };
+        let mut session = match engine.connect(options).await {
             Ok(session) => session,
             Err(error) => return Err(server.cut_off_error(&error).await.unwrap_or(error)),
         };
+        for warning in session.take_startup_warnings() {
+            self.writer.push_output(warning)?;
+        }
         self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(cancel_secret)))?;
         Ok(Some((session, principal)))
     }
@@ -170,14 +176,18 @@ impl Handshake<'_> {
     async fn check_password(&mut self, user: &str) -> Result<Principal, SqlError> {
         let (server, remote) = (self.server, self.control.info.remote);
         let stored = server.context.catalog().current().verifier(user);
-        let (verifier, salt) = match &stored {
-            Some((verifier, _)) => (verifier.clone(), verifier.salt().to_vec()),
+        let has_expired = server.context.catalog().current().has_expired_password(user, SystemTime::now());
+        let (verifier, salt, iterations) = match &stored {
+            Some((verifier, _)) => (verifier.clone(), verifier.salt().to_vec(), verifier.iterations().get()),
             None => {
                 // The salt must be the same at each attempt and on each node, like a real one.
                 let (cluster, verifier) = (server.context.identity().map(|(id, _)| id), Verifier::unmatchable());
                 let hash = digest::digest(&digest::SHA256, format!("{cluster:?}{user}").as_bytes());
                 let salt = hash.as_ref()[..verifier.salt().len()].to_vec();
-                (verifier, salt)
+                // Both counts are common among real users, so neither shows that a user exists.
+                let counts = [verifier.iterations().get(), *CLIENT_ITERATIONS.start()];
+                let iterations = counts[usize::from(hash.as_ref()[salt.len()] & 1)];
+                (verifier, salt, iterations)
             }
         };
         let (mechanism, first) =
@@ -186,7 +196,7 @@ impl Handshake<'_> {
             return Err(violation("client selected an invalid SASL authentication mechanism"));
         }
         let nonce = STANDARD.encode(rand::random::<[u8; 18]>());
-        let exchange = Exchange::begin(&first, &salt, verifier.iterations().get(), &nonce)?;
+        let exchange = Exchange::begin(&first, &salt, iterations, &nonce)?;
         let last = self.challenge(Authentication::SASLContinue(exchange.server_first.clone().into())).await?;
 
         let (source, mut throttle) = (Source::new(remote.ip(), user), server.context.login_throttle().lock());
@@ -194,9 +204,14 @@ impl Handshake<'_> {
             audit::throttled_login();
             return Err(rejected(format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil())));
         }
-        let Some((signature, (_, generation))) = exchange.finish(&last.body, &verifier)?.zip(stored.as_ref()) else {
+        let valid = stored.as_ref().filter(|_| !has_expired);
+        let Some((signature, (_, generation))) = exchange.finish(&last.body, &verifier)?.zip(valid) else {
             throttle.record_failure(source, Instant::now());
-            let cause = if stored.is_some() { "wrong password" } else { "unknown user, or the user has no password" };
+            let cause = match stored {
+                Some(_) if has_expired => "the password has expired",
+                Some(_) => "wrong password",
+                None => "unknown user, or the user has no password",
+            };
             audit::password_login(user, remote, Err(cause));
             let message = format!("password authentication failed for user \"{user}\"");
             return Err(SqlError::new(SqlState::INVALID_PASSWORD, message));

@@ -3,21 +3,28 @@
 //! Privileges on objects are part of the descriptors, so a `REVOKE` applies on all nodes as soon as it has committed.
 //! Memberships come from the node's cache of roles, as they do for gRPC.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use flotilla_system::auth::audit::SQL_ACTION;
 use flotilla_system::auth::{self, is_builtin};
 
 use super::shared::Shared;
 use crate::catalog::TxnCatalog;
-use crate::context::{Environment, LaterCatalog};
+use crate::context::{Environment, Identity, LaterCatalog};
 use crate::error::{Result, SqlError, SqlState, error};
 
 impl Shared {
-    /// Returns [`Environment::later`] for a statement that starts now, on descriptors that were taken earlier. The
+    /// Returns the role whose privileges the next statement has.
+    pub(super) fn current_role(&self) -> Arc<str> {
+        Arc::clone(self.settings.lock().current().identity.current_user().unwrap_or(&self.user))
+    }
+
+    /// Returns [`Environment::later`] for a statement that starts now, on the descriptors of the past. The
     /// privileges of an administrator do not depend on the descriptors, so they are not read for one.
     pub(super) async fn later_catalog(&self, catalog: &TxnCatalog) -> Result<Option<LaterCatalog>> {
-        if self.node.is_admin(&self.user) { Ok(None) } else { Box::pin(catalog.later(self.node.deadline())).await }
+        let is_admin = self.node.is_admin(&self.current_role());
+        if is_admin { Ok(None) } else { Box::pin(catalog.later(self.node.deadline())).await }
     }
 
     /// Returns `env` with the roles and privileges that are in effect now.
@@ -30,27 +37,58 @@ impl Shared {
     /// Reads the roles again if `error` is a denial that was based on `known`. Returns a retryable error if the user
     /// has been granted a role since, so that a new membership works on all nodes at once. Otherwise returns `error`.
     pub(super) async fn confirm_denial(&self, error: SqlError, known: &auth::Catalog) -> SqlError {
-        if error.state != SqlState::INSUFFICIENT_PRIVILEGE || is_builtin(&self.user) {
+        let user = self.current_role();
+        if error.state != SqlState::INSUFFICIENT_PRIVILEGE || is_builtin(&user) {
             return error;
         }
         self.node.roles.refresh(self.node.deadline()).await;
-        let roles = self.node.roles.current().inherited_roles(&self.user);
-        let granted = roles.iter().find(|role| !known.is_member(&self.user, role));
+        let roles = self.node.roles.current().inherited_roles(&user);
+        let granted = roles.iter().find(|role| !known.is_member(&user, role));
         granted.map_or(error, |role| role_conflict(role, "granted"))
     }
 
-    /// Fails with SQLSTATE 42501 if the setting `name` would let the user act as a role that PostgreSQL would deny. The
-    /// permitted changes are not supported either, but only a denial is audited.
-    pub(super) fn check_role_setting(&self, name: &str, value: Option<&str>) -> Result<()> {
-        let roles = self.node.roles.current();
-        let Some(role) = value.filter(|role| roles.roles().contains_key(*role)) else { return Ok(()) };
-        if name.eq_ignore_ascii_case("role") && !roles.is_member(&self.user, role) {
-            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set role \"{role}\""));
+    /// Changes a setting, as `SessionSettings::set` does. Before a role is rejected, the roles are read again, so that
+    /// a new role or membership works on all nodes at once.
+    pub(super) async fn set(&self, name: &str, value: Option<&str>, is_local: bool, is_started: bool) -> Result<()> {
+        let set = || {
+            let roles = self.node.roles.current();
+            self.settings.lock().set(name, value, is_local, is_started, &self.memory, &roles)
+        };
+        if !["role", "session_authorization"].iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            return set();
         }
-        if name.eq_ignore_ascii_case("session_authorization") && *role != *self.user && !roles.is_admin(&self.user) {
-            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set session authorization \"{role}\""));
+        let before = self.current_settings().identity.clone();
+        if set().is_err() {
+            self.node.roles.refresh(self.node.deadline()).await;
+            set()?;
         }
+        self.audit_identity(Some(&before));
         Ok(())
+    }
+
+    /// Audits the change from the identity `before`, or the initial one, if the session now acts as another user or has
+    /// become an administrator. Any other `SET ROLE` would flood the log, as PostgREST sends one for each request.
+    pub(super) fn audit_identity(&self, before: Option<&Identity>) {
+        let (settings, roles) = (self.current_settings(), self.node.roles.current());
+        let (user, role) = (settings.identity.session_user().unwrap_or(&self.user), self.current_role());
+        let (action, name) = if *user != self.user && before.and_then(Identity::session_user) != Some(user) {
+            ("SET SESSION AUTHORIZATION", user)
+        } else if before != Some(&settings.identity) && roles.is_admin(&role) && !roles.is_admin(&self.user) {
+            ("SET ROLE", &role)
+        } else {
+            return;
+        };
+        let action = self.login.auditor.begin(action, None);
+        action.details().add(format_args!("role={name}"));
+        action.finish(Ok(()));
+    }
+
+    /// Fails with SQLSTATE 42501 if the session has lost the right to act as `role`, as which it has opened a portal.
+    pub(super) fn check_portal_role(&self, role: &str) -> Result<()> {
+        if self.node.roles.current().may_assume(&self.user, role) {
+            return Ok(());
+        }
+        Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to act as role \"{role}\""))
     }
 
     /// Writes `error` to the audit log if it is a denial. Every error that a client receives passes through this.
@@ -68,13 +106,16 @@ fn role_conflict(role: &str, change: &str) -> SqlError {
         .with_hint("The transaction might succeed if retried.")
 }
 
-/// The roles of which the user was a member while a transaction wrote.
+/// The identities as which a transaction wrote, and the roles of which each was a member.
 ///
 /// The transaction does not commit after one has been revoked, just like one on the key-value API. An administrator
 /// could otherwise prepare changes in an open transaction, and commit them after losing the role.
 #[derive(Default)]
-pub(super) struct WriterRoles {
-    /// The version of the roles at the last call of [`Self::add`].
+pub(super) struct WriterRoles(BTreeMap<Identity, Memberships>);
+
+#[derive(Default)]
+struct Memberships {
+    /// The version of the roles at the last call of [`WriterRoles::add`].
     version: Option<u64>,
     names: BTreeSet<String>,
 }
@@ -82,15 +123,22 @@ pub(super) struct WriterRoles {
 impl WriterRoles {
     /// Adds the roles with which a statement is about to write.
     pub(super) fn add(&mut self, env: &Environment) {
-        let version = env.roles.version();
-        if !is_builtin(&env.user) && self.version.replace(version) != Some(version) {
-            self.names.extend(env.roles.inherited_roles(&env.user));
+        if is_builtin(env.login_user()) && is_builtin(&env.user) {
+            return;
+        }
+        let (version, held) = (env.roles.version(), self.0.entry(env.settings.identity.clone()).or_default());
+        if held.version.replace(version) != Some(version) {
+            held.names.extend(env.roles.inherited_roles(&env.user));
         }
     }
 
     /// Fails with a retryable error if the user has lost one of the roles. If it was needed, the retry is denied.
     pub(super) fn check(&self, session: &Shared) -> Result<()> {
-        let revoked = self.names.iter().find(|role| !session.node.roles.current().is_member(&session.user, role));
+        let revoked = self.0.iter().find_map(|(identity, held)| {
+            let (roles, user) = (session.node.roles.current(), identity.current_user()?);
+            let inherited = || held.names.iter().map(String::as_str).find(|role| !roles.is_member(user, role));
+            if identity.check(&roles).is_err() { Some(&**user) } else { inherited() }
+        });
         let Some(role) = revoked else { return Ok(()) };
         let error = role_conflict(role, "revoked");
         session.login.auditor.deny(SQL_ACTION, &error.message, Some("COMMIT"));

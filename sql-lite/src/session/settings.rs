@@ -1,14 +1,15 @@
-//! How a session's settings change over time: `SET`, `SET LOCAL`, `RESET` and the startup message.
+//! How a session's settings change over time: `SET`, `SET LOCAL`, `RESET`, and the values at its start.
 
 use std::sync::Arc;
 
-use pg_query::protobuf::a_const::Val;
-use pg_query::{Node, NodeEnum};
+use flotilla_system::auth;
 
-use crate::context::{MemoryBudget, Settings, TransactionModes};
+use super::ConnectOptions;
+use crate::context::{MemoryBudget, Settings, Source, TransactionModes};
+pub(super) use crate::context::{constant_text, value_text};
 use crate::error::{Result, SqlError, error};
-use crate::schema::quote_identifier;
-use crate::value::Datum;
+use crate::schema::{Defaults, DefaultsKind, Oid, Snapshot};
+use crate::value::{Datum, parse_bool};
 
 /// The settings of a session at one point. Cloning is cheap, so a rollback simply restores an earlier clone.
 #[derive(Clone)]
@@ -19,25 +20,42 @@ pub(super) struct SessionSettings {
     lasting: Arc<Settings>,
     /// The values in effect, including those of `SET LOCAL`.
     current: Arc<Settings>,
-    /// The value of `is_superuser` in all of them.
-    is_admin: bool,
 }
 
 impl SessionSettings {
-    /// Returns the settings of a new session. `parameters` come from the startup message.
-    pub(super) fn new(user: &str, is_admin: bool, parameters: &[(String, String)]) -> Result<Self> {
-        let mut settings = Settings::for_user(user, is_admin);
-        let (options, named): (Vec<_>, Vec<_>) = parameters.iter().cloned().partition(|(name, _)| name == "options");
-        let options = options.iter().map(|(_, text)| parse_options(text)).collect::<Result<Vec<_>>>()?;
-        for (name, value) in options.into_iter().flatten().chain(named) {
-            if is_transaction_mode(&name) {
-                return Err(SqlError::unsupported(format_args!("setting \"{name}\" at connection start")));
-            }
-            check_privilege(&name, is_admin)?;
-            settings.set(&name, &value)?;
+    /// Returns the settings of a new session in `database`, and the errors of the stored values that were skipped. A
+    /// stored value can become invalid, and must not keep users from connecting and correcting it.
+    pub(super) fn new(
+        options: &ConnectOptions,
+        database: Oid,
+        snapshot: &Snapshot,
+        roles: &auth::Catalog,
+    ) -> Result<(Self, Vec<SqlError>)> {
+        let (user, mut skipped) = (&options.user, Vec::new());
+        let mut settings = Settings::for_user(user);
+        snapshot.database_of(database).into_iter().for_each(|database| settings.set_locale(&database.locale));
+        for (name, value) in &options.server_settings {
+            settings.set(name, value, Source::Server, roles)?;
         }
+        let own = DefaultsKind::RoleSettings(roles.roles().get(user).map(|role| role.origin).unwrap_or_default());
+        for (source, scope, kind) in [
+            (Source::Global, Oid::NONE, DefaultsKind::CommonSettings),
+            (Source::Database, database, DefaultsKind::CommonSettings),
+            (Source::User, Oid::NONE, own),
+            (Source::DatabaseUser, database, own),
+        ] {
+            let stored = Defaults::find(snapshot, scope, kind, user).filter(|stored| stored.kind == kind);
+            for (name, value) in stored.into_iter().flat_map(|stored| &stored.settings) {
+                skipped.extend(settings.set(name, value, source, roles).err());
+            }
+        }
+        for (name, value) in startup_settings(&options.settings)? {
+            Settings::check_privilege(&name, Source::Client, || roles.is_admin(user))?;
+            settings.set(&name, &value, Source::Client, roles)?;
+        }
+        settings.follow_roles(roles);
         let initial = Arc::new(settings);
-        Ok(Self { lasting: Arc::clone(&initial), current: Arc::clone(&initial), initial, is_admin })
+        Ok((Self { lasting: Arc::clone(&initial), current: Arc::clone(&initial), initial }, skipped))
     }
 
     pub(super) const fn current(&self) -> &Arc<Settings> {
@@ -54,12 +72,28 @@ impl SessionSettings {
         is_local: bool,
         is_started: bool,
         budget: &MemoryBudget,
+        roles: &auth::Catalog,
     ) -> Result<()> {
-        check_privilege(name, self.is_admin)?;
+        Settings::check_privilege(name, Source::Session, || self.current.identity.is_admin(roles))?;
+        let source = if value.is_some() { Source::Session } else { self.initial.source(name) };
+        let resets_user = value.is_none() && name.eq_ignore_ascii_case("session_authorization");
         let value = value.map_or_else(|| self.initial.get(name).unwrap_or_default(), str::to_owned);
+        let apply = |settings: &mut Settings, value: &str| -> Result<()> {
+            settings.set(name, value, source, roles)?;
+            if resets_user {
+                // The role with which the session has started returns too.
+                settings.identity.clone_from(&self.initial.identity);
+                settings.follow_roles(roles);
+            }
+            Ok(())
+        };
         let (mut current, before) = (Settings::clone(&self.current), self.current.modes());
         current.set_modes(before);
-        current.set(name, &value)?;
+        apply(&mut current, &value)?;
+        if is_started && current.modes().is_deferrable != before.is_deferrable {
+            let message = "SET TRANSACTION [NOT] DEFERRABLE must be called before any query";
+            return Err(error!(ACTIVE_SQL_TRANSACTION, "{message}"));
+        }
         if is_started && current.modes().isolation != before.isolation {
             let message = "SET TRANSACTION ISOLATION LEVEL must be called before any query";
             return Err(error!(ACTIVE_SQL_TRANSACTION, "{message}"));
@@ -68,12 +102,12 @@ impl SessionSettings {
             return Err(error!(ACTIVE_SQL_TRANSACTION, "transaction read-write mode must be set before any query"));
         }
         // The modes have a fixed size, and `BEGIN` must work when no memory is left.
-        if !is_transaction_mode(name) {
+        if !Settings::is_transaction_mode(name) {
             current.charge(name, budget)?;
             // As in PostgreSQL, a custom setting remains defined after the transaction that introduced it commits.
             if !is_local || self.lasting.get(name).is_none() {
                 let mut lasting = Settings::clone(&self.lasting);
-                lasting.set(name, if is_local { "" } else { &value })?;
+                apply(&mut lasting, if is_local { "" } else { &value })?;
                 lasting.charge(name, budget)?;
                 self.lasting = Arc::new(lasting);
             }
@@ -82,10 +116,11 @@ impl SessionSettings {
         Ok(())
     }
 
-    pub(super) fn set_admin(&mut self, is_admin: bool) {
-        if std::mem::replace(&mut self.is_admin, is_admin) != is_admin {
+    /// Updates `is_superuser`, if the current role has gained or lost the role `admin`.
+    pub(super) fn follow_roles(&mut self, roles: &auth::Catalog) {
+        if self.current.is_superuser() != self.current.identity.is_admin(roles) {
             for settings in [&mut self.initial, &mut self.lasting, &mut self.current] {
-                Arc::make_mut(settings).set_admin(is_admin);
+                Arc::make_mut(settings).follow_roles(roles);
             }
         }
     }
@@ -94,11 +129,23 @@ impl SessionSettings {
         Arc::make_mut(&mut self.current).set_modes(modes);
     }
 
-    /// Implements `RESET ALL`, which leaves the modes of the transaction alone.
-    pub(super) fn reset_all(&mut self) {
-        let modes = self.current.modes();
-        (self.lasting, self.current) = (Arc::clone(&self.initial), Arc::clone(&self.initial));
+    /// Implements `RESET ALL`, which leaves the modes of the transaction and the role alone.
+    pub(super) fn reset_all(&mut self, roles: &auth::Catalog) {
+        let (modes, identities) = (self.current.modes(), [&self.lasting, &self.current].map(|it| it.identity.clone()));
+        self.discard_all();
+        for (settings, identity) in [&mut self.lasting, &mut self.current].into_iter().zip(identities) {
+            if settings.identity != identity {
+                let settings = Arc::make_mut(settings);
+                settings.identity = identity;
+                settings.follow_roles(roles);
+            }
+        }
         self.set_modes(modes);
+    }
+
+    /// Returns to the settings and the role with which the session has started.
+    pub(super) fn discard_all(&mut self) {
+        (self.lasting, self.current) = (Arc::clone(&self.initial), Arc::clone(&self.initial));
     }
 
     /// Ends the effect of `SET LOCAL` and `SET TRANSACTION`.
@@ -107,55 +154,26 @@ impl SessionSettings {
     }
 
     /// Returns the rows of `pg_settings`.
-    pub(super) fn catalog_rows(&self) -> Vec<Vec<Datum>> {
-        self.current.catalog_rows(&self.initial)
+    pub(super) fn catalog_rows(&self, roles: &auth::Catalog) -> Vec<Vec<Datum>> {
+        self.current.catalog_rows(&self.initial, roles)
     }
 }
 
-/// Fails unless the user may change the setting `name`. As in PostgreSQL, `temp_file_limit` is for administrators.
-fn check_privilege(name: &str, is_admin: bool) -> Result<()> {
-    if !is_admin && name.eq_ignore_ascii_case("temp_file_limit") {
-        return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set parameter \"temp_file_limit\""));
-    }
-    Ok(())
-}
-
-fn is_transaction_mode(name: &str) -> bool {
-    ["transaction_isolation", "transaction_read_only"].iter().any(|mode| mode.eq_ignore_ascii_case(name))
-}
-
-/// Returns the text of a constant in a `SET` statement or an option list.
-pub(super) fn constant_text(node: &Node) -> Result<String> {
-    let text = match &node.node {
-        Some(NodeEnum::AConst(constant)) => match &constant.val {
-            Some(Val::Sval(value)) => Some(value.sval.clone()),
-            Some(Val::Ival(value)) => Some(value.ival.to_string()),
-            Some(Val::Fval(value)) => Some(value.fval.clone()),
-            Some(Val::Boolval(value)) => Some(value.boolval.to_string()),
-            Some(Val::Bsval(_)) | None => None,
-        },
-        Some(NodeEnum::String(value)) => Some(value.sval.clone()),
-        Some(NodeEnum::Integer(value)) => Some(value.ival.to_string()),
-        Some(NodeEnum::Boolean(value)) => Some(value.boolval.to_string()),
-        _ => None,
-    };
-    text.ok_or_else(|| SqlError::unsupported("a value other than a string, a number or a Boolean"))
-}
-
-/// Joins the arguments of `SET name = ...` into the text of the value.
-pub(super) fn value_text(name: &str, args: &[Node]) -> Result<String> {
-    let text = |arg: &Node| match &arg.node {
-        // The grammar allows a cast only in `SET TIME ZONE INTERVAL '...'`.
-        Some(NodeEnum::TypeCast(cast)) => {
-            Ok(format!("interval '{}'", constant_text(cast.arg.as_deref().unwrap_or(arg))?))
+/// Returns the settings among the parameters of a startup message. Those in `options` come first, so the others win.
+fn startup_settings(parameters: &[(String, String)]) -> Result<Vec<(String, String)>> {
+    let (mut settings, mut named) = (Vec::new(), Vec::new());
+    for (name, value) in parameters {
+        match name.as_str() {
+            "options" => settings.extend(parse_options(value)?),
+            "replication" if parse_bool(value) == Some(false) => {}
+            "replication" => return Err(SqlError::unsupported("a replication connection")),
+            _ => named.push((name.clone(), value.clone())),
         }
-        _ => constant_text(arg),
-    };
-    let values = args.iter().map(text).collect::<Result<Vec<_>>>()?;
-    match Settings::canonical_name(name) {
-        "search_path" => Ok(values.iter().map(|value| quote_identifier(value)).collect::<Vec<_>>().join(", ")),
-        name if name == "DateStyle" || values.len() == 1 => Ok(values.join(", ")),
-        _ => Err(error!(INVALID_PARAMETER_VALUE, "SET {name} takes only one argument")),
+    }
+    settings.extend(named);
+    match settings.iter().find(|(name, _)| Settings::is_transaction_mode(name)) {
+        Some((name, _)) => Err(SqlError::unsupported(format_args!("setting \"{name}\" at connection start"))),
+        None => Ok(settings),
     }
 }
 
@@ -194,12 +212,21 @@ fn split_words(text: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
+    fn connect(options: &str) -> SessionSettings {
+        let settings = vec![("options".to_owned(), options.to_owned())];
+        let options = ConnectOptions { user: "u".to_owned(), settings, ..ConnectOptions::default() };
+        SessionSettings::new(&options, Oid::NONE, &Snapshot::default(), &auth::Catalog::builtin()).unwrap().0
+    }
+
+    fn set(settings: &mut SessionSettings, name: &str, value: Option<&str>) {
+        settings.set(name, value, false, true, &MemoryBudget::unlimited(), &auth::Catalog::builtin()).unwrap();
+    }
+
     #[test]
     fn startup_options_become_the_values_that_reset_restores() {
-        let options = r"-c default_transaction_isolation=read\ committed  --lock-timeout=1s -ca.b=c";
-        let mut settings = SessionSettings::new("u", false, &[("options".into(), options.into())]).unwrap();
-        settings.set("lock_timeout", Some("2s"), false, false, &MemoryBudget::unlimited()).unwrap();
-        settings.set("lock_timeout", None, false, false, &MemoryBudget::unlimited()).unwrap();
+        let mut settings = connect(r"-c default_transaction_isolation=read\ committed  --lock-timeout=1s -ca.b=c");
+        set(&mut settings, "lock_timeout", Some("2s"));
+        set(&mut settings, "lock_timeout", None);
         let values = ["transaction_isolation", "lock_timeout", "a.b"].map(|name| settings.current.get(name).unwrap());
         assert_eq!(values, ["read committed", "1s", "c"]);
         assert!(parse_options("-c").is_err());
@@ -207,8 +234,8 @@ mod tests {
 
     #[test]
     fn a_new_default_applies_from_the_next_transaction() {
-        let mut settings = SessionSettings::new("u", false, &[]).unwrap();
-        settings.set("default_transaction_read_only", Some("on"), false, true, &MemoryBudget::unlimited()).unwrap();
+        let mut settings = connect("");
+        set(&mut settings, "default_transaction_read_only", Some("on"));
         assert!(!settings.current.modes().is_read_only);
         settings.commit();
         assert!(settings.current.modes().is_read_only);

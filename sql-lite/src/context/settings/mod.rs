@@ -1,22 +1,30 @@
 //! The settings of a session (PostgreSQL manual, chapter 20).
 //!
-//! One table defines all settings. [`Settings`] holds their values as `SHOW` prints them and, for those that change the
-//! behaviour of a statement, as typed fields. A value that Flotilla would not honour is rejected.
+//! `table` defines the settings that Flotilla implements, and `inert` the rest of PostgreSQL's. [`Settings`] holds
+//! their values as `SHOW` prints them and, for those that change the behaviour of a statement, as typed fields. A value
+//! that would change a result in PostgreSQL, but not in Flotilla, is rejected.
 
+mod identity;
+mod inert;
 mod kind;
+mod syntax;
 mod table;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_system::auth;
 use flotilla_types::{Isolation, Timestamp};
 use rpds::RedBlackTreeMapSync;
 
+pub(crate) use self::identity::Identity;
 use self::kind::Kind;
-use self::table::{DEFINITIONS, Definition, isolation_name};
+pub(crate) use self::syntax::{constant_text, value_text};
+use self::table::{Context, DEFINITIONS, Definition};
 use super::{MemoryBudget, Reservation};
-use crate::error::{BuiltIn, Result, Severity, SqlError, error};
-use crate::value::{Datum, TimeZone};
+use crate::error::{Result, Severity, SqlError, error};
+use crate::schema::Locale;
+use crate::value::{Datum, TextStyle, TimeZone};
 
 /// Maximum number of settings that a session can change or define.
 const CHANGED_MAX: usize = 1024;
@@ -24,13 +32,22 @@ const CHANGED_MAX: usize = 1024;
 const SETTING_BYTES_MAX: usize = 64 << 10;
 /// The memory of a change apart from its value: a copy of the fields, and of a path in each map, in bytes.
 const CHANGE_BYTES: usize = 2 << 10;
+/// As in PostgreSQL, `SHOW ALL` and `pg_settings` leave these out.
+const UNLISTED: [&str; 4] = ["default_with_oids", "is_superuser", "role", "session_authorization"];
+/// Only administrators may read these.
+const CONFIDENTIAL: [&str; 1] = ["data_directory"];
 
 /// The settings of a session, which `SET` changes. A clone shares all values of variable size.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
+    pub(crate) identity: Identity,
+    /// The value of `is_superuser`. It is updated once for each message, so no check of a privilege may rely on it.
+    is_superuser: bool,
     pub(crate) time_zone: TimeZone,
     pub(crate) extra_float_digits: i32,
-    pub(crate) has_iso_intervals: bool,
+    pub(crate) style: TextStyle,
+    /// Whether writes neither check foreign keys nor run their actions.
+    pub(crate) skips_foreign_keys: bool,
     /// Schema names, unquoted. `$user` stands for the user's name.
     pub(crate) search_path: Arc<[String]>,
     pub(crate) statement_timeout: Option<Duration>,
@@ -62,9 +79,41 @@ pub(crate) struct Settings {
     /// The modes of the current transaction, if they may differ from the defaults.
     modes: Option<TransactionModes>,
     /// The values that have been set, by the names in lower case.
-    changed: RedBlackTreeMapSync<String, String>,
+    changed: RedBlackTreeMapSync<String, (String, Source)>,
     /// The memory of the entries of `changed`. It is released with the last clone that has the entry.
     memory: RedBlackTreeMapSync<String, Reservation>,
+}
+
+/// Where the value of a setting comes from. A later one takes precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    Default,
+    /// The configuration of the node.
+    Server,
+    /// `ALTER ROLE ALL SET`.
+    Global,
+    Database,
+    User,
+    DatabaseUser,
+    /// The startup message.
+    Client,
+    Session,
+}
+
+impl Source {
+    /// Returns the value of `pg_settings.source`.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::Server => "command line",
+            Self::Global => "global",
+            Self::Database => "database",
+            Self::User => "user",
+            Self::DatabaseUser => "database user",
+            Self::Client => "client",
+            Self::Session => "session",
+        }
+    }
 }
 
 /// When the filters, computations and aggregations above a scan run on the leaseholders' nodes.
@@ -81,15 +130,21 @@ pub(crate) enum Pushdown {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TransactionModes {
     pub(crate) isolation: Isolation,
+    /// Whether READ COMMITTED was chosen as READ UNCOMMITTED, and is shown so.
+    pub(crate) is_named_uncommitted: bool,
     pub(crate) is_read_only: bool,
+    pub(crate) is_deferrable: bool,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         Self {
+            identity: Identity::default(),
+            is_superuser: false,
             time_zone: TimeZone::utc().clone(),
             extra_float_digits: 1,
-            has_iso_intervals: false,
+            style: TextStyle::default(),
+            skips_foreign_keys: false,
             search_path: Arc::new(["$user".to_owned(), "public".to_owned()]),
             statement_timeout: None,
             lock_timeout: None,
@@ -116,40 +171,105 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Returns the default settings for a user.
-    pub(crate) fn for_user(user: &str, is_admin: bool) -> Self {
-        let mut settings = Self::default();
-        settings.changed.insert_mut("session_authorization".to_owned(), user.to_owned());
-        settings.set_admin(is_admin);
-        settings
+    /// Returns the default settings for a user who has logged in.
+    pub(crate) fn for_user(user: &str) -> Self {
+        Self { identity: Identity::new(user), ..Self::default() }
     }
 
-    /// Sets `is_superuser`, which no statement can.
-    pub(crate) fn set_admin(&mut self, is_admin: bool) {
-        self.changed.insert_mut("is_superuser".to_owned(), kind::on_off(is_admin).to_owned());
+    /// Shows the locale of the session's database, which no statement can set.
+    pub(crate) fn set_locale(&mut self, locale: &Locale) {
+        if *locale != Locale::default() {
+            for (name, value) in [("lc_collate", &locale.collate), ("lc_ctype", &locale.ctype)] {
+                self.changed.insert_mut(name.to_owned(), (value.clone(), Source::Database));
+            }
+        }
     }
 
-    /// Returns what `SHOW name` prints, or `None` if there is no such setting.
+    pub(crate) const fn is_superuser(&self) -> bool {
+        self.is_superuser
+    }
+
+    /// Derives `is_superuser`, which no statement can set.
+    pub(crate) fn follow_roles(&mut self, roles: &auth::Catalog) {
+        self.is_superuser = self.identity.is_admin(roles);
+    }
+
+    /// Returns the value of a setting as it is shown, or `None` if there is no such setting.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         match Definition::find(name) {
             Some(definition) => Some(self.value(definition).to_owned()),
-            None => self.changed.get(&name.to_ascii_lowercase()).cloned(),
+            None => self.changed.get(&name.to_ascii_lowercase()).map(|(value, _)| value.clone()),
         }
+    }
+
+    /// Like [`Self::get`], for `SHOW` and `current_setting`. Fails with SQLSTATE 42501 if the setting is confidential.
+    pub(crate) fn show(&self, name: &str, roles: &auth::Catalog) -> Result<Option<String>> {
+        if CONFIDENTIAL.contains(&Self::canonical_name(name)) && !self.identity.is_admin(roles) {
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "must be superuser to examine \"{name}\""));
+        }
+        Ok(self.get(name))
     }
 
     fn value(&self, definition: &Definition) -> &str {
         match definition.name {
-            "transaction_isolation" => isolation_name(self.modes().isolation),
+            "transaction_isolation" => self.modes().isolation_name(),
             "transaction_read_only" => kind::on_off(self.modes().is_read_only),
-            name => self.changed.get(&name.to_ascii_lowercase()).map_or(definition.default, String::as_str),
+            "transaction_deferrable" => kind::on_off(self.modes().is_deferrable),
+            "is_superuser" => kind::on_off(self.is_superuser),
+            "role" => self.identity.role().map_or(definition.default, |name| &**name),
+            "session_authorization" => self.identity.session_user().map_or(definition.default, |name| &**name),
+            name => {
+                self.changed.get(&name.to_ascii_lowercase()).map_or(definition.default, |(value, _)| value.as_str())
+            }
         }
     }
 
-    /// Changes a setting. A name with a dot defines a custom setting. Nothing changes if this fails.
-    pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<()> {
+    pub(crate) fn source(&self, name: &str) -> Source {
+        self.changed.get(&name.to_ascii_lowercase()).map_or(Source::Default, |(_, source)| *source)
+    }
+
+    /// Fails unless a client may change the setting `name` through `source`.
+    pub(crate) fn check_privilege(name: &str, source: Source, is_admin: impl Fn() -> bool) -> Result<()> {
+        let Some(&Definition { name, context, .. }) = Definition::find(name) else { return Ok(()) };
+        let problem = match context {
+            Context::Internal => "cannot be changed",
+            Context::Postmaster => "cannot be changed without restarting the server",
+            Context::Sighup => "cannot be changed now",
+            Context::Superuser | Context::SuperuserBackend if !is_admin() => {
+                return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to set parameter \"{name}\""));
+            }
+            Context::Backend | Context::SuperuserBackend if source != Source::Client => {
+                "cannot be set after connection start"
+            }
+            _ => return Ok(()),
+        };
+        Err(error!(CANT_CHANGE_RUNTIME_PARAM, "parameter \"{name}\" {problem}"))
+    }
+
+    /// Returns whether `name` is a setting of the current transaction instead of the session.
+    pub(crate) fn is_transaction_mode(name: &str) -> bool {
+        let modes = ["transaction_isolation", "transaction_read_only", "transaction_deferrable"];
+        modes.iter().any(|mode| mode.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns whether `name` is a setting that Flotilla defines, and not a custom one.
+    pub(crate) fn is_defined(name: &str) -> bool {
+        Definition::find(name).is_some()
+    }
+
+    /// Changes a setting. A name with a dot defines a custom setting. Nothing changes if this fails. The caller checks
+    /// the privilege to change the setting, but not that to assume a role.
+    pub(crate) fn set(&mut self, name: &str, value: &str, source: Source, roles: &auth::Catalog) -> Result<()> {
         let key = name.to_ascii_lowercase();
         if name.len() + value.len() > SETTING_BYTES_MAX {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a setting cannot be longer than {SETTING_BYTES_MAX} bytes"));
+        }
+        match key.as_str() {
+            "role" => self.identity.set_role(value, roles).map(|()| self.follow_roles(roles))?,
+            "session_authorization" => {
+                self.identity.set_session_user(value, roles).map(|()| self.follow_roles(roles))?;
+            }
+            _ => {}
         }
         let shown = match Definition::find(name) {
             Some(definition) => definition.apply(self, value)?,
@@ -161,7 +281,7 @@ impl Settings {
             }
             None => value.to_owned(),
         };
-        self.changed.insert_mut(key, shown);
+        self.changed.insert_mut(key, (shown, source));
         Ok(())
     }
 
@@ -170,7 +290,8 @@ impl Settings {
         let key = name.to_ascii_lowercase();
         let names = if key == "search_path" { self.search_path.len() } else { 0 };
         // Both maps have the name, and a typed field may have a copy of the value.
-        let bytes = 2 * (key.len() + self.changed.get(&key).map_or(0, String::len) + names * size_of::<String>());
+        let value_bytes = self.changed.get(&key).map_or(0, |(value, _)| value.len());
+        let bytes = 2 * (key.len() + value_bytes + names * size_of::<String>());
         self.memory.insert_mut(key, budget.reserve_bytes(CHANGE_BYTES + bytes)?);
         Ok(())
     }
@@ -195,34 +316,49 @@ impl Settings {
         DEFINITIONS.iter().filter(|setting| setting.is_reported).map(|setting| (setting.name, self.value(setting)))
     }
 
+    fn listed(&self, roles: &auth::Catalog) -> impl Iterator<Item = &'static Definition> + use<> {
+        let is_admin = self.identity.is_admin(roles);
+        let is_listed = move |name| !UNLISTED.contains(&name) && (is_admin || !CONFIDENTIAL.contains(&name));
+        Definition::all().iter().filter(move |setting| is_listed(setting.name))
+    }
+
     /// Returns the rows of `SHOW ALL`.
-    pub(crate) fn show_all(&self) -> Vec<Vec<Datum>> {
+    pub(crate) fn show_all(&self, roles: &auth::Catalog) -> Vec<Vec<Datum>> {
         let row = |setting: &Definition| vec![setting.name.into(), self.value(setting).into(), setting.summary.into()];
-        DEFINITIONS.iter().map(row).collect()
+        self.listed(roles).map(row).collect()
     }
 
     /// Returns the rows of `pg_settings`. `initial` has the values that `RESET` restores.
-    pub(crate) fn catalog_rows(&self, initial: &Self) -> Vec<Vec<Datum>> {
+    pub(crate) fn catalog_rows(&self, initial: &Self, roles: &auth::Catalog) -> Vec<Vec<Datum>> {
         let row = |setting: &Definition| {
-            let kind: &Kind = &setting.kind;
+            let (kind, (min, max)) = (&setting.kind, setting.kind.bounds().unzip());
+            let choices = match kind {
+                Kind::Enum(values, _) => Datum::array(values.iter().map(|value| (*value).into()).collect()),
+                _ => Datum::Null,
+            };
             vec![
                 setting.name.into(),
                 kind.in_base_unit(self.value(setting)).into(),
-                kind.base_unit().into(),
+                kind.unit_name().into(),
+                setting.category.into(),
                 setting.summary.into(),
-                kind.type_name().into(),
+                setting.context.name().into(),
+                setting.type_name().into(),
+                self.source(setting.name).name().into(),
+                min.into(),
+                max.into(),
+                choices,
                 kind.in_base_unit(setting.default).into(),
                 kind.in_base_unit(initial.value(setting)).into(),
             ]
         };
-        DEFINITIONS.iter().map(row).collect()
+        self.listed(roles).map(row).collect()
     }
 }
 
 /// Returns the error for a name that is not a setting.
 pub(crate) fn unknown_setting(name: &str) -> SqlError {
-    let unsupported = BuiltIn::Setting.unsupported(&name.to_ascii_lowercase()).filter(|_| !name.contains('.'));
-    unsupported.unwrap_or_else(|| error!(UNDEFINED_OBJECT, "unrecognized configuration parameter \"{name}\""))
+    error!(UNDEFINED_OBJECT, "unrecognized configuration parameter \"{name}\"")
 }
 
 #[cfg(test)]
@@ -231,18 +367,20 @@ mod tests {
 
     fn shown(name: &str, value: &str) -> String {
         let mut settings = Settings::default();
-        settings.set(name, value).map_or_else(|error| error.state.code().to_owned(), |()| settings.get(name).unwrap())
+        let result = settings.set(name, value, Source::Session, &auth::Catalog::builtin());
+        result.map_or_else(|error| error.state.code().to_owned(), |()| settings.get(name).unwrap())
     }
 
     #[test]
     fn defaults_of_the_table_and_of_the_fields_agree() {
         let mut settings = Settings::default();
-        for setting in DEFINITIONS.iter().filter(|setting| !matches!(setting.kind, Kind::Fixed)) {
+        for setting in Definition::all().iter().filter(|setting| !matches!(setting.kind, Kind::Fixed)) {
             assert_eq!(setting.apply(&mut settings, setting.default).unwrap(), setting.default, "{}", setting.name);
         }
         assert_eq!(settings.modes.take(), Some(TransactionModes::default()));
         assert_eq!(format!("{settings:?}"), format!("{:?}", Settings::default()));
         assert!(DEFINITIONS.is_sorted_by_key(|setting| setting.name.to_ascii_lowercase()));
+        assert!(Definition::all().windows(2).all(|pair| pair[0].name != pair[1].name));
     }
 
     #[test]
@@ -263,7 +401,9 @@ mod tests {
             ("flotilla.fence", "a@b@5.000000000,1", "a@b@5.000000000,1"),
             ("flotilla.fence", "deploy", "22023"),
             ("flotilla.fences", "", "42704"),
-            ("temp_buffers", "1MB", "0A000"),
+            ("temp_buffers", "100", "800kB"),
+            ("jit_above_cost", "1234567", "1.23457e+06"),
+            ("array_nulls", "off", "0A000"),
             ("work_mem", "63", "22023"),
             ("temp_file_limit", "-1", "-1"),
             ("temp_file_limit", "0", "0"),
@@ -273,7 +413,7 @@ mod tests {
             assert_eq!(shown(name, value), expected, "{name} = {value}");
         }
         let mut settings = Settings::default();
-        settings.set("search_path", " Ab ,\"C,\"\"d\"").unwrap();
+        settings.set("search_path", " Ab ,\"C,\"\"d\"", Source::Session, &auth::Catalog::builtin()).unwrap();
         assert_eq!(*settings.search_path, ["ab", "C,\"d"]);
     }
 }
