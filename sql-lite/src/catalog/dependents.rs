@@ -4,7 +4,7 @@ use flotilla_system::{SystemError, records};
 use futures::future::BoxFuture;
 
 use super::keys;
-use crate::schema::{Descriptor, Snapshot};
+use crate::schema::{DefaultsKind, Descriptor, Snapshot};
 
 /// Maximum number of references that an error lists.
 const LISTED_MAX: usize = 10;
@@ -29,8 +29,13 @@ pub fn role_dependents<'a>(
             let header = descriptor.header();
             let reference = match header.owner == role {
                 true => "owner of",
-                false => header.grants.contains_key(role).then_some("privileges for")?,
+                false => header.grants.grantees().any(|name| name == role).then_some("privileges for")?,
             };
+            if let Descriptor::Defaults(row) = descriptor {
+                // Settings end with their role.
+                let counts = matches!(row.kind, DefaultsKind::Privileges(_)) && row.has_scope(&snapshot);
+                return counts.then(|| format!("{reference} {}", row.describe(&snapshot)));
+            }
             Some(format!("{reference} {} {}", descriptor.kind(), snapshot.qualified_name(header.id)))
         };
         let dependents: Vec<_> = snapshot.descriptors().filter_map(describe).take(LISTED_MAX).collect();

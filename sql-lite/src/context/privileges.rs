@@ -1,9 +1,9 @@
 //! Decides whether a user may use an object. Statements, portals and table watches all come here.
 //!
-//! A transaction keeps the descriptors with which it began, but as in PostgreSQL, each statement needs the privileges
-//! that are in effect when it starts. If the catalog has changed, an [`Environment`] therefore has a [`LaterCatalog`]:
+//! Each statement, and each fetch from a portal, needs the privileges that are in effect when it starts. A portal and a
+//! read of the past work on earlier descriptors, so their [`Environment`] also has a [`LaterCatalog`]:
 //!
-//! | the object since the snapshot | in an open transaction | `AS OF SYSTEM TIME` |
+//! | the object since the snapshot | in a portal | `AS OF SYSTEM TIME` |
 //! |---|---|---|
 //! | is unchanged | its privileges apply | the same |
 //! | was changed | the current privileges apply | both the current and the former ones are needed |
@@ -12,18 +12,23 @@
 //! The last rule keeps `DROP` from undoing an earlier `REVOKE`. A view whose definition has changed is treated
 //! likewise, because a definition restricts access just as privileges do.
 
-use flotilla_system::auth::{self, audit::Auditor};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_system::auth::{self, PasswordProof, audit::Auditor};
 use flotilla_types::Timestamp;
 
 use super::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Header, PUBLIC_ROLE, Privilege, Snapshot, SnapshotIdentity};
+use crate::schema::{
+    Acl, AclItem, ColumnId, DATABASE_OWNER_ROLE, Descriptor, Header, PUBLIC_ROLE, Privilege, Snapshot, SnapshotIdentity,
+};
 
 /// What the node knows about a client besides the name of its user.
 #[derive(Debug, Clone, Default)]
 pub struct Login {
-    /// The generation of the password with which the user logged in, or `None` if no password was used.
-    pub password_generation: Option<u64>,
+    /// The password with which the user logged in, or `None` if no password was used.
+    pub password: Option<PasswordProof>,
     /// Whether the node runs without TLS, and therefore accepts no passwords.
     pub is_insecure: bool,
     /// Writes the client's lines of the audit log.
@@ -52,6 +57,18 @@ pub(crate) struct Subject<'a> {
     pub(crate) user: &'a str,
     /// The timestamp of the descriptors, or `None` if they are current.
     pub(crate) as_of: Option<Timestamp>,
+    /// The owner of the database that contains the objects, who is the member of [`DATABASE_OWNER_ROLE`].
+    pub(crate) database_owner: Option<&'a str>,
+}
+
+/// What a user wants to do with an object.
+#[derive(Clone, Copy)]
+enum Right<'a> {
+    Ownership,
+    Privilege(Privilege),
+    GrantOption(Privilege),
+    /// A privilege on the object, or on all of these columns. Any column suffices if there are none.
+    OnColumns(Privilege, &'a BTreeSet<ColumnId>),
 }
 
 impl Subject<'_> {
@@ -62,19 +79,41 @@ impl Subject<'_> {
         if self.as_of.is_some_and(is_later) {
             return self.roles.is_admin(self.user);
         }
-        role == PUBLIC_ROLE || self.roles.is_member(self.user, role)
+        role == PUBLIC_ROLE
+            || self.roles.is_member(self.user, role)
+            || (role == DATABASE_OWNER_ROLE
+                && self.database_owner.is_some_and(|owner| Self { database_owner: None, ..self }.is_member(owner)))
     }
 
-    /// Returns whether the user owns `object` or has `privilege` on it. `None` stands for what only owners may do.
-    fn holds(self, object: &Header, privilege: Option<Privilege>) -> bool {
-        let is_granted =
-            |privilege| object.grants.iter().any(|(role, held)| held.contains(&privilege) && self.is_member(role));
-        self.is_member(&object.owner) || privilege.is_some_and(is_granted)
+    fn holds(self, object: &Header, right: Right<'_>) -> bool {
+        let is_in = |acl: &Acl, privilege| {
+            acl.items().iter().any(|item| item.privileges.contains(privilege) && self.is_member(&item.grantee))
+        };
+        match (right, &object.grants.acl) {
+            (Right::Ownership, _) | (Right::Privilege(_) | Right::GrantOption(_), None) => {
+                self.is_member(&object.owner)
+            }
+            // An owner can revoke their own privileges, but can always grant them again.
+            (Right::Privilege(privilege), Some(acl)) => self.roles.is_admin(self.user) || is_in(acl, privilege),
+            (Right::GrantOption(privilege), Some(acl)) => {
+                let has_option = |item: &AclItem| item.grantable.contains(privilege) && self.is_member(&item.grantee);
+                self.is_member(&object.owner) || acl.items().iter().any(has_option)
+            }
+            (Right::OnColumns(privilege, _), _) if self.holds(object, Right::Privilege(privilege)) => true,
+            (Right::OnColumns(privilege, columns), _) => {
+                let granted = &object.grants.columns;
+                if columns.is_empty() {
+                    granted.values().any(|acl| is_in(acl, privilege))
+                } else {
+                    columns.iter().all(|id| granted.get(id).is_some_and(|acl| is_in(acl, privilege)))
+                }
+            }
+        }
     }
 
     /// Fails with SQLSTATE 42501 if the user lacks `privilege` on `object`.
     pub(crate) fn check(self, object: &Descriptor, privilege: Privilege) -> Result<()> {
-        if self.holds(object.header(), Some(privilege)) { Ok(()) } else { Err(denied(object)) }
+        if self.holds(object.header(), Right::Privilege(privilege)) { Ok(()) } else { Err(denied(object)) }
     }
 }
 
@@ -83,41 +122,95 @@ fn denied(object: &Descriptor) -> SqlError {
 }
 
 impl Environment {
-    /// Returns whether `user` is `role`, a member of it, or an administrator.
+    /// Returns the user who has logged in, who stays accountable after `SET ROLE` and `SET SESSION AUTHORIZATION`.
+    pub(crate) fn login_user(&self) -> &Arc<str> {
+        self.settings.identity.login().unwrap_or(&self.session_user)
+    }
+
+    /// Returns the role as which the client has sent the statement.
+    pub(crate) fn client_role(&self) -> &Arc<str> {
+        self.settings.identity.current_user().unwrap_or(&self.session_user)
+    }
+
+    /// Returns whether this is the environment of a referential action on a table of another role than the client's.
+    pub(crate) fn is_for_other_role(&self) -> bool {
+        self.user != *self.client_role()
+    }
+
+    /// Returns `user` as the current descriptors see them.
+    fn subject<'a>(&'a self, user: &'a str) -> Subject<'a> {
+        let versions = [self.later.as_ref().map(|later| &later.snapshot), Some(&self.snapshot)];
+        let databases = versions.into_iter().filter_map(|snapshot| Some(snapshot?.get(self.database)?.header()));
+        let database_owner = databases.max_by_key(|header| header.version).map(|header| header.owner.as_str());
+        Subject { roles: &self.roles, user, as_of: None, database_owner }
+    }
+
+    /// Returns whether `user` is `role`, inherits from it, or is an administrator.
     pub(crate) fn is_member(&self, user: &str, role: &str) -> bool {
-        Subject { roles: &self.roles, user, as_of: None }.is_member(role)
+        self.subject(user).is_member(role)
     }
 
     /// Returns whether `user` has `privilege` on `object`, which is from the statement's snapshot.
     pub(crate) fn has_privilege(&self, user: &str, object: &Header, privilege: Privilege) -> bool {
-        self.holds(user, object, Some(privilege))
+        self.holds(user, object, Right::Privilege(privilege))
+    }
+
+    /// Returns whether `user` may grant `privilege` on `object`.
+    pub(crate) fn has_grant_option(&self, user: &str, object: &Header, privilege: Privilege) -> bool {
+        self.holds(user, object, Right::GrantOption(privilege))
+    }
+
+    /// Returns whether `user` has `privilege` on `object` or on its `column`. `None` stands for any column.
+    pub(crate) fn has_column_privilege(
+        &self,
+        user: &str,
+        object: &Header,
+        column: Option<ColumnId>,
+        privilege: Privilege,
+    ) -> bool {
+        self.holds(user, object, Right::OnColumns(privilege, &column.into_iter().collect()))
     }
 
     /// Returns whether `user` has the rights of the owner of `object`, which is from the statement's snapshot.
     pub(crate) fn owns(&self, user: &str, object: &Header) -> bool {
-        self.holds(user, object, None)
+        self.holds(user, object, Right::Ownership)
     }
 
-    fn holds(&self, user: &str, object: &Header, privilege: Option<Privilege>) -> bool {
-        let now = Subject { roles: &self.roles, user, as_of: None };
-        let Some(LaterCatalog { snapshot, as_of }) = &self.later else { return now.holds(object, privilege) };
+    fn holds(&self, user: &str, object: &Header, right: Right<'_>) -> bool {
+        let now = self.subject(user);
+        let Some(LaterCatalog { snapshot, as_of }) = &self.later else { return now.holds(object, right) };
         let then = Subject { as_of: *as_of, ..now };
         match snapshot.get(object.id).map(Descriptor::header) {
             Some(current) if current.version > object.version => {
-                now.holds(current, privilege) && (as_of.is_none() || then.holds(object, privilege))
+                now.holds(current, right) && (as_of.is_none() || then.holds(object, right))
             }
-            None if !object.is_uncommitted() => then.holds(object, None),
+            None if !object.is_uncommitted() => then.holds(object, Right::Ownership),
             // `object` includes the transaction's own changes.
-            _ => now.holds(object, privilege),
+            _ => now.holds(object, right),
         }
     }
 
     /// Fails with SQLSTATE 42501 if `user` lacks `privilege` on `object`. If the reason is that the object was dropped
     /// or redefined while the transaction was open, the error is a retryable one.
     pub(crate) fn check_privilege(&self, user: &str, object: &Descriptor, privilege: Privilege) -> Result<()> {
+        self.check(user, object, Right::Privilege(privilege))
+    }
+
+    /// Like [`Self::check_privilege`], but privileges on all of `columns` suffice, or on any column if that is empty.
+    pub(crate) fn check_column_privileges(
+        &self,
+        user: &str,
+        object: &Descriptor,
+        privilege: Privilege,
+        columns: &BTreeSet<ColumnId>,
+    ) -> Result<()> {
+        self.check(user, object, Right::OnColumns(privilege, columns))
+    }
+
+    fn check(&self, user: &str, object: &Descriptor, right: Right<'_>) -> Result<()> {
         let header = object.header();
         match self.later.as_ref().filter(|later| is_superseded(object, &later.snapshot)) {
-            None if self.has_privilege(user, header, privilege) => Ok(()),
+            None if self.holds(user, header, right) => Ok(()),
             None => Err(denied(object)),
             Some(_) if self.owns(user, header) => Ok(()),
             Some(LaterCatalog { as_of: None, .. }) => Err(object.conflict()),
@@ -125,10 +218,17 @@ impl Environment {
         }
     }
 
-    /// Like [`Self::check_privilege`], for a portal that has passed that check before. Its result outlives a `DROP`.
-    pub(crate) fn check_privilege_again(&self, user: &str, object: &Descriptor, privilege: Privilege) -> Result<()> {
+    /// Like [`Self::check_column_privileges`], for a portal that has passed that before. Its result outlives a `DROP`.
+    pub(crate) fn check_privilege_again(
+        &self,
+        user: &str,
+        object: &Descriptor,
+        privilege: Privilege,
+        columns: &BTreeSet<ColumnId>,
+    ) -> Result<()> {
         let is_dropped = self.later.as_ref().is_some_and(|later| later.snapshot.get(object.header().id).is_none());
-        if is_dropped || self.has_privilege(user, object.header(), privilege) { Ok(()) } else { Err(denied(object)) }
+        let is_held = self.holds(user, object.header(), Right::OnColumns(privilege, columns));
+        if is_dropped || is_held { Ok(()) } else { Err(denied(object)) }
     }
 
     /// Returns the environment in which a referential action on `table` runs. As in PostgreSQL, that is the one of the
@@ -143,8 +243,8 @@ fn is_superseded(object: &Descriptor, current: &Snapshot) -> bool {
     match (object, current.get(object.header().id)) {
         (_, None) => !object.header().is_uncommitted(),
         (Descriptor::View(old), Some(Descriptor::View(new))) if new.header.version > old.header.version => {
-            (&old.header.owner, &old.query, &old.sources, &old.literals, old.options)
-                != (&new.header.owner, &new.query, &new.sources, &new.literals, new.options)
+            (&old.header.owner, &old.query, &old.sources, &old.literals, &old.types, old.options)
+                != (&new.header.owner, &new.query, &new.sources, &new.literals, &new.types, new.options)
         }
         _ => false,
     }

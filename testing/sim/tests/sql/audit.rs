@@ -62,6 +62,9 @@ const ADMINISTRATION: &[(&str, &[&str])] = &[
     ("ALTER TABLE t OWNER TO eve", &["ALTER OWNER | ok | object=table flotilla.public.t owner=eve"]),
     ("ALTER TABLE t SPLIT AT VALUES (5)", &["SPLIT | ok | ALTER TABLE t SPLIT AT VALUES ($1)"]),
     ("ALTER DATABASE other RENAME TO third", &["RENAME DATABASE | ok | object=database third old_name=other"]),
+    ("ALTER ROLE eve SET app.key = 'secret'", &["ALTER SETTINGS | ok | object=settings of role eve names=app.key"]),
+    ("SET ROLE eve; SET SESSION AUTHORIZATION eve", &["SET SESSION AUTHORIZATION | ok | role=eve"]),
+    ("RESET SESSION AUTHORIZATION", &[]),
     ("SELECT pg_cancel_backend(999)", &["SIGNAL | ok | pid=999 terminate=false"]),
     ("INSERT INTO t VALUES (1); TABLE t; CREATE TABLE u ()", &[]),
 ];

@@ -60,7 +60,7 @@ fn owners_are_not_administrators() {
     });
 }
 
-/// Hashing is expensive. The password is one that would be rejected with 0A000 right before it.
+/// Hashing is expensive. The password is one that would be rejected with 22023 right before it.
 #[test]
 fn a_password_is_not_hashed_before_the_privilege_is_checked() {
     with_stack(|| {
@@ -70,7 +70,7 @@ fn a_password_is_not_hashed_before_the_privilege_is_checked() {
         }
         assert_eq!(sql.error(&ann, "ALTER USER ann PASSWORD NULL"), "42501");
         assert_eq!(sql.error(&ann, "ALTER USER ann PASSWORD 'SCRAM-SHA-256$'"), "42501", "ann gave no password");
-        assert_eq!(sql.error(&root, "ALTER USER ann PASSWORD 'SCRAM-SHA-256$'"), "0A000");
+        assert_eq!(sql.error(&root, "ALTER USER ann PASSWORD 'SCRAM-SHA-256$'"), "22023");
     });
 }
 
@@ -105,7 +105,7 @@ fn databases_have_their_own_tables_and_their_own_privilege_to_connect() {
 }
 
 /// Drops a role as the command line does, which takes no SQL locks. Returns whether that succeeded.
-fn drop_outside_sql(sql: &mut SqlCluster, name: &str, login: bool) -> bool {
+pub(super) fn drop_outside_sql(sql: &mut SqlCluster, name: &str, login: bool) -> bool {
     let change = Change::Drop { name: name.to_owned(), login, if_exists: false, dependents: role_dependents };
     let dropped = sql.cluster.call(2, TIMEOUT, move |router, deadline| async move {
         let (events, _) = EventLog::new(router.clone(), StoreId(2).into());
@@ -343,7 +343,7 @@ fn assuming_a_foreign_role_is_denied() {
             assert_eq!(sql.error(&ann, statement), "42501", "{statement}");
         }
         sql.run(&ann, "SET ROLE NONE; SET SESSION AUTHORIZATION ann");
-        assert_eq!(sql.error(&root, "SET ROLE ann"), "0A000");
+        sql.run(&root, "SET ROLE ann");
     });
 }
 

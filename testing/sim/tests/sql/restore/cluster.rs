@@ -26,14 +26,21 @@ const SCHEMA: &str = "
     ALTER TABLE log OWNER TO ann;
     GRANT SELECT ON totals TO ann;
     GRANT CREATE ON SCHEMA public TO ann;
+    GRANT UPDATE (name) ON customers TO ann WITH GRANT OPTION;
+    ALTER DEFAULT PRIVILEGES IN SCHEMA shop GRANT SELECT ON TABLES TO ann;
+    ALTER ROLE ann SET work_mem = '1MB';
+    ALTER DATABASE flotilla SET lock_timeout = '1h';
     COMMENT ON TABLE customers IS 'people';
     COMMENT ON COLUMN customers.name IS 'in full'";
 
 /// Queries whose results contain no OIDs, and together describe the objects and rows of [`SCHEMA`].
-const DESCRIPTION: [&str; 10] = [
+const DESCRIPTION: [&str; 13] = [
     "SELECT datname, datacl FROM pg_database ORDER BY 1",
     "SELECT nspname, pg_get_userbyid(nspowner), nspacl FROM pg_namespace ORDER BY 1",
     "SELECT oid::regclass::text, pg_get_userbyid(relowner), relacl FROM pg_class WHERE oid >= 16384 ORDER BY 1",
+    "SELECT attname, attacl FROM pg_attribute WHERE attacl IS NOT NULL",
+    "SELECT defaclnamespace::regnamespace, defaclacl FROM pg_default_acl",
+    "SELECT setrole::regrole, setconfig FROM pg_db_role_setting ORDER BY 2",
     "SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint ORDER BY 1",
     "SELECT pg_get_indexdef(indexrelid) FROM pg_index ORDER BY 1",
     "SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef ORDER BY 1",
@@ -69,6 +76,7 @@ fn a_new_cluster_gets_every_kind_of_object() {
         assert_eq!(target.error("INSERT INTO customers (name) VALUES ('a')"), "23505");
         assert_eq!(target.error("INSERT INTO shop.orders (customer) VALUES (9)"), "23503");
         assert_eq!(target.error("DROP SEQUENCE shop.numbers"), "2BP01");
+        assert_eq!(target.run("CREATE TABLE shop.new (); SELECT has_table_privilege('ann', 'shop.new', 'SELECT')"), ["t"]);
         assert_eq!(target.run("DELETE FROM customers WHERE id < 3; SELECT id FROM shop.orders"), ["3"]);
         target.run("TRUNCATE customers RESTART IDENTITY CASCADE");
         assert_eq!(target.run("INSERT INTO shop.orders DEFAULT VALUES; SELECT id FROM shop.orders"), ["1"]);
@@ -84,7 +92,7 @@ fn the_initial_database_and_schema_become_those_of_the_backup() {
         let mut target = source.another();
         target.run("DROP SCHEMA public");
         target.restore(RestoreTarget::Cluster, None);
-        assert_eq!(target.run(NAMES), ["flotilla", "public"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "postgres", "public"]);
 
         source.run("ALTER SCHEMA public RENAME TO renamed");
         source.run("CREATE DATABASE other");
@@ -94,13 +102,13 @@ fn the_initial_database_and_schema_become_those_of_the_backup() {
         source.full_backup();
         target.restore(RestoreTarget::Cluster, None);
         target.connect("old");
-        assert_eq!(target.run(NAMES), ["flotilla", "old", "other", "renamed"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "old", "other", "postgres", "renamed"]);
 
         source.run("DROP DATABASE old");
         source.full_backup();
         let mut target = source.another();
         target.restore(RestoreTarget::Cluster, None);
         target.connect("flotilla");
-        assert_eq!(target.run(NAMES), ["flotilla", "other"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "other", "postgres"]);
     });
 }
