@@ -1,12 +1,11 @@
-//! Formats expressions as PostgreSQL's `pg_get_expr` does: every operation is in parentheses, and every constant whose
-//! type would not follow from its spelling has a cast.
+//! Formats expressions as PostgreSQL's `EXPLAIN` does: every operation is in parentheses, and every constant whose type
+//! would not follow from its spelling has a cast.
 
-use super::{Call, Comparison, Expr, ExprKind, Node, QuantifiedOp, SubqueryKind, Var, Vars};
+use super::{Call, Comparison, Expr, ExprKind, QuantifiedOp, SubqueryKind, Var, Vars};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::functions::Volatility;
-use crate::schema::{Fragment, Oid, StoredExpr, Table, quote_identifier, quote_literal};
-use crate::value::{BaseType, Datum, DefaultFormat, FormatContext, Type, to_text};
+use crate::schema::{Oid, quote_identifier, quote_literal};
+use crate::value::{BaseType, Datum, FormatContext, Type, to_text};
 
 /// Maximum length of the text, in bytes. Substituting nested `Let` variables can make it grow exponentially.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -25,38 +24,19 @@ const KEYWORD_FUNCTIONS: &[&str] = &[
 
 /// Formats an expression for `EXPLAIN`, as PostgreSQL would.
 pub(crate) fn display_expr(expr: &Expr, vars: &Vars, env: &Environment) -> String {
-    let mut printer = Printer::new(Target::Explain(vars), env);
+    let mut printer = Printer { vars, env, locals: Vec::new(), out: String::new() };
     if printer.expr(expr).is_err() {
-        printer.fragments.push(Fragment::Sql("...".to_owned()));
+        printer.out.push_str("...");
     }
-    let text = |fragment| if let Fragment::Sql(text) = fragment { Some(text) } else { None };
-    printer.fragments.into_iter().filter_map(text).collect()
-}
-
-/// Converts an expression in which `Var(i)` is the column at position `i` of `table`. Binding the result yields an
-/// equivalent expression under any session settings. Top-level implicit casts are left out, as in PostgreSQL.
-pub(crate) fn to_stored(mut expr: &Expr, table: &Table) -> Result<StoredExpr> {
-    while let ExprKind::Cast { input, explicit: false } = &expr.kind {
-        expr = input;
-    }
-    let mut printer = Printer::new(Target::Stored(table), &DefaultFormat);
-    printer.expr(expr)?;
-    Ok(StoredExpr(printer.fragments))
-}
-
-#[derive(Clone, Copy)]
-enum Target<'a> {
-    Explain(&'a Vars),
-    Stored(&'a Table),
+    printer.out
 }
 
 struct Printer<'a> {
-    target: Target<'a>,
-    format: &'a dyn FormatContext,
+    vars: &'a Vars,
+    env: &'a Environment,
     /// The enclosing `Let` variables, whose values are printed in their place.
     locals: Vec<(Var, &'a Expr)>,
-    fragments: Vec<Fragment>,
-    bytes: usize,
+    out: String,
 }
 
 /// A piece of the text of an expression.
@@ -68,19 +48,11 @@ enum Part<'a, 't> {
 }
 
 impl<'a> Printer<'a> {
-    fn new(target: Target<'a>, format: &'a dyn FormatContext) -> Self {
-        Self { target, format, locals: Vec::new(), fragments: Vec::new(), bytes: 0 }
-    }
-
     fn text(&mut self, text: &str) -> Result<()> {
-        self.bytes += text.len();
-        if self.bytes > TEXT_BYTES_MAX {
+        if self.out.len() + text.len() > TEXT_BYTES_MAX {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the expression is longer than {TEXT_BYTES_MAX} bytes"));
         }
-        match self.fragments.last_mut() {
-            Some(Fragment::Sql(last)) => last.push_str(text),
-            _ => self.fragments.push(Fragment::Sql(text.to_owned())),
-        }
+        self.out.push_str(text);
         Ok(())
     }
 
@@ -124,6 +96,10 @@ impl<'a> Printer<'a> {
             ExprKind::Var(var) => self.var(*var),
             ExprKind::Call(call) => self.call(call),
             ExprKind::Cast { input, .. } => self.cast(input, expr.ty),
+            ExprKind::Domain { input, domain } => {
+                self.enclosed("(", input, ")::")?;
+                self.user_type(domain.used.id, domain.used.is_array)
+            }
             ExprKind::Compare { op, left, right } => self.infix(left, op.symbol(), right),
             ExprKind::IsDistinct { left, right } => match truth_value(right) {
                 Some(value) => self.enclosed("(", left, &format!(" IS NOT {value})")),
@@ -152,7 +128,7 @@ impl<'a> Printer<'a> {
             ExprKind::Coalesce(args) => self.function("COALESCE", args),
             ExprKind::Let { var, value, body } => self.substitute(*var, value, body),
             ExprKind::Extreme { greatest, args } => self.function(if *greatest { "GREATEST" } else { "LEAST" }, args),
-            ExprKind::Array(elements) if elements.is_empty() => self.text(&format!("ARRAY[]::{}", type_name(expr.ty))),
+            ExprKind::Array(elements) if elements.is_empty() => self.text("ARRAY[]::").and_then(|()| self.ty(expr.ty)),
             ExprKind::Array(elements) => self.write(&[Text("ARRAY["), List(elements, ", "), Text("]")]),
             ExprKind::Subscript { array, index } => {
                 self.container(array)?;
@@ -172,12 +148,11 @@ impl<'a> Printer<'a> {
                 self.text(")")
             }
             ExprKind::Field { record, position } => self.enclosed("(", record, &format!(").f{}", position + 1)),
-            ExprKind::Subquery(subquery) => match (self.target, &subquery.kind) {
-                (Target::Stored(_), _) => Err(SqlError::unsupported("a subquery in a stored expression")),
-                (_, SubqueryKind::Exists) => self.text("EXISTS(SubPlan)"),
-                (_, SubqueryKind::Scalar(_)) => self.text("(SubPlan)"),
-                (_, SubqueryKind::Array(_)) => self.text("ARRAY(SubPlan)"),
-                (_, SubqueryKind::Any(test)) => self.enclosed("(ANY ", test, " FROM SubPlan)"),
+            ExprKind::Subquery(subquery) => match &subquery.kind {
+                SubqueryKind::Exists => self.text("EXISTS(SubPlan)"),
+                SubqueryKind::Scalar(_) => self.text("(SubPlan)"),
+                SubqueryKind::Array(_) => self.text("ARRAY(SubPlan)"),
+                SubqueryKind::Any(test) => self.enclosed("(ANY ", test, " FROM SubPlan)"),
             },
         }
     }
@@ -190,23 +165,13 @@ impl<'a> Printer<'a> {
             self.locals.extend(inner);
             return result;
         }
-        match self.target {
-            Target::Explain(vars) => self.text(&vars.get(var).name),
-            Target::Stored(table) => {
-                let column = table.columns.get(var.0).ok_or_else(|| SqlError::internal("a variable is no column"))?;
-                self.fragments.push(Fragment::Column(column.id));
-                Ok(())
-            }
-        }
+        self.text(&self.vars.get(var).name)
     }
 
     fn substitute(&mut self, var: Var, value: &'a Expr, body: &'a Expr) -> Result<()> {
         if let Some(other) = nullif_operand(var, body) {
             self.enclosed("NULLIF(", value, ", ")?;
             return self.enclosed("", other, ")");
-        }
-        if matches!(self.target, Target::Stored(_)) && Node::Expr(value).volatility() == Volatility::Volatile {
-            return Err(SqlError::unsupported("a volatile operand of CASE, BETWEEN or IN in a stored expression"));
         }
         self.locals.push((var, value));
         self.expr(body)?;
@@ -251,18 +216,14 @@ impl<'a> Printer<'a> {
             ExprKind::Constant(value) if ty.modifier >= 0 && input.ty == ty.without_modifier() => {
                 self.labelled_constant(value, input.ty, ty)
             }
-            _ => self.enclosed("(", input, &format!(")::{}", type_name(ty))),
+            _ => self.enclosed("(", input, ")::").and_then(|()| self.ty(ty)),
         }
     }
 
     fn constant(&mut self, value: &Datum, ty: Type) -> Result<()> {
-        match (value, ty.base, self.target) {
+        match (value, ty.base) {
             (Datum::Bool(value), ..) => self.text(&value.to_string()),
-            (Datum::Int(value @ 0..), BaseType::Int4, _) => self.text(&value.to_string()),
-            (Datum::Int(oid), BaseType::Regclass, Target::Stored(_)) => {
-                self.fragments.push(Fragment::Relation(Oid(u32::try_from(*oid).map_err(SqlError::internal)?)));
-                Ok(())
-            }
+            (Datum::Int(value @ 0..), BaseType::Int4) => self.text(&value.to_string()),
             (Datum::Numeric(number), ..) => match number.to_string() {
                 text if text.starts_with(|c: char| c.is_ascii_digit()) && text.contains('.') => self.text(&text),
                 _ => self.labelled_constant(value, ty, ty),
@@ -275,9 +236,21 @@ impl<'a> Printer<'a> {
     fn labelled_constant(&mut self, value: &Datum, ty: Type, label: Type) -> Result<()> {
         match value {
             Datum::Null => self.text("NULL")?,
-            value => self.text(&quote_literal(&to_text(value, ty, self.format)?))?,
+            value => self.text(&quote_literal(&to_text(value, ty, self.env)?))?,
         }
-        if label == Type::UNKNOWN { Ok(()) } else { self.text(&format!("::{}", type_name(label))) }
+        if label == Type::UNKNOWN { Ok(()) } else { self.text("::").and_then(|()| self.ty(label)) }
+    }
+
+    fn ty(&mut self, ty: Type) -> Result<()> {
+        match ty.enum_id() {
+            Some(id) => self.user_type(Oid(id), ty.is_array),
+            None => self.text(&type_name(ty)),
+        }
+    }
+
+    fn user_type(&mut self, id: Oid, is_array: bool) -> Result<()> {
+        self.text(&self.env.object_name(BaseType::Regtype, id.0).unwrap_or_default())?;
+        if is_array { self.text("[]") } else { Ok(()) }
     }
 }
 

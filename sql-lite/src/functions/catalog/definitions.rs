@@ -2,19 +2,33 @@
 //!
 //! Clients parse this text with regular expressions, so keywords, spaces and parentheses are where PostgreSQL has them.
 
-use super::pretty::simplify;
+use std::sync::Arc;
+
+use super::pretty::{is_infix_call, simplify};
 use crate::context::Environment;
 use crate::error::{Result, SqlError};
-use crate::schema::{
-    Check, ColumnId, Deferral, Descriptor, ForeignKey, Index, IndexKey, KeyPart, Oid, ReferentialAction, Relation,
-    StoredExpr, Table, View, quote_identifier,
-};
+use crate::schema::{Check, ColumnId, Deferral, Descriptor, Domain, ForeignKey, Index, IndexKey, KeyPart, Oid, ReferentialAction, Relation, StoredExpr, Table, View, quote_identifier, quote_literal};
 use crate::value::{BaseType, FormatContext};
 
 /// The OIDs of the catalogs that list objects with comments.
 pub(crate) const PG_CLASS: Oid = Oid(1259);
 pub(crate) const PG_DATABASE: Oid = Oid(1262);
 pub(crate) const PG_NAMESPACE: Oid = Oid(2615);
+pub(crate) const PG_TYPE: Oid = Oid(1247);
+pub(crate) const PG_CONSTRAINT: Oid = Oid(2606);
+pub(crate) const PG_EXTENSION: Oid = Oid(3079);
+
+/// In PostgreSQL, the system views have this OID or a higher one, and the system catalogs lower ones.
+pub(crate) const FIRST_SYSTEM_VIEW: Oid = Oid(12_000);
+
+/// The number of bits of a column's number in the OID of its default, whose other bits are those of its table's OID.
+pub(crate) const COLUMN_BITS: u32 = 11;
+
+/// The OID of the only access method of indexes.
+pub(crate) const BTREE: u32 = 403;
+/// The OIDs and names of the rows of `pg_language` and `pg_tablespace`. The default comes first.
+pub(crate) const LANGUAGES: [(u32, &str); 3] = [(12, "internal"), (13, "c"), (14, "sql")];
+pub(crate) const TABLESPACES: [(u32, &str); 2] = [(1663, "pg_default"), (1664, "pg_global")];
 
 /// PostgreSQL's number for the only encoding.
 pub(crate) const UTF8: i32 = 6;
@@ -48,6 +62,14 @@ impl<'a> Constraint<'a> {
             Self::PrimaryKey(index) | Self::Unique(index) => &index.name,
             Self::Check(check) => &check.name,
             Self::ForeignKey(key) => &key.name,
+        }
+    }
+
+    pub(crate) fn comment(self) -> Option<&'a str> {
+        match self {
+            Self::PrimaryKey(index) | Self::Unique(index) => index.annotations.constraint_comment.as_deref(),
+            Self::Check(check) => check.comment.as_deref(),
+            Self::ForeignKey(key) => key.comment.as_deref(),
         }
     }
 
@@ -91,13 +113,32 @@ impl<'a> Constraint<'a> {
                 let nulls = if index.nulls_not_distinct { "NULLS NOT DISTINCT " } else { "" };
                 format!("{nulls}({}){}", column_list(table, &self.columns())?, include_clause(table, index)?)
             }
-            Self::Check(check) => format!("({})", styled(&check.expr, table, pretty, env)?),
+            Self::Check(check) => {
+                let inheritance = if check.no_inherit { " NO INHERIT" } else { "" };
+                format!("({}){inheritance}", styled(&check.expr, table, pretty, env)?)
+            }
             Self::ForeignKey(key) => {
                 foreign_key_clause(table, key, referenced_table(key, env)?, &relation_name(key.referenced_table, env))?
             }
         };
         Ok(format!("{} {body}{}", self.keyword(), if self.is_validated() { "" } else { " NOT VALID" }))
     }
+}
+
+/// Returns the result of `pg_get_constraintdef` for a check of `domain`.
+pub(crate) fn domain_constraint(domain: &Domain, check: &Check, pretty: bool, env: &Environment) -> Result<String> {
+    Constraint::Check(check).definition(&domain.as_table(), pretty, env)
+}
+
+/// Returns the check of a domain of the current database that has the OID `id`, with that domain.
+pub(super) fn find_domain_constraint(id: Oid, env: &Environment) -> Option<(&Domain, &Check)> {
+    let found = env.snapshot.domain_of_constraint(id)?;
+    let domain = found.domain().filter(|_| is_in_database(found.header.id, env))?;
+    Some((domain, domain.checks.iter().find(|check| check.id == id)?))
+}
+
+fn is_in_database(id: Oid, env: &Environment) -> bool {
+    env.snapshot.database_of(id).is_some_and(|database| database.header.id == env.database)
 }
 
 /// Returns the text that follows `FOREIGN KEY` in the definition of `key`. `name` is the quoted name of `referenced`.
@@ -152,6 +193,14 @@ pub(crate) fn index(table: &Table, index: &Index, pretty: bool, env: &Environmen
         include_clause(table, index)?,
         if index.nulls_not_distinct { " NULLS NOT DISTINCT" } else { "" },
     );
+    let parameter = |(name, value): &(String, String)| match quote_identifier(value) {
+        plain if plain == *value => format!("{name}={plain}"),
+        _ => format!("{name}={}", quote_literal(value)),
+    };
+    let parameters: Vec<_> = index.annotations.parameters.own().map(parameter).collect();
+    if !parameters.is_empty() {
+        sql.extend([" WITH (", &parameters.join(", "), ")"]);
+    }
     if let Some(predicate) = &index.predicate {
         sql.extend([" WHERE ", &styled(predicate, table, pretty, env)?]);
     }
@@ -167,7 +216,8 @@ pub(super) fn index_part(table: &Table, part: &KeyPart, pretty: bool, env: &Envi
     match part {
         KeyPart::Column(id) => column_list(table, &[*id]),
         KeyPart::Expression(expr, _) => {
-            let is_call = called_function(&expression(expr, table, env)?).is_some();
+            let full = expression(expr, table, env)?;
+            let is_call = called_function(&full).is_some() || is_infix_call(&full);
             let sql = styled(expr, table, pretty, env)?;
             Ok(if is_call { sql } else { format!("({sql})") })
         }
@@ -176,7 +226,7 @@ pub(super) fn index_part(table: &Table, part: &KeyPart, pretty: bool, env: &Envi
 
 /// Returns the name of the function if `sql`, which has all its parentheses, is a call.
 pub(crate) fn called_function(sql: &str) -> Option<&str> {
-    let name = sql.strip_suffix(')')?.split_once('(')?.0.trim_matches('"');
+    let name = sql.strip_suffix(')')?.split_once('(')?.0.rsplit('.').next()?.trim_matches('"');
     (!name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')).then_some(name)
 }
 
@@ -187,7 +237,9 @@ fn key_options(key: &IndexKey) -> String {
         (true, false) => " DESC NULLS LAST",
         (true, true) => " DESC",
     };
-    key.operator_class.as_ref().map_or_else(|| order.to_owned(), |class| format!(" {class}{order}"))
+    let collation = key.annotations.collation.as_ref().map(|name| format!(" COLLATE {}", quote_identifier(name)));
+    let class = key.operator_class.as_ref().map(|class| format!(" {class}"));
+    format!("{}{}{order}", collation.unwrap_or_default(), class.unwrap_or_default())
 }
 
 fn include_clause(table: &Table, index: &Index) -> Result<String> {
@@ -198,18 +250,34 @@ fn include_clause(table: &Table, index: &Index) -> Result<String> {
     })
 }
 
+/// Returns the numbers and the names of the columns of a table or a view.
+pub(super) fn column_names(relation: Relation<'_>) -> Vec<(ColumnId, &str)> {
+    match relation {
+        Relation::Table(table) => table.visible_columns().map(|(_, column)| (column.id, column.name.as_str())).collect(),
+        Relation::View(view) => (1..).zip(&view.columns).map(|(at, it)| (ColumnId(at), it.name.as_str())).collect(),
+        Relation::Index(..) | Relation::Sequence(_) => Vec::new(),
+    }
+}
+
 fn column_list(table: &Table, columns: &[ColumnId]) -> Result<String> {
     let names = columns.iter().map(|id| Ok(quote_identifier(&table.column(*id)?.name)));
     Ok(names.collect::<Result<Vec<_>>>()?.join(", "))
 }
 
-pub(crate) fn view(view: &View) -> String {
-    format!(" {};", view.query)
+/// Returns the result of `pg_get_ruledef` for the only rule of a view.
+pub(super) fn rule(view: &Arc<View>, env: &Environment) -> Result<String> {
+    let name = qualified(view.header.parent, &view.header.name, env);
+    Ok(format!("CREATE RULE \"_RETURN\" AS
+    ON SELECT TO {name} DO INSTEAD {}", env.session.view_definition(view, env)?))
 }
 
 /// Returns the text of a stored expression, with the current names of its columns and relations.
 pub(crate) fn expression(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<String> {
-    expr.to_sql(table, |id| relation_name(id, env))
+    expr.to_sql(table, &env.snapshot, |kind, id| match env.snapshot.get(id) {
+        Some(Descriptor::Extension(extension)) if env.is_in_search_path(extension) => String::new(),
+        Some(Descriptor::Extension(extension)) => extension.header.name.clone(),
+        _ => env.object_name(kind, id.0).unwrap_or_else(|| id.to_string()),
+    })
 }
 
 fn styled(expr: &StoredExpr, table: &Table, pretty: bool, env: &Environment) -> Result<String> {
@@ -226,11 +294,30 @@ pub(super) fn qualified(schema: Oid, name: &str, env: &Environment) -> String {
 
 /// Returns the OID of the catalog that lists an object, and the object's comment.
 pub(crate) fn comment(id: Oid, env: &Environment) -> Option<(Oid, &str)> {
+    if let Some((_, check)) = find_domain_constraint(id, env) {
+        return Some((PG_CONSTRAINT, check.comment.as_deref()?));
+    }
     let (catalog, comment) = match (env.snapshot.get(id), env.snapshot.relation(id)) {
         (Some(Descriptor::Database(database)), _) => (PG_DATABASE, &database.header.comment),
+        (Some(Descriptor::Type(found)), _) if is_in_database(id, env) => (PG_TYPE, &found.header.comment),
         (Some(Descriptor::Schema(schema)), _) => (PG_NAMESPACE, &schema.header.comment),
+        (Some(Descriptor::Extension(extension)), _) => (PG_EXTENSION, &extension.header.comment),
+        (None, None) if env.snapshot.table_of_part(id).is_some() => {
+            let table = env.snapshot.table_of_part(id).filter(|table| env.relation(table.header.id).is_some())?;
+            return Some((PG_CONSTRAINT, Constraint::all(table).find(|it| it.id() == id)?.comment()?));
+        }
         (_, Some(Relation::Index(_, index))) => (PG_CLASS, &index.comment),
         (_, relation) => (PG_CLASS, &relation?.header().comment),
     };
     Some((catalog, comment.as_deref()?))
+}
+
+/// Returns the number and the comment of each column of a table or a view that has one.
+pub(crate) fn column_comments(relation: Relation<'_>) -> Vec<(i32, &str)> {
+    let comments: Vec<_> = match relation {
+        Relation::Table(table) => table.columns.iter().map(|column| (column.id.0.into(), &column.comment)).collect(),
+        Relation::View(view) => (1..).zip(view.columns.iter().map(|column| &column.comment)).collect(),
+        Relation::Index(..) | Relation::Sequence(_) => Vec::new(),
+    };
+    comments.into_iter().filter_map(|(number, comment)| Some((number, comment.as_deref()?))).collect()
 }
