@@ -1,0 +1,67 @@
+//! The properties of relations that choose among PostgreSQL's ways of storing and replicating rows.
+//!
+//! None of them changes how Flotilla reads or writes rows. They are stored so that the catalogs report them, and a
+//! schema that was restored from a dump is dumped again with them.
+
+use serde::{Deserialize, Serialize};
+
+/// Storage parameters such as `fillfactor`, as names and values in the order in which they were set.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StorageParameters(pub(crate) Vec<(String, String)>);
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct TableAnnotations {
+    pub(crate) is_unlogged: bool,
+    pub(crate) parameters: StorageParameters,
+    pub(crate) replica_identity: ReplicaIdentity,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ReplicaIdentity {
+    #[default]
+    Default,
+    Full,
+    Nothing,
+    /// The index that has [`IndexAnnotations::is_replica_identity`], unless that was dropped.
+    Index,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ColumnAnnotations {
+    /// The name in the `COLLATE` clause.
+    pub(crate) collation: Option<String>,
+    /// The number of `SET STATISTICS`.
+    pub(crate) statistics_target: Option<u16>,
+    /// `pg_attribute.attstorage`, after `SET STORAGE`.
+    pub(crate) storage: Option<char>,
+    /// `pg_attribute.attcompression`.
+    pub(crate) compression: Option<char>,
+    pub(crate) parameters: StorageParameters,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct IndexAnnotations {
+    pub(crate) parameters: StorageParameters,
+    /// Whether `CLUSTER ON` has named the index.
+    pub(crate) is_clustered: bool,
+    pub(crate) is_replica_identity: bool,
+    /// The comment on the primary key or unique constraint that the index implements.
+    pub(crate) constraint_comment: Option<String>,
+}
+
+impl StorageParameters {
+    /// Returns the parameters of the relation itself, without those for its TOAST table.
+    pub(crate) fn own(&self) -> impl Iterator<Item = &(String, String)> {
+        self.0.iter().filter(|(name, _)| !name.contains('.'))
+    }
+
+    /// Estimates the memory, in bytes.
+    pub(super) fn size_bytes(&self) -> usize {
+        self.0.iter().map(|entry| size_of_val(entry) + entry.0.len() + entry.1.len()).sum()
+    }
+}
+
+/// Returns whether a field can be left out of a stored descriptor.
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
