@@ -167,6 +167,8 @@ pub struct Txn {
     local_limit: Option<Arc<LocalLimit>>,
     /// Whether a scan of the current statement has not waited for the uncertainty limit, and should move there later.
     has_deferred_limit: bool,
+    /// Whether [`Self::fix_snapshot`] has succeeded.
+    has_fixed_snapshot: bool,
     /// The metadata that is stored with every lock. `None` until the first write or lock.
     meta: Option<TxnMeta>,
     /// The sequence number of the last operation.
@@ -300,6 +302,7 @@ impl Router {
             clock_poll: None,
             local_limit: None,
             has_deferred_limit: false,
+            has_fixed_snapshot: false,
             meta: None,
             seq: Seq::default(),
             savepoints: Vec::new(),
@@ -508,10 +511,12 @@ impl Txn {
     }
 
     /// Fails if the transaction exceeds the maximum age, either now or at timestamp `at`. Historical transactions are
-    /// exempt: they block nothing, and can run until GC reaches their timestamp.
+    /// exempt: they block nothing, and can run until GC reaches their timestamp. So are those that only read a fixed
+    /// snapshot.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
         let max = self.router.txn_age_max();
-        let Some(timestamps) = self.timestamps.filter(|_| self.options.as_of.is_none()) else { return Ok(()) };
+        let is_exempt = self.options.as_of.is_some() || (self.has_fixed_snapshot && self.meta.is_none());
+        let Some(timestamps) = self.timestamps.filter(|_| !is_exempt) else { return Ok(()) };
         let now = self.router.shared.clock.now().unwrap_or_default();
         if now.max(at) <= timestamps.started.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
     }

@@ -38,6 +38,33 @@ impl Txn {
         !self.reads.is_empty()
     }
 
+    /// Moves the read timestamp up to the uncertainty limit of all keys, and returns it. No later read moves it or
+    /// conflicts. This waits for a clock poll, or for up to the maximum clock offset if that fails. For as long as the
+    /// transaction takes no locks, it is then exempt from the maximum age, like a historical one.
+    ///
+    /// # Errors
+    /// Returns `RetryTxn` if a key that was read has changed in between. See [`KvError`] for the rest.
+    pub async fn fix_snapshot(&mut self, deadline: Duration) -> Result<Timestamp, KvError> {
+        if !self.is_certain() {
+            let limit = self.await_polled_limit(deadline).await?;
+            self.forward_to(limit, deadline).await?;
+            self.check_guards(deadline).await?;
+        }
+        self.has_fixed_snapshot = true;
+        Ok(self.timestamps()?.read)
+    }
+
+    /// Declares that no write to `spans` had been acknowledged when the transaction began, so that reads which stay
+    /// within them find no uncertain version. Has no effect before the first operation.
+    pub fn exclude_uncertainty(&mut self, spans: Vec<KeySpan>) {
+        let Some(Timestamps { started, .. }) = self.timestamps else { return };
+        let mut local = LocalLimit::new(started, spans);
+        if let Some(earlier) = &self.local_limit {
+            local.extend(earlier);
+        }
+        self.local_limit = Some(Arc::new(local));
+    }
+
     /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
     pub(super) fn is_certain(&self) -> bool {
         self.timestamps.is_some_and(|timestamps| timestamps.read >= timestamps.limit)
@@ -61,13 +88,21 @@ impl Txn {
         if let Some(known) = self.local_limit.as_ref().filter(|known| known.covers(&spans)) {
             return Ok(known.at);
         }
-        if router.shared.clock.now()? <= limit {
-            if let Some(mut local) = router.await_local_limit(spans, Some(self.id), limit, deadline).await? {
-                if let Some(earlier) = &self.local_limit {
-                    local.extend(earlier);
-                }
-                return Ok(self.local_limit.insert(Arc::new(local)).at);
+        if router.shared.clock.now()? <= limit
+            && let Some(mut local) = router.await_local_limit(spans, Some(self.id), limit, deadline).await?
+        {
+            if let Some(earlier) = &self.local_limit {
+                local.extend(earlier);
             }
+            return Ok(self.local_limit.insert(Arc::new(local)).at);
+        }
+        self.await_polled_limit(deadline).await
+    }
+
+    /// Returns the uncertainty limit of all keys, once this node's clock has passed it.
+    async fn await_polled_limit(&mut self, deadline: Duration) -> Result<Timestamp, KvError> {
+        let (router, limit) = (self.router.clone(), self.timestamps()?.limit);
+        if router.shared.clock.now()? <= limit {
             let poll = Arc::clone(self.clock_poll.get_or_insert_with(|| router.join_clock_poll()));
             router.await_poll(&poll, limit, deadline).await?;
         }
@@ -80,7 +115,7 @@ impl Txn {
     /// Returns the timestamp to move a snapshot to. A polled limit ends all uncertainty, and includes fewer of the
     /// commits that have followed the start of the statement than the current time does.
     pub(super) fn later_snapshot(&self) -> Result<Timestamp, KvError> {
-        Ok(self.polled_limit().map_or_else(|| self.router.shared.clock.now(), Ok)?)
+        Ok(self.polled_limit().map_or_else(|| self.router.shared.clock.now(), Ok)?.max(self.guards.commit_min))
     }
 
     /// Returns the timestamp at which to repeat a read that has found the uncertain version `existing`.
