@@ -45,10 +45,15 @@ impl Stream {
         Self { transport, trust, write_timeout, write_timer: None, _reservation: reservation }
     }
 
-    /// Returns whether the stream uses TLS.
+    /// Returns the version of TLS and the cipher suite, such as `TLSv1.3` and `TLS_AES_256_GCM_SHA384`, or `None` if
+    /// the stream does not use TLS.
     #[must_use]
-    pub const fn is_encrypted(&self) -> bool {
-        matches!(self.transport, Either::Right(_))
+    pub fn tls_parameters(&self) -> Option<(String, String)> {
+        let Either::Right(tls) = &self.transport else { return None };
+        let connection = tls.get_ref().1;
+        let version = connection.protocol_version().and_then(|version| version.as_str()).unwrap_or_default();
+        let cipher = connection.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str()).unwrap_or_default();
+        Some((version.replace('_', "."), cipher.replace("TLS13_", "TLS_")))
     }
 
     /// Makes the current runtime poll the socket, instead of the runtime that accepted it.

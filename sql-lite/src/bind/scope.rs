@@ -19,12 +19,20 @@ pub(crate) struct Item {
     /// The schema of a relation without an alias.
     pub(super) schema: Option<Oid>,
     pub(super) columns: Vec<Column>,
+    /// The columns of a relation's whole row, if an alias list or the definition of a view gives it other `columns`.
+    pub(super) whole_row: Option<Vec<Column>>,
+    /// For a system catalog, the columns such as `tableoid`, which only their names select.
+    pub(super) system_columns: Vec<Column>,
     /// Whether its columns are only found with a qualifier, because a join has merged or renamed them.
     pub(super) needs_qualifier: bool,
     /// Whether it is a function with one column, for which a whole-row reference means that column.
     pub(super) is_scalar: bool,
     /// Whether an outer join may replace its row by NULLs.
     pub(super) is_nullable: bool,
+    /// If it is nullable and has no key, a variable that is NULL only where an outer join has replaced its row.
+    pub(super) marker: Option<Var>,
+    /// Whether it is a join. As in PostgreSQL, its whole row is built from its columns, and so is never NULL itself.
+    pub(super) is_join: bool,
     /// Whether it is the self-reference of a recursive CTE.
     pub(super) is_working_table: bool,
     /// For a table, the variables of its primary key or hidden row id.
@@ -80,7 +88,7 @@ impl Clause {
     }
 
     pub(super) const fn allows_sets(self) -> bool {
-        self.allows_windows() || matches!(self, Self::GroupBy | Self::FromFunction)
+        self.allows_windows() || matches!(self, Self::GroupBy | Self::FromFunction | Self::WindowDefinition)
     }
 }
 
@@ -103,7 +111,11 @@ impl Level {
 
     /// Returns the column that an unqualified name refers to at this level.
     pub(super) fn find_column(&self, name: &str) -> Result<Option<Var>> {
-        unique_column(unqualified_columns(self.visible_items()), name)
+        let system = self.visible_items().iter().filter(|item| !item.needs_qualifier).flat_map(|it| &it.system_columns);
+        match unique_column(unqualified_columns(self.visible_items()), name)? {
+            None => unique_column(system, name),
+            found => Ok(found),
+        }
     }
 }
 
@@ -199,6 +211,10 @@ impl Scope {
     /// Records that the text uses `var`, which belongs to `level`.
     pub(super) fn add_reference(&mut self, var: Var, level: usize, location: i32) {
         self.references.insert(var, Reference { level, location });
+    }
+
+    pub(super) fn forget_reference(&mut self, var: Var) {
+        self.references.remove(&var);
     }
 
     pub(super) fn is_referenced(&self, var: Var) -> bool {

@@ -14,7 +14,7 @@ use flotilla_kv::{Router, Savepoint, TxnOptions, WaitHandle};
 use flotilla_types::{Key, Strength, Wait};
 use futures::FutureExt;
 
-use super::keys;
+use super::{LockMode, LockStatus, LockTarget, SessionLocks, keys};
 use crate::context::{KeyLock, MemoryBudget, Reservation, Transaction};
 use crate::error::{Result, SqlState, error};
 use crate::schema::Oid;
@@ -39,6 +39,7 @@ pub(crate) struct AdvisoryLocks {
     /// The number of times that a transaction-level lock was acquired.
     acquisitions: u64,
     memory: MemoryBudget,
+    shown: SessionLocks,
 }
 
 /// The transaction-level locks of a session at one point.
@@ -109,8 +110,19 @@ impl Drop for Delegation<'_> {
 }
 
 impl AdvisoryLocks {
-    pub(crate) const fn new(router: Router, database: Oid, memory: MemoryBudget) -> Self {
-        Self { router, database, held: BTreeMap::new(), acquisitions: 0, memory }
+    pub(crate) const fn new(router: Router, database: Oid, memory: MemoryBudget, shown: SessionLocks) -> Self {
+        Self { router, database, held: BTreeMap::new(), acquisitions: 0, memory, shown }
+    }
+
+    /// Updates what `pg_locks` shows.
+    fn show(&self) {
+        let locks = self.held.iter().flat_map(|(key, held)| {
+            let target = LockTarget::Advisory(self.database, *key);
+            let modes = [(&held.shared, LockMode::Share), (&held.exclusive, LockMode::Exclusive)];
+            let modes = modes.into_iter().filter(|(holds, _)| holds.is_held());
+            modes.map(move |(_, mode)| LockStatus { target, mode, waits_since: None })
+        });
+        self.shown.show_advisory(locks.collect());
     }
 
     /// Returns the transactions that hold the locks.
@@ -154,6 +166,9 @@ impl AdvisoryLocks {
                 held.upgrade = Some(txn.savepoint().await?);
             }
             let delegation = Delegation::begin(caller, &txn, self.holders());
+            let (target, now) = (LockTarget::Advisory(self.database, key), self.router.clock().physical());
+            let mode = if shared { LockMode::Share } else { LockMode::Exclusive };
+            let _wait = wait.then(|| self.shown.show_wait(target, mode, now));
             let stored = vec![self.stored_key(key)];
             let result = if self.held.contains_key(&key) {
                 txn.lock_keys(stored, KeyLock::Absent, policy).await.map(drop)
@@ -191,6 +206,7 @@ impl AdvisoryLocks {
             holds.count += 1;
         }
         caller.set_dependents(self.holders());
+        self.show();
         Ok(true)
     }
 
@@ -237,6 +253,10 @@ impl AdvisoryLocks {
 
     /// Unlike a rollback, a commit waits for the release, so the next `pg_try_advisory_lock` of any session succeeds.
     async fn release_unused(&mut self) {
+        if self.held.is_empty() {
+            return;
+        }
+        self.show();
         for held in self.held.values_mut() {
             held.undo_upgrade().await;
         }

@@ -7,21 +7,18 @@ use super::Row;
 use super::objects::{BUILT_IN_OWNER, vector};
 use crate::context::Environment;
 use crate::error::Result;
-use crate::functions::{Body, Declared, Function, Volatility, functions_with_oids};
+use crate::functions::definitions::{BTREE, LANGUAGES, TABLESPACES};
+use crate::functions::{BuiltInType, COMPARISONS, Routine, Volatility};
 use crate::schema::{Oid, role_oid};
-use crate::value::{BaseType, CastContext, Category, Type, listed_context};
+use crate::value::{BaseType, CastContext, Datum, Interval, TimeZone, Type, is_noop_cast, listed_context};
 
 pub(super) const HEAP: u32 = 2;
-pub(super) const BTREE: u32 = 403;
-pub(super) const DEFAULT_TABLESPACE: u32 = 1663;
-const DEFAULT_COLLATION: u32 = 100;
-const C_COLLATION: u32 = 950;
-const POSIX_COLLATION: u32 = 951;
+pub(super) const DEFAULT_TABLESPACE: u32 = TABLESPACES[0].0;
+pub(super) const DEFAULT_COLLATION: u32 = 100;
+pub(super) const C_COLLATION: u32 = 950;
 const ANY_ARRAY: u32 = 2277;
-
-/// The values of `typinput`, `typoutput`, `typreceive` and `typsend` by which drivers recognize an array type.
-pub(super) const ARRAY_IO_FUNCTIONS: [(u32, &str); 4] =
-    [(750, "array_in"), (751, "array_out"), (2400, "array_recv"), (2401, "array_send")];
+/// The OID of the first row in the catalogs whose OIDs nothing refers to.
+const FIRST_NUMBERED_OID: u32 = 10_100;
 
 /// The OID and name of each operator class, the OID of its type, and whether it is that type's default.
 const OPERATOR_CLASSES: &[(u32, &str, u32, bool)] = &[
@@ -39,23 +36,30 @@ const OPERATOR_CLASSES: &[(u32, &str, u32, bool)] = &[
     (4218, "varchar_pattern_ops", Type::TEXT.oid(), false),
     (4219, "bpchar_pattern_ops", Type::BPCHAR.oid(), false),
     (10_000, "array_ops", ANY_ARRAY, true),
+    (10_069, "enum_ops", 3500, true),
     (10_003, "bool_ops", Type::BOOL.oid(), true),
     (10_004, "bpchar_ops", Type::BPCHAR.oid(), true),
     (10_006, "bytea_ops", Type::BYTEA.oid(), true),
     (10_007, "char_ops", Type::CHAR.oid(), true),
+    (10_009, "cidr_ops", Type::INET.oid(), false),
     (10_012, "float4_ops", Type::FLOAT4.oid(), true),
+    (10_015, "inet_ops", Type::INET.oid(), true),
     (10_022, "interval_ops", Type::INTERVAL.oid(), true),
     (10_028, "name_ops", Type::NAME.oid(), true),
     (10_038, "time_ops", Type::TIME.oid(), true),
+    (10_041, "timetz_ops", Type::TIMETZ.oid(), true),
+    (10_044, "varchar_ops", Type::TEXT.oid(), false),
     (10_065, "uuid_ops", Type::UUID.oid(), true),
     (10_088, "jsonb_ops", Type::JSONB.oid(), true),
 ];
 
 /// Returns the OID of the operator class called `name`, or else of the default one for `ty`.
-pub(super) fn operator_class(ty: Type, name: Option<&str>) -> u32 {
+pub(crate) fn operator_class(ty: Type, name: Option<&str>) -> u32 {
     let input = match ty.base {
         _ if ty.element().is_some() => ANY_ARRAY,
         BaseType::Varchar => Type::TEXT.oid(),
+        BaseType::Enum(_) => ty.base.info().oid,
+        BaseType::Cidr => Type::INET.oid(),
         base if base.is_reg() => Type::OID.oid(),
         _ => ty.oid(),
     };
@@ -74,129 +78,116 @@ pub(super) const fn collation(ty: Type) -> u32 {
 }
 
 pub(super) const fn is_by_value(ty: Type) -> bool {
-    !ty.is_array && matches!(ty.base.info().length, 1..=8)
+    !ty.is_array && matches!(ty.base.info().length, 1 | 2 | 4 | 8)
 }
 
-pub(super) const fn alignment(ty: Type) -> &'static str {
-    match (ty.base, ty.base.info().length) {
-        (BaseType::Interval | BaseType::Record, _) | (_, 8) => "d",
-        _ if ty.is_array => "i",
-        (_, -1 | 4) => "i",
-        (_, 2) => "s",
-        _ => "c",
-    }
+/// A type that is not built in is an enum, which PostgreSQL stores like an `oid`.
+fn stored_as(ty: Type) -> Option<(BuiltInType, bool)> {
+    BuiltInType::by_id(ty.oid()).or_else(|| BuiltInType::by_id(Type { base: BaseType::Oid, ..ty }.oid()))
 }
 
-pub(super) const fn storage(ty: Type) -> &'static str {
-    match ty.base {
-        _ if ty.is_array => "x",
-        BaseType::Numeric => "m",
-        BaseType::Int2Vector | BaseType::OidVector => "p",
-        base if base.info().length == -1 => "x",
-        _ => "p",
-    }
+pub(super) fn alignment(ty: Type) -> &'static str {
+    stored_as(ty).map_or("", |(ty, is_array)| ty.alignment(is_array))
 }
 
-const fn category_code(category: Category) -> &'static str {
-    match category {
-        Category::Array => "A",
-        Category::Boolean => "B",
-        Category::DateTime => "D",
-        Category::Internal => "Z",
-        Category::Numeric => "N",
-        Category::Pseudo => "P",
-        Category::String => "S",
-        Category::Timespan => "T",
-        Category::Unknown => "X",
-        Category::User => "U",
-    }
+pub(super) fn storage(ty: Type) -> &'static str {
+    stored_as(ty).map_or("", |(ty, is_array)| ty.storage(is_array))
 }
 
 pub(super) fn type_name(ty: Type) -> String {
     format!("{}{}", if ty.is_array { "_" } else { "" }, ty.base.info().name)
 }
 
-pub(super) fn pg_type(_: &Environment) -> Result<Vec<Row>> {
-    let types = BaseType::ALL.iter().flat_map(|base| [Type::new(*base), Type::new(*base).array()]);
-    Ok(types.filter(|ty| ty.oid() != 0).map(type_row).collect())
+/// Returns the schema of a function, or `None` if the database lacks the function.
+pub(super) fn function_schema(routine: &Routine, env: &Environment) -> Option<Oid> {
+    if let Some(name) = routine.function.and_then(|function| function.extension) {
+        return env.extension(name).map(|extension| extension.schema);
+    }
+    Some(if routine.name.starts_with("_pg_") { Oid::INFORMATION_SCHEMA } else { Oid::PG_CATALOG })
 }
 
-fn type_row(ty: Type) -> Row {
-    let info = ty.base.info();
-    let is_pseudo = matches!(info.category, Category::Pseudo | Category::Unknown);
-    let mut row = row! {
-        oid: ty.oid(), typname: type_name(ty), typnamespace: Oid::PG_CATALOG, typowner: role_oid(BUILT_IN_OWNER),
-        typtype: if is_pseudo { "p" } else { "b" }, typcategory: category_code(ty.category()),
-        typispreferred: ty.is_preferred(), typisdefined: true, typdelim: ",", typbyval: is_by_value(ty),
-        typelem: ty.element().map_or(0, Type::oid), typalign: alignment(ty), typstorage: storage(ty), typtypmod: -1,
-        typcollation: collation(ty),
-    };
-    let [input, output, receive, send] = ARRAY_IO_FUNCTIONS.map(|(oid, _)| oid);
-    row.extend(if ty.is_array {
-        row! { typlen: -1, typinput: input, typoutput: output, typreceive: receive, typsend: send }
-    } else {
-        row! { typlen: info.length, typarray: info.array_oid }
-    });
-    row
-}
-
-pub(super) fn pg_proc(_: &Environment) -> Result<Vec<Row>> {
+pub(super) fn pg_proc(env: &Environment) -> Result<Vec<Row>> {
     let owner = role_oid(BUILT_IN_OWNER);
-    Ok(functions_with_oids().map(|(oid, function)| function_row(oid, function, owner)).collect())
+    Ok(Routine::functions().iter().filter_map(|it| Some(function_row(it, function_schema(it, env)?, owner))).collect())
 }
 
-pub(super) fn pg_cast(_: &Environment) -> Result<Vec<Row>> {
-    let pairs = BaseType::ALL.iter().flat_map(|from| BaseType::ALL.iter().map(move |to| (*from, *to)));
-    let rows = pairs.filter(|(from, to)| from != to).filter_map(|(from, to)| {
-        let context = match listed_context(from, to)? {
-            CastContext::Implicit => "i",
-            CastContext::Assignment => "a",
-            CastContext::Explicit => "e",
-        };
-        Some(row! { castsource: from.info().oid, casttarget: to.info().oid, castcontext: context, })
-    });
-    Ok(rows.collect())
-}
-
-fn function_row(oid: u32, function: &Function, owner: u32) -> Row {
-    let kind = match function.body {
-        Body::Aggregate(_) => "a",
-        Body::Window(_) => "w",
-        Body::Scalar(_) | Body::Set(_) | Body::Effect(_) => "f",
-    };
-    let volatility = match function.volatility {
+fn function_row(routine: &Routine, schema: Oid, owner: u32) -> Row {
+    let volatility = match routine.volatility() {
         Volatility::Immutable => "i",
         Volatility::Stable => "s",
         Volatility::Volatile => "v",
     };
-    row! {
-        oid: oid, proname: function.name, pronamespace: Oid::PG_CATALOG, proowner: owner, prokind: kind,
-        proisstrict: function.is_strict, proretset: matches!(function.body, Body::Set(_)), provolatile: volatility,
-        proparallel: "u", pronargs: function.parameters.len() as i64, prorettype: declared_oid(function.result),
-        proargtypes: vector(function.parameters.iter().copied().map(declared_oid)), prosrc: function.name,
+    let mut row = row! {
+        oid: routine.oid, proname: routine.name.as_str(), pronamespace: schema, proowner: owner,
+        prolang: LANGUAGES[0].0, procost: 1.0, prorows: if routine.returns_set() { 1000.0 } else { 0.0 },
+        provariadic: routine.parameters.last().copied().filter(|_| routine.is_variadic()).unwrap_or(0),
+        prokind: routine.kind(), proisstrict: routine.is_strict(), proretset: routine.returns_set(),
+        provolatile: volatility, proparallel: "u", pronargs: routine.parameters.len() as i64,
+        prorettype: routine.result, proargtypes: vector(routine.parameters.iter().copied()),
+        prosrc: routine.name.as_str(),
+    };
+    let arguments: Vec<_> = routine.arguments().collect();
+    if arguments.iter().any(|(mode, ..)| *mode != "i") {
+        let list = |field: fn(&(&str, &str, u32)) -> Datum| Datum::array(arguments.iter().map(field).collect());
+        let names = arguments.iter().any(|(_, name, _)| !name.is_empty()).then(|| list(|it| it.1.into()));
+        row.extend(
+            row! { proargmodes: list(|it| it.0.into()), proargnames: names, proallargtypes: list(|it| it.2.into()) },
+        );
     }
+    row
 }
 
-const fn declared_oid(declared: Declared) -> u32 {
-    match declared {
-        Declared::Exact(ty) => ty.oid(),
-        Declared::Any => 2276,
-        Declared::NonArray => 2776,
-        Declared::Element => 5077,
-        Declared::Array => 5078,
-    }
+/// The states of aggregates are internal, and so are the functions on them.
+pub(super) fn pg_aggregate(_: &Environment) -> Result<Vec<Row>> {
+    const INTERNAL: u32 = 2281;
+    let rows = Routine::functions().iter().filter(|routine| routine.kind() == "a").map(|routine| {
+        row! { aggfnoid: routine.oid, aggkind: "n", aggfinalmodify: "r", aggmfinalmodify: "r", aggtranstype: INTERNAL }
+    });
+    Ok(rows.collect())
 }
 
-pub(super) fn pg_collation(_: &Environment) -> Result<Vec<Row>> {
-    let rows = [(DEFAULT_COLLATION, "default"), (C_COLLATION, "C"), (POSIX_COLLATION, "POSIX")].map(|(oid, name)| {
-        let locale = (oid != DEFAULT_COLLATION).then_some(name);
+pub(super) fn pg_language(_: &Environment) -> Result<Vec<Row>> {
+    let owner = role_oid(BUILT_IN_OWNER);
+    Ok(LANGUAGES
+        .map(|(oid, name)| row! { oid: oid, lanname: name, lanowner: owner, lanpltrusted: name == "sql" })
+        .into())
+}
+
+pub(super) fn pg_operator(_: &Environment) -> Result<Vec<Row>> {
+    let owner = role_oid(BUILT_IN_OWNER);
+    let rows = Routine::operators().iter().map(|operator| {
+        let (left, right) = match operator.parameters[..] {
+            [left, right] => (left, right),
+            _ => (0, operator.parameters.first().copied().unwrap_or(0)),
+        };
+        let is_equality = operator.name == "=";
         row! {
-            oid: oid, collname: name, collnamespace: Oid::PG_CATALOG, collowner: role_oid(BUILT_IN_OWNER),
-            collprovider: if locale.is_some() { "c" } else { "d" }, collisdeterministic: true, collencoding: -1,
-            collcollate: locale, collctype: locale,
+            oid: operator.oid, oprname: operator.name.as_str(), oprnamespace: Oid::PG_CATALOG, oprowner: owner,
+            oprkind: if left == 0 { "l" } else { "b" }, oprcanmerge: is_equality, oprcanhash: is_equality,
+            oprleft: left, oprright: right, oprresult: operator.result,
         }
     });
-    Ok(rows.into())
+    Ok(rows.collect())
+}
+
+pub(super) fn pg_cast(_: &Environment) -> Result<Vec<Row>> {
+    let pairs = BaseType::ALL.iter().flat_map(|from| BaseType::ALL.iter().map(move |to| (*from, *to)));
+    let casts =
+        pairs.filter(|(from, to)| from != to).filter_map(|(from, to)| Some((from, to, listed_context(from, to)?)));
+    let rows = (FIRST_NUMBERED_OID..).zip(casts).map(|(oid, (from, to, context))| {
+        let context = match context {
+            CastContext::Implicit => "i",
+            CastContext::Assignment => "a",
+            CastContext::Explicit => "e",
+        };
+        let (from, to) = (Type::new(from), Type::new(to));
+        let is_binary = is_noop_cast(from, to) && from.base.info().length == to.base.info().length;
+        row! {
+            oid: oid, castsource: from.oid(), casttarget: to.oid(), castcontext: context,
+            castmethod: if is_binary { "b" } else { "f" },
+        }
+    });
+    Ok(rows.collect())
 }
 
 pub(super) fn pg_am(_: &Environment) -> Result<Vec<Row>> {
@@ -207,12 +198,58 @@ pub(super) fn pg_opclass(_: &Environment) -> Result<Vec<Row>> {
     let rows = OPERATOR_CLASSES.iter().map(|&(oid, name, input, is_default)| {
         row! {
             oid: oid, opcmethod: BTREE, opcname: name, opcnamespace: Oid::PG_CATALOG,
-            opcowner: role_oid(BUILT_IN_OWNER), opcintype: input, opcdefault: is_default,
+            opcowner: role_oid(BUILT_IN_OWNER), opcfamily: oid, opcintype: input, opcdefault: is_default,
+        }
+    });
+    Ok(rows.collect())
+}
+
+/// Each operator class is a family of its own.
+pub(super) fn pg_opfamily(_: &Environment) -> Result<Vec<Row>> {
+    let owner = role_oid(BUILT_IN_OWNER);
+    let rows = OPERATOR_CLASSES.iter().map(|&(oid, name, ..)| {
+        row! { oid: oid, opfmethod: BTREE, opfname: name, opfnamespace: Oid::PG_CATALOG, opfowner: owner }
+    });
+    Ok(rows.collect())
+}
+
+pub(super) fn pg_amop(_: &Environment) -> Result<Vec<Row>> {
+    let strategies = || (1..=5).zip(COMPARISONS);
+    let members = OPERATOR_CLASSES.iter().flat_map(|class| strategies().map(move |strategy| (class, strategy)));
+    let rows = (FIRST_NUMBERED_OID..).zip(members).map(|(oid, (&(family, _, ty, _), (strategy, name)))| {
+        row! {
+            oid: oid, amopfamily: family, amoplefttype: ty, amoprighttype: ty, amopstrategy: strategy, amoppurpose: "s",
+            amopopr: Routine::operator_oid(name, ty), amopmethod: BTREE,
         }
     });
     Ok(rows.collect())
 }
 
 pub(super) fn pg_tablespace(_: &Environment) -> Result<Vec<Row>> {
-    Ok(vec![row! { oid: DEFAULT_TABLESPACE, spcname: "pg_default", spcowner: role_oid(BUILT_IN_OWNER) }])
+    Ok(TABLESPACES.map(|(oid, name)| row! { oid: oid, spcname: name, spcowner: role_oid(BUILT_IN_OWNER) }).into())
+}
+
+fn offset_of(zone: &TimeZone, at: i64) -> Datum {
+    Datum::Interval(Interval { months: 0, days: 0, micros: zone.offset(at) * 1_000_000 })
+}
+
+pub(super) fn pg_timezone_names(env: &Environment) -> Result<Vec<Row>> {
+    /// The work of loading the rules of a zone.
+    const ZONE_STEPS: usize = 16 << 10;
+    let now = env.transaction_time;
+    let rows = TimeZone::all().map(|zone| {
+        env.add_work(ZONE_STEPS)?;
+        Ok(row! {
+            name: zone.name(), abbrev: zone.abbreviation(now), utc_offset: offset_of(&zone, now),
+            is_dst: zone.is_daylight_saving(now),
+        })
+    });
+    rows.collect()
+}
+
+pub(super) fn pg_timezone_abbrevs(env: &Environment) -> Result<Vec<Row>> {
+    let rows = TimeZone::abbreviations().map(|(zone, is_dst)| {
+        row! { abbrev: zone.name(), utc_offset: offset_of(&zone, env.transaction_time), is_dst: is_dst }
+    });
+    Ok(rows.collect())
 }

@@ -1,18 +1,17 @@
 //! The tables of `pg_catalog` that describe databases, schemas, roles and sessions.
 
-use flotilla_system::auth::ADMIN;
+use std::collections::BTreeSet;
+
+use flotilla_system::auth::{ADMIN, ROOT};
 
 use super::Row;
 use super::built_in::DEFAULT_TABLESPACE;
 use super::objects::{BUILT_IN_OWNER, access_list, children};
 use crate::context::{Environment, Phase, SessionTable};
 use crate::error::Result;
-use crate::functions::definitions::{PG_DATABASE, UTF8};
-use crate::schema::{Descriptor, Oid, role_oid};
+use crate::functions::definitions::{PG_CLASS, PG_DATABASE, PG_NAMESPACE, PG_TYPE, UTF8};
+use crate::schema::{AclKind, Descriptor, Oid, role_oid};
 use crate::value::Datum;
-
-/// What PostgreSQL shows instead of any password.
-const HIDDEN_PASSWORD: &str = "********";
 
 pub(super) fn pg_namespace(env: &Environment) -> Result<Vec<Row>> {
     let built_in = [Oid::PG_CATALOG, Oid::INFORMATION_SCHEMA]
@@ -20,7 +19,7 @@ pub(super) fn pg_namespace(env: &Environment) -> Result<Vec<Row>> {
     let stored = children(env.database, env).map(Descriptor::header).map(|schema| {
         row! {
             oid: schema.id, nspname: schema.name.as_str(), nspowner: role_oid(&schema.owner),
-            nspacl: access_list(schema, "UC"),
+            nspacl: access_list(schema, AclKind::Schema),
         }
     });
     Ok(built_in.into_iter().chain(stored).collect())
@@ -28,10 +27,11 @@ pub(super) fn pg_namespace(env: &Environment) -> Result<Vec<Row>> {
 
 pub(super) fn pg_database(env: &Environment) -> Result<Vec<Row>> {
     let rows = children(Oid::NONE, env).map(Descriptor::header).map(|database| {
+        let locale = env.snapshot.database_of(database.id).map(|it| it.locale.clone()).unwrap_or_default();
         row! {
             oid: database.id, datname: database.name.as_str(), datdba: role_oid(&database.owner), encoding: UTF8,
             datlocprovider: "c", datallowconn: true, datconnlimit: -1, dattablespace: DEFAULT_TABLESPACE,
-            datcollate: "C", datctype: "C", datacl: access_list(database, "Cc"),
+            datcollate: locale.collate, datctype: locale.ctype, datacl: access_list(database, AclKind::Database),
         }
     });
     Ok(rows.collect())
@@ -52,6 +52,37 @@ pub(super) fn flotilla_regions(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Lists the owner of each object of the cluster, and the other roles in its privileges. As in PostgreSQL, nothing
+/// depends on the roles that cannot be dropped.
+pub(super) fn pg_shdepend(env: &Environment) -> Result<Vec<Row>> {
+    const PG_AUTHID: u32 = 1260;
+    let is_droppable = |role: &str| env.roles.roles().contains_key(role) && ![ADMIN, ROOT].contains(&role);
+    let mut rows = Vec::new();
+    for descriptor in env.snapshot.descriptors() {
+        env.add_work(1 << 8)?;
+        let header = descriptor.header();
+        let catalog = match descriptor {
+            Descriptor::Database(_) => PG_DATABASE,
+            Descriptor::Schema(_) => PG_NAMESPACE,
+            Descriptor::Table(_) | Descriptor::View(_) | Descriptor::Sequence(_) => PG_CLASS,
+            Descriptor::Type(_) => PG_TYPE,
+            _ => continue,
+        };
+        let database = env.snapshot.database_of(header.id).filter(|_| catalog != PG_DATABASE).map(|it| it.header.id);
+        let of_columns = header.grants.columns.iter().map(|(column, acl)| (column.0, acl));
+        let lists = header.grants.acl.iter().map(|acl| (0, acl)).chain(of_columns);
+        let grantees = lists.flat_map(|(column, acl)| acl.items().iter().map(move |item| (column, &item.grantee, "a")));
+        let roles = grantees.filter(|(_, role, _)| **role != header.owner).chain([(0, &header.owner, "o")]);
+        for (column, role, kind) in roles.filter(|(_, role, _)| is_droppable(role)).collect::<BTreeSet<_>>() {
+            rows.push(row! {
+                dbid: database.unwrap_or(Oid::NONE), classid: catalog, objid: header.id, objsubid: i32::from(column),
+                refclassid: PG_AUTHID, refobjid: role_oid(role), deptype: kind,
+            });
+        }
+    }
+    Ok(rows)
+}
+
 pub(super) fn pg_shdescription(env: &Environment) -> Result<Vec<Row>> {
     let rows = children(Oid::NONE, env).map(Descriptor::header).filter_map(|database| {
         Some(row! { objoid: database.id, classoid: PG_DATABASE, description: database.comment.as_deref()? })
@@ -59,43 +90,15 @@ pub(super) fn pg_shdescription(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn pg_roles(env: &Environment) -> Result<Vec<Row>> {
-    let rows = env.roles.roles().iter().map(|(name, role)| {
-        let is_admin = env.is_member(name, ADMIN);
-        row! {
-            oid: role_oid(name), rolname: name.as_str(), rolsuper: is_admin, rolinherit: true, rolcreaterole: is_admin,
-            rolcreatedb: is_admin, rolcanlogin: role.login, rolconnlimit: -1, rolpassword: HIDDEN_PASSWORD,
-        }
-    });
-    Ok(rows.collect())
-}
-
-pub(super) fn pg_user(env: &Environment) -> Result<Vec<Row>> {
-    let rows = env.roles.roles().iter().filter(|(_, role)| role.login).map(|(name, _)| {
-        let is_admin = env.is_member(name, ADMIN);
-        row! {
-            usename: name.as_str(), usesysid: role_oid(name), usecreatedb: is_admin, usesuper: is_admin,
-            passwd: HIDDEN_PASSWORD,
-        }
-    });
-    Ok(rows.collect())
-}
-
-pub(super) fn pg_auth_members(env: &Environment) -> Result<Vec<Row>> {
-    let rows = env.roles.roles().iter().flat_map(|(member, role)| {
-        let row = |name: &String| row! { roleid: role_oid(name), member: role_oid(member), grantor: role_oid(ADMIN) };
-        role.member_of.iter().map(row)
-    });
-    Ok(rows.collect())
-}
-
 /// Returns the session's rows of `table`, whose values belong to `columns`, a list separated by spaces.
-fn session_rows(table: SessionTable, columns: &'static str, env: &Environment) -> Result<Vec<Row>> {
+pub(super) fn session_rows(table: SessionTable, columns: &'static str, env: &Environment) -> Result<Vec<Row>> {
     Ok(env.session.rows(table, env).into_iter().map(|values| columns.split(' ').zip(values).collect()).collect())
 }
 
 pub(super) fn pg_settings(env: &Environment) -> Result<Vec<Row>> {
-    session_rows(SessionTable::Settings, "name setting unit short_desc vartype boot_val reset_val", env)
+    let columns =
+        "name setting unit category short_desc context vartype source min_val max_val enumvals boot_val reset_val";
+    session_rows(SessionTable::Settings, columns, env)
 }
 
 pub(super) fn pg_prepared_statements(env: &Environment) -> Result<Vec<Row>> {
@@ -104,22 +107,6 @@ pub(super) fn pg_prepared_statements(env: &Environment) -> Result<Vec<Row>> {
 
 pub(super) fn pg_cursors(env: &Environment) -> Result<Vec<Row>> {
     session_rows(SessionTable::Cursors, "name statement is_holdable is_binary is_scrollable creation_time", env)
-}
-
-pub(super) fn pg_stat_activity(env: &Environment) -> Result<Vec<Row>> {
-    let columns =
-        "datid datname pid usename application_name client_addr backend_start xact_start query_start state query";
-    let mut rows = session_rows(SessionTable::Activity, columns, env)?;
-    for row in &mut rows {
-        row.extend(row! { backend_type: "client backend" });
-    }
-    Ok(rows)
-}
-
-pub(super) fn pg_stat_statements(env: &Environment) -> Result<Vec<Row>> {
-    let columns = "userid dbid queryid query calls total_exec_time min_exec_time max_exec_time mean_exec_time rows \
-        errors retries round_trips";
-    session_rows(SessionTable::StatementStatistics, columns, env)
 }
 
 /// Returns the progress of all statements that work on a whole table. PostgreSQL has no such view.
@@ -153,6 +140,12 @@ pub(super) fn pg_stat_progress_copy(env: &Environment) -> Result<Vec<Row>> {
             tuples_processed: get("tuples_done"), tuples_excluded: 0,
         }
     })
+}
+
+pub(super) fn pg_stat_progress_analyze(env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = progress_of("ANALYZE", env, |_| row! { phase: "acquiring sample rows" })?;
+    rows.iter_mut().for_each(|row| row.retain(|(column, _)| *column != "command"));
+    Ok(rows)
 }
 
 pub(super) fn pg_stat_progress_create_index(env: &Environment) -> Result<Vec<Row>> {

@@ -4,8 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use super::dependencies::{subjects_depending_on, subjects_of_dependent};
 use super::information_schema::table_of_not_null;
 use super::objects::Class;
+use super::types::{TypeEntry, all_types, related_types};
 use super::{VirtualTable, tables};
 use crate::context::Environment;
 use crate::error::Result;
@@ -31,14 +33,20 @@ pub(super) enum Lookup {
     Id,
     /// The value is the OID of an object with a comment: the relation, or a schema, which counts as `pg_namespace`.
     Commented,
+    /// Like `Id`, in a table that also has the constraints of domains, which have 0.
+    Constrained,
+    /// The row describes a constraint of the domain with this OID. Other constraints have 0.
+    Domain,
     /// It has the index or the constraint with this OID.
     Part,
     /// It has a foreign key to the table with this OID. Other constraints have 0.
     Referenced,
     /// It has the index with this OID or name, or a foreign key to it. Other constraints have 0 or NULL.
     UsedIndex,
-    /// It is a sequence of the table with this OID.
-    SequenceOwner,
+    /// It is, or has as a part, the object with this OID.
+    Dependent,
+    /// It or one of its parts depends on the object with this OID.
+    DependedOn,
     /// The value is its name.
     Name,
     /// It is the table of this name, or has a foreign key to that.
@@ -47,6 +55,12 @@ pub(super) enum Lookup {
     IndexName,
     /// It has a constraint of this name.
     ConstraintName,
+    /// The row describes the type with this OID.
+    Type,
+    /// The row describes the type of this name.
+    TypeName,
+    /// The row describes the array type, the element type or the row type of the object with this OID. Others have 0.
+    RelatedType,
 }
 
 /// A value that all rows about one relation share, and that is known without building them.
@@ -61,7 +75,11 @@ pub(crate) enum RelationProperty {
 impl RelationProperty {
     /// Returns NULL if the current database has no such relation.
     pub(crate) fn of(self, relation: Oid, env: &Environment) -> Datum {
-        let Some(class) = Class::by_id(relation, env) else { return Datum::Null };
+        let Some(class) = Class::by_id(relation, env) else {
+            // See `Lookup::Constrained`.
+            let is_type = matches!(self, Self::Id) && env.snapshot.user_type(relation).is_some();
+            return if is_type { Oid::NONE.into() } else { Datum::Null };
+        };
         match self {
             Self::Id => relation.into(),
             Self::Name => class.name().into(),
@@ -74,9 +92,9 @@ impl RelationProperty {
 impl VirtualTable {
     /// Returns the property that the column at `position` shows, if any.
     pub(crate) fn property_at(&self, position: usize) -> Option<RelationProperty> {
-        let (column, ty) = self.columns[position];
+        let (column, ty) = *self.columns.get(position)?;
         self.keys().iter().find_map(|key| match key.lookup {
-            Lookup::Id if key.column == column => Some(RelationProperty::Id),
+            Lookup::Id | Lookup::Constrained if key.column == column => Some(RelationProperty::Id),
             Lookup::Name if key.column == column => Some(RelationProperty::Name),
             Lookup::Name if key.schema_columns.contains(&column) => {
                 Some(if ty == Type::OID { RelationProperty::SchemaId } else { RelationProperty::SchemaName })
@@ -86,8 +104,8 @@ impl VirtualTable {
     }
 }
 
-/// Returns the OIDs of all relations of the current database, and then those of the virtual tables.
-pub(crate) fn all_relations(env: &Environment) -> Vec<Oid> {
+/// Returns the OIDs of all relations, enums and domains of the current database, and then those of the virtual tables.
+pub(super) fn all_relations(env: &Environment) -> Vec<Oid> {
     let stored = env.snapshot.children(env.database).flat_map(|schema| env.snapshot.children(schema));
     stored.chain(tables::all().map(|table| table.id)).collect()
 }
@@ -139,9 +157,15 @@ impl Key {
             env.add_work(LOOKUP_STEPS * schemas.len().max(1))?;
             match value {
                 Datum::Null => {}
-                Datum::Int(0) if matches!(self.lookup, Lookup::Referenced | Lookup::UsedIndex) => {
+                Datum::Int(0)
+                    if matches!(
+                        self.lookup,
+                        Lookup::Referenced | Lookup::UsedIndex | Lookup::Constrained | Lookup::Domain
+                    ) =>
+                {
                     return Ok(all_relations(env));
                 }
+                Datum::Int(0) if matches!(self.lookup, Lookup::RelatedType) => return Ok(all_types(env)),
                 Datum::Int(id) => found.extend(u32::try_from(*id).into_iter().flat_map(|id| self.by_id(Oid(id), env))),
                 name => {
                     let name = name.as_str()?;
@@ -164,6 +188,9 @@ impl Key {
         }
         if matches!(self.lookup, Lookup::ConstraintName) {
             return Ok(all_relations(env));
+        }
+        if matches!(self.lookup, Lookup::TypeName) {
+            return Ok(all_types(env));
         }
         let (schemas, text) = (self.schemas(schema, env)?, prefix.text.as_str());
         let stored = schemas.iter().flat_map(|schema| env.snapshot.children_with_prefix(*schema, text));
@@ -189,22 +216,39 @@ impl Key {
     fn by_id(&self, id: Oid, env: &Environment) -> Vec<Oid> {
         let snapshot = &env.snapshot;
         let table_of_part = || snapshot.table_of_part(id).map(|table| table.header.id).into_iter();
+        let domain_of_part = snapshot.domain_of_constraint(id).map(|domain| domain.header.id);
         let referencing = |table| snapshot.foreign_keys_to(table).map(|(child, _)| child.header.id);
         match self.lookup {
+            Lookup::Commented | Lookup::Part if domain_of_part.is_some() => domain_of_part.into_iter().collect(),
+            Lookup::Commented if snapshot.user_type(id).is_some() => vec![id],
+            Lookup::Constrained | Lookup::Domain => vec![id],
+            Lookup::Commented if env.relation(id).is_none() && snapshot.table_of_part(id).is_some() => {
+                table_of_part().collect()
+            }
             Lookup::Commented if env.relation(id).is_none() => vec![PG_NAMESPACE],
-            Lookup::Id | Lookup::Commented | Lookup::Name | Lookup::ConstraintName => vec![id],
+            Lookup::Id
+            | Lookup::Commented
+            | Lookup::Name
+            | Lookup::ConstraintName
+            | Lookup::Type
+            | Lookup::TypeName => vec![id],
+            Lookup::RelatedType => related_types(id, env),
             Lookup::Part | Lookup::IndexName => table_of_part().collect(),
             Lookup::Referenced => referencing(id).collect(),
             Lookup::ReferencedName => referencing(id).chain([id]).collect(),
             Lookup::UsedIndex => table_of_part().flat_map(|table| referencing(table).chain([table])).collect(),
-            Lookup::SequenceOwner => snapshot.dependents(id).map(|dependent| dependent.header().id).collect(),
+            Lookup::Dependent => subjects_of_dependent(id, env),
+            Lookup::DependedOn => subjects_depending_on(id, env),
         }
     }
 
     fn by_name(&self, schema: Oid, name: &str, env: &Environment) -> Vec<Oid> {
         if matches!(self.lookup, Lookup::ConstraintName) {
-            let tables = env.snapshot.tables_with_constraint(schema, name).into_iter().map(|table| table.header.id);
+            let tables = env.snapshot.objects_with_constraint(schema, name).into_iter();
             return tables.chain(table_of_not_null(name)).collect();
+        }
+        if matches!(self.lookup, Lookup::TypeName) {
+            return TypeEntry::by_name(schema, name, env).map(TypeEntry::id).into_iter().collect();
         }
         let id = VirtualTable::by_name(schema, name).map(|table| table.id);
         id.or_else(|| env.snapshot.lookup(schema, name)).map(|id| self.by_id(id, env)).unwrap_or_default()

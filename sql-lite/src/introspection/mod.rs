@@ -14,32 +14,59 @@ macro_rules! row {
     };
 }
 
+mod activity;
 mod built_in;
 mod cluster;
+mod dependencies;
+mod extensions;
 mod information_schema;
 mod keys;
 mod names;
 mod objects;
 mod oid_aliases;
 mod relations;
+mod roles;
 mod sizes;
 mod statistics;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod type_names;
+mod types;
+mod user_types;
 
-pub(crate) use self::keys::{Key, NamePrefix, RelationProperty, all_relations};
-pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type};
+pub(crate) use self::built_in::operator_class;
+pub(crate) use self::keys::{Key, NamePrefix, RelationProperty};
+pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type, resolve_user_type};
 use self::objects::Class;
 pub(crate) use self::oid_aliases::{object_name, object_oid};
-pub(crate) use self::sizes::{database_size, relation_size};
+pub(crate) use self::relations::last_value;
+pub(crate) use self::sizes::{database_size, relation_size, tablespace_size};
+pub(crate) use self::type_names::{NamedType, type_name_by_oid};
 use crate::context::{Environment, Transaction};
-use crate::error::{Result, SqlError};
-use crate::schema::Oid;
+use crate::error::{Result, SqlError, error};
+use crate::functions::definitions::FIRST_SYSTEM_VIEW;
+use crate::functions::may_read_catalog;
+use crate::schema::{Descriptor, Oid, Relation};
 use crate::value::{Datum, Type};
 
 /// The values of some columns, by name. The others get [`VirtualTable::default_value`].
 type Row = Vec<(&'static str, Datum)>;
+
+/// The columns that every table has in PostgreSQL, and that `*` leaves out. Their numbers are -1, -2 and so on.
+const SYSTEM_COLUMNS: &[(&str, Type)] = &[
+    ("ctid", Type::TID),
+    ("xmin", Type::XID),
+    ("cmin", Type::CID),
+    ("xmax", Type::XID),
+    ("cmax", Type::CID),
+    ("tableoid", Type::OID),
+];
+
+/// Returns the value of `column`, or NULL if `row` has none. As when a row is completed, the last one counts.
+fn value_of(row: &Row, column: &str) -> Datum {
+    row.iter().rev().find(|(name, _)| *name == column).map_or(Datum::Null, |(_, value)| value.clone())
+}
 
 /// How the rows of a virtual table are computed.
 enum Source {
@@ -47,6 +74,10 @@ enum Source {
     Whole(fn(&Environment) -> Result<Vec<Row>>),
     /// For a few relations at a time, which the keys can find.
     ByRelation(fn(&[Class<'_>], &Environment) -> Result<Vec<Row>>, &'static [Key]),
+    /// Likewise, for types. Where this module and the scan speak of relations, they then mean types.
+    ByType(fn(&[Oid], &Environment) -> Result<Vec<Row>>, &'static [Key]),
+    /// Likewise, for relations, enums and domains.
+    ByObject(fn(&[Oid], &Environment) -> Result<Vec<Row>>, &'static [Key]),
 }
 
 /// A table of `pg_catalog` or `information_schema`.
@@ -59,19 +90,21 @@ pub(crate) struct VirtualTable {
 }
 
 impl VirtualTable {
-    pub(crate) fn by_id(id: Oid) -> Option<&'static Self> {
-        tables::all().find(|table| table.id == id)
+    /// Returns the system columns, which follow `columns` in a scan. A view has none.
+    pub(crate) const fn system_columns(&self) -> &'static [(&'static str, Type)] {
+        if self.is_view() { &[] } else { SYSTEM_COLUMNS }
     }
 
-    pub(crate) fn by_name(schema: Oid, name: &str) -> Option<&'static Self> {
-        tables::all().find(|table| table.schema == schema && table.name == name)
+    /// Returns the OIDs that a scan without a key passes to [`Self::read`].
+    pub(crate) fn all_subjects(&self, env: &Environment) -> Vec<Oid> {
+        if matches!(self.source, Source::ByType(..)) { types::all_types(env) } else { keys::all_relations(env) }
     }
 
     /// Returns the keys, best first. Exactly the tables whose rows are about relations have some.
     pub(crate) const fn keys(&self) -> &'static [Key] {
         match self.source {
             Source::Whole(_) => &[],
-            Source::ByRelation(_, keys) => keys,
+            Source::ByRelation(_, keys) | Source::ByType(_, keys) | Source::ByObject(_, keys) => keys,
         }
     }
 
@@ -81,32 +114,53 @@ impl VirtualTable {
         if self.name == "pg_sequences" { 256 } else { 1 }
     }
 
-    /// Returns the rows about `relations`, or all rows if the table has no keys. Each has one value for each column.
+    /// Returns the rows about `relations`, or all rows if the table has no keys. Each has one value for each column,
+    /// including the system columns. Fails with SQLSTATE 42501 if the table is only for administrators.
     pub(crate) async fn read(
         &self,
         relations: &[Oid],
         env: &Environment,
         txn: &Transaction,
     ) -> Result<Vec<Vec<Datum>>> {
+        if !may_read_catalog(&env.user, self.id, env) {
+            let kind = if self.is_view() { "view" } else { "table" };
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for {kind} {}", self.name));
+        }
         if self.name.starts_with("pg_stat_progress_") {
             env.session.fetch_progress().await;
         }
-        let classes: Vec<_> = relations.iter().filter_map(|id| Class::by_id(*id, env)).collect();
-        let mut rows = self.rows(&classes, env)?;
+        let mut rows = self.rows(relations, env)?;
         if self.name == "pg_sequences" {
-            let position = self.position("last_value")?;
+            let (position, classes) = (self.position("last_value")?, Class::all_of(relations, env));
             for (row, value) in rows.iter_mut().zip(relations::last_values(&classes, env, txn).await?) {
                 row[position] = value;
             }
         }
+        if !self.is_view() {
+            self.add_system_columns(&mut rows, relations.first().copied(), env);
+        }
         Ok(rows)
     }
 
+    /// Appends the values of [`SYSTEM_COLUMNS`] to rows about the object `subject`, or to all rows of the table.
+    ///
+    /// Tools compare `xmin` to find the objects that have changed, so it is the version of the descriptor.
+    fn add_system_columns(&self, rows: &mut [Vec<Datum>], subject: Option<Oid>, env: &Environment) {
+        let header_of = |id| env.relation(id).map(Relation::header).or(env.snapshot.get(id).map(Descriptor::header));
+        let header = subject.and_then(header_of);
+        let version = header.map_or(0, |header| header.version as u32).wrapping_add(1);
+        for (number, row) in (1..).zip(rows) {
+            let position = (i64::from(subject.map_or(0, |id| id.0)) << 16) + number;
+            row.extend([position.into(), version.into(), 0.into(), 0.into(), 0.into(), self.id.into()]);
+        }
+    }
+
     /// Computes the rows from the descriptors and the session.
-    fn rows(&self, classes: &[Class<'_>], env: &Environment) -> Result<Vec<Vec<Datum>>> {
+    fn rows(&self, relations: &[Oid], env: &Environment) -> Result<Vec<Vec<Datum>>> {
         let rows = match self.source {
             Source::Whole(rows) => rows(env)?,
-            Source::ByRelation(rows, _) => rows(classes, env)?,
+            Source::ByRelation(rows, _) => rows(&Class::all_of(relations, env), env)?,
+            Source::ByType(rows, _) | Source::ByObject(rows, _) => rows(relations, env)?,
         };
         let defaults: Vec<_> = self.columns.iter().map(|(_, ty)| self.default_value(*ty)).collect();
         let complete = |row: Row| {
@@ -124,17 +178,18 @@ impl VirtualTable {
         position.ok_or_else(|| SqlError::internal(format!("{} has no column {name}", self.name)))
     }
 
-    /// Returns whether this is a view in PostgreSQL, where views have higher OIDs than the system catalogs.
+    /// Returns whether this is a view in PostgreSQL, where views have higher OIDs than the system catalogs. The
+    /// exceptions are the tables `sql_*` of `information_schema`.
     const fn is_view(&self) -> bool {
-        self.id.0 >= 12_000
+        self.id.0 >= FIRST_SYSTEM_VIEW.0 && !matches!(self.name.as_bytes(), [b's', b'q', b'l', b'_', ..])
     }
 
     /// Returns the value of a column that does not apply. The fixed-size columns of system catalogs are never NULL.
     fn default_value(&self, ty: Type) -> Datum {
         match ty {
             Type::BOOL => false.into(),
-            _ if self.is_view() => Datum::Null,
-            Type::INT2 | Type::INT4 | Type::OID | Type::REGPROC => 0.into(),
+            _ if self.is_view() || self.schema != Oid::PG_CATALOG => Datum::Null,
+            Type::INT2 | Type::INT4 | Type::OID | Type::REGPROC | Type::XID => 0.into(),
             Type::FLOAT4 => 0.0.into(),
             Type::CHAR => "".into(),
             _ => Datum::Null,

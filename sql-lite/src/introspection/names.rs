@@ -3,11 +3,13 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AConst, Node, RangeVar, TypeName, a_const};
 
-use super::VirtualTable;
+use super::types::{StandardDomain, TypeEntry};
+use super::{NamedType, VirtualTable};
 use crate::context::Environment;
-use crate::error::{BuiltIn, Result, SqlError, error};
+use crate::error::{Result, SqlError, error};
+use crate::functions::PG_STAT_STATEMENTS;
 use crate::parse::strings;
-use crate::schema::{Oid, Privilege};
+use crate::schema::{DeclaredType, Oid, Privilege, collation_oid};
 use crate::value::{Type, with_modifiers};
 
 /// Resolves the name of a table, view, sequence, index or virtual table through the search path. Returns `None` if the
@@ -15,15 +17,18 @@ use crate::value::{Type, with_modifiers};
 pub(crate) fn find_relation(name: &RangeVar, env: &Environment) -> Result<Option<Oid>> {
     let find = |schema| {
         let built_in = VirtualTable::by_name(schema, &name.relname).map(|table| table.id);
-        built_in.or_else(|| env.snapshot.lookup(schema, &name.relname))
+        // The view is also found where its extension would have created it.
+        let of_extension = || {
+            let extension = env.extension(Some(&*name.relname).filter(|name| *name == PG_STAT_STATEMENTS)?)?;
+            VirtualTable::by_name(Oid::PG_CATALOG, PG_STAT_STATEMENTS).filter(|_| extension.schema == schema)
+        };
+        built_in.or_else(|| env.snapshot.lookup(schema, &name.relname)).or_else(|| Some(of_extension()?.id))
     };
     if !name.catalogname.is_empty() && name.catalogname != env.database_name() {
         return Err(SqlError::unsupported("a reference to another database").at(name.location));
     }
     if name.schemaname.is_empty() {
-        let path = env.search_path();
-        let implicit = (!path.contains(&Oid::PG_CATALOG)).then_some(Oid::PG_CATALOG);
-        return Ok(implicit.into_iter().chain(path).find_map(find));
+        return Ok(env.relation_search_path().into_iter().find_map(find));
     }
     let Some(schema) = env.schema_id(&name.schemaname) else { return Ok(None) };
     if let Some(descriptor) = env.snapshot.get(schema) {
@@ -32,42 +37,59 @@ pub(crate) fn find_relation(name: &RangeVar, env: &Environment) -> Result<Option
     Ok(find(schema))
 }
 
-/// Like [`find_relation`], but fails with SQLSTATE 42P01 if there is no such relation, or with 0A000 if it is a system
-/// catalog that Flotilla lacks.
+/// Like [`find_relation`], but fails with SQLSTATE 42P01 if there is no such relation.
 pub(crate) fn resolve_relation(name: &RangeVar, env: &Environment) -> Result<Oid> {
     find_relation(name, env)?.ok_or_else(|| {
         let (schema, dot) = (&name.schemaname, if name.schemaname.is_empty() { "" } else { "." });
-        let unsupported = match schema.as_str() {
-            "" | "pg_catalog" => BuiltIn::Catalog.unsupported(&name.relname),
-            "information_schema" => Some(SqlError::unsupported(format_args!("the view {schema}.{}", name.relname))),
-            _ => None,
-        };
-        let undefined = || error!(UNDEFINED_TABLE, "relation \"{schema}{dot}{}\" does not exist", name.relname);
-        unsupported.unwrap_or_else(undefined).at(name.location)
+        error!(UNDEFINED_TABLE, "relation \"{schema}{dot}{}\" does not exist", name.relname).at(name.location)
     })
 }
 
 /// Resolves a type name with its modifiers. Fails with 0A000 for a PostgreSQL type that Flotilla lacks.
-pub(crate) fn resolve_type(name: &TypeName) -> Result<Type> {
-    try_resolve_type(name).map_err(|error| error.at(name.location))
+pub(crate) fn resolve_type(name: &TypeName, env: &Environment) -> Result<DeclaredType> {
+    let resolved = NamedType::by_name(&strings(&name.names), env).and_then(|found| match found {
+        Some(found) => resolve_user_type(found, name),
+        None => try_resolve_type(name, env).map(DeclaredType::from),
+    });
+    resolved.map_err(|error| error.at(name.location))
 }
 
-fn try_resolve_type(name: &TypeName) -> Result<Type> {
+/// Applies the rest of `name` to the enum or domain that it refers to.
+pub(crate) fn resolve_user_type(found: NamedType<'_>, name: &TypeName) -> Result<DeclaredType> {
+    if name.setof || name.pct_type {
+        return Err(SqlError::unsupported("SETOF or %TYPE"));
+    }
+    if !name.typmods.is_empty() {
+        let name = strings(&name.names).join(".");
+        return Err(error!(SYNTAX_ERROR, "type modifier is not allowed for type \"{name}\""));
+    }
+    match name.array_bounds.len() + usize::from(found.is_array) {
+        0 => found.declared(),
+        1 => NamedType { is_array: true, ..found }.declared(),
+        _ => Err(SqlError::unsupported("a multidimensional array")),
+    }
+}
+
+fn try_resolve_type(name: &TypeName, env: &Environment) -> Result<Type> {
     if name.setof || name.pct_type {
         return Err(SqlError::unsupported("SETOF or %TYPE"));
     }
     let parts = strings(&name.names);
-    let undefined = || error!(UNDEFINED_OBJECT, "type \"{}\" does not exist", parts.join("."));
-    let (["pg_catalog", base] | [base]) = parts[..] else { return Err(undefined()) };
-    if let Some(error) = BuiltIn::Type.unsupported(base) {
-        return Err(error);
-    }
+    let found = match parts[..] {
+        ["pg_catalog", base] | [base] => Type::from_name(base),
+        ["information_schema", domain] => StandardDomain::by_name(domain).map(|domain| domain.base),
+        _ => None,
+    };
+    let ty = found.ok_or_else(|| match (TypeEntry::by_path(&parts, env), parts.join(".")) {
+        (Some(TypeEntry::Row(_)), name) => SqlError::unsupported(format_args!("the row type of {name}")),
+        (Some(_), _) => SqlError::unsupported(format_args!("the type {}", parts.last().unwrap_or(&""))),
+        (None, name) => error!(UNDEFINED_OBJECT, "type \"{name}\" does not exist"),
+    })?;
     let modifiers = name.typmods.iter().map(|modifier| match &modifier.node {
         Some(NodeEnum::AConst(AConst { val: Some(a_const::Val::Ival(value)), .. })) => Ok(value.ival),
         _ => Err(error!(SYNTAX_ERROR, "type modifiers must be integer constants")),
     });
     let modifiers = modifiers.collect::<Result<Vec<_>>>()?;
-    let ty = Type::from_name(base).ok_or_else(undefined)?;
     let ty = if modifiers.is_empty() { ty } else { with_modifiers(ty, &modifiers)? };
     match name.array_bounds.len() {
         0 => Ok(ty),
@@ -76,7 +98,7 @@ fn try_resolve_type(name: &TypeName) -> Result<Type> {
     }
 }
 
-/// Checks that `name` is one of the names of the only collation, which orders by bytes. An empty list stands for a
+/// Checks that `name` is one of the collations, all of which order text by its bytes. An empty list stands for a
 /// missing `COLLATE` clause. Other names in `pg_catalog` fail with 0A000, because PostgreSQL may have such a collation:
 /// it imports them from the operating system.
 pub(crate) fn check_collation(name: &[Node], env: &Environment) -> Result<()> {
@@ -91,8 +113,9 @@ pub(crate) fn check_collation(name: &[Node], env: &Environment) -> Result<()> {
     };
     let name = parts.join(".");
     match (env.schema_id(schema), collation) {
-        (Some(Oid::PG_CATALOG), "C" | "POSIX" | "default" | "ucs_basic") => Ok(()),
-        (Some(Oid::PG_CATALOG), _) => Err(SqlError::unsupported(format!("collation \"{name}\""))),
+        (Some(Oid::PG_CATALOG), _) if collation_oid(collation) != 0 => Ok(()),
+        (Some(Oid::PG_CATALOG), _) => Err(SqlError::unsupported(format!("collation \"{name}\""))
+            .with_hint("Text is always ordered by code points. Use \"C.utf8\", or omit the COLLATE clause.")),
         (Some(_), _) => Err(error!(UNDEFINED_OBJECT, "collation \"{name}\" for encoding \"UTF8\" does not exist")),
         (None, _) => Err(error!(INVALID_SCHEMA_NAME, "schema \"{schema}\" does not exist")),
     }

@@ -9,8 +9,8 @@ use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions;
 use crate::schema::{
-    Column, ColumnDefault, Descriptor, Header, Index, KeyPart, Oid, PUBLIC_ROLE, Privilege, Relation, Sequence, Table,
-    View, quote_identifier,
+    Acl, AclKind, Column, ColumnDefault, DeclaredType, Descriptor, DomainUse, Header, Index, KeyPart, Oid, Relation,
+    Sequence, Table, View,
 };
 use crate::value::{Array, Datum, Type};
 
@@ -29,6 +29,7 @@ pub(super) struct Attribute<'a> {
     pub(super) number: i32,
     pub(super) name: String,
     pub(super) ty: Type,
+    pub(super) domain: Option<DomainUse>,
     /// The descriptors, if this is a column of a table.
     pub(super) stored: Option<(&'a Table, &'a Column)>,
 }
@@ -41,6 +42,16 @@ impl<'a> Class<'a> {
         } else {
             env.relation(id).map(Self::Stored)
         }
+    }
+
+    /// Returns those of `ids` that [`Self::by_id`] finds.
+    pub(super) fn all_of(ids: &[Oid], env: &'a Environment) -> Vec<Self> {
+        ids.iter().filter_map(|id| Self::by_id(*id, env)).collect()
+    }
+
+    pub(super) fn by_name(schema: Oid, name: &str, env: &'a Environment) -> Option<Self> {
+        let built_in = VirtualTable::by_name(schema, name).map(Self::Virtual);
+        built_in.or_else(|| Self::by_id(env.snapshot.lookup(schema, name)?, env))
     }
 
     pub(super) fn id(self) -> Oid {
@@ -94,11 +105,14 @@ impl<'a> Class<'a> {
                     number: column.id.0.into(),
                     name: column.name.clone(),
                     ty: column.ty,
+                    domain: column.domain,
                     stored: Some((table, column)),
                 });
                 columns.collect()
             }
-            Self::Stored(Relation::View(view)) => numbered(view.columns.iter().map(|column| (&column.name, column.ty))),
+            Self::Stored(Relation::View(view)) => {
+                numbered(view.columns.iter().map(|column| (&column.name, column.declared())))
+            }
             Self::Stored(Relation::Sequence(_)) => {
                 numbered([("last_value", Type::INT8), ("log_cnt", Type::INT8), ("is_called", Type::BOOL)])
             }
@@ -111,6 +125,10 @@ impl<'a> Class<'a> {
 }
 
 impl<'a> Attribute<'a> {
+    pub(super) const fn declared(&self) -> DeclaredType {
+        DeclaredType { ty: self.ty, domain: self.domain }
+    }
+
     pub(super) fn not_null(&self) -> bool {
         self.stored.is_some_and(|(_, column)| column.not_null)
     }
@@ -120,17 +138,21 @@ impl<'a> Attribute<'a> {
     }
 }
 
-fn numbered<'a>(columns: impl IntoIterator<Item = (impl Into<String>, Type)>) -> Vec<Attribute<'a>> {
-    (1..).zip(columns).map(|(number, (name, ty))| Attribute { number, name: name.into(), ty, stored: None }).collect()
+fn numbered<'a>(columns: impl IntoIterator<Item = (impl Into<String>, impl Into<DeclaredType>)>) -> Vec<Attribute<'a>> {
+    let attributes = (1..).zip(columns).map(|(number, (name, ty))| {
+        let DeclaredType { ty, domain } = ty.into();
+        Attribute { number, name: name.into(), ty, domain, stored: None }
+    });
+    attributes.collect()
 }
 
 /// Returns the name and type of an index column. An expression is named after its function, if it is a call.
-fn index_attribute(table: &Table, part: &KeyPart, env: &Environment) -> Result<(String, Type)> {
+fn index_attribute(table: &Table, part: &KeyPart, env: &Environment) -> Result<(String, DeclaredType)> {
     match part {
-        KeyPart::Column(id) => table.column(*id).map(|column| (column.name.clone(), column.ty)),
+        KeyPart::Column(id) => table.column(*id).map(|column| (column.name.clone(), column.declared())),
         KeyPart::Expression(expr, ty) => {
             let sql = definitions::expression(expr, table, env)?;
-            Ok((definitions::called_function(&sql).unwrap_or("expr").to_ascii_lowercase(), *ty))
+            Ok((definitions::called_function(&sql).unwrap_or("expr").to_ascii_lowercase(), (*ty).into()))
         }
     }
 }
@@ -152,8 +174,8 @@ pub(super) fn indexes<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = (&'a Ta
     user_tables(classes).flat_map(|table| table.visible_indexes().map(move |index| (table, index)))
 }
 
-pub(super) fn views<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = &'a View> {
-    relations(classes).filter_map(|relation| if let Relation::View(view) = relation { Some(&**view) } else { None })
+pub(super) fn views<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = &'a Arc<View>> {
+    relations(classes).filter_map(|relation| if let Relation::View(view) = relation { Some(view) } else { None })
 }
 
 pub(super) fn sequences<'a>(classes: &[Class<'a>]) -> impl Iterator<Item = &'a Sequence> {
@@ -165,31 +187,9 @@ pub(super) fn vector(elements: impl IntoIterator<Item = impl Into<Datum>>) -> Da
     Datum::Array(Arc::new(Array { elements: elements.into_iter().map(Into::into).collect(), lower_bound: 0 }))
 }
 
-/// Returns the grants in the text form of `aclitem[]`, or NULL if there are none. `all` has the letters of all
-/// privileges of this kind of object, which its owner holds.
-pub(super) fn access_list(header: &Header, all: &str) -> Datum {
-    if header.grants.is_empty() {
-        return Datum::Null;
-    }
-    let owner = quote_identifier(&header.owner);
-    let others = header.grants.iter().filter(|(role, _)| **role != header.owner).map(|(role, privileges)| {
-        let grantee = if role == PUBLIC_ROLE { "".into() } else { quote_identifier(role) };
-        let letters: String = privileges.iter().map(|privilege| privilege_letter(*privilege)).collect();
-        format!("{grantee}={letters}/{owner}")
-    });
-    Datum::array(std::iter::once(format!("{owner}={all}/{owner}")).chain(others).map(Datum::from).collect())
-}
-
-const fn privilege_letter(privilege: Privilege) -> char {
-    match privilege {
-        Privilege::Insert => 'a',
-        Privilege::Select => 'r',
-        Privilege::Update => 'w',
-        Privilege::Delete => 'd',
-        Privilege::Truncate => 'D',
-        Privilege::References => 'x',
-        Privilege::Usage => 'U',
-        Privilege::Create => 'C',
-        Privilege::Connect => 'c',
-    }
+/// Returns the privileges on an object as an `aclitem[]`, or NULL if they have never been changed.
+pub(super) fn access_list(header: &Header, kind: AclKind) -> Datum {
+    // What `PUBLIC` has on a new database or type is stored from the start.
+    let is_initial = |acl: &&Acl| !kind.public().is_empty() && **acl == Acl::initial(kind, &header.owner);
+    header.grants.acl.as_ref().filter(|acl| !is_initial(acl)).map_or(Datum::Null, Acl::to_datum)
 }

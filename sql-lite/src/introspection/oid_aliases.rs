@@ -1,29 +1,34 @@
-//! The input and output of `regclass`, `regtype`, `regproc`, `regprocedure`, `regnamespace` and `regrole`.
+//! The input and output of `regclass`, `regtype` and the other aliases of `oid`.
 //!
 //! Output is quoted and qualified just enough to be read back as the same object under the current search path.
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::RangeVar;
+use pg_query::protobuf::{RangeVar, TypeName};
 
-use super::built_in::ARRAY_IO_FUNCTIONS;
+use super::built_in::function_schema;
+use super::types::TypeEntry;
 use super::{VirtualTable, find_relation, resolve_relation, resolve_type};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::functions::{declared_name, function_by_oid, functions_with_oids, role_name};
-use crate::parse::parse_expr;
-use crate::schema::{Descriptor, Oid, quote_identifier, role_oid, split_qualified_name};
-use crate::value::{BaseType, Type};
+use crate::functions::{Routine, role_name};
+use crate::parse::{parse_expr, strings};
+use crate::schema::{COLLATIONS, Descriptor, Oid, collation_oid, quote_identifier, role_oid, split_qualified_name};
+use crate::value::BaseType;
 
 /// Implements `SessionState::object_oid`.
 pub(crate) fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
     match kind {
         BaseType::Regclass => relation_oid(name, env),
-        BaseType::Regtype => type_oid(name),
-        BaseType::Regproc => function_oid(name),
-        BaseType::Regprocedure => overload_oid(name),
+        BaseType::Regtype => type_oid(name, env),
+        BaseType::Regproc | BaseType::Regoper => routine_oid(kind, name, env),
+        BaseType::Regprocedure | BaseType::Regoperator => overload_oid(kind, name, env),
+        BaseType::Regcollation => collation(name),
+        BaseType::Regconfig | BaseType::Regdictionary => Err(SqlError::unsupported("full-text search")),
         BaseType::Regnamespace => Ok(schema_oid(&unqualified(name)?, env)?.0),
         BaseType::Regrole => match unqualified(name)? {
-            name if env.roles.roles().contains_key(&name) => Ok(role_oid(&name)),
+            name if name == crate::schema::DATABASE_OWNER_ROLE || env.roles.roles().contains_key(&name) => {
+                Ok(role_oid(&name))
+            }
             name => Err(error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist")),
         },
         _ => Err(SqlError::internal(format!("{kind:?} is not an alias of oid"))),
@@ -34,11 +39,11 @@ pub(crate) fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Resul
 pub(crate) fn object_name(kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
     let name = match kind {
         BaseType::Regclass => return relation_name(Oid(oid), env),
-        BaseType::Regtype => return Type::from_oid(oid).map(|ty| ty.to_string()),
-        BaseType::Regproc => function_name(oid)?,
-        BaseType::Regprocedure => {
-            return Some(format!("{}({})", quote_identifier(function_name(oid)?), parameter_list(oid)?));
+        BaseType::Regtype => return TypeEntry::by_id(Oid(oid), env).map(|entry| entry.sql_name(env)),
+        BaseType::Regproc | BaseType::Regprocedure | BaseType::Regoper | BaseType::Regoperator => {
+            return routine_name(kind, oid, env);
         }
+        BaseType::Regcollation => COLLATIONS.iter().find(|(id, ..)| *id == oid)?.1,
         BaseType::Regnamespace => match env.snapshot.get(Oid(oid)) {
             Some(Descriptor::Schema(_)) | None => env.schema_name(Oid(oid))?,
             Some(_) => return None,
@@ -82,7 +87,7 @@ fn relation_name(id: Oid, env: &Environment) -> Option<String> {
 }
 
 /// Parses the name as the target of a cast, because only the grammar knows names such as `double precision`.
-fn type_oid(text: &str) -> Result<u32> {
+fn type_oid(text: &str, env: &Environment) -> Result<u32> {
     // The syntax tree is outside the memory budget.
     const NAME_BYTES_MAX: usize = 256;
     if text.len() > NAME_BYTES_MAX {
@@ -97,63 +102,95 @@ fn type_oid(text: &str) -> Result<u32> {
     let is_single_cast = matches!(cast.arg.and_then(|arg| arg.node), Some(NodeEnum::AConst(_)));
     let mut name = cast.type_name.filter(|_| is_single_cast).ok_or_else(invalid)?;
     name.location = -1;
-    Ok(resolve_type(&name)?.oid())
+    match resolve_type(&name, env) {
+        // A cast to a domain of `information_schema` stands for one to its base type.
+        Ok(ty) if strings(&name.names).first() != Some(&"information_schema") => Ok(ty.oid()),
+        resolved => find_type(&name, env).map_or_else(|| resolved.map(|ty| ty.oid()), Ok),
+    }
 }
 
-fn function_name(oid: u32) -> Option<&'static str> {
-    let array_io = ARRAY_IO_FUNCTIONS.into_iter().find_map(|(id, name)| (id == oid).then_some(name));
-    array_io.or_else(|| Some(function_by_oid(oid)?.name))
+/// Finds a type that no value can have, such as `xml` or the row type of a table.
+fn find_type(name: &TypeName, env: &Environment) -> Option<u32> {
+    let entry = TypeEntry::by_path(&strings(&name.names), env)?;
+    Some(if name.array_bounds.is_empty() { entry } else { entry.array()? }.id().0)
 }
 
-/// Returns the parameter types of a function as `regprocedure` shows them.
-fn parameter_list(oid: u32) -> Option<String> {
-    Some(match function_name(oid)? {
-        "array_in" => "cstring,oid,integer".to_owned(),
-        "array_recv" => "internal,oid,integer".to_owned(),
-        "array_out" | "array_send" => "anyarray".to_owned(),
-        _ => function_by_oid(oid)?.parameters.iter().copied().map(declared_name).collect::<Vec<_>>().join(","),
-    })
+/// Returns the functions or the operators that the database has, each with its schema.
+fn routines(kind: BaseType, env: &Environment) -> impl Iterator<Item = (&'static Routine, Oid)> {
+    let all = if is_operator(kind) { Routine::operators() } else { Routine::functions() };
+    all.iter().filter_map(|routine| Some((routine, function_schema(routine, env)?)))
 }
 
-/// Returns the OIDs of all functions with a name, which may be qualified.
-fn overloads(text: &str) -> Result<Vec<u32>> {
+const fn is_operator(kind: BaseType) -> bool {
+    matches!(kind, BaseType::Regoper | BaseType::Regoperator)
+}
+
+fn is_in_path(schema: Oid, env: &Environment) -> bool {
+    schema == Oid::PG_CATALOG || env.search_path().contains(&schema)
+}
+
+/// Without its parameters, a name that has several overloads is qualified, as in PostgreSQL.
+fn routine_name(kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
+    let routine = if is_operator(kind) { Routine::operator(oid) } else { Routine::function(oid) }?;
+    let (schema, has_signature) =
+        (function_schema(routine, env)?, matches!(kind, BaseType::Regprocedure | BaseType::Regoperator));
+    let is_plain = is_in_path(schema, env) && (has_signature || !routine.is_overloaded);
+    let prefix = env.schema_name(schema).filter(|_| !is_plain).map(|name| format!("{}.", quote_identifier(name)));
+    let name = if is_operator(kind) { routine.name.as_str().into() } else { quote_identifier(&routine.name) };
+    let signature = has_signature.then(|| routine.signature(is_operator(kind)));
+    Some(format!("{}{name}{}", prefix.unwrap_or_default(), signature.unwrap_or_default()))
+}
+
+/// Returns all functions or operators with a name, which may be qualified.
+fn overloads(kind: BaseType, text: &str, env: &Environment) -> Result<Vec<&'static Routine>> {
     let parts = split_qualified_name(text)?;
-    let wanted = match &parts[..] {
-        [name] => Some(name.as_str()),
-        [schema, name] if schema == "pg_catalog" => Some(name.as_str()),
-        _ => None,
+    let (wanted, name) = match &parts[..] {
+        [name] => (None, name),
+        [.., schema, name] => (Some(schema_oid(schema, env)?), name),
+        [] => return Ok(Vec::new()),
     };
-    let all = functions_with_oids().map(|(oid, function)| (oid, function.name)).chain(ARRAY_IO_FUNCTIONS);
-    Ok(all.filter_map(|(oid, name)| (Some(name) == wanted).then_some(oid)).collect())
+    let named = routines(kind, env).filter(|(routine, _)| routine.name == *name);
+    let found = named.filter(|(_, schema)| wanted.map_or_else(|| is_in_path(*schema, env), |it| it == *schema));
+    Ok(found.map(|(routine, _)| routine).collect())
 }
 
-fn function_oid(text: &str) -> Result<u32> {
-    match overloads(text)?[..] {
-        [oid] => Ok(oid),
-        [] => Err(undefined_function(text)),
+fn routine_oid(kind: BaseType, text: &str, env: &Environment) -> Result<u32> {
+    match overloads(kind, text, env)?[..] {
+        [routine] => Ok(routine.oid),
+        [] => Err(undefined_routine(kind, text)),
+        _ if is_operator(kind) => Err(error!(AMBIGUOUS_FUNCTION, "more than one operator named {text}")),
         _ => Err(error!(AMBIGUOUS_FUNCTION, "more than one function named \"{text}\"")),
     }
 }
 
-/// Resolves `name(type, ...)`.
-fn overload_oid(text: &str) -> Result<u32> {
+/// Resolves `name(type, ...)`. The missing operand of a prefix operator is `NONE`.
+fn overload_oid(kind: BaseType, text: &str, env: &Environment) -> Result<u32> {
     // No function has more, and each type name has to be parsed.
     const PARAMETERS_MAX: usize = 8;
     let Some((name, types)) = text.trim_end().strip_suffix(')').and_then(|text| text.split_once('(')) else {
-        return Err(error!(
-            INVALID_TEXT_REPRESENTATION,
-            "expected a function name with its argument types in parentheses"
-        ));
+        return Err(error!(INVALID_TEXT_REPRESENTATION, "expected a name with its argument types in parentheses"));
     };
-    // Pseudo-types such as `cstring` have no `Type`, and are compared by name.
-    let canonical = |name: &str| match type_oid(name).ok().and_then(Type::from_oid) {
-        Some(ty) => ty.to_string(),
-        None => name.trim().to_ascii_lowercase(),
-    };
-    let wanted = Some(types.splitn(PARAMETERS_MAX, ',').map(canonical).collect::<Vec<_>>().join(","));
-    overloads(name)?.into_iter().find(|oid| parameter_list(*oid) == wanted).ok_or_else(|| undefined_function(text))
+    let names = types.splitn(PARAMETERS_MAX, ',').map(str::trim);
+    let names = names.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case("none"));
+    let wanted = names.map(|name| type_oid(name, env)).collect::<Result<Vec<_>>>()?;
+    let found = overloads(kind, name, env)?.into_iter().find(|routine| routine.parameters == wanted);
+    found.map(|routine| routine.oid).ok_or_else(|| undefined_routine(kind, text))
 }
 
-fn undefined_function(text: &str) -> SqlError {
-    error!(UNDEFINED_FUNCTION, "function \"{text}\" does not exist")
+fn undefined_routine(kind: BaseType, text: &str) -> SqlError {
+    if is_operator(kind) {
+        error!(UNDEFINED_FUNCTION, "operator does not exist: {text}")
+    } else {
+        error!(UNDEFINED_FUNCTION, "function \"{text}\" does not exist")
+    }
+}
+
+fn collation(text: &str) -> Result<u32> {
+    let id = match &split_qualified_name(text)?[..] {
+        [name] => collation_oid(name),
+        [schema, name] if schema == "pg_catalog" => collation_oid(name),
+        _ => 0,
+    };
+    let missing = || error!(UNDEFINED_OBJECT, "collation \"{text}\" for encoding \"UTF8\" does not exist");
+    Some(id).filter(|id| *id != 0).ok_or_else(missing)
 }

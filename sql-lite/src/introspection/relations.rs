@@ -2,18 +2,24 @@
 
 use futures::future::try_join_all;
 
-use super::Row;
-use super::built_in::{BTREE, HEAP, alignment, collation, is_by_value, operator_class, storage};
+use super::built_in::{HEAP, alignment, collation, is_by_value, operator_class, storage};
+use super::dependencies::default_id;
 use super::objects::{Attribute, Class, access_list, indexes, relations, sequences, user_tables, vector, views};
+use super::types::{StandardDomain, row_type};
+use super::{Row, SYSTEM_COLUMNS, user_types};
 use crate::catalog::sequence_state;
 use crate::context::{Environment, Transaction};
 use crate::error::Result;
-use crate::functions::definitions::{self, Constraint, PG_CLASS, PG_NAMESPACE};
+use crate::functions::definitions::{self, BTREE, Constraint, PG_CLASS, PG_NAMESPACE};
 use crate::schema::{
-    ColumnDefault, ColumnId, Deferral, Index, IndexState, KeyPart, Privilege, ReferentialAction, Relation, Sequence,
-    Table, ViewOptions, role_oid,
+    AclKind, ColumnAnnotations, ColumnDefault, ColumnId, Deferral, Index, IndexState, KeyPart, Privilege,
+    ReferentialAction, Relation, ReplicaIdentity, Sequence, StorageParameters, Table, ViewOptions, collation_oid,
+    role_oid,
 };
 use crate::value::Datum;
+
+/// The OIDs of the catalogs whose rows are the same in all databases.
+const SHARED_CATALOGS: [u32; 11] = [1213, 1214, 1260, 1261, 1262, 2396, 2964, 3592, 6000, 6100, 6243];
 
 pub(super) fn pg_class(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     classes.iter().map(|class| class_row(*class, env)).collect()
@@ -26,16 +32,31 @@ fn view_options(mut options: ViewOptions) -> Datum {
     if elements.is_empty() { Datum::Null } else { Datum::array(elements) }
 }
 
-/// Like [`view_options`], for a table. `pg_dump` repeats them in its `CREATE TABLE`.
-fn table_options(table: &Table) -> Result<Datum> {
-    let options = [
-        ("locality", table.locality.is_global.then_some("global")),
-        ("home_region", table.locality.home.as_deref()),
-        ("region_column", region_column(table)?),
-    ];
-    let texts = options.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
-    let elements: Vec<_> = texts.map(Datum::from).collect();
-    Ok(if elements.is_empty() { Datum::Null } else { Datum::array(elements) })
+/// Like [`view_options`], for storage parameters. Those of a table's locality are not among them, because `pg_dump`
+/// would write them into a `CREATE TABLE` that PostgreSQL rejects.
+fn parameters(parameters: &StorageParameters) -> Datum {
+    let elements: Vec<_> = parameters.own().map(|(name, value)| Datum::from(format!("{name}={value}"))).collect();
+    if elements.is_empty() { Datum::Null } else { Datum::array(elements) }
+}
+
+/// Returns `pg_class.relpersistence`.
+fn persistence(class: Class<'_>) -> &'static str {
+    match class {
+        _ if class.schema().is_temporary() => "t",
+        Class::Stored(Relation::Table(table) | Relation::Index(table, _)) if table.annotations.is_unlogged => "u",
+        Class::Stored(Relation::Sequence(sequence)) if sequence.is_unlogged => "u",
+        _ => "p",
+    }
+}
+
+/// Returns `pg_class.relreplident`.
+fn replica_identity(class: Class<'_>) -> &'static str {
+    match class.table().map(|table| table.annotations.replica_identity) {
+        Some(ReplicaIdentity::Default) => "d",
+        Some(ReplicaIdentity::Full) => "f",
+        Some(ReplicaIdentity::Index) => "i",
+        Some(ReplicaIdentity::Nothing) | None => "n",
+    }
 }
 
 fn region_column(table: &Table) -> Result<Option<&str>> {
@@ -63,24 +84,28 @@ pub(super) fn flotilla_localities(classes: &[Class<'_>], env: &Environment) -> R
 fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
     let mut row = row! {
         oid: class.id(), relname: class.name(), relnamespace: class.schema(), relowner: role_oid(class.owner()),
+        reltype: row_type(class), relisshared: SHARED_CATALOGS.contains(&class.id().0),
         relkind: class.kind(), relnatts: class.attributes(env)?.last().map_or(0, |last| last.number),
-        reltuples: -1.0, relpersistence: "p", relispopulated: true,
-        relreplident: if class.table().is_some() { "d" } else { "n" },
+        reltuples: -1.0, relpersistence: persistence(class), relispopulated: true,
+        relreplident: replica_identity(class),
     };
     let Class::Stored(relation) = class else { return Ok(row) };
     row.extend(match relation {
         Relation::Table(table) => row! {
             relam: HEAP, relfilenode: table.primary_index().storage.0, relchecks: table.checks.len() as i64,
             relhasindex: table.visible_indexes().next().is_some(), relhastriggers: has_triggers(table, env),
-            relacl: access_list(&table.header, "arwdDxt"), reloptions: table_options(table)?,
+            relacl: access_list(&table.header, AclKind::Table), reloptions: parameters(&table.annotations.parameters),
+            relnatts: number(table.next_column_id) - 1,
         },
         Relation::View(view) => row! {
-            relhasrules: true, relacl: access_list(&view.header, "arwdDxt"), reloptions: view_options(view.options),
+            relhasrules: true, relacl: access_list(&view.header, AclKind::Table), reloptions: view_options(view.options),
         },
         Relation::Sequence(sequence) => {
-            row! { relfilenode: sequence.storage.0, relacl: access_list(&sequence.header, "rwU") }
+            row! { relfilenode: sequence.storage.0, relacl: access_list(&sequence.header, AclKind::Sequence) }
         }
-        Relation::Index(_, index) => row! { relam: BTREE, relfilenode: index.storage.0 },
+        Relation::Index(_, index) => {
+            row! { relam: BTREE, relfilenode: index.storage.0, reloptions: parameters(&index.annotations.parameters) }
+        }
     });
     row.extend(super::statistics::class_size(relation, env).unwrap_or_default());
     Ok(row)
@@ -95,21 +120,65 @@ pub(super) fn pg_attribute(classes: &[Class<'_>], env: &Environment) -> Result<V
     let mut rows = Vec::new();
     for class in classes.iter().copied() {
         for attribute in class.attributes(env)? {
-            rows.push(attribute_row(class, &attribute));
+            let mut row = attribute_row(class, &attribute, env);
+            let domain = StandardDomain::of_column(class, attribute.ty);
+            row.extend(domain.map(|domain| row! { atttypid: domain.oid, atttypmod: -1 }).unwrap_or_default());
+            rows.push(row);
+        }
+        rows.extend(class.table().into_iter().flat_map(dropped_attributes));
+        for (number, (name, ty)) in (1_i32..).zip(SYSTEM_COLUMNS).filter(|_| matches!(class.kind(), "r" | "S")) {
+            rows.push(row! {
+                attrelid: class.id(), attname: *name, attnum: -number, atttypid: ty.oid(), atttypmod: -1,
+                attlen: ty.base.info().length, attbyval: is_by_value(*ty), attalign: alignment(*ty), attstorage: "p",
+                attnotnull: true, attcacheoff: -1, attislocal: true,
+            });
         }
     }
     Ok(rows)
 }
 
-fn attribute_row(class: Class<'_>, attribute: &Attribute<'_>) -> Row {
-    let ty = attribute.ty;
+/// Returns the rows of the columns that were dropped. `pg_dump` fails if there are gaps in the numbers.
+fn dropped_attributes(table: &Table) -> impl Iterator<Item = Row> {
+    (1..table.next_column_id.0).map(ColumnId).filter(|id| table.position(*id).is_err()).map(|id| {
+        row! {
+            attrelid: table.header.id, attname: format!("........pg.dropped.{}........", id.0), attnum: number(id),
+            atttypmod: -1, attlen: -1, attalign: "i", attstorage: "x", attcacheoff: -1, attisdropped: true,
+            attislocal: true,
+        }
+    })
+}
+
+/// Returns the values of `pg_attribute` that differ from those for the column's type.
+fn annotation_values(annotations: &ColumnAnnotations) -> Row {
+    let mut row = row! { attoptions: parameters(&annotations.parameters) };
+    row.extend(annotations.collation.iter().flat_map(|name| row! { attcollation: collation_oid(name) }));
+    row.extend(annotations.statistics_target.iter().flat_map(|target| row! { attstattarget: i32::from(*target) }));
+    row.extend(annotations.storage.iter().flat_map(|code| row! { attstorage: code.to_string() }));
+    row.extend(annotations.compression.iter().flat_map(|code| row! { attcompression: code.to_string() }));
+    row
+}
+
+fn attribute_row(class: Class<'_>, attribute: &Attribute<'_>, env: &Environment) -> Row {
+    let (ty, declared) = (attribute.ty, attribute.declared());
     let mut row = row! {
-        attrelid: class.id(), attname: attribute.name.as_str(), attnum: attribute.number, atttypid: ty.oid(),
-        atttypmod: ty.modifier, attlen: if ty.is_array { -1 } else { ty.base.info().length },
-        attndims: i32::from(ty.is_array), attbyval: is_by_value(ty), attalign: alignment(ty), attstorage: storage(ty),
-        attcollation: collation(ty), attnotnull: attribute.not_null(), attstattarget: -1, attcacheoff: -1,
-        attislocal: true,
+        attrelid: class.id(), attname: attribute.name.as_str(), attnum: attribute.number, atttypid: declared.oid(),
+        atttypmod: declared.modifier(), attlen: if ty.is_array { -1 } else { ty.base.info().length },
+        attndims: i32::from(declared.domain.map_or(ty.is_array, |used| used.is_array)), attbyval: is_by_value(ty),
+        attalign: alignment(ty), attstorage: storage(ty), attcollation: user_types::collation_of(declared, env),
+        attnotnull: attribute.not_null(), attstattarget: -1, attcacheoff: -1, attislocal: true,
     };
+    if let (Class::Stored(relation), Ok(number)) = (class, u16::try_from(attribute.number))
+        && class.kind() != "i"
+        && let Some(acl) = relation.header().grants.columns.get(&ColumnId(number))
+    {
+        row.extend(row! { attacl: acl.to_datum() });
+    }
+    let key = match class {
+        Class::Stored(Relation::Index(_, index)) => (1..).zip(&index.keys).find(|(at, _)| *at == attribute.number),
+        _ => None,
+    };
+    let annotations = attribute.stored.map(|(_, column)| &column.annotations).or(key.map(|(_, key)| &key.annotations));
+    row.extend(annotations.into_iter().flat_map(annotation_values));
     row.extend(match attribute.default() {
         None => Row::new(),
         Some(ColumnDefault::Expression(_)) => row! { atthasdef: true },
@@ -125,7 +194,8 @@ pub(super) fn pg_attrdef(classes: &[Class<'_>], env: &Environment) -> Result<Vec
         for (_, column) in table.visible_columns() {
             if let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = &column.default {
                 let sql = definitions::expression(expr, table, env)?;
-                rows.push(row! { adrelid: table.header.id, adnum: number(column.id), adbin: sql });
+                let id = table.header.id;
+                rows.push(row! { oid: default_id(id, column.id), adrelid: id, adnum: number(column.id), adbin: sql });
             }
         }
     }
@@ -160,6 +230,11 @@ fn index_row(table: &Table, index: &Index, env: &Environment) -> Result<Row> {
         KeyPart::Expression(..) => 0,
     });
     let classes = index.keys.iter().zip(&types).map(|(key, ty)| operator_class(*ty, key.operator_class.as_deref()));
+    let collations = index.keys.iter().zip(&types).map(|(key, ty)| {
+        let column = if let KeyPart::Column(id) = key.part { table.column(id).ok() } else { None };
+        let name = key.annotations.collation.as_ref().or(column.and_then(|it| it.annotations.collation.as_ref()));
+        name.map_or(collation(*ty), |name| collation_oid(name))
+    });
     let options = index.keys.iter().map(|key| i32::from(key.descending) | i32::from(key.nulls_first) << 1);
     let predicate = index.predicate.as_ref().map(|expr| definitions::expression(expr, table, env)).transpose()?;
     Ok(row! {
@@ -167,7 +242,8 @@ fn index_row(table: &Table, index: &Index, env: &Environment) -> Result<Row> {
         indnatts: (index.keys.len() + index.include.len()) as i64, indisunique: index.unique,
         indnullsnotdistinct: index.nulls_not_distinct, indisprimary: index.id == table.primary_index().id,
         indimmediate: true, indisvalid: index.state == IndexState::Public, indisready: true, indislive: true,
-        indkey: vector(columns), indcollation: vector(types.iter().map(|ty| collation(*ty))),
+        indkey: vector(columns), indcollation: vector(collations),
+        indisclustered: index.annotations.is_clustered, indisreplident: index.annotations.is_replica_identity,
         indclass: vector(classes), indoption: vector(options), indpred: predicate,
         indexprs: (!expressions.is_empty()).then(|| expressions.join(", ")),
     })
@@ -184,7 +260,7 @@ fn constraint_row(table: &Table, constraint: Constraint<'_>, env: &Environment) 
         conkey: numbers(&constraint.columns()), convalidated: constraint.is_validated(), conislocal: true,
         condeferrable: constraint.deferral() != Deferral::NotDeferrable,
         condeferred: constraint.deferral() == Deferral::InitiallyDeferred,
-        connoinherit: !matches!(constraint, Constraint::Check(_)), confupdtype: " ", confdeltype: " ",
+        connoinherit: !matches!(constraint, Constraint::Check(check) if !check.no_inherit), confupdtype: " ", confdeltype: " ",
         confmatchtype: " ",
     };
     row.extend(match constraint {
@@ -221,35 +297,27 @@ pub(super) fn pg_sequence(classes: &[Class<'_>], _: &Environment) -> Result<Vec<
     Ok(rows.collect())
 }
 
-/// Lists only the dependencies of sequences on the columns that own them.
-pub(super) fn pg_depend(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
-    let rows = sequences(classes).filter_map(|sequence| {
-        let owner = sequence.owned_by?;
-        Some(row! {
-            classid: PG_CLASS, objid: sequence.header.id, refclassid: PG_CLASS, refobjid: owner.table,
-            refobjsubid: number(owner.column), deptype: if env.snapshot.is_identity(sequence) { "i" } else { "a" },
-        })
-    });
-    Ok(rows.collect())
-}
-
 /// The comments on schemas count as rows about `pg_namespace`.
 pub(super) fn pg_description(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let namespace = classes.iter().filter(|class| class.id() == PG_NAMESPACE);
     let schemas = namespace.flat_map(|_| env.snapshot.children(env.database)).map(|id| (PG_NAMESPACE, id));
+    let installed = classes.iter().filter(|class| class.id() == definitions::PG_EXTENSION);
+    let extensions =
+        installed.flat_map(|class| env.snapshot.extensions(env.database).map(|it| (class.id(), it.header.id)));
+    let schemas = schemas.chain(extensions);
     let objects = schemas.chain(relations(classes).map(|relation| (PG_CLASS, relation.id())));
     let of_objects = objects.filter_map(|(catalog, id)| {
         Some(row! { objoid: id, classoid: catalog, description: definitions::comment(id, env)?.1 })
     });
-    let of_columns = user_tables(classes).flat_map(|table| {
-        table.visible_columns().filter_map(|(_, column)| {
-            let comment = column.comment.as_deref()?;
-            Some(
-                row! { objoid: table.header.id, classoid: PG_CLASS, objsubid: number(column.id), description: comment },
-            )
+    let of_columns = relations(classes).flat_map(|relation| {
+        definitions::column_comments(relation).into_iter().map(move |(number, comment)| {
+            row! { objoid: relation.id(), classoid: PG_CLASS, objsubid: number, description: comment }
         })
     });
-    Ok(of_objects.chain(of_columns).collect())
+    let of_constraints = user_tables(classes).flat_map(Constraint::all).filter_map(|constraint| {
+        Some(row! { objoid: constraint.id(), classoid: definitions::PG_CONSTRAINT, description: constraint.comment()? })
+    });
+    Ok(of_objects.chain(of_columns).chain(of_constraints).collect())
 }
 
 pub(super) fn pg_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
@@ -263,22 +331,16 @@ pub(super) fn pg_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<
     Ok(rows.collect())
 }
 
-/// The counters are NULL. ORMs use this view only to find a table's OID.
-pub(super) fn pg_statio_all_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
-    let rows = classes.iter().copied().filter(|class| class.kind() == "r").map(|class| {
-        row! { relid: class.id(), schemaname: env.schema_name(class.schema()), relname: class.name(), }
-    });
-    Ok(rows.collect())
-}
-
+/// The system views are not defined in SQL, so their definitions are NULL.
 pub(super) fn pg_views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
-    let rows = views(classes).map(|view| {
-        row! {
-            schemaname: env.schema_name(view.header.parent), viewname: view.header.name.as_str(),
-            viewowner: view.header.owner.as_str(), definition: definitions::view(view),
-        }
+    let rows = classes.iter().filter(|class| class.kind() == "v").map(|class| {
+        let definition = views(&[*class]).next().map(|view| env.session.view_definition(view, env)).transpose()?;
+        Ok(row! {
+            schemaname: env.schema_name(class.schema()), viewname: class.name(), viewowner: class.owner(),
+            definition: definition,
+        })
     });
-    Ok(rows.collect())
+    rows.collect()
 }
 
 pub(super) fn pg_indexes(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
@@ -316,7 +378,7 @@ pub(super) async fn last_values(classes: &[Class<'_>], env: &Environment, txn: &
 }
 
 /// As in PostgreSQL, the value is NULL before the first `nextval`, and for a user who may not read it.
-async fn last_value(sequence: &Sequence, env: &Environment, txn: &Transaction) -> Result<Datum> {
+pub(crate) async fn last_value(sequence: &Sequence, env: &Environment, txn: &Transaction) -> Result<Datum> {
     let may = |privilege| env.has_privilege(&env.user, &sequence.header, privilege);
     if !may(Privilege::Select) && !may(Privilege::Usage) {
         return Ok(Datum::Null);

@@ -11,6 +11,7 @@ use super::VirtualTable;
 use crate::codec::storage_span;
 use crate::context::{Environment, Transaction, yield_now};
 use crate::error::{Result, error};
+use crate::functions::definitions::TABLESPACES;
 use crate::schema::{Descriptor, Oid, Privilege, Relation};
 use crate::value::Datum;
 
@@ -50,6 +51,23 @@ pub(crate) async fn database_size(database: &Datum, env: &Environment, txn: &Tra
     let spans: Vec<_> =
         relations.filter_map(|id| env.snapshot.relation(id)).flat_map(|found| spans(found, true, false)).collect();
     total_size(spans, txn).await
+}
+
+/// Returns the size of a tablespace that is given by its name or its OID. All databases are in the default one.
+pub(crate) async fn tablespace_size(tablespace: &Datum, env: &Environment, txn: &Transaction) -> Result<Datum> {
+    let position =
+        TABLESPACES.iter().position(|(id, name)| [Datum::from(*id), Datum::from(*name)].contains(tablespace));
+    let position = match (position, tablespace) {
+        (Some(position), _) => position,
+        (None, Datum::Text(name)) => return Err(error!(UNDEFINED_OBJECT, "tablespace \"{name}\" does not exist")),
+        (None, _) => return Ok(Datum::Null),
+    };
+    let databases: Vec<Oid> = env.snapshot.children(Oid::NONE).filter(|_| position == 0).collect();
+    let mut total = 0;
+    for database in databases {
+        total += database_size(&database.into(), env, txn).await?.as_int()?;
+    }
+    Ok(total.into())
 }
 
 fn oid(value: &Datum) -> Result<Oid> {

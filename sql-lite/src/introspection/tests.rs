@@ -1,11 +1,12 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::functions::Routine;
 use crate::value::{BaseType, from_text, to_text};
 
 #[test]
 fn oids_are_unique_and_built_in() {
-    let functions = crate::functions::functions_with_oids().map(|(oid, _)| Oid(oid));
+    let functions = Routine::functions().iter().chain(Routine::operators()).map(|routine| Oid(routine.oid));
     let mut seen = BTreeSet::new();
     for id in tables::all().map(|table| table.id).chain(functions) {
         assert!(seen.insert(id) && id < Oid::FIRST_USER, "{id}");
@@ -15,9 +16,8 @@ fn oids_are_unique_and_built_in() {
 #[test]
 fn values_have_the_types_of_their_columns() {
     let env = Environment::for_test();
-    let classes: Vec<_> = tables::all().map(Class::Virtual).collect();
     for table in tables::all() {
-        for row in table.rows(&classes, &env).unwrap() {
+        for row in table.rows(&table.all_subjects(&env), &env).unwrap() {
             for (value, (column, ty)) in row.iter().zip(table.columns).filter(|(value, _)| !value.is_null()) {
                 let text = to_text(value, *ty, &env).unwrap();
                 assert_eq!(&from_text(&text, *ty, &env).unwrap(), value, "{}.{column}", table.name);

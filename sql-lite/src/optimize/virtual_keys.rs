@@ -108,7 +108,7 @@ impl KeyedTable {
     fn tests<'a>(&self, conditions: &[&'a Expr]) -> Vec<Test<'a>> {
         let Plan::VirtualScan { table, columns, .. } = &self.scan else { return Vec::new() };
         let (table, own) = (VirtualTable::by_id(*table), outputs(&self.scan));
-        let name_of = |var: Var| Some(table?.columns[columns.iter().find(|(_, it)| *it == var)?.0].0);
+        let name_of = |var: Var| Some(table?.columns.get(columns.iter().find(|(_, it)| *it == var)?.0)?.0);
         (conditions.iter().copied().flat_map(comparisons))
             .filter_map(|(operand, test, value)| Some((name_of(as_var(operand)?)?, test, value)))
             .filter(|(_, _, value)| !uses_any(value, &own) && !is_volatile(value))

@@ -16,7 +16,7 @@ import servers
 from cluster import Failed, run_script
 
 # The client NAME is tested by check_NAME.py.
-CLIENTS = ["psql", "pgbench", "psycopg", "sqlalchemy", "django"]
+CLIENTS = ["psql", "catalogs", "pgbench", "psycopg", "sqlalchemy", "django"]
 
 
 def check(client, server, timeout):

@@ -126,7 +126,7 @@ def check_listings(cluster, connection, engine, count):
     own = "~ '^t[0-9]+$'"
     queries = [
         f"SELECT * FROM information_schema.columns WHERE table_name {own} ORDER BY table_name, ordinal_position",
-        f"SELECT a.* FROM pg_attribute a JOIN pg_class c ON c.oid = attrelid WHERE relname {own}",
+        f"SELECT a.* FROM pg_attribute a JOIN pg_class c ON c.oid = attrelid WHERE relname {own} AND attnum > 0",
     ]
     for query in queries:
         found = len(rows(connection, query))

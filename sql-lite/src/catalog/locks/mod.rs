@@ -26,16 +26,19 @@
 //! | `holder` | the auxiliary transactions that hold the KV locks |
 //! | `request` | the records with which a transaction asks for a transfer, and nodes acknowledge it |
 //! | `node` | a node's view of the requests, and the task that polls them |
+//! | `status` | the locks of a session, for `pg_locks` |
 //! | `transaction` | the locks of one transaction |
 
 mod holder;
 mod node;
 mod request;
+mod status;
 mod transaction;
 
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::node::NodeLocks;
+pub(crate) use self::status::{LockStatus, LockTarget, SessionLocks};
 pub(super) use self::transaction::TxnLocks;
 use crate::schema::Oid;
 

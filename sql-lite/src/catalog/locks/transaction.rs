@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use super::holder::{Holder, report_waits};
 use super::request::Request;
-use super::{Access, Level, LockId, node};
+use super::{Access, Level, LockId, LockMode, LockTarget, SessionLocks, node};
 use crate::catalog::{Catalog, window};
 use crate::context::{Reservation, TimeLimits, Transaction, lock_timed_out};
 use crate::error::{Result, SqlError, SqlState, error};
@@ -69,6 +69,8 @@ struct State {
     sharer_id: Option<[u8; 16]>,
     /// Whether [`maintain`] is running.
     is_maintained: bool,
+    /// Where waits are shown, if the transaction belongs to a session.
+    session: Option<SessionLocks>,
 }
 
 #[derive(Default)]
@@ -146,6 +148,12 @@ impl TxnLocks {
         Self(Arc::new(Locks { catalog, txn, state: Mutex::default() }))
     }
 
+    /// Makes the locks and waits appear among those of a session.
+    pub(in crate::catalog) fn show_in(&self, session: &SessionLocks) {
+        session.show_tables(Arc::downgrade(&self.0));
+        self.0.state.lock().session = Some(session.clone());
+    }
+
     /// Charges the locks that are held to the session, or fails with SQLSTATE 53200. Call this before locking a
     /// relation: every session can share the locks of all relations, so the size of the catalog is no bound.
     pub(in crate::catalog) fn reserve_memory(&self) -> Result<()> {
@@ -197,10 +205,14 @@ impl TxnLocks {
         let request = self.request(&locks).await?;
         let limits = TimeLimits { lock_timeout: timeout, ..self.0.txn.limits() };
         let mut has_waited = Box::pin(self.lock_in_bulk(&mut locks, request.as_ref())).await?;
+        let session = self.0.state.lock().session.clone();
         for (id, access) in locks {
             if access == Access::Shared && id.has_fast_path() && self.share_unless_requested(&id).await? {
                 continue;
             }
+            let _wait = session.as_ref().zip(LockMode::of(&id, access)).map(|(session, (object, mode))| {
+                session.show_wait(LockTarget::Object(object), mode, self.0.txn.router().clock().physical())
+            });
             let holder = Box::pin(self.lock(&id, access, limits)).await?;
             self.0.state.lock().record(id, access, holder, request.as_ref());
             has_waited = true;
@@ -565,6 +577,18 @@ impl Locks {
             let router = self.txn.router();
             router.tasks().spawn_detached(Box::pin(maintain(Arc::downgrade(self), router.clone())));
         }
+    }
+
+    /// Returns the strongest mode in which the transaction has locked each object.
+    pub(super) fn strongest_modes(&self) -> BTreeMap<Oid, LockMode> {
+        let mut modes: BTreeMap<Oid, LockMode> = BTreeMap::new();
+        for (id, held) in &self.state.lock().held {
+            let access = if held.exclusive_scope.is_some() { Access::Exclusive } else { Access::Shared };
+            if let Some((object, mode)) = LockMode::of(id, access) {
+                modes.entry(object).and_modify(|strongest| *strongest = mode.max(*strongest)).or_insert(mode);
+            }
+        }
+        modes
     }
 
     /// Returns what [`maintain`] has to do, or `None` if it must end.

@@ -7,7 +7,10 @@ use std::sync::Arc;
 use super::pretty::{is_infix_call, simplify};
 use crate::context::Environment;
 use crate::error::{Result, SqlError};
-use crate::schema::{Check, ColumnId, Deferral, Descriptor, Domain, ForeignKey, Index, IndexKey, KeyPart, Oid, ReferentialAction, Relation, StoredExpr, Table, View, quote_identifier, quote_literal};
+use crate::schema::{
+    Check, ColumnId, Deferral, Descriptor, Domain, ForeignKey, Index, IndexKey, KeyPart, Oid, ReferentialAction,
+    Relation, StoredExpr, Table, View, quote_identifier, quote_literal,
+};
 use crate::value::{BaseType, FormatContext};
 
 /// The OIDs of the catalogs that list objects with comments.
@@ -253,7 +256,9 @@ fn include_clause(table: &Table, index: &Index) -> Result<String> {
 /// Returns the numbers and the names of the columns of a table or a view.
 pub(super) fn column_names(relation: Relation<'_>) -> Vec<(ColumnId, &str)> {
     match relation {
-        Relation::Table(table) => table.visible_columns().map(|(_, column)| (column.id, column.name.as_str())).collect(),
+        Relation::Table(table) => {
+            table.visible_columns().map(|(_, column)| (column.id, column.name.as_str())).collect()
+        }
         Relation::View(view) => (1..).zip(&view.columns).map(|(at, it)| (ColumnId(at), it.name.as_str())).collect(),
         Relation::Index(..) | Relation::Sequence(_) => Vec::new(),
     }
@@ -267,8 +272,11 @@ fn column_list(table: &Table, columns: &[ColumnId]) -> Result<String> {
 /// Returns the result of `pg_get_ruledef` for the only rule of a view.
 pub(super) fn rule(view: &Arc<View>, env: &Environment) -> Result<String> {
     let name = qualified(view.header.parent, &view.header.name, env);
-    Ok(format!("CREATE RULE \"_RETURN\" AS
-    ON SELECT TO {name} DO INSTEAD {}", env.session.view_definition(view, env)?))
+    Ok(format!(
+        "CREATE RULE \"_RETURN\" AS
+    ON SELECT TO {name} DO INSTEAD {}",
+        env.session.view_definition(view, env)?
+    ))
 }
 
 /// Returns the text of a stored expression, with the current names of its columns and relations.

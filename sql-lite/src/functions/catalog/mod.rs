@@ -3,26 +3,29 @@
 //! They read the statement's snapshot of the descriptors. As in PostgreSQL, an unknown OID gives NULL and an unknown
 //! name is an error.
 
+pub(super) mod acl;
+pub(super) mod addresses;
 pub(crate) mod definitions;
+pub(super) mod objects;
 mod pretty;
 pub(super) mod privileges;
+pub(super) mod routines;
+pub(super) mod server;
+pub(super) mod types;
 
 use self::definitions::{Constraint, PG_CLASS, PG_DATABASE, PG_NAMESPACE, UTF8};
 use super::declared::*;
 use super::session::effect;
-use super::{Args, Body, Declared, Effect, Function};
+use super::{Args, Declared, Effect, Function};
 use crate::context::Environment;
 use crate::error::{Result, SqlState, error};
-use crate::schema::{Descriptor, Oid, Relation, SequenceOwner, role_oid, split_qualified_name};
+use crate::schema::{Descriptor, Oid, Relation, SequenceOwner, role_oid, take_identifier};
 use crate::value::{BaseType, Datum, FormatContext, Type};
 
 const REGPROC: Declared = Declared::Exact(Type::REGPROC);
 const REGPROCEDURE: Declared = Declared::Exact(Type::REGPROCEDURE);
 const REGNAMESPACE: Declared = Declared::Exact(Type::REGNAMESPACE);
 const REGROLE: Declared = Declared::Exact(Type::REGROLE);
-
-/// The start of a range of OIDs that no other built-in object uses.
-const FIRST_FUNCTION_OID: u32 = 6300;
 
 pub(super) const FUNCTIONS: &[Function] = &[
     stable("format_type", &[OID, INT4], TEXT, format_type).called_on_null(),
@@ -32,21 +35,22 @@ pub(super) const FUNCTIONS: &[Function] = &[
     stable("pg_get_indexdef", &[OID, INT4, BOOL], TEXT, index_definition),
     stable("pg_get_constraintdef", &[OID], TEXT, constraint_definition),
     stable("pg_get_constraintdef", &[OID, BOOL], TEXT, constraint_definition),
+    stable("pg_get_ruledef", &[OID], TEXT, rule_definition),
+    stable("pg_get_ruledef", &[OID, BOOL], TEXT, rule_definition),
     stable("pg_get_viewdef", &[OID], TEXT, view_definition),
     stable("pg_get_viewdef", &[OID, BOOL], TEXT, view_definition),
     stable("pg_get_viewdef", &[OID, INT4], TEXT, view_definition),
     stable("pg_get_viewdef", &[TEXT], TEXT, view_definition),
     stable("pg_get_viewdef", &[TEXT, BOOL], TEXT, view_definition),
-    stable("pg_get_function_arguments", &[OID], TEXT, function_arguments),
-    stable("pg_get_function_identity_arguments", &[OID], TEXT, function_arguments),
-    stable("pg_get_function_result", &[OID], TEXT, function_result),
     stable("pg_get_userbyid", &[OID], NAME, user_by_id),
     stable("pg_get_serial_sequence", &[TEXT, TEXT], TEXT, serial_sequence),
     stable("pg_table_is_visible", &[OID], BOOL, |args| is_visible(BaseType::Regclass, args)),
-    stable("pg_type_is_visible", &[OID], BOOL, |args| Ok(Type::from_oid(oid(&args[0])?.0).map(|_| true).into())),
-    stable("pg_function_is_visible", &[OID], BOOL, |args| is_visible(BaseType::Regproc, args)),
+    stable("pg_type_is_visible", &[OID], BOOL, |args| is_visible(BaseType::Regtype, args)),
+    stable("pg_function_is_visible", &[OID], BOOL, |args| is_visible(BaseType::Regprocedure, args)),
     stable("pg_collation_is_visible", &[OID], BOOL, is_built_in),
     stable("pg_opclass_is_visible", &[OID], BOOL, is_built_in),
+    stable("pg_opfamily_is_visible", &[OID], BOOL, is_built_in),
+    stable("pg_operator_is_visible", &[OID], BOOL, is_built_in),
     stable("obj_description", &[OID], TEXT, |args| description(args, false)),
     stable("obj_description", &[OID, NAME], TEXT, |args| description(args, false)),
     stable("shobj_description", &[OID, NAME], TEXT, |args| description(args, true)),
@@ -61,21 +65,11 @@ pub(super) const FUNCTIONS: &[Function] = &[
     stable("pg_tablespace_location", &[OID], TEXT, |_| Ok("".into())),
     stable("pg_relation_is_publishable", &[REGCLASS], BOOL, |_| Ok(false.into())),
     Function::scalar("pg_size_pretty", &[INT8], TEXT, |args| Ok(pretty_size(args[0].as_int()?).into())),
-    // Clients call these on the rows of catalogs that are always empty.
-    stable("pg_get_statisticsobjdef_columns", &[OID], TEXT, null),
-    stable("pg_get_triggerdef", &[OID], TEXT, null),
-    stable("pg_get_triggerdef", &[OID, BOOL], TEXT, null),
-    stable("pg_get_ruledef", &[OID], TEXT, null),
-    stable("pg_get_ruledef", &[OID, BOOL], TEXT, null),
-    stable("pg_get_partkeydef", &[OID], TEXT, null),
-    stable("pg_get_partition_constraintdef", &[OID], TEXT, null),
-    Function::set("pg_partition_ancestors", &[REGCLASS], REGCLASS, |_| Ok(Box::new(std::iter::empty())))
-        .with_columns(&[("relid", REGCLASS)])
-        .stable(),
     effect("pg_relation_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: false }),
     effect("pg_table_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: false }),
     effect("pg_indexes_size", &[REGCLASS], INT8, Effect::RelationSize { data: false, indexes: true }),
     effect("pg_total_relation_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: true }),
+    effect("pg_export_snapshot", &[], TEXT, Effect::ExportSnapshot),
     effect("pg_database_size", &[NAME], INT8, Effect::DatabaseSize),
     effect("pg_database_size", &[OID], INT8, Effect::DatabaseSize),
 ];
@@ -89,21 +83,13 @@ const fn stable(
     Function::scalar(name, parameters, result, body).stable()
 }
 
-/// Returns the rows of `pg_proc`. An OID is the position in the tables of functions, so it may differ between releases.
-pub(crate) fn functions_with_oids() -> impl Iterator<Item = (u32, &'static Function)> {
-    (FIRST_FUNCTION_OID..).zip(super::all().filter(|function| !function.is_operator()))
-}
-
-pub(crate) fn function_by_oid(oid: u32) -> Option<&'static Function> {
-    functions_with_oids().find(|(id, _)| *id == oid).map(|(_, function)| function)
-}
-
 pub(crate) fn role_name(oid: u32, env: &Environment) -> Option<&str> {
-    env.roles.roles().keys().map(String::as_str).find(|name| role_oid(name) == oid)
-}
-
-fn null(_: Args<'_>) -> Result<Datum> {
-    Ok(Datum::Null)
+    env.roles
+        .roles()
+        .keys()
+        .map(String::as_str)
+        .chain([crate::schema::DATABASE_OWNER_ROLE])
+        .find(|name| role_oid(name) == oid)
 }
 
 fn oid(value: &Datum) -> Result<Oid> {
@@ -125,7 +111,18 @@ fn format_type(args: Args<'_>) -> Result<Datum> {
         return Ok(Datum::Null);
     }
     let id = oid(&args[0])?;
-    let Some(ty) = Type::from_oid(id.0) else { return Ok(if id == Oid::NONE { "-" } else { "???" }.into()) };
+    let Some(ty) = Type::from_oid(id.0) else {
+        let name = args.env.object_name(BaseType::Regtype, id.0);
+        let name = name.unwrap_or_else(|| if id == Oid::NONE { "-" } else { "???" }.to_owned());
+        // Of the types that Flotilla lacks, only the bit strings have a modifier, which is their length.
+        let (element, brackets) = name.split_at(name.trim_end_matches("[]").len());
+        return Ok(match (element, &args[1]) {
+            ("bit" | "bit varying", Datum::Int(length @ 0..)) => format!("{element}({length}){brackets}"),
+            ("bit", Datum::Int(_)) => format!("\"bit\"{brackets}"),
+            _ => name.clone(),
+        }
+        .into());
+    };
     Ok(match args[1] {
         // `character` would be read back as `character(1)`.
         Datum::Int(..0) if ty.base == BaseType::Bpchar => if ty.is_array { "bpchar[]" } else { "bpchar" }.into(),
@@ -154,41 +151,31 @@ fn index_definition(args: Args<'_>) -> Result<Datum> {
 
 fn constraint_definition(args: Args<'_>) -> Result<Datum> {
     let id = oid(&args[0])?;
+    if let Some((domain, check)) = definitions::find_domain_constraint(id, args.env) {
+        return definitions::domain_constraint(domain, check, is_pretty(args), args.env).map(Datum::from);
+    }
     let table = args.env.snapshot.table_of_part(id).filter(|table| args.env.relation(table.header.id).is_some());
     let found = table.and_then(|table| Some((table, Constraint::all(table).find(|it| it.id() == id)?)));
     Ok(found.map(|(table, constraint)| constraint.definition(table, is_pretty(args), args.env)).transpose()?.into())
 }
 
+/// The rule of a view has the OID of the view.
+fn rule_definition(args: Args<'_>) -> Result<Datum> {
+    let Some(Relation::View(view)) = args.env.relation(oid(&args[0])?) else { return Ok(Datum::Null) };
+    let sql = definitions::rule(view, args.env)?;
+    Ok(if is_pretty(args) { pretty::simplify(&sql) } else { sql }.into())
+}
+
 fn view_definition(args: Args<'_>) -> Result<Datum> {
     match args.env.relation(relation_oid(&args[0], args.env)?) {
-        Some(Relation::View(view)) => Ok(definitions::view(view).into()),
+        Some(Relation::View(view)) => {
+            let sql = args.env.session.view_definition(view, args.env)?;
+            // A column at which to wrap the lines implies `pretty`.
+            let is_pretty = args.values.len() > 1 && args[1] != Datum::Bool(false);
+            Ok(if is_pretty { pretty::simplify(&sql) } else { sql }.into())
+        }
         _ => Ok(Datum::Null),
     }
-}
-
-pub(crate) fn declared_name(declared: Declared) -> String {
-    match declared {
-        Declared::Exact(ty) => ty.to_string(),
-        Declared::Any => "\"any\"".to_owned(),
-        Declared::Element => "anycompatible".to_owned(),
-        Declared::Array => "anycompatiblearray".to_owned(),
-        Declared::NonArray => "anynonarray".to_owned(),
-    }
-}
-
-fn function_arguments(args: Args<'_>) -> Result<Datum> {
-    let Some(function) = function_by_oid(oid(&args[0])?.0) else { return Ok(Datum::Null) };
-    let mut names: Vec<_> = function.parameters.iter().copied().map(declared_name).collect();
-    if let Some(last) = names.last_mut().filter(|_| function.is_variadic) {
-        last.insert_str(0, "VARIADIC ");
-    }
-    Ok(names.join(", ").into())
-}
-
-fn function_result(args: Args<'_>) -> Result<Datum> {
-    let Some(function) = function_by_oid(oid(&args[0])?.0) else { return Ok(Datum::Null) };
-    let prefix = if matches!(function.body, Body::Set(_)) { "SETOF " } else { "" };
-    Ok(format!("{prefix}{}", declared_name(function.result)).into())
 }
 
 fn user_by_id(args: Args<'_>) -> Result<Datum> {
@@ -213,7 +200,9 @@ fn serial_sequence(args: Args<'_>) -> Result<Datum> {
 /// An object is visible if its name needs no schema.
 fn is_visible(kind: BaseType, args: Args<'_>) -> Result<Datum> {
     let Some(name) = args.env.object_name(kind, oid(&args[0])?.0) else { return Ok(Datum::Null) };
-    Ok((split_qualified_name(&name)?.len() == 1).into())
+    // Only the name counts, and not the brackets of an array type or the parameters of a function.
+    let is_unqualified = take_identifier(&name, '.').is_some_and(|(_, rest)| !rest.starts_with('.'));
+    Ok(is_unqualified.into())
 }
 
 /// Returns the visibility of a kind of object that exists only in `pg_catalog`.
@@ -227,6 +216,9 @@ fn description(args: Args<'_>, shared: bool) -> Result<Datum> {
     let comment = definitions::comment(oid(&args[0])?, args.env).filter(|(catalog, _)| match (*catalog, shared) {
         (PG_CLASS, false) => matches!(wanted, None | Some("pg_class")),
         (PG_NAMESPACE, false) => matches!(wanted, None | Some("pg_namespace")),
+        (definitions::PG_TYPE, false) => matches!(wanted, None | Some("pg_type")),
+        (definitions::PG_CONSTRAINT, false) => matches!(wanted, None | Some("pg_constraint")),
+        (definitions::PG_EXTENSION, false) => matches!(wanted, None | Some("pg_extension")),
         (PG_DATABASE, true) => wanted == Some("pg_database"),
         _ => false,
     });
@@ -234,9 +226,9 @@ fn description(args: Args<'_>, shared: bool) -> Result<Datum> {
 }
 
 fn column_description(args: Args<'_>) -> Result<Datum> {
-    let (table, number) = (args.env.snapshot.table(oid(&args[0])?), args[1].as_int()?);
-    let column = table.and_then(|table| table.columns.iter().find(|column| i64::from(column.id.0) == number));
-    Ok(column.and_then(|column| column.comment.as_deref()).into())
+    let (relation, number) = (args.env.relation(oid(&args[0])?), args[1].as_int()?);
+    let mut comments = relation.into_iter().flat_map(definitions::column_comments);
+    Ok(comments.find(|(other, _)| i64::from(*other) == number).map(|(_, comment)| comment).into())
 }
 
 /// Like a cast to the `reg` type `kind`, but returns NULL if the name is well-formed and there is no such object.
@@ -257,7 +249,7 @@ fn find_object(kind: BaseType, args: Args<'_>) -> Result<Datum> {
 
 /// Writes a size in the smallest unit in which it rounds to less than 10,240.
 fn pretty_size(bytes: i64) -> String {
-    const UNITS: [&str; 6] = ["bytes", "kB", "MB", "GB", "TB", "PB"];
+    use server::SIZE_UNITS as UNITS;
     let rounded = |unit: usize| (bytes.unsigned_abs() + (1 << (10 * unit) >> 1)) >> (10 * unit);
     let unit = (0..UNITS.len()).find(|unit| rounded(*unit) < 10 << 10).unwrap_or(UNITS.len() - 1);
     format!("{}{} {}", if bytes < 0 { "-" } else { "" }, rounded(unit), UNITS[unit])

@@ -4,69 +4,92 @@ use flotilla_system::auth::ADMIN;
 
 use super::super::declared::*;
 use super::super::{Args, Function};
-use super::{oid, role_name};
+use super::definitions::{LANGUAGES, TABLESPACES};
+use super::{oid, role_name, stable};
 use crate::context::Environment;
-use crate::error::{Result, error};
-use crate::schema::{Descriptor, Oid, PUBLIC_ROLE, Privilege};
+use crate::error::{Result, SqlError, error};
+use crate::schema::{
+    AclKind, ColumnId, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Privileges, Relation, split_qualified_name,
+};
 use crate::value::{BaseType, Datum, FormatContext};
 
-/// Declares each function with and without a role, and with the role and the object given by name or by OID.
+/// The catalogs that only administrators may read: `pg_authid`, `pg_statistic` and `pg_shadow`. PostgreSQL restricts
+/// some more, which are empty here.
+const RESTRICTED_CATALOGS: [Oid; 3] = [Oid(1260), Oid(2619), Oid(12_005)];
+
+/// Declares each function with and without a role. `objects` lists the forms of the parameters that name the object.
 macro_rules! overloads {
-    ($($name:literal($object:ident) = $body:expr,)*) => {
-        &[$(
-            Function::scalar($name, &[$object, TEXT], BOOL, $body).stable(),
-            Function::scalar($name, &[OID, TEXT], BOOL, $body).stable(),
-            Function::scalar($name, &[NAME, $object, TEXT], BOOL, $body).stable(),
-            Function::scalar($name, &[NAME, OID, TEXT], BOOL, $body).stable(),
-            Function::scalar($name, &[OID, $object, TEXT], BOOL, $body).stable(),
-            Function::scalar($name, &[OID, OID, TEXT], BOOL, $body).stable(),
-        )*]
+    ($($name:literal $([$($object:ident),+])+ = $body:expr,)*) => {
+        &[$($(
+            stable($name, &[$($object,)+ TEXT], BOOL, $body),
+            stable($name, &[NAME, $($object,)+ TEXT], BOOL, $body),
+            stable($name, &[OID, $($object,)+ TEXT], BOOL, $body),
+        )+)*]
     };
 }
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = overloads! {
-    "has_table_privilege"(TEXT) = |args| has_privilege(args, TABLE, relation),
-    "has_any_column_privilege"(TEXT) = |args| has_privilege(args, TABLE, relation),
-    "has_sequence_privilege"(TEXT) = |args| has_privilege(args, SEQUENCE, relation),
-    "has_schema_privilege"(TEXT) = |args| has_privilege(args, SCHEMA, schema),
-    "has_database_privilege"(TEXT) = |args| has_privilege(args, DATABASE, database),
-    "pg_has_role"(NAME) = has_role,
+    "has_table_privilege" [TEXT] [OID] = |args| on_object(args, AclKind::Table, relation),
+    "has_sequence_privilege" [TEXT] [OID] = |args| on_object(args, AclKind::Sequence, sequence),
+    "has_schema_privilege" [TEXT] [OID] = |args| on_object(args, AclKind::Schema, schema),
+    "has_database_privilege" [TEXT] [OID] = |args| on_object(args, AclKind::Database, database),
+    "has_type_privilege" [TEXT] [OID] = |args| on_object(args, AclKind::Type, user_type),
+    "has_function_privilege" [TEXT] [OID] = |args| on_object(args, AclKind::Function, function),
+    "has_any_column_privilege" [TEXT] [OID] = |args| on_column(args, 1),
+    "has_column_privilege" [TEXT, TEXT] [TEXT, INT2] [OID, TEXT] [OID, INT2] = |args| on_column(args, 2),
+    "has_language_privilege" [TEXT] [OID] = |args| on_listed(args, "language", &LANGUAGES, "usage"),
+    "has_tablespace_privilege" [TEXT] [OID] = |args| on_listed(args, "tablespace", &TABLESPACES, "create"),
+    "has_foreign_data_wrapper_privilege" [TEXT] [OID] = |args| on_listed(args, "foreign-data wrapper", &[], "usage"),
+    "has_server_privilege" [TEXT] [OID] = |args| on_listed(args, "server", &[], "usage"),
+    "has_parameter_privilege" [TEXT] = on_parameter,
+    "pg_has_role" [NAME] [OID] = has_role,
 };
 
-/// The privileges of a kind of object, by name. `None` is one that cannot be granted, so only the owner has it.
-type Privileges = &'static [(&'static str, Option<Privilege>)];
-
-const TABLE: Privileges = &[
-    ("select", Some(Privilege::Select)),
-    ("insert", Some(Privilege::Insert)),
-    ("update", Some(Privilege::Update)),
-    ("delete", Some(Privilege::Delete)),
-    ("truncate", Some(Privilege::Truncate)),
-    ("references", Some(Privilege::References)),
-    ("trigger", None),
-];
-const SEQUENCE: Privileges =
-    &[("select", Some(Privilege::Select)), ("update", Some(Privilege::Update)), ("usage", Some(Privilege::Usage))];
-const SCHEMA: Privileges = &[("create", Some(Privilege::Create)), ("usage", Some(Privilege::Usage))];
-const DATABASE: Privileges =
-    &[("create", Some(Privilege::Create)), ("connect", Some(Privilege::Connect)), ("temp", None), ("temporary", None)];
-const ROLE: Privileges = &[("member", Some(Privilege::Usage)), ("usage", Some(Privilege::Usage))];
+/// Returns whether `user` may read the virtual table `id`.
+pub(crate) fn may_read_catalog(user: &str, id: Oid, env: &Environment) -> bool {
+    !RESTRICTED_CATALOGS.contains(&id) || env.is_member(user, ADMIN)
+}
 
 /// Finds an object by name, or checks that an OID exists.
 type Lookup = fn(&Datum, &Environment) -> Result<Option<Oid>>;
 
+fn by_alias(kind: BaseType, object: &Datum, env: &Environment) -> Result<Option<Oid>> {
+    let id = if let Datum::Text(name) = object { Oid(env.object_oid(kind, name)?) } else { oid(object)? };
+    Ok(env.object_name(kind, id.0).map(|_| id))
+}
+
 fn relation(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
-    let id = super::relation_oid(object, env)?;
-    Ok(env.object_name(BaseType::Regclass, id.0).map(|_| id))
+    by_alias(BaseType::Regclass, object, env)
+}
+
+fn function(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
+    by_alias(BaseType::Regprocedure, object, env)
+}
+
+fn sequence(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
+    let Some(id) = relation(object, env)? else { return Ok(None) };
+    if matches!(env.relation(id), Some(Relation::Sequence(_))) {
+        return Ok(Some(id));
+    }
+    let name = split_qualified_name(&env.object_name(BaseType::Regclass, id.0).unwrap_or_default())?.pop();
+    Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is not a sequence", name.unwrap_or_default()))
+}
+
+/// Returns the enum or domain whose privileges apply to a type, or `Oid::NONE` if everybody may use the type.
+fn user_type(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
+    let element =
+        |id: Oid| [id, Oid(id.0.wrapping_sub(1))].into_iter().find(|id| env.snapshot.user_type(*id).is_some());
+    Ok(by_alias(BaseType::Regtype, object, env)?.map(|id| element(id).unwrap_or(Oid::NONE)))
 }
 
 fn schema(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
-    let Datum::Text(name) = object else { return Ok(Some(oid(object)?).filter(|id| env.schema_name(*id).is_some())) };
+    let Datum::Text(name) = object else { return by_alias(BaseType::Regnamespace, object, env) };
     env.schema_id(name).map(Some).ok_or_else(|| error!(INVALID_SCHEMA_NAME, "schema \"{name}\" does not exist"))
 }
 
 fn database(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
-    let Datum::Text(name) = object else { return Ok(Some(oid(object)?).filter(|id| env.snapshot.get(*id).is_some())) };
+    let exists = |id: &Oid| matches!(env.snapshot.get(*id), Some(Descriptor::Database(_)));
+    let Datum::Text(name) = object else { return Ok(Some(oid(object)?).filter(exists)) };
     let id = env.snapshot.lookup(Oid::NONE, name);
     id.map(Some).ok_or_else(|| error!(INVALID_CATALOG_NAME, "database \"{name}\" does not exist"))
 }
@@ -74,45 +97,139 @@ fn database(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
 /// Returns the name of a role. An unknown OID has the privileges of everyone.
 fn role<'a>(role: &'a Datum, env: &'a Environment) -> Result<&'a str> {
     match role {
-        Datum::Text(name) if &**name == PUBLIC_ROLE || env.roles.roles().contains_key(&**name) => Ok(name),
+        Datum::Text(name) if &**name == PUBLIC_ROLE => Ok(name),
+        Datum::Text(name) if role_name(crate::schema::role_oid(name), env).is_some() => Ok(name),
         Datum::Text(name) => Err(error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist")),
         id => Ok(role_name(oid(id)?.0, env).unwrap_or(PUBLIC_ROLE)),
     }
 }
 
-/// Returns the role, the object, and the privileges of which any one suffices.
-fn question(args: Args<'_>, known: Privileges) -> Result<(&str, &Datum, Vec<Option<Privilege>>)> {
-    let (user, rest) = match args.values {
-        [user, rest @ ..] if rest.len() == 2 => (role(user, args.env)?, rest),
-        rest => (&*args.env.user, rest),
-    };
-    let privileges = rest[1].as_str()?.split(',').map(str::trim).map(|text| {
-        let lower = text.to_ascii_lowercase();
-        let delegated = lower.strip_suffix(" with grant option").or_else(|| lower.strip_suffix(" with admin option"));
-        match known.iter().find(|(name, _)| *name == delegated.unwrap_or(&lower)) {
-            Some((_, privilege)) => Ok(privilege.filter(|_| delegated.is_none())),
-            None => Err(error!(INVALID_PARAMETER_VALUE, "unrecognized privilege type: \"{text}\"")),
-        }
-    });
-    Ok((user, &rest[0], privileges.collect::<Result<_>>()?))
+/// The arguments of a call.
+struct Question<'a, P> {
+    user: &'a str,
+    object: &'a [Datum],
+    /// The privileges of which any one suffices, each with whether the user must be able to grant it.
+    privileges: Vec<(P, bool)>,
 }
 
-fn has_privilege(args: Args<'_>, known: Privileges, lookup: Lookup) -> Result<Datum> {
-    let (env, (user, object, privileges)) = (args.env, question(args, known)?);
-    let Some(id) = lookup(object, env)? else { return Ok(Datum::Null) };
-    let header = env.snapshot.get(id).map(Descriptor::header).or_else(|| Some(env.snapshot.relation(id)?.header()));
-    let holds = |privilege| match (header, privilege) {
-        (Some(header), Some(privilege)) => env.has_privilege(user, header, privilege),
-        (Some(header), None) => env.is_member(user, &header.owner),
-        // Everyone may read the built-in objects, and nobody may change them.
-        (None, privilege) => matches!(privilege, Some(Privilege::Select | Privilege::Usage)),
+impl<'a, P> Question<'a, P> {
+    /// The object takes `object_values` arguments. `parse` gets the name of a privilege in lower case.
+    fn new(args: Args<'a>, object_values: usize, parse: impl Fn(&str) -> Option<P>) -> Result<Self> {
+        let (user, rest) = match args.values {
+            [user, rest @ ..] if rest.len() > object_values => (role(user, args.env)?, rest),
+            rest => (&*args.env.user, rest),
+        };
+        let privileges = rest[object_values].as_str()?.split(',').map(str::trim).map(|text| {
+            let lower = text.to_ascii_lowercase();
+            let passed_on =
+                lower.strip_suffix(" with grant option").or_else(|| lower.strip_suffix(" with admin option"));
+            let unknown = || error!(INVALID_PARAMETER_VALUE, "unrecognized privilege type: \"{text}\"");
+            Ok((parse(passed_on.unwrap_or(&lower)).ok_or_else(unknown)?, passed_on.is_some()))
+        });
+        Ok(Self { user, object: &rest[..object_values], privileges: privileges.collect::<Result<_>>()? })
+    }
+}
+
+fn among(known: Privileges) -> impl Fn(&str) -> Option<Privilege> {
+    move |name| Privilege::parse(name).filter(|privilege| known.contains(*privilege))
+}
+
+/// Returns the header with the privileges on an object, or `None` for a built-in one.
+fn header_of(id: Oid, env: &Environment) -> Option<&Header> {
+    env.snapshot.get(id).map(Descriptor::header).or_else(|| Some(env.snapshot.relation(id)?.header()))
+}
+
+fn holds(user: &str, id: Oid, (privilege, grants): (Privilege, bool), env: &Environment) -> bool {
+    match header_of(id, env) {
+        Some(header) if grants => env.has_grant_option(user, header, privilege),
+        Some(header) => env.has_privilege(user, header, privilege),
+        // Everyone may use the built-in objects, and nobody may change them.
+        None => {
+            matches!(privilege, Privilege::Select | Privilege::Usage | Privilege::Execute)
+                && may_read_catalog(user, id, env)
+                && (!grants || env.is_member(user, ADMIN))
+        }
+    }
+}
+
+fn on_object(args: Args<'_>, kind: AclKind, lookup: Lookup) -> Result<Datum> {
+    let Question { user, object, privileges } = Question::new(args, 1, among(kind.all()))?;
+    let id = lookup(&object[0], args.env)?;
+    Ok(id.map(|id| privileges.into_iter().any(|wanted| holds(user, id, wanted, args.env))).into())
+}
+
+/// Checks one column of a relation if the object takes two arguments, and otherwise whether any column qualifies.
+fn on_column(args: Args<'_>, object_values: usize) -> Result<Datum> {
+    let env = args.env;
+    let Question { user, object, privileges } = Question::new(args, object_values, among(Privileges::of_columns()))?;
+    let Some(id) = relation(&object[0], env)? else { return Ok(Datum::Null) };
+    let column = match (object.get(1), env.relation(id)) {
+        (Some(Datum::Int(-6..0)), _) => Some(ColumnId(0)),
+        (Some(column), Some(relation)) => match find_column(relation, column)? {
+            None => return Ok(Datum::Null),
+            found => found,
+        },
+        _ => None,
     };
-    Ok(privileges.into_iter().any(holds).into())
+    let on_columns = |(privilege, grants): (Privilege, bool)| {
+        let lists = header_of(id, env).into_iter().flat_map(|header| &header.grants.columns);
+        let mut items = lists.filter(|(it, _)| column.is_none_or(|id| id == **it)).flat_map(|(_, acl)| acl.items());
+        items.any(|item| {
+            if grants { item.grantable } else { item.privileges }.contains(privilege)
+                && env.is_member(user, &item.grantee)
+        })
+    };
+    Ok(privileges.into_iter().any(|wanted| holds(user, id, wanted, env) || on_columns(wanted)).into())
+}
+
+/// Returns `None` for an unknown number, and fails for an unknown name.
+fn find_column(relation: Relation<'_>, column: &Datum) -> Result<Option<ColumnId>> {
+    let found = super::definitions::column_names(relation).into_iter().find(|(id, name)| match column {
+        Datum::Text(wanted) => **name == **wanted,
+        number => *number == Datum::Int(id.0.into()),
+    });
+    match (found, column) {
+        (None, Datum::Text(name)) => {
+            Err(error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{}\" does not exist", relation.name()))
+        }
+        _ => Ok(found.map(|(id, _)| id)),
+    }
+}
+
+/// Checks an object of a `kind` that cannot be created, of which `known` lists all. Everybody may use a language.
+fn on_listed(args: Args<'_>, kind: &str, known: &[(u32, &str)], privilege: &str) -> Result<Datum> {
+    let Question { user, object, privileges } = Question::new(args, 1, |name| (name == privilege).then_some(()))?;
+    let found = known.iter().find(|(id, name)| [Datum::from(*id), Datum::from(*name)].contains(&object[0]));
+    if let (None, Datum::Text(name)) = (found, &object[0]) {
+        return Err(missing(kind, name));
+    }
+    let is_open = privilege == "usage" && privileges.iter().any(|((), grants)| !grants);
+    Ok(found.map(|_| is_open || args.env.is_member(user, ADMIN)).into())
+}
+
+fn missing(kind: &str, name: &str) -> SqlError {
+    error!(UNDEFINED_OBJECT, "{kind} \"{name}\" does not exist")
+}
+
+/// Privileges on settings cannot be granted, so only administrators have them.
+fn on_parameter(args: Args<'_>) -> Result<Datum> {
+    let question = Question::new(args, 1, |name| matches!(name, "set" | "alter system").then_some(()))?;
+    Ok(args.env.is_member(question.user, ADMIN).into())
 }
 
 fn has_role(args: Args<'_>) -> Result<Datum> {
-    let (user, object, privileges) = question(args, ROLE)?;
-    let role = Some(role(object, args.env)?).filter(|role| *role != PUBLIC_ROLE);
-    let required = role.filter(|_| privileges.iter().any(Option::is_some)).unwrap_or(ADMIN);
-    Ok(args.env.is_member(user, required).into())
+    let parse = |name: &str| matches!(name, "member" | "usage").then(|| name == "usage");
+    let (env, Question { user, object, privileges }) = (args.env, Question::new(args, 1, parse)?);
+    let role = role(&object[0], env)?;
+    if let (PUBLIC_ROLE, Datum::Text(name)) = (role, &object[0]) {
+        return Err(missing("role", name));
+    }
+    let holds = |(inherits, grants): (bool, bool)| {
+        // Only administrators grant roles.
+        if grants || role == PUBLIC_ROLE {
+            return env.is_member(user, ADMIN);
+        }
+        env.is_member(user, role) || (!inherits && env.roles.may_assume(user, role))
+    };
+    Ok(privileges.into_iter().any(holds).into())
 }

@@ -18,6 +18,7 @@ fn schema_and_queries() -> (&'static str, Vec<&'static str>) {
 const KEYS: &[(&str, &[&str])] = &[
     ("pg_class", &["oid", "relname", "relname relnamespace"]),
     ("pg_attribute", &["attrelid"]),
+    ("pg_type", &["oid", "typname typnamespace", "typrelid", "typelem", "typarray"]),
     ("pg_attrdef", &["adrelid"]),
     ("pg_index", &["indrelid", "indexrelid"]),
     ("pg_constraint", &["conrelid", "oid", "confrelid", "conindid", "conname connamespace"]),
@@ -29,6 +30,9 @@ const KEYS: &[(&str, &[&str])] = &[
     ("pg_indexes", &["tablename schemaname", "indexname schemaname"]),
     ("pg_sequences", &["sequencename schemaname"]),
     ("pg_stat_user_tables", &["relid", "relname schemaname"]),
+    ("pg_stat_user_indexes", &["indexrelid", "indexrelname schemaname"]),
+    ("information_schema.check_constraints", &["constraint_name constraint_schema"]),
+    ("information_schema.constraint_table_usage", &["table_name table_schema"]),
     ("information_schema.tables", &["table_name table_schema"]),
     ("information_schema.views", &["table_name"]),
     ("information_schema.sequences", &["sequence_name sequence_schema"]),
@@ -93,9 +97,11 @@ fn a_catalog_query_about_one_schema_builds_no_rows_of_the_others() {
         for test in ["=", "LIKE"] {
             let query = format!(
                 "SELECT attname FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
-                 JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname {test} 'b' AND relname {test} 't'"
+                 JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname {test} 'b' AND relname {test} 't'
+                 AND attnum > 0"
             );
-            assert_eq!(run_counted(&mut sql, &session, &query), (vec!["y".to_owned()], 2), "{query}");
+            // One row is built for the table, one for its column, and six for its system columns.
+            assert_eq!(run_counted(&mut sql, &session, &query), (vec!["y".to_owned()], 8), "{query}");
         }
     });
 }

@@ -1,20 +1,28 @@
-//! The views of `information_schema`. They list only the objects on which the user has a privilege.
+//! The views of `information_schema` that describe schemas, relations, columns and constraints.
 
-use super::Row;
-use super::built_in::type_name;
-use super::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, user_tables};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions::{self, Constraint};
-use crate::schema::{ColumnDefault, Deferral, Descriptor, Header, Oid, Relation, Sequence, Table};
+use crate::introspection::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, user_tables};
+use crate::introspection::{Row, user_types};
+use crate::schema::{Acl, ColumnDefault, ColumnId, Deferral, Descriptor, Header, Oid, Relation, Sequence, Table};
 use crate::value::Type;
 
-const fn yes_or_no(value: bool) -> &'static str {
+pub(in crate::introspection) const fn yes_or_no(value: bool) -> &'static str {
     if value { "YES" } else { "NO" }
 }
 
 fn is_accessible(object: &Header, env: &Environment) -> bool {
-    env.is_member(&env.user, &object.owner) || object.grants.keys().any(|role| env.is_member(&env.user, role))
+    env.is_member(&env.user, &object.owner) || object.grants.grantees().any(|role| env.is_member(&env.user, role))
+}
+
+/// Returns whether the user has a privilege on a column, given that its relation is accessible.
+fn is_column_accessible(class: Class<'_>, column: &Attribute<'_>, env: &Environment) -> bool {
+    let Class::Stored(relation) = class else { return true };
+    let Header { owner, grants, .. } = relation.header();
+    let own = u16::try_from(column.number).ok().and_then(|number| grants.columns.get(&ColumnId(number)));
+    let mut items = grants.acl.iter().chain(own).flat_map(Acl::items);
+    env.is_member(&env.user, owner) || items.any(|item| env.is_member(&env.user, &item.grantee))
 }
 
 fn tables_and_views<'a>(classes: &[Class<'a>], env: &Environment) -> impl Iterator<Item = Class<'a>> {
@@ -30,7 +38,7 @@ fn constraints<'a>(classes: &[Class<'a>], env: &Environment) -> impl Iterator<It
     tables.flat_map(|table| Constraint::all(table).map(move |constraint| (table, constraint)))
 }
 
-fn table_name(schema: Oid, name: &str, env: &Environment) -> Row {
+pub(in crate::introspection) fn table_name(schema: Oid, name: &str, env: &Environment) -> Row {
     row! { table_catalog: env.database_name(), table_schema: env.schema_name(schema), table_name: name }
 }
 
@@ -44,7 +52,7 @@ fn constraint_and_table(table: &Table, name: &str, subject: &Table, env: &Enviro
     [constraint_name(table, name, env), table_name(subject.header.parent, &subject.header.name, env)].concat()
 }
 
-pub(super) fn schemata(env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn schemata(env: &Environment) -> Result<Vec<Row>> {
     let stored = children(env.database, env).map(Descriptor::header).filter(|schema| is_accessible(schema, env));
     let built_in = [Oid::PG_CATALOG, Oid::INFORMATION_SCHEMA].map(|id| (id, BUILT_IN_OWNER));
     let rows = stored.map(|schema| (schema.id, schema.owner.as_str())).chain(built_in).map(|(id, owner)| {
@@ -53,10 +61,14 @@ pub(super) fn schemata(env: &Environment) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-pub(super) fn tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let rows = tables_and_views(classes, env).map(|class| {
         let properties = row! {
-            table_type: if class.kind() == "v" { "VIEW" } else { "BASE TABLE" },
+            table_type: match class.kind() {
+                _ if class.schema().is_temporary() => "LOCAL TEMPORARY",
+                "v" => "VIEW",
+                _ => "BASE TABLE",
+            },
             is_insertable_into: yes_or_no(class.table().is_some()), is_typed: "NO",
         };
         [table_name(class.schema(), class.name(), env), properties].concat()
@@ -64,10 +76,10 @@ pub(super) fn tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row
     Ok(rows.collect())
 }
 
-pub(super) fn columns(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn columns(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for class in tables_and_views(classes, env) {
-        for attribute in class.attributes(env)? {
+        for attribute in class.attributes(env)?.into_iter().filter(|it| is_column_accessible(class, it, env)) {
             let mut row = table_name(class.schema(), class.name(), env);
             row.extend(row! {
                 column_name: attribute.name.as_str(), ordinal_position: attribute.number,
@@ -75,7 +87,7 @@ pub(super) fn columns(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Ro
                 is_self_referencing: "NO", is_identity: "NO", identity_cycle: "NO", is_generated: "NEVER",
                 is_updatable: yes_or_no(class.table().is_some()),
             });
-            row.extend(type_properties(attribute.ty, env));
+            row.extend(user_types::column_properties(attribute.declared(), env));
             row.extend(default_properties(&attribute, env)?);
             rows.push(row);
         }
@@ -83,31 +95,8 @@ pub(super) fn columns(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Ro
     Ok(rows)
 }
 
-fn type_properties(ty: Type, env: &Environment) -> Row {
-    const CHARACTER_BYTES_MAX: i32 = 4;
-    let plain = ty.without_modifier();
-    let unlimited = matches!(plain, Type::TEXT | Type::VARCHAR | Type::BPCHAR).then_some(1 << 30);
-    let mut row = row! {
-        data_type: if ty.element().is_some() { "ARRAY" } else { ty.base.info().sql_name },
-        character_maximum_length: ty.declared_length(), datetime_precision: ty.seconds_precision(),
-        character_octet_length: ty.declared_length().map(|length| length * CHARACTER_BYTES_MAX).or(unlimited),
-        udt_catalog: env.database_name(), udt_schema: "pg_catalog", udt_name: type_name(ty),
-    };
-    row.extend(numeric_properties(ty));
-    row
-}
-
-fn numeric_properties(ty: Type) -> Row {
-    let (precision, radix, scale) = match ty.without_modifier() {
-        Type::INT2 | Type::INT4 | Type::INT8 => (Some(i32::from(ty.base.info().length) * 8), 2, Some(0)),
-        Type::FLOAT4 => (Some(24), 2, None),
-        Type::FLOAT8 => (Some(53), 2, None),
-        Type::NUMERIC => {
-            let (precision, scale) = ty.declared_digits().unzip();
-            (precision, 10, scale)
-        }
-        _ => return Row::new(),
-    };
+pub(in crate::introspection) fn numeric_properties(ty: Type) -> Row {
+    let Some((precision, radix, scale)) = ty.numeric_format() else { return Row::new() };
     row! { numeric_precision: precision, numeric_precision_radix: radix, numeric_scale: scale }
 }
 
@@ -134,19 +123,21 @@ fn identity_properties(sequence: &Sequence, always: bool) -> Row {
     }
 }
 
-pub(super) fn views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
-    let rows = objects::views(classes).filter(|view| is_accessible(&view.header, env)).map(|view| {
+pub(in crate::introspection) fn views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = tables_and_views(classes, env).filter(|class| class.kind() == "v").map(|class| {
+        let own = objects::views(&[class]).next().filter(|view| env.is_member(&env.user, &view.header.owner));
+        let definition = own.map(|view| env.session.view_definition(view, env));
         let properties = row! {
-            view_definition: env.is_member(&env.user, &view.header.owner).then(|| definitions::view(view)),
+            view_definition: definition.transpose()?,
             check_option: "NONE", is_updatable: "NO", is_insertable_into: "NO", is_trigger_updatable: "NO",
             is_trigger_deletable: "NO", is_trigger_insertable_into: "NO",
         };
-        [table_name(view.header.parent, &view.header.name, env), properties].concat()
+        Ok([table_name(class.schema(), class.name(), env), properties].concat())
     });
-    Ok(rows.collect())
+    rows.collect()
 }
 
-pub(super) fn sequences(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn sequences(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let is_listed = |sequence: &&Sequence| is_accessible(&sequence.header, env) && !env.snapshot.is_identity(sequence);
     let rows = objects::sequences(classes).filter(is_listed).map(|sequence| {
         let properties = row! {
@@ -161,12 +152,16 @@ pub(super) fn sequences(classes: &[Class<'_>], env: &Environment) -> Result<Vec<
     Ok(rows.collect())
 }
 
+fn not_null_name(table: &Table, column: ColumnId) -> String {
+    format!("{}_{}_{}_not_null", table.header.parent, table.header.id, column.0)
+}
+
 /// Returns the table for which [`table_constraints`] would call a `NOT NULL` constraint `name`.
-pub(super) fn table_of_not_null(name: &str) -> Option<Oid> {
+pub(in crate::introspection) fn table_of_not_null(name: &str) -> Option<Oid> {
     name.strip_suffix("_not_null")?.split('_').nth(1)?.parse().ok().map(Oid)
 }
 
-pub(super) fn table_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn table_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let row = |table: &Table, name: &str, kind: &str, deferral, nulls_distinct: Option<bool>| {
         let properties = row! {
             constraint_type: kind, is_deferrable: yes_or_no(deferral != Deferral::NotDeferrable), enforced: "YES",
@@ -184,14 +179,13 @@ pub(super) fn table_constraints(classes: &[Class<'_>], env: &Environment) -> Res
     // The standard counts NOT NULL as a check constraint.
     for table in tables_and_views(classes, env).filter_map(Class::table) {
         for (_, column) in table.visible_columns().filter(|(_, column)| column.not_null) {
-            let name = format!("{}_{}_{}_not_null", table.header.parent, table.header.id, column.id.0);
-            rows.push(row(table, &name, "CHECK", Deferral::NotDeferrable, None));
+            rows.push(row(table, &not_null_name(table, column.id), "CHECK", Deferral::NotDeferrable, None));
         }
     }
     Ok(rows)
 }
 
-pub(super) fn key_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn key_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (table, constraint) in
         constraints(classes, env).filter(|(_, constraint)| !matches!(constraint, Constraint::Check(_)))
@@ -215,7 +209,7 @@ fn referenced_position(constraint: Constraint<'_>, position: usize, env: &Enviro
     (1..).zip(index.key_columns()).find(|(_, column)| column == referenced).map(|(number, _)| number)
 }
 
-pub(super) fn referential_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn referential_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let rows = constraints(classes, env).filter_map(|(table, constraint)| {
         let Constraint::ForeignKey(key) = constraint else { return None };
         let parent = env.snapshot.table(key.referenced_table)?;
@@ -233,7 +227,7 @@ pub(super) fn referential_constraints(classes: &[Class<'_>], env: &Environment) 
 }
 
 /// For a foreign key, this lists the referenced columns.
-pub(super) fn constraint_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+pub(in crate::introspection) fn constraint_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (table, constraint) in constraints(classes, env) {
         let (subject, columns) = match constraint {
@@ -243,6 +237,39 @@ pub(super) fn constraint_column_usage(classes: &[Class<'_>], env: &Environment) 
         for id in columns {
             let column = row! { column_name: subject.column(id)?.name.as_str() };
             rows.push([constraint_and_table(table, constraint.name(), subject, env), column].concat());
+        }
+    }
+    Ok(rows)
+}
+
+/// For a foreign key, this lists the referenced table.
+pub(in crate::introspection) fn constraint_table_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for (table, constraint) in user_tables(classes).flat_map(|table| Constraint::all(table).map(move |it| (table, it)))
+    {
+        let subject = match constraint {
+            Constraint::ForeignKey(key) => definitions::referenced_table(key, env)?,
+            Constraint::PrimaryKey(_) | Constraint::Unique(_) => table,
+            Constraint::Check(_) => continue,
+        };
+        if env.is_member(&env.user, &subject.header.owner) {
+            rows.push(constraint_and_table(table, constraint.name(), subject, env));
+        }
+    }
+    Ok(rows)
+}
+
+pub(in crate::introspection) fn check_constraints(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    for table in user_tables(classes).filter(|table| env.is_member(&env.user, &table.header.owner)) {
+        let row =
+            |name: &str, clause: String| [constraint_name(table, name, env), row! { check_clause: clause }].concat();
+        for check in &table.checks {
+            let suffix = if check.validated { "" } else { " NOT VALID" };
+            rows.push(row(&check.name, format!("({}){suffix}", definitions::expression(&check.expr, table, env)?)));
+        }
+        for (_, column) in table.visible_columns().filter(|(_, column)| column.not_null) {
+            rows.push(row(&not_null_name(table, column.id), format!("{} IS NOT NULL", column.name)));
         }
     }
     Ok(rows)

@@ -1,0 +1,125 @@
+//! The table locks and advisory locks of a session, in a form that other sessions can read for `pg_locks`.
+
+use std::sync::{Arc, Weak};
+
+use flotilla_types::Timestamp;
+use parking_lot::Mutex;
+
+use super::transaction::Locks;
+use super::{Access, Level, LockId, LockMode};
+use crate::catalog::AdvisoryKey;
+use crate::schema::Oid;
+
+/// What a lock protects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LockTarget {
+    /// A relation, a schema or a database.
+    Object(Oid),
+    /// An advisory lock in a database.
+    Advisory(Oid, AdvisoryKey),
+}
+
+/// A lock that a session holds or waits for.
+#[derive(Clone, Copy)]
+pub(crate) struct LockStatus {
+    pub(crate) target: LockTarget,
+    pub(crate) mode: LockMode,
+    /// When the wait began, or `None` if the lock is held.
+    pub(crate) waits_since: Option<Timestamp>,
+}
+
+/// The locks of one session. Clones share the state.
+#[derive(Clone, Default)]
+pub(crate) struct SessionLocks(Arc<Mutex<Shown>>);
+
+#[derive(Default)]
+struct Shown {
+    /// The table locks of the current transaction.
+    tables: Weak<Locks>,
+    advisory: Vec<LockStatus>,
+    awaited: Option<LockStatus>,
+}
+
+/// Shows a lock as awaited, until it is dropped.
+pub(in crate::catalog) struct ShownWait(SessionLocks);
+
+impl Drop for ShownWait {
+    fn drop(&mut self) {
+        self.0.0.lock().awaited = None;
+    }
+}
+
+impl SessionLocks {
+    /// Returns the locks that are held, with only the strongest mode on each relation, and the one that is awaited.
+    pub(crate) fn list(&self) -> Vec<LockStatus> {
+        let (tables, mut others) = {
+            let shown = self.0.lock();
+            (shown.tables.upgrade(), shown.advisory.iter().copied().chain(shown.awaited).collect())
+        };
+        let modes = tables.into_iter().flat_map(|tables| tables.strongest_modes());
+        let mut all: Vec<_> =
+            modes.map(|(id, mode)| LockStatus { target: LockTarget::Object(id), mode, waits_since: None }).collect();
+        all.append(&mut others);
+        all
+    }
+
+    pub(crate) fn awaited(&self) -> Option<LockStatus> {
+        self.0.lock().awaited
+    }
+
+    pub(super) fn show_tables(&self, tables: Weak<Locks>) {
+        self.0.lock().tables = tables;
+    }
+
+    pub(in crate::catalog) fn show_advisory(&self, held: Vec<LockStatus>) {
+        self.0.lock().advisory = held;
+    }
+
+    pub(in crate::catalog) fn show_wait(&self, target: LockTarget, mode: LockMode, now: Timestamp) -> ShownWait {
+        self.0.lock().awaited = Some(LockStatus { target, mode, waits_since: Some(now) });
+        ShownWait(self.clone())
+    }
+}
+
+impl LockStatus {
+    /// Returns whether `request` has to wait for this lock, or for this earlier request.
+    pub(crate) fn blocks(self, request: Self) -> bool {
+        self.target == request.target
+            && self.waits_since < request.waits_since
+            && self.mode.conflicts_with(request.mode)
+    }
+}
+
+impl LockMode {
+    /// Returns the object and the mode whose first lock is `id`, if that is a part of a table lock.
+    pub(super) const fn of(id: &LockId, access: Access) -> Option<(Oid, Self)> {
+        let LockId::Object(object, level) = id else { return None };
+        let mode = match (level, access) {
+            (Level::Read, Access::Shared) => Self::AccessShare,
+            (Level::LockRows, Access::Shared) => Self::RowShare,
+            (Level::Write, Access::Shared) => Self::RowExclusive,
+            (Level::Change, _) => Self::ShareUpdateExclusive,
+            (Level::Share, _) => Self::Share,
+            (Level::Write, Access::Exclusive) => Self::ShareRowExclusive,
+            (Level::LockRows, Access::Exclusive) => Self::Exclusive,
+            (Level::Read, Access::Exclusive) => Self::AccessExclusive,
+        };
+        Some((*object, mode))
+    }
+
+    /// Returns the name in `pg_locks.mode`.
+    pub(crate) fn shown_name(self) -> String {
+        format!("{self:?}Lock")
+    }
+
+    /// Follows table 13.2 of the PostgreSQL manual.
+    fn conflicts_with(self, other: Self) -> bool {
+        match (self.min(other), self.max(other)) {
+            (Self::Share, Self::Share) => false,
+            (Self::AccessShare, stronger) => stronger == Self::AccessExclusive,
+            (Self::RowShare, stronger) => stronger >= Self::Exclusive,
+            (Self::RowExclusive, stronger) => stronger >= Self::Share,
+            _ => true,
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The OID, name, source of rows and columns of each virtual table.
+//!
+//! Every table and view of PostgreSQL 15 is declared, with its OID and its columns. The scenario `clients` compares
+//! them with a real server (`testing/e2e/sql/check_catalogs.py`). A declaration reads as follows:
+//!
+//! ```text
+//! 1259 pg_class = relations::pg_class [oid: Id, relname: Name in relnamespace] { oid: OID, relname: NAME, ... }
+//! ```
+//!
+//! - The function after `=` builds the rows.
+//! - A table whose rows are about relations lists its keys in brackets, best first, as `column: Lookup`. A name is
+//!   followed by the columns that have its schema. `as ByType` marks a table whose rows are about types instead,
+//!   and `as ByObject` one whose rows are about relations, enums or domains.
+//! - Neighbouring columns of the same type share it, as in `a b: INT4`. `[INT4]` is an array. `..NAME` stands for a
+//!   list that several tables have.
+
+macro_rules! columns {
+    (@type [$element:ident]) => { $crate::value::Type::$element.array() };
+    (@type YES_OR_NO) => { $crate::introspection::types::YES_OR_NO };
+    (@type $base:ident) => { $crate::value::Type::$base };
+    (..$shared:ident) => { $shared };
+    ($($($column:ident)+: $ty:tt),* $(,)?) => { &[$($((stringify!($column), columns!(@type $ty)),)+)*] };
+}
+
+macro_rules! tables {
+    (@source $rows:expr) => { $crate::introspection::Source::Whole($rows) };
+    (@source $rows:expr, [$($keys:tt)+]) => { tables!(@source $rows, ByRelation, [$($keys)+]) };
+    (@source $rows:expr, $kind:ident, [$($column:ident: $lookup:ident $(in $($schema:ident)|+)?),+ $(,)?]) => {
+        $crate::introspection::Source::$kind($rows, &[$($crate::introspection::Key {
+            column: stringify!($column),
+            lookup: $crate::introspection::keys::Lookup::$lookup,
+            schema_columns: &[$($(stringify!($schema)),+)?],
+        }),+])
+    };
+    ($schema:ident: $(
+        $id:literal $name:ident = $source:path $(as $kind:ident)? $([$($keys:tt)+])? { $($columns:tt)+ }
+    )*) => {
+        &[$(VirtualTable {
+            id: $crate::schema::Oid($id),
+            schema: $crate::schema::Oid::$schema,
+            name: stringify!($name),
+            columns: columns!($($columns)+),
+            source: tables!(@source $source $(, $kind)? $(, [$($keys)+])?),
+        },)*]
+    };
+}
+
+mod absent;
+mod cluster;
+mod information_schema;
+mod objects;
+mod statistics;
+
+use std::sync::LazyLock;
+
+use rustc_hash::FxHashMap;
+
+use super::{Row, VirtualTable};
+use crate::context::Environment;
+use crate::error::Result;
+use crate::schema::Oid;
+use crate::value::Type;
+
+type Columns = &'static [(&'static str, Type)];
+
+static BY_ID: LazyLock<FxHashMap<Oid, &VirtualTable>> =
+    LazyLock::new(|| all().map(|table| (table.id, table)).collect());
+
+/// No name occurs in both schemas.
+static BY_NAME: LazyLock<FxHashMap<&str, &VirtualTable>> =
+    LazyLock::new(|| all().map(|table| (table.name, table)).collect());
+
+/// The functions with which PostgreSQL defines system views, and which tools call directly. Each has its number of
+/// arguments, its view, and the column that only the view has, if any.
+const VIEW_FUNCTIONS: &[(&str, usize, &str, &str)] = &[
+    ("pg_available_extension_versions", 0, "pg_available_extension_versions", "installed"),
+    ("pg_available_extensions", 0, "pg_available_extensions", "installed_version"),
+    ("pg_config", 0, "pg_config", ""),
+    ("pg_cursor", 0, "pg_cursors", ""),
+    ("pg_hba_file_rules", 0, "pg_hba_file_rules", ""),
+    ("pg_lock_status", 0, "pg_locks", ""),
+    ("pg_prepared_statement", 0, "pg_prepared_statements", ""),
+    ("pg_show_all_file_settings", 0, "pg_file_settings", ""),
+    ("pg_show_all_settings", 0, "pg_settings", ""),
+    ("pg_stat_statements", 1, "pg_stat_statements", ""),
+    ("pg_timezone_abbrevs", 0, "pg_timezone_abbrevs", ""),
+    ("pg_timezone_names", 0, "pg_timezone_names", ""),
+];
+
+pub(super) fn all() -> impl Iterator<Item = &'static VirtualTable> {
+    let topics = [objects::TABLES, cluster::TABLES, statistics::TABLES, absent::TABLES, information_schema::TABLES];
+    topics.into_iter().flatten()
+}
+
+impl VirtualTable {
+    pub(crate) fn by_id(id: Oid) -> Option<&'static Self> {
+        BY_ID.get(&id).copied()
+    }
+
+    /// Returns the view that has the rows of the function `name`, and the name of a column to leave out.
+    pub(crate) fn of_function(name: &str, arguments: usize) -> Option<(&'static Self, &'static str)> {
+        let (.., view, omitted) = VIEW_FUNCTIONS.iter().find(|it| (it.0, it.1) == (name, arguments))?;
+        Some((Self::by_name(Oid::PG_CATALOG, view)?, omitted))
+    }
+
+    pub(crate) fn by_name(schema: Oid, name: &str) -> Option<&'static Self> {
+        BY_NAME.get(name).copied().filter(|table| table.schema == schema)
+    }
+}
+
+fn no_rows(_: &Environment) -> Result<Vec<Row>> {
+    Ok(Vec::new())
+}
