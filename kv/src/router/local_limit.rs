@@ -29,6 +29,12 @@ pub(crate) struct LocalLimit {
 }
 
 impl LocalLimit {
+    /// Creates a limit from what the reader knows about `spans`, which may be in any order.
+    pub(crate) fn new(at: Timestamp, mut spans: Vec<KeySpan>) -> Self {
+        merge_overlaps(&mut spans);
+        Self { at, spans }
+    }
+
     /// Returns whether the limit holds for all keys of `spans`.
     pub(crate) fn covers(&self, spans: impl IntoIterator<Item = impl Borrow<KeySpan>>) -> bool {
         spans.into_iter().all(|span| {

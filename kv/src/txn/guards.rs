@@ -130,8 +130,8 @@ impl Txn {
     }
 
     /// Keeps the commit timestamp at or above `at`, which must not be ahead of this node's clock. Unlike
-    /// [`Self::forward_to`], this does not move the read timestamp. A conflict that does so later moves it to the
-    /// present, and not only to the newer version, which may be a part of a load that has committed by `at`.
+    /// [`Self::forward_to`], this does not move the read timestamp. Whatever does so later moves it at least to `at`,
+    /// and so never into the middle of a load that has committed by then.
     ///
     /// # Errors
     /// Fails if the clock is unavailable.

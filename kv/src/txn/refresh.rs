@@ -42,6 +42,14 @@ impl Txn {
         self.end_step(forwarded).await
     }
 
+    /// Lets the read timestamp of a transaction below SERIALIZABLE move without a refresh of its reads so far. Later
+    /// reads then need not agree with them, so call this only when the remaining steps serve the commit.
+    pub fn forget_reads(&mut self) {
+        if !self.is_serializable() {
+            self.reads = super::Reads::default();
+        }
+    }
+
     /// Moves the read timestamp up to `to`. If locks have to be acquired again, the write timestamp may end up higher.
     ///
     /// # Errors
@@ -52,6 +60,7 @@ impl Txn {
             if to <= read {
                 return Ok(());
             }
+            let to = to.max(self.guards.commit_min);
             if !self.reads.is_empty() {
                 let mut refreshed = self.refresh_reads(to, deadline).await;
                 if matches!(refreshed, Err(Failed::Rejected(TxnRejection::LocksLost))) {

@@ -7,14 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_system::auth;
-use flotilla_types::KeySpan;
+use flotilla_types::{KeySpan, Timestamp};
 
 use super::cache::Version;
 use super::locks::{Access, LockId, LockMode};
 use super::transaction::conflict;
 use super::{dependencies, placement};
 use crate::error::Result;
-use crate::schema::{Descriptor, Epochs, Index, IndexState, Oid, PUBLIC_ROLE, Snapshot, Table};
+use crate::schema::{
+    ColumnAnnotations, Descriptor, Epochs, Index, IndexAnnotations, IndexState, Oid, Snapshot, Table, TableAnnotations,
+    is_pseudo_role,
+};
 
 #[derive(Clone)]
 pub(super) struct Changes {
@@ -34,6 +37,8 @@ pub(super) struct Changes {
     pub(super) scanned: BTreeMap<Oid, KeySpan>,
     /// The descriptors whose latest versions are not charged to a memory budget yet.
     pub(super) uncharged: BTreeSet<Oid>,
+    /// A timestamp below the entries that bulk operations have written, for each table. Empty before the commit.
+    pub(super) loads: BTreeMap<Oid, Timestamp>,
     /// The foreign keys that were added or removed, each after the table that it refers to. Comparing all keys to a
     /// table instead would be slow if thousands of others refer to it.
     changed_keys: BTreeSet<(Oid, Oid)>,
@@ -55,8 +60,12 @@ enum Impact {
 impl Changes {
     pub(super) fn new(base: Version) -> Self {
         let snapshot = base.snapshot.clone();
-        let (ids, touched, unlocked, scanned, uncharged, changed_keys) = Default::default();
-        Self { base, snapshot, ids, touched, unlocked, scanned, uncharged, changed_keys }
+        let (ids, touched, unlocked, scanned, uncharged, loads, changed_keys) = Default::default();
+        Self { base, snapshot, ids, touched, unlocked, scanned, uncharged, loads, changed_keys }
+    }
+
+    pub(super) fn with_loads(&self, loads: BTreeMap<Oid, Timestamp>) -> Self {
+        Self { loads, ..self.clone() }
     }
 
     /// Adds or replaces the descriptor `id`, or removes it if `new` is `None`.
@@ -116,10 +125,10 @@ impl Changes {
     pub(super) fn added_roles(&self, id: Oid) -> Vec<String> {
         let roles = |snapshot: &Snapshot| -> BTreeSet<String> {
             let header = snapshot.get(id).map(Descriptor::header);
-            header.into_iter().flat_map(|header| header.grants.keys().chain([&header.owner])).cloned().collect()
+            header.into_iter().flat_map(|header| header.grants.grantees().chain([&header.owner])).cloned().collect()
         };
         let added = &roles(&self.snapshot) - &roles(&self.base.snapshot);
-        added.into_iter().filter(|name| name != PUBLIC_ROLE && !auth::is_builtin(name)).collect()
+        added.into_iter().filter(|name| !is_pseudo_role(name) && !auth::is_builtin(name)).collect()
     }
 
     /// Returns the locks that the changes since the last call need.
@@ -153,7 +162,7 @@ impl Changes {
         let parent = new.header().parent;
         let mut needed: Vec<Oid> = dependencies::added(old, new).into_iter().map(|(relation, _)| relation).collect();
         // No other transaction can add to a schema or a database that this one has created.
-        if parent == Oid::NONE || base.get(parent).is_some() {
+        if parent.is_root() || base.get(parent).is_some() {
             let old_names = old.filter(|old| old.header().parent == parent).map(names).unwrap_or_default();
             for name in names(new).difference(&old_names) {
                 locks.push((LockId::Name(parent, (*name).to_owned()), Access::Exclusive));
@@ -186,7 +195,7 @@ impl Changes {
         self.ids.iter().for_each(|id| snapshot.remove(*id));
         for id in &self.ids {
             let Some(descriptor) = self.merged(*id, latest.snapshot.get(*id))? else { continue };
-            if names(&descriptor).iter().any(|name| snapshot.lookup(descriptor.header().parent, name).is_some()) {
+            if has_taken_name(&descriptor, &snapshot) {
                 return Err(descriptor.conflict());
             }
             snapshot.insert(descriptor);
@@ -195,7 +204,7 @@ impl Changes {
         }
         for id in &self.ids {
             let is_consistent = match snapshot.get(*id).map(|descriptor| descriptor.header().parent) {
-                Some(parent) => parent == Oid::NONE || snapshot.get(parent).is_some(),
+                Some(parent) => parent.is_root() || snapshot.get(parent).is_some(),
                 None => snapshot.children(*id).next().is_none(),
             };
             if !is_consistent {
@@ -285,6 +294,18 @@ fn names(descriptor: &Descriptor) -> BTreeSet<&str> {
     names
 }
 
+/// Returns whether an object of `snapshot` has one of the [`names`] of `descriptor`. A type shares its namespace only
+/// with tables and views.
+fn has_taken_name(descriptor: &Descriptor, snapshot: &Snapshot) -> bool {
+    let (parent, name) = (descriptor.header().parent, &descriptor.header().name);
+    match descriptor {
+        Descriptor::Extension(_) => snapshot.lookup_extension(parent, name).is_some(),
+        Descriptor::Type(_) => snapshot.lookup_type(parent, name).is_some() || snapshot.has_row_type(parent, name),
+        Descriptor::Table(_) | Descriptor::View(_) if snapshot.lookup_type(parent, name).is_some() => true,
+        _ => names(descriptor).iter().any(|name| snapshot.lookup(parent, name).is_some()),
+    }
+}
+
 /// Returns the impact of replacing `old` with `new`. Resets the fields that are known to be compatible and compares the
 /// rest, so a field that is added to a relation later has the highest impact by default.
 fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
@@ -303,7 +324,11 @@ fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
     match (old, &new) {
         (Descriptor::Table(old), Descriptor::Table(new)) => impact_on_table(old, new, is_online_step),
         // These descriptors determine how names are resolved, but not how rows are read or written.
-        (Descriptor::Database(_) | Descriptor::Schema(_), _) => Impact::SchemaChanges,
+        (Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::Defaults(_) | Descriptor::Extension(_), _) => {
+            Impact::SchemaChanges
+        }
+        // A value of an enum carries what its readers need. A new constraint of a domain scans the tables concerned.
+        (Descriptor::Type(_), _) => Impact::SchemaChanges,
         _ if new == *old => Impact::SchemaChanges,
         _ => Impact::Everyone,
     }
@@ -336,14 +361,21 @@ fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
     if old == new { Impact::Writers } else { Impact::Everyone }
 }
 
-/// Clears the fields that do not affect how rows are read or written: the comments of columns and indexes, the names of
-/// indexes, whether constraints have been validated, and the home region.
+/// Clears the fields that do not affect how rows are read or written: comments, annotations, the names of indexes,
+/// whether constraints have been validated, and the home region.
 fn without_annotations(table: &Table) -> Table {
     let mut table = table.clone();
-    table.columns.iter_mut().for_each(|column| column.comment = None);
-    table.indexes.iter_mut().for_each(|index| (index.name, index.comment) = (String::new(), None));
+    table.annotations = TableAnnotations::default();
+    for column in &mut table.columns {
+        let collation = column.annotations.collation.take();
+        (column.comment, column.annotations) = (None, ColumnAnnotations { collation, ..ColumnAnnotations::default() });
+    }
+    for index in &mut table.indexes {
+        (index.name, index.comment, index.annotations) = (String::new(), None, IndexAnnotations::default());
+        index.keys.iter_mut().for_each(|key| key.annotations.statistics_target = None);
+    }
     table.locality.home = None;
-    table.checks.iter_mut().for_each(|check| check.validated = false);
-    table.foreign_keys.iter_mut().for_each(|key| key.validated = false);
+    table.checks.iter_mut().for_each(|check| (check.validated, check.comment) = (false, None));
+    table.foreign_keys.iter_mut().for_each(|key| (key.validated, key.comment) = (false, None));
     table
 }

@@ -4,6 +4,7 @@
 //! nothing else during its turn, and conflicts only with changes to the same objects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::KeyWrite;
@@ -35,8 +36,9 @@ pub(super) async fn write_changes(
     let router = txn.router();
     // A buffered write may have to wait for an idle transaction, which must not hold up other schema changes.
     txn.flush().await?;
-    // Under READ COMMITTED, forget the last statement's reads, so that `forward_to` cannot fail to refresh them.
     txn.begin_statement().await?;
+    // Only SERIALIZABLE has to fail if what it has read has changed by the time of the commit.
+    txn.forget_reads().await?;
     let mut validation = validate(txn).await?;
     if validation > SLOW_VALIDATION {
         // The ranges now follow the writes to the large spans, which makes further validations quick.
@@ -106,6 +108,12 @@ fn descriptor_writes(changes: &Changes, version: u64) -> Result<Vec<KeyWrite>> {
         let mut new = changes.snapshot.get(*id).cloned();
         if let Some(new) = &mut new {
             new.header_mut().version = version;
+        }
+        if let Some(Descriptor::Table(new)) = &mut new {
+            let (old, storage) = (changes.base.snapshot.table(*id), new.primary_index().storage);
+            if old.is_none_or(|old| old.primary_index().storage != storage) {
+                Arc::make_mut(new).loaded_after = changes.loads.get(id).copied();
+            }
         }
         if let Some(old) = changes.base.snapshot.get(*id) {
             let epochs = changes.next_epochs(old);

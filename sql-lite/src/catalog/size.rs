@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_types::budget::Budget;
 
+use super::keys;
 use crate::context::owner_consumer;
 use crate::error::{Result, error};
 use crate::schema::{Descriptor, Oid, Snapshot};
@@ -59,6 +60,18 @@ fn bytes_by_owner<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTre
         *totals.entry(descriptor.header().owner.as_str()).or_default() += descriptor.size_bytes();
     }
     totals
+}
+
+/// Returns whether a change makes a descriptor larger, apart from the digits of the numbers that `TRUNCATE` or the end
+/// of an epoch replaces.
+pub(super) fn grows(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Result<bool> {
+    /// The most digits that a storage id and the first value of a sequence can have together.
+    const DIGITS_MAX: usize = 32;
+    let Some((before, after)) = before.zip(after) else { return Ok(after.is_some()) };
+    let old_storage = before.storage();
+    let replaced = after.storage().iter().filter(|storage| !old_storage.contains(storage)).count()
+        + usize::from(before.header().epochs.writers_min != after.header().epochs.writers_min);
+    Ok(keys::encode(after)?.len() > keys::encode(before)?.len() + replaced * DIGITS_MAX)
 }
 
 #[cfg(test)]

@@ -13,8 +13,6 @@ pub(crate) struct StagedLoad {
     pub(crate) original: Arc<Table>,
     /// The same with the storage that holds the rows.
     pub(crate) loaded: Arc<Table>,
-    /// When the load's statement began. The commit stores it in `LoadedOver::began`.
-    pub(crate) began: Timestamp,
     /// A timestamp at or above those of all entries.
     pub(crate) written_at: Timestamp,
 }

@@ -1,10 +1,11 @@
 //! The catalog as one transaction sees it.
 //!
-//! There are no descriptor leases. A transaction takes a catalog version from the node's cache. For each relation that
-//! it uses, it takes a table lock, which makes incompatible schema changes wait for it (see [`super::locks`]), and adds
-//! a *guard*, which keeps it correct even if it loses that lock. A guard is a key span with a timestamp up to which the
-//! span is known to be unchanged. To read or commit above that timestamp, the transaction must check that no other has
-//! written to the span since, and fails with a retryable error otherwise. Neither normally costs a request.
+//! There are no descriptor leases. Each statement takes the current catalog version from the node's cache, even if the
+//! transaction's snapshot is older (see [`super::adoption`]). For each relation that the transaction uses, it takes a
+//! table lock, which makes incompatible schema changes wait for it (see [`super::locks`]), and adds a *guard*, which
+//! keeps it correct even if it loses that lock. A guard is a key span with a timestamp up to which the span is known to
+//! be unchanged. To read or commit above that timestamp, the transaction must check that no other has written to the
+//! span since, and fails with a retryable error otherwise. Neither normally costs a request.
 //!
 //! The transaction's own descriptor changes stay in memory until the commit (see [`commit`]). That must happen within
 //! the *window*: an interval of timestamps that is announced in advance, so that nodes know how long their caches are
@@ -15,19 +16,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
+use flotilla_system::jobs::Jobs;
 use flotilla_types::{Isolation, KeySpan, Purpose, Strength, Timestamp, Wait};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use super::adoption::{Adoption, OwnChange, Request, RowUse};
 use super::cache::{Catalog, Version};
 use super::changes::Changes;
 use super::guards::{CachedGuards, Guard};
 use super::locks::{Access, LockId, LockMode, TxnLocks};
-use super::{StagedLoad, commit, keys, window};
+use super::temporary::{OnCommit, TemporaryObjects, TemporarySchema};
+use super::{StagedLoad, commit, size, window};
 use crate::codec::storage_span;
 use crate::context::{LaterCatalog, MemoryBudget, Transaction};
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot, Statistics, Table, TableStatistics};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::schema::{Descriptor, Epochs, Oid, Snapshot, Statistics, StorageId, Table, TableStatistics};
 
 /// Time for which a commit tries to store the statistics of one table.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,6 +45,8 @@ struct Shared {
     txn: Transaction,
     as_of: Option<Timestamp>,
     locks: TxnLocks,
+    /// `None` for a job, and for a read of the past.
+    temporary: Option<TemporarySchema>,
     view: Mutex<View>,
 }
 
@@ -63,18 +69,35 @@ struct View {
     named_roles: BTreeMap<String, Timestamp>,
     /// See [`TxnCatalog::set_awaits_repair`].
     awaits_repair: bool,
+    /// See [`TxnCatalog::keep_snapshot`].
+    keeps_snapshot: bool,
     /// The last table that the current statement has declared to write, if no earlier statement has.
     first_written: Option<Oid>,
     staged: Vec<StagedLoad>,
-    /// The descriptors that replace those of `base`, each with whether the transaction may read the table's rows. See
-    /// [`TxnCatalog::adopt_load`].
-    adopted: Vec<(Arc<Table>, bool)>,
-    /// Whether the current statement has added one.
-    has_adopted: bool,
+    /// Exists once `base` has become newer than the version with which a transaction that keeps its snapshot began.
+    adoption: Option<Arc<Adoption>>,
+    /// See [`TxnCatalog::listed`].
+    listed: Option<Snapshot>,
+    /// Whether the current statement has changed a descriptor or a staged load, and so cannot be planned again.
+    has_effects: bool,
+    /// Why the current statement has to be planned again, if it has.
+    replan: Option<Replan>,
+    /// See [`TxnCatalog::note_load`].
+    loads: BTreeMap<Oid, Timestamp>,
     /// The tables that the transaction has written, each with the number of rows since it last analyzed the table.
     changed_rows: SmallVec<[(Oid, u64); 8]>,
     /// The statistics that are stored if the transaction commits.
     statistics: Statistics,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Replan {
+    /// A relation has changed since the statement took its catalog version.
+    Outdated,
+    /// [`Adoption`] has a new substitute for a table.
+    Substituted,
+    /// The session has been told of that, and its next attempt keeps the catalog version and the substitutes.
+    Substituting,
 }
 
 /// The catalog state that a rollback to a savepoint restores.
@@ -84,6 +107,7 @@ pub(crate) struct CatalogSavepoint {
     used: BTreeSet<Guard>,
     staged: Vec<StagedLoad>,
     statistics: Statistics,
+    temporary: Option<TemporaryObjects>,
 }
 
 /// Stands for the table locks that a transaction takes from some point on. The default is its start.
@@ -93,8 +117,18 @@ pub(crate) struct LockScope(u64);
 impl Catalog {
     /// Returns the catalog for a new transaction. `as_of` is its `AS OF SYSTEM TIME` timestamp, if any.
     pub(crate) fn attach(&self, txn: Transaction, as_of: Option<Timestamp>) -> TxnCatalog {
+        self.attach_with(txn, as_of, None)
+    }
+
+    /// Like [`Self::attach`], for a transaction that also sees the temporary objects of a session.
+    pub(crate) fn attach_with(
+        &self,
+        txn: Transaction,
+        as_of: Option<Timestamp>,
+        temporary: Option<TemporarySchema>,
+    ) -> TxnCatalog {
         let locks = TxnLocks::new(self.clone(), txn.clone());
-        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, locks, view: Mutex::default() }))
+        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, locks, temporary, view: Mutex::default() }))
     }
 }
 
@@ -103,8 +137,24 @@ impl View {
         self.base.as_ref().map(|base| base.snapshot.clone()).unwrap_or_default()
     }
 
-    fn adopted(&self, id: Oid) -> Option<&(Arc<Table>, bool)> {
-        self.adopted.iter().find(|(table, _)| table.header.id == id)
+    /// Returns the shared descriptors with the transaction's own changes, and with the storage of its staged loads.
+    fn with_changes(&self) -> Snapshot {
+        let mut snapshot = self.changes.as_ref().map_or_else(|| self.committed(), |changes| changes.snapshot.clone());
+        for load in &self.staged {
+            if let Some(table) = snapshot.table(load.original.header.id).map(|current| load.apply_to(current)) {
+                snapshot.insert(Descriptor::Table(Arc::new(table)));
+            }
+        }
+        snapshot
+    }
+
+    fn substitutes(&self) -> Vec<Arc<Table>> {
+        self.adoption.as_ref().map(|adoption| adoption.substitutes()).unwrap_or_default()
+    }
+
+    /// Returns whether the current statement can start again with newer descriptors.
+    const fn may_repeat(&self) -> bool {
+        self.may_restart || !self.has_effects
     }
 
     /// Returns the spans that are guarded because relations were used or scanned.
@@ -123,6 +173,17 @@ impl TxnCatalog {
         &self.0.txn
     }
 
+    /// Makes the transaction's table locks appear among those of a session.
+    pub(crate) fn show_locks_in(&self, session: &super::SessionLocks) {
+        self.0.locks.show_in(session);
+    }
+
+    /// Returns whether the transaction has written rows or changed the schema.
+    pub(crate) fn has_written_anything(&self) -> bool {
+        let view = self.0.view.lock();
+        view.changes.is_some() || !view.changed_rows.is_empty()
+    }
+
     fn router(&self) -> &Router {
         self.0.txn.router()
     }
@@ -131,20 +192,21 @@ impl TxnCatalog {
         self.0.txn.isolation() == Isolation::ReadCommitted && self.0.as_of.is_none()
     }
 
-    /// Starts a statement. The first statement fixes the transaction's catalog version. Under READ COMMITTED, each
-    /// statement takes the current version instead, with the transaction's own changes.
+    /// Starts a statement, which gets the current catalog version with the transaction's own changes. A read of the
+    /// past keeps the version of its timestamp.
     pub(crate) async fn begin_statement(&self) -> Result<()> {
         let Shared { catalog, txn, as_of, view, .. } = &*self.0;
-        let takes_version = {
+        let (takes_snapshot, keeps_version) = {
             let mut view = view.lock();
             view.may_restart = view.base.is_none() || self.is_read_committed();
-            view.first_written = None;
-            view.may_restart
+            (view.first_written, view.has_effects) = (None, false);
+            let is_substituted = view.replan.take() == Some(Replan::Substituting);
+            (view.may_restart, is_substituted || (as_of.is_some() && view.base.is_some()))
         };
         // The snapshot comes first. In a schema change window, a version is known to be valid only up to the time at
         // which it was read, so a later snapshot would need a request to check its guards.
         txn.begin_statement().await?;
-        if !takes_version {
+        if keeps_version {
             return self.renew_guards().await;
         }
         let version = match as_of {
@@ -152,22 +214,40 @@ impl TxnCatalog {
             None => catalog.current_version(txn.deadline()).await?,
         };
         // Below `valid_from`, the data may not match the descriptors: an index may still lack entries.
-        if txn.read_timestamp().await < Some(version.valid_from) {
+        if takes_snapshot && txn.read_timestamp().await < Some(version.valid_from) {
             Box::pin(txn.forward_to(version.valid_from)).await?;
         }
-        {
-            let mut view = view.lock();
-            if let Some(changes) = view.changes.as_mut().filter(|changes| changes.base.number != version.number) {
-                *changes = changes.rebased(version.clone())?;
-            }
-            view.base = Some(version);
-        }
+        self.set_version(version)?;
         self.renew_guards().await
+    }
+
+    /// Takes the current catalog version between two statements, so that one can be prepared with it.
+    pub(crate) async fn refresh(&self) -> Result<()> {
+        let Shared { catalog, txn, as_of, .. } = &*self.0;
+        if as_of.is_some() { Ok(()) } else { self.set_version(catalog.current_version(txn.deadline()).await?) }
+    }
+
+    fn set_version(&self, version: Version) -> Result<()> {
+        let View { base, changes, adoption, .. } = &mut *self.0.view.lock();
+        if let Some(changes) = changes.as_mut().filter(|changes| changes.base.number != version.number) {
+            *changes = changes.rebased(version.clone())?;
+        }
+        let number = version.number;
+        let earlier = base.replace(version).filter(|old| old.number != number && !self.is_read_committed());
+        match (&*adoption, earlier) {
+            (Some(adoption), _) => adoption.clear_substitutes(),
+            (None, Some(first)) => {
+                *adoption = Some(Arc::new(Adoption::new(self.0.catalog.clone(), self.0.txn.clone(), first)));
+            }
+            (None, None) => {}
+        }
+        Ok(())
     }
 
     /// Advances the timestamps of the guards that the node's cache shows to be valid. This saves a long transaction the
     /// KV requests that would check those guards.
     async fn renew_guards(&self) -> Result<()> {
+        self.guard_temporary_storage().await?;
         if self.0.view.lock().used.is_empty() {
             return Ok(());
         }
@@ -188,21 +268,74 @@ impl TxnCatalog {
         Ok(())
     }
 
-    /// Returns the descriptors with the transaction's own changes, and with the storage of its staged loads.
+    /// Returns the descriptors with the transaction's own changes, the storage of its staged loads, and the session's
+    /// temporary objects.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let view = self.0.view.lock();
-        let mut snapshot = view.changes.as_ref().map_or_else(|| view.committed(), |changes| changes.snapshot.clone());
-        for (table, _) in &view.adopted {
-            if view.changes.as_ref().is_none_or(|changes| !changes.ids.contains(&table.header.id)) {
-                snapshot.insert(Descriptor::Table(Arc::clone(table)));
-            }
+        let shared = self.0.view.lock().with_changes();
+        match &self.0.temporary {
+            Some(temporary) => temporary.merged_into(shared),
+            None => shared,
         }
-        for load in &view.staged {
-            if let Some(table) = snapshot.table(load.original.header.id).map(|current| load.apply_to(current)) {
-                snapshot.insert(Descriptor::Table(Arc::new(table)));
-            }
+    }
+
+    /// Returns the descriptors with which the current statement is planned. Unlike [`Self::snapshot`], they may have
+    /// substitutes, which no constraint check and no schema change may use.
+    pub(crate) fn for_planning(&self) -> Snapshot {
+        let (mut snapshot, adoption) = (self.snapshot(), self.0.view.lock().adoption.clone());
+        if let Some(adoption) = adoption {
+            adoption.apply_substitutes(&mut snapshot);
         }
         snapshot
+    }
+
+    /// Returns the descriptors that virtual tables list, if they may differ from those of [`Self::snapshot`]. As in
+    /// PostgreSQL, they are those of the transaction's snapshot. Its own changes can only be shown on the current ones.
+    pub(crate) async fn listed(&self) -> Result<Option<Snapshot>> {
+        let (base, adoption, listed, has_changes) = {
+            let view = self.0.view.lock();
+            (view.base.clone(), view.adoption.clone(), view.listed.clone(), view.changes.is_some())
+        };
+        let Some(base) = base.filter(|_| !self.is_read_committed() && !has_changes) else { return Ok(None) };
+        // The first result stays, even if the snapshot moves later.
+        let listed = match (listed, &adoption) {
+            (Some(listed), _) => listed,
+            (None, Some(adoption)) => Box::pin(adoption.visible(&base)).await?.1.snapshot,
+            (None, None) => base.snapshot,
+        };
+        self.0.view.lock().listed = Some(listed.clone());
+        Ok(adoption.map(|_| match &self.0.temporary {
+            Some(temporary) => temporary.merged_into_earlier(listed),
+            None => listed,
+        }))
+    }
+
+    /// Returns the session's temporary objects. Fails in a read of the past, which has none.
+    pub(crate) fn temporary(&self) -> Result<&TemporarySchema> {
+        self.0.temporary.as_ref().ok_or_else(|| SqlError::unsupported("a temporary relation in a read of the past"))
+    }
+
+    /// Returns the temporary tables that the commit has to drop or empty.
+    pub(crate) fn temporary_on_commit(&self) -> Vec<(Oid, OnCommit)> {
+        self.0.temporary.as_ref().map(TemporarySchema::on_commit).unwrap_or_default()
+    }
+
+    /// Allocates the OID of a temporary object.
+    pub(crate) async fn allocate_temporary_oid(&self, jobs: &Jobs) -> Result<Oid> {
+        let id = self.temporary()?.allocate_oid(&self.0.catalog, jobs, self.0.txn.deadline()).await?;
+        self.guard_temporary_storage().await.map(|()| id)
+    }
+
+    /// Allocates new storage for a temporary relation.
+    pub(crate) async fn allocate_temporary_storage(&self, relation: Oid, jobs: &Jobs) -> Result<StorageId> {
+        self.temporary()?.allocate_storage(relation, &self.0.catalog, jobs, self.0.txn.deadline()).await
+    }
+
+    /// Makes the transaction fail instead of reading or committing after the session's rows may have been deleted.
+    async fn guard_temporary_storage(&self) -> Result<()> {
+        let Some((span, valid_until)) = self.0.temporary.as_ref().and_then(TemporarySchema::guard) else {
+            return Ok(());
+        };
+        self.0.txn.guard(span, valid_until).await
     }
 
     /// Returns the descriptors without the transaction's own changes.
@@ -213,12 +346,15 @@ impl TxnCatalog {
     /// Returns the catalog version, for the plan cache. Returns `None` if there are uncommitted schema changes.
     pub(crate) fn version(&self) -> Option<u64> {
         let view = self.0.view.lock();
-        let is_committed = view.changes.is_none() && view.staged.is_empty() && view.adopted.is_empty();
+        let is_committed = view.changes.is_none() && view.staged.is_empty() && view.substitutes().is_empty();
         view.base.as_ref().filter(|_| is_committed).map(|base| base.number)
     }
 
-    /// Returns the current descriptors, or `None` if the transaction works on them.
+    /// Returns the current descriptors if the transaction reads the past, and they have changed since.
     pub(crate) async fn later(&self, deadline: Duration) -> Result<Option<LaterCatalog>> {
+        if self.0.as_of.is_none() {
+            return Ok(None);
+        }
         let Version { number, snapshot, .. } = self.0.catalog.current_version(deadline).await?;
         let is_later = self.0.view.lock().base.as_ref().is_some_and(|base| base.number < number);
         Ok(is_later.then_some(LaterCatalog { snapshot, as_of: self.0.as_of }))
@@ -242,79 +378,92 @@ impl TxnCatalog {
     fn lockable(&self, id: Oid) -> Option<Descriptor> {
         let view = self.0.view.lock();
         let base = view.base.as_ref().filter(|_| self.0.as_of.is_none())?;
-        view.adopted(id)
-            .map(|(table, _)| Descriptor::Table(Arc::clone(table)))
-            .or_else(|| base.snapshot.get(id).cloned())
+        base.snapshot.get(id).cloned()
     }
 
-    /// Declares that the transaction reads or writes the data of a relation. See [`Self::use_in_mode`].
+    /// Declares that a running statement reads or writes the data of a relation that its plan does not name, such as
+    /// the other table of a foreign key. See [`Self::use_in_mode`].
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
-        self.use_in_mode(id, if writes { LockMode::RowExclusive } else { LockMode::AccessShare }, None).await
+        self.use_in_mode(id, if writes { LockMode::RowExclusive } else { LockMode::AccessShare }, false).await?;
+        self.adopt(id, RowUse::Constraint).await.map(drop)
     }
 
-    /// Like [`Self::use_relation`], for a statement that has had no effect yet. `only_inserts` says that this use reads
-    /// no rows. After an error, the statement can start again if [`Self::take_adoption`] says so.
-    pub(crate) fn use_for_statement(
-        &self,
-        id: Oid,
-        mode: LockMode,
-        only_inserts: bool,
-    ) -> impl Future<Output = Result<()>> {
-        self.use_in_mode(id, mode, Some(only_inserts))
+    /// Like [`Self::use_relation`], for a statement that has not begun to run. It must also call [`Self::adopt`]. After
+    /// an error, it can start again if [`Self::needs_new_plan`] says so.
+    pub(crate) fn use_for_statement(&self, id: Oid, mode: LockMode) -> impl Future<Output = Result<()>> {
+        self.use_in_mode(id, mode, true)
     }
 
-    /// Returns true, once, if the statement has failed only because it was planned for the storage before a load.
-    pub(crate) fn take_adoption(&self) -> bool {
-        std::mem::take(&mut self.0.view.lock().has_adopted)
+    /// Returns whether the catalog version may be newer than the snapshot. [`Self::adopt`] does nothing otherwise.
+    pub(crate) fn is_newer_than_snapshot(&self) -> bool {
+        self.0.view.lock().adoption.is_some()
     }
 
-    /// Lets a transaction that keeps its descriptors use the storage into which another has since loaded the table
-    /// `old`, so that the load is no schema change for it. Returns whether it does.
-    ///
-    /// The loaded rows were written below the load's commit, so a snapshot between the two must not read them.
-    /// SERIALIZABLE moves above the commit, unless it has only read so far. REPEATABLE READ keeps its snapshot. Unless
-    /// that is older than the rows, it can either read the old storage or insert into the new one.
-    async fn adopt_load(&self, old: &Descriptor, latest: &Version, mode: LockMode, only_inserts: bool) -> Result<bool> {
-        let (txn, new) = (&self.0.txn, latest.snapshot.table(old.header().id));
-        let (Descriptor::Table(old), Some(new)) = (old, new) else { return Ok(false) };
-        let (has_changes, has_written) = {
+    /// Prepares the use of a table whose descriptor may be newer than the snapshot. Returns a new substitute if the
+    /// statement must use that instead, for which it may call [`Self::plan_again`].
+    pub(crate) async fn adopt(&self, id: Oid, row_use: RowUse) -> Result<Option<Arc<Table>>> {
+        let (adoption, request) = {
             let view = self.0.view.lock();
-            (view.changes.is_some(), !view.changed_rows.is_empty() || !view.adopted.is_empty())
+            let (Some(adoption), Some(current)) = (&view.adoption, &view.base) else { return Ok(None) };
+            let Some(table) = view.with_changes().table(id).cloned() else { return Ok(None) };
+            if view.keeps_snapshot {
+                adoption.fix_snapshot();
+            }
+            let change = if view.changed_rows.iter().any(|(written, _)| *written == id) {
+                OwnChange::Rows
+            } else if view.changes.as_ref().is_some_and(|changes| changes.ids.contains(&id)) {
+                OwnChange::Definition
+            } else if view.changed_rows.is_empty() && view.changes.is_none() {
+                OwnChange::Nothing
+            } else {
+                OwnChange::OtherTables
+            };
+            let request =
+                Request { table, current: current.clone(), row_use, change, may_substitute: !view.has_effects };
+            (Arc::clone(adoption), Box::new(request))
         };
-        let Some(load) = new.loaded_over.filter(|_| !has_changes && new.is_only_load_of(old)) else { return Ok(false) };
-        let is_serializable = txn.isolation() == Isolation::Serializable;
-        let is_older = txn.read_timestamp().await.is_some_and(|read| read <= load.began);
-        if is_serializable && (mode != LockMode::AccessShare || has_written) {
-            txn.forward_to(latest.valid_from).await?;
-        } else if !is_serializable && (is_older || only_inserts) {
-            txn.commit_at_or_above(latest.valid_from).await?;
-        } else {
-            return Ok(false);
-        }
+        Box::pin(adoption.adopt(&request)).await
+    }
+
+    /// Returns the error that makes the session plan the statement again, after [`Self::adopt`] has returned `table`.
+    pub(crate) fn plan_again(&self, table: Arc<Table>) -> SqlError {
+        self.0.view.lock().replan = Some(Replan::Substituted);
+        Descriptor::Table(table).conflict()
+    }
+
+    /// Returns the error for a statement whose descriptor `old` is no longer the current one.
+    fn outdated(&self, old: &Descriptor) -> SqlError {
         let mut view = self.0.view.lock();
-        view.adopted.retain(|(table, _)| table.header.id != new.header.id);
-        view.adopted.push((Arc::clone(new), is_serializable || is_older));
-        view.has_adopted = true;
-        Ok(true)
+        // Otherwise the session repeats the statement with a new snapshot.
+        if !view.may_restart {
+            view.replan = Some(Replan::Outdated);
+        }
+        old.conflict()
+    }
+
+    /// Returns whether the statement has failed only because of its plan, and can start again in the same snapshot.
+    pub(crate) fn needs_new_plan(&self, error: &SqlError) -> bool {
+        let mut view = self.0.view.lock();
+        let is_possible = !view.has_effects && error.state == SqlState::SERIALIZATION_FAILURE;
+        let reason = view.replan.take().filter(|reason| is_possible && *reason != Replan::Substituting);
+        view.replan = (reason == Some(Replan::Substituted)).then_some(Replan::Substituting);
+        reason.is_some()
     }
 
     /// Locks and guards a relation whose rows the transaction reads, locks or writes. `mode` is at most `RowExclusive`.
     ///
     /// This sends requests only around the time of a schema change, and waits if that concerns the relation. If the
-    /// change has made the statement's plan outdated, the error is a retryable one. `only_inserts` is set by
-    /// [`Self::use_for_statement`].
-    async fn use_in_mode(&self, id: Oid, mode: LockMode, only_inserts: Option<bool>) -> Result<()> {
+    /// change has made the statement's plan outdated, the error is a retryable one. `is_starting` says that the
+    /// statement has not begun to run.
+    async fn use_in_mode(&self, id: Oid, mode: LockMode, is_starting: bool) -> Result<()> {
         let Shared { catalog, txn, locks, view, .. } = &*self.0;
         let Some(descriptor) = self.lockable(id) else { return Ok(()) };
         let (header, writes) = (descriptor.header(), mode == LockMode::RowExclusive);
         let guard = Guard::new(header, writes);
-        let may_restart = {
+        let may_repeat = {
             let mut view = view.lock();
             if mode != LockMode::AccessShare && view.awaits_repair {
                 return Err(repair_is_unfinished());
-            }
-            if only_inserts == Some(false) && view.adopted(id).is_some_and(|(_, may_read)| !may_read) {
-                return Err(descriptor.conflict());
             }
             if mode != LockMode::RowShare && view.used.contains(&guard) {
                 return Ok(());
@@ -322,32 +471,21 @@ impl TxnCatalog {
             if writes && view.used.range(Guard::of_writers(id)).next().is_none() {
                 view.first_written = Some(id);
             }
-            view.may_restart
+            view.may_restart || (is_starting && !view.has_effects)
         };
         locks.reserve_memory()?;
-        // A transaction that keeps its descriptors may still write with them later.
-        let epoch = (writes || !self.is_read_committed()).then_some(LockId::Writers(id, header.epochs.writers));
+        let epoch = writes.then_some(LockId::Writers(id, header.epochs.writers));
         let needed = mode.locks(id).chain(epoch.map(|epoch| (epoch, Access::Shared)));
         let has_waited = !locks.try_share(needed.clone().map(|(id, _)| id))
             && Box::pin(locks.acquire(needed.collect(), txn.limits().lock_timeout)).await?;
-        // A statement that cannot be repeated needs to know of a load before it uses the old storage.
-        let needs_current = has_waited || (!may_restart && only_inserts.is_some() && !catalog.is_quiet());
-        let latest = if needs_current {
-            Some(Box::pin(catalog.current_version(txn.deadline())).await?)
-        } else {
-            catalog.cached()
-        };
+        let latest =
+            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.cached() };
         let latest = latest.filter(|latest| latest.number >= header.version);
         let is_outdated = latest.as_ref().is_some_and(|latest| {
             !guard.holds_in(&latest.snapshot) || (has_waited && has_changed(&descriptor, &latest.snapshot))
         });
-        if is_outdated && may_restart {
-            return Err(descriptor.conflict());
-        }
-        if let (true, Some(latest), Some(only_inserts)) = (is_outdated, &latest, only_inserts)
-            && Box::pin(self.adopt_load(&descriptor, latest, mode, only_inserts)).await?
-        {
-            return Err(descriptor.conflict());
+        if is_outdated && may_repeat {
+            return Err(self.outdated(&descriptor));
         }
         if has_waited && self.is_read_committed() {
             // As in PostgreSQL, the statement sees what the former holder of the lock has written.
@@ -381,7 +519,7 @@ impl TxnCatalog {
     async fn wait_for_changes(&self, relations: &[u32]) -> Result<()> {
         let Shared { catalog, txn, locks, .. } = &*self.0;
         let descriptors: Vec<_> = relations.iter().filter_map(|id| self.lockable(Oid(*id))).collect();
-        if descriptors.is_empty() || !self.may_restart() {
+        if descriptors.is_empty() || !self.may_repeat() {
             return Ok(());
         }
         let needed = descriptors.iter().flat_map(|it| LockMode::AccessShare.locks(it.header().id)).collect();
@@ -391,27 +529,36 @@ impl TxnCatalog {
         locks.release_scope(scope, false).await;
         acquired?;
         let current = catalog.current(txn.deadline()).await?;
-        descriptors.iter().find(|it| has_changed(it, &current)).map_or(Ok(()), |changed| Err(changed.conflict()))
+        descriptors.iter().find(|it| has_changed(it, &current)).map_or(Ok(()), |changed| Err(self.outdated(changed)))
     }
 
-    fn may_restart(&self) -> bool {
-        self.0.view.lock().may_restart
+    fn may_repeat(&self) -> bool {
+        self.0.view.lock().may_repeat()
+    }
+
+    /// Keeps [`Self::lock_relation`] from moving the snapshot, which a query has used or exported.
+    pub(crate) fn keep_snapshot(&self) {
+        self.0.view.lock().keeps_snapshot = true;
     }
 
     /// Locks a relation until the transaction ends. Fails with SQLSTATE 55P03 after waiting for `timeout`, and with a
-    /// retryable error if the relation has changed since the transaction took its descriptors.
+    /// retryable error if the relation has changed since the statement took its descriptors.
     pub(crate) async fn lock_relation(&self, id: Oid, mode: LockMode, timeout: Option<Duration>) -> Result<()> {
         let Shared { catalog, txn, locks, view, .. } = &*self.0;
         let Some(descriptor) = self.lockable(id) else { return Ok(()) };
         locks.reserve_memory()?;
         locks.acquire(mode.locks(id).collect(), timeout).await?;
         let current = catalog.current(txn.deadline()).await?;
-        let is_redefined = current.get(id).is_none_or(|it| it.header().epochs != descriptor.header().epochs);
-        if is_redefined || (self.may_restart() && has_changed(&descriptor, &current)) {
-            return Err(descriptor.conflict());
+        let (keeps_snapshot, old) = (view.lock().keeps_snapshot, descriptor.header().epochs);
+        // A new index or comment must not fail a dump that has read the catalog and now locks its tables.
+        let only_reads = keeps_snapshot && mode == LockMode::AccessShare;
+        let differs = |new: Epochs| if only_reads { new.readers != old.readers } else { new != old };
+        let is_redefined = current.get(id).is_none_or(|it| differs(it.header().epochs));
+        if is_redefined || (self.may_repeat() && has_changed(&descriptor, &current)) {
+            return Err(self.outdated(&descriptor));
         }
         // As in PostgreSQL, a transaction that locks its tables before it reads sees all that was written to them.
-        let has_read = !view.lock().used.is_empty();
+        let has_read = keeps_snapshot || !view.lock().used.is_empty();
         if self.is_read_committed() || !has_read { txn.forward_to(window::now(self.router())?).await } else { Ok(()) }
     }
 
@@ -473,17 +620,33 @@ impl TxnCatalog {
 
     /// Adds or replaces a descriptor. The change is kept in memory until the commit.
     pub(crate) fn put(&self, descriptor: Descriptor) {
-        let id = descriptor.header().id;
-        self.change(id, |changes| changes.replace(id, Some(descriptor)));
+        self.replace(descriptor.header().id, Some(descriptor));
     }
 
     pub(crate) fn remove(&self, id: Oid) {
-        self.change(id, |changes| changes.replace(id, None));
+        self.replace(id, None);
+    }
+
+    fn replace(&self, id: Oid, new: Option<Descriptor>) {
+        match self.0.temporary.as_ref().filter(|_| id.is_temporary()) {
+            Some(temporary) => {
+                self.0.view.lock().has_effects = true;
+                temporary.replace(id, new);
+            }
+            None => self.change(id, |changes| changes.replace(id, new)),
+        }
+    }
+
+    /// Records that a bulk operation writes entries of `table` outside the transaction, all of them above `after`.
+    pub(crate) fn note_load(&self, table: Oid, after: Timestamp) {
+        self.0.view.lock().loads.entry(table).or_insert(after);
     }
 
     /// Counts the definition of an object as changed, so that this transaction conflicts with other changes to it.
     pub(crate) fn touch(&self, id: Oid) {
-        self.change(id, |changes| changes.touched.extend([id]));
+        if !id.is_temporary() {
+            self.change(id, |changes| changes.touched.extend([id]));
+        }
     }
 
     /// Returns whether the transaction has changed or touched a descriptor.
@@ -493,6 +656,7 @@ impl TxnCatalog {
 
     fn change(&self, id: Oid, change: impl FnOnce(&mut Changes)) {
         let mut view = self.0.view.lock();
+        view.has_effects = true;
         let View { base, changes, has_announced, .. } = &mut *view;
         let changes = changes.get_or_insert_with(|| Changes::new(base.clone().expect("a statement has begun")));
         changes.ids.insert(id);
@@ -531,7 +695,7 @@ impl TxnCatalog {
     pub(crate) fn is_first_write(&self, id: Oid) -> bool {
         let is_unchanged = !self.has_changed(id);
         let view = self.0.view.lock();
-        is_unchanged && view.first_written == Some(id) && view.adopted(id).is_none()
+        is_unchanged && view.first_written == Some(id)
     }
 
     /// Makes [`Self::snapshot`] show the rows of `load`. Call [`Self::unstage`] before a statement changes the table,
@@ -549,7 +713,9 @@ impl TxnCatalog {
     }
 
     pub(crate) fn unstage(&self, table: Oid) {
-        self.0.view.lock().staged.retain(|load| load.original.header.id != table);
+        let mut view = self.0.view.lock();
+        view.has_effects = true;
+        view.staged.retain(|load| load.original.header.id != table);
     }
 
     /// Makes the writers of a table wait until this transaction ends, and moves the read timestamp above their
@@ -594,7 +760,7 @@ impl TxnCatalog {
     /// larger. Call this when only the commit remains.
     pub(crate) async fn set_purpose_of_changes(&self) -> Result<()> {
         for (before, after) in self.changes() {
-            if grows(before.as_ref(), after.as_ref())? {
+            if size::grows(before.as_ref(), after.as_ref())? {
                 return Ok(());
             }
         }
@@ -603,6 +769,7 @@ impl TxnCatalog {
 
     /// Charges the descriptors that the transaction has changed to `budget`, for as long as they are kept.
     pub(crate) fn charge_changes(&self, budget: &MemoryBudget) -> Result<()> {
+        self.0.temporary.iter().try_for_each(|temporary| temporary.charge(budget))?;
         let mut view = self.0.view.lock();
         let Some(Changes { snapshot, uncharged, .. }) = &mut view.changes else { return Ok(()) };
         for id in uncharged.iter() {
@@ -624,7 +791,8 @@ impl TxnCatalog {
         let view = self.0.view.lock();
         let View { changes, used, staged, statistics, .. } = &*view;
         let (changes, used, staged) = (changes.clone(), used.clone(), staged.clone());
-        CatalogSavepoint { changes, used, staged, statistics: statistics.clone() }
+        let temporary = self.0.temporary.as_ref().and_then(TemporarySchema::savepoint);
+        CatalogSavepoint { changes, used, staged, statistics: statistics.clone(), temporary }
     }
 
     /// Undoes the changes since `savepoint`, and keeps the table locks.
@@ -633,6 +801,7 @@ impl TxnCatalog {
     /// reads of earlier statements. The other levels keep them: the client may act on rows that it read after the
     /// savepoint, and a read refresh alone would not detect a `TRUNCATE` or a dropped column.
     pub(crate) async fn rollback_to(&self, savepoint: &CatalogSavepoint) -> Result<()> {
+        self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_ref()));
         let unneeded = {
             let mut view = self.0.view.lock();
             let guarded = view.guarded_spans();
@@ -667,17 +836,21 @@ impl TxnCatalog {
     /// error if the changes conflict with a concurrent schema change. Every transaction commits through this.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         self.renew_guards().await?;
-        let used = {
+        let (used, adoption) = {
             let view = self.0.view.lock();
-            view.used.iter().any(|guard| guard.writes).then(|| view.used.clone())
+            (view.used.iter().any(|guard| guard.writes).then(|| view.used.clone()), view.adoption.clone())
         };
+        if let Some(adoption) = adoption {
+            Box::pin(adoption.end_reads()).await?;
+        }
         if let Some(used) = used {
             self.0.txn.set_guard_cache(Box::new(CachedGuards { catalog: self.0.catalog.clone(), used })).await?;
         }
         let changes = {
             let view = self.0.view.lock();
             assert!(view.staged.is_empty(), "a transaction commits without its staged rows");
-            view.changes.clone().map(|changes| Box::new((changes, view.named_roles.clone())))
+            let with_loads = |changes: &Changes| changes.with_loads(view.loads.clone());
+            view.changes.as_ref().map(|changes| Box::new((with_loads(changes), view.named_roles.clone())))
         };
         if let Some(changes) = changes {
             Box::pin(self.set_purpose_of_changes()).await?;
@@ -685,6 +858,13 @@ impl TxnCatalog {
         }
         let result = self.0.txn.commit().await;
         self.0.locks.release_all();
+        if let Some(temporary) = &self.0.temporary {
+            match &result {
+                Ok(_) => temporary.end_transaction(true),
+                Err(error) if error.state == SqlState::STATEMENT_COMPLETION_UNKNOWN => temporary.note_unknown_outcome(),
+                Err(_) => {}
+            }
+        }
         let at = result?;
         let statistics = self.report_changes(at);
         if !statistics.is_empty() {
@@ -697,7 +877,7 @@ impl TxnCatalog {
     /// the transaction has collected.
     fn report_changes(&self, at: Timestamp) -> Statistics {
         let (counts, mut view) = (self.0.catalog.statistics().changed_rows(), self.0.view.lock());
-        view.changed_rows.retain(|(_, rows)| *rows > 0);
+        view.changed_rows.retain(|(table, rows)| *rows > 0 && !table.is_temporary());
         counts.add(&view.changed_rows, at);
         if let Some(Changes { snapshot, ids, .. }) = &view.changes {
             ids.iter().filter(|id| snapshot.table(**id).is_some()).for_each(|id| counts.request_check(*id));
@@ -738,7 +918,11 @@ impl TxnCatalog {
     pub(crate) fn set_statistics(&self, table: Oid, statistics: TableStatistics, budget: &MemoryBudget) -> Result<()> {
         let (memory, mut view) = (budget.reserve_bytes(statistics.size_bytes())?, self.0.view.lock());
         view.changed_rows.iter_mut().filter(|(id, _)| *id == table).for_each(|(_, rows)| *rows = 0);
-        view.statistics.insert(table, Arc::new(statistics), Some(Arc::new(memory)));
+        if table.is_temporary() {
+            self.temporary()?.set_statistics(table, statistics, Arc::new(memory));
+        } else {
+            view.statistics.insert(table, Arc::new(statistics), Some(Arc::new(memory)));
+        }
         Ok(())
     }
 
@@ -751,6 +935,7 @@ impl TxnCatalog {
     pub(crate) async fn rollback(&self) {
         self.0.txn.rollback().await;
         self.0.locks.release_all();
+        self.0.temporary.iter().for_each(|temporary| temporary.end_transaction(false));
     }
 }
 
@@ -767,18 +952,6 @@ async fn wait_for_intents(txn: &Transaction, mut rows: KeySpan) -> Result<()> {
         txn.get_many(vec![key], Some(Strength::Shared), Wait::Block).await?;
     }
     Ok(())
-}
-
-/// Returns whether a change makes a descriptor larger, apart from the digits of the numbers that `TRUNCATE` or the end
-/// of an epoch replaces.
-fn grows(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Result<bool> {
-    /// The most digits that a storage id and the first value of a sequence can have together.
-    const DIGITS_MAX: usize = 32;
-    let Some((before, after)) = before.zip(after) else { return Ok(after.is_some()) };
-    let old_storage = before.storage();
-    let replaced = after.storage().iter().filter(|storage| !old_storage.contains(storage)).count()
-        + usize::from(before.header().epochs.writers_min != after.header().epochs.writers_min);
-    Ok(keys::encode(after)?.len() > keys::encode(before)?.len() + replaced * DIGITS_MAX)
 }
 
 fn repair_is_unfinished() -> SqlError {

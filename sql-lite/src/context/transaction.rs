@@ -364,6 +364,14 @@ impl Transaction {
         self.limited(request).await
     }
 
+    /// Waits until no read can conflict or move the snapshot, and returns its timestamp; see [`Txn::fix_snapshot`].
+    pub(crate) async fn fix_snapshot(&self) -> Result<Timestamp> {
+        let mut state = self.0.state.lock().await;
+        let txn = state.txn()?;
+        let request = pin!(txn.fix_snapshot(self.deadline() + txn.time_allowance()));
+        self.limited(request).await
+    }
+
     /// Returns a key in `spans` that was written or deleted after `since`; see [`Txn::find_write`].
     pub(crate) async fn find_write(&self, spans: Vec<KeySpan>, since: Timestamp) -> Result<Option<Key>> {
         let mut state = self.0.state.lock().await;
@@ -377,6 +385,16 @@ impl Transaction {
         let txn = state.txn()?;
         let request = pin!(txn.forward_to(to, self.step_deadline(txn)));
         self.limited(request).await
+    }
+
+    /// Calls [`Txn::forget_reads`].
+    pub(crate) async fn forget_reads(&self) -> Result<()> {
+        self.0.state.lock().await.txn().map(Txn::forget_reads)
+    }
+
+    /// Calls [`Txn::exclude_uncertainty`].
+    pub(crate) async fn exclude_uncertainty(&self, spans: Vec<KeySpan>) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.exclude_uncertainty(spans))
     }
 
     /// Returns the read timestamp, or `None` before the first statement.

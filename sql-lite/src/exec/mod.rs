@@ -15,6 +15,7 @@ mod output;
 pub(crate) mod regions;
 pub(crate) mod write;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -25,8 +26,8 @@ pub(crate) use self::explain::{ExplainOptions, explain};
 use self::operators::{Demand, Node, Runtime};
 pub(crate) use self::operators::{ProgramHeader, run_program};
 use self::output::{Mode, Output};
-use crate::catalog::{LockMode, TxnCatalog};
-use crate::context::{Environment, MemoryBudget, Transaction};
+use crate::catalog::{LockMode, RowUse, TxnCatalog};
+use crate::context::{Environment, LaterCatalog, MemoryBudget, Transaction};
 use crate::error::{Result, SqlError};
 use crate::functions::Effect;
 use crate::plan::{Expr, Inputs, Interrupt, Plan, Results, Statement, Var, Work};
@@ -78,8 +79,8 @@ impl ExecContext {
     }
 
     /// Checks the privileges of a statement, and declares the relations that it uses.
-    async fn authorize(&self, statement: &Statement) -> Result<()> {
-        // The session does not read the current privileges for an administrator, but a view reads as its owner.
+    pub(crate) async fn authorize(&self, statement: &Statement) -> Result<()> {
+        // An administrator's read of the past has no current privileges, but a view reads as its owner.
         let is_admin = |role: &str| self.env.roles.is_admin(role);
         let mut current = None;
         if !statement.accesses.iter().all(|access| access.role.as_deref().is_none_or(is_admin))
@@ -93,15 +94,42 @@ impl ExecContext {
             // Virtual tables have no descriptor, and everyone may read them.
             let Some(descriptor) = self.env.snapshot.get(access.relation) else { continue };
             let role = access.role.as_deref().unwrap_or(&self.env.user);
-            env.check_privilege(role, descriptor, access.privilege)?;
+            env.check_column_privileges(role, descriptor, access.privilege, &access.columns)?;
             let mode = match access.privilege {
                 Privilege::Select => LockMode::AccessShare,
                 _ if operators::modifies(&statement.plan) => LockMode::RowExclusive,
                 _ => LockMode::RowShare,
             };
-            self.catalog.use_for_statement(access.relation, mode, access.privilege == Privilege::Insert).await?;
+            self.catalog.use_for_statement(access.relation, mode).await?;
         }
-        Ok(())
+        if self.catalog.is_newer_than_snapshot() { Box::pin(self.adopt_tables(statement)).await } else { Ok(()) }
+    }
+
+    /// Calls `TxnCatalog::adopt` for each relation of `statement`. Fails if that needs a new plan.
+    async fn adopt_tables(&self, statement: &Statement) -> Result<()> {
+        let (mut uses, mut substitute) = (BTreeMap::new(), None);
+        for access in &statement.accesses {
+            let new = match access.privilege {
+                Privilege::Select => RowUse::Read,
+                Privilege::Insert => RowUse::Insert,
+                _ => RowUse::Change,
+            };
+            let row_use = uses.entry(access.relation).or_insert(new);
+            *row_use = if *row_use == new { new } else { RowUse::Change };
+        }
+        // The uses that may move the snapshot come first, because a substitute keeps it from moving.
+        let (reads, writes): (Vec<_>, Vec<_>) = uses.into_iter().partition(|(_, row_use)| *row_use == RowUse::Read);
+        for (id, row_use) in writes.into_iter().chain(reads) {
+            substitute = self.catalog.adopt(id, row_use).await?.or(substitute);
+        }
+        substitute.map_or(Ok(()), |table| Err(self.catalog.plan_again(table)))
+    }
+
+    /// Returns the environment in which virtual tables are computed, if it differs from that of the statement.
+    pub(crate) async fn listing_env(&self) -> Result<Option<Environment>> {
+        let Some(snapshot) = Box::pin(self.catalog.listed()).await? else { return Ok(None) };
+        let later = Some(LaterCatalog { snapshot: self.catalog.snapshot(), as_of: None });
+        Ok(Some(Environment { snapshot, later, ..self.env.clone() }))
     }
 }
 

@@ -19,6 +19,8 @@ use crate::context::TimeLimits;
 use crate::ddl;
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExplainOptions;
+use crate::introspection::NamedType;
+use crate::schema::{DeclaredType, Oid};
 use crate::value::{Type, parse_bool};
 
 /// Prepares `query`. `declared` has the parameter types that the client gave, which may be too few or unknown.
@@ -49,7 +51,28 @@ pub(super) async fn prepare(
         return Err(error!(INDETERMINATE_DATATYPE, "could not determine data type of parameter ${}", position + 1));
     }
     let columns = utility_columns(&query, session, &mut runner.portals)?;
-    Ok(Prepared { query: Some(query), parameters, columns })
+    Ok(Prepared { query: Some(query), parameters, domains: Vec::new(), columns })
+}
+
+/// Resolves the type OIDs of a `Parse` message, in which 0 leaves the type open.
+pub(super) async fn parameter_types(
+    oids: &[u32],
+    session: &Arc<Shared>,
+    runner: &mut Runner,
+) -> Result<Vec<DeclaredType>> {
+    let env = match oids.iter().any(|oid| *oid >= Oid::FIRST_USER.0) {
+        true => Some(Box::new(Box::pin(current_scope(None, session, runner)).await?.env)),
+        false => None,
+    };
+    let resolve = |oid: &u32| {
+        if let Some(found) = env.as_ref().and_then(|env| NamedType::by_oid(*oid, env)) {
+            return found.declared().map(DeclaredType::without_modifier);
+        }
+        let ty = if *oid == 0 { Some(Type::UNKNOWN) } else { Type::from_oid(*oid) };
+        let unsupported = || SqlError::unsupported(format_args!("a parameter of the type with OID {oid}"));
+        ty.map(DeclaredType::from).ok_or_else(unsupported)
+    };
+    oids.iter().map(resolve).collect()
 }
 
 /// Waits for the schema changes on the relations of a statement that has failed to bind with `error`. Returns the error
@@ -72,9 +95,10 @@ pub(super) async fn current_scope(as_of: Option<&str>, session: &Arc<Shared>, ru
     let of_work = |work: &Work| Scope::new(work.context(session).env, work.catalog.version(), &session.node.plans);
     let own_time = as_of.map(|time| resolve_as_of(time, session)).transpose()?;
     let work = runner.txn.as_ref().and_then(|txn| txn.work.as_ref()).filter(|_| own_time.is_none());
-    if let Some((mut scope, catalog)) =
-        work.filter(|work| work.keeps_descriptors()).map(|work| (of_work(work), work.catalog.clone()))
-    {
+    if let Some(catalog) = work.filter(|work| work.keeps_descriptors()).map(|work| work.catalog.clone()) {
+        catalog.refresh().await?;
+        let work = runner.txn.as_ref().and_then(|txn| txn.work.as_ref());
+        let mut scope = work.map(of_work).ok_or_else(|| SqlError::internal("the transaction has ended"))?;
         scope.env.later = session.later_catalog(&catalog).await?;
         return Ok(scope);
     }
@@ -83,6 +107,7 @@ pub(super) async fn current_scope(as_of: Option<&str>, session: &Arc<Shared>, ru
         return Ok(of_work(&Work::begin(session, time, TimeLimits::default()).await?));
     }
     let (version, snapshot) = session.node.catalog.current_numbered(session.node.deadline()).await?;
+    let snapshot = session.temporary_schema.merged_into(snapshot);
     Ok(Scope::new(session.environment(snapshot), Some(version), &session.node.plans))
 }
 

@@ -1,12 +1,13 @@
 //! Reads the tables of `pg_catalog` and `information_schema`, and the states of sequences.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::{BoxedOperator, Demand, Operator, Rows, Runtime};
 use crate::catalog::sequence_state;
-use crate::context::Reservation;
+use crate::context::{Environment, Reservation};
 use crate::error::{Result, SqlError};
-use crate::introspection::{NamePrefix, RelationProperty, VirtualTable, all_relations};
+use crate::introspection::{NamePrefix, RelationProperty, VirtualTable};
 use crate::plan::{Expr, KeyTest, Var, VirtualKey};
 use crate::schema::{Descriptor, Oid};
 use crate::value::Datum;
@@ -28,6 +29,7 @@ pub(super) fn build<'p>(
             columns,
             keys,
             filter,
+            env: None,
             properties: columns.iter().filter_map(|(at, var)| Some((table.property_at(*at)?, *var))).collect(),
             relations: Vec::new(),
             memory: runtime.memory().reserve(),
@@ -57,6 +59,8 @@ impl<'p> WholeScan<'p> {
             vec![vec![last_value.into(), Datum::Int(0), is_called.into()]]
         } else {
             let unknown = || SqlError::internal(format!("there is no virtual table {}", self.table));
+            let listing_env = runtime.context.listing_env().await?;
+            let env = listing_env.as_ref().unwrap_or(env);
             VirtualTable::by_id(self.table).ok_or_else(unknown)?.read(&[], env, txn).await?
         };
         let mut rows = Rows::new(computed.first().map_or(0, Vec::len), runtime.memory());
@@ -94,6 +98,8 @@ struct RelationScan<'p> {
     columns: &'p [(usize, Var)],
     keys: &'p [VirtualKey],
     filter: Option<&'p Expr>,
+    /// The environment in which the rows are built, from the first scan on.
+    env: Option<Cow<'p, Environment>>,
     /// The variables that `filter` may use.
     properties: Vec<(RelationProperty, Var)>,
     /// The relations that the latest scan visits. `memory` accounts for this list.
@@ -114,9 +120,16 @@ struct RelationScan<'p> {
 }
 
 impl<'p> RelationScan<'p> {
+    fn env<'a>(&'a self, runtime: &Runtime<'p>) -> &'a Environment {
+        self.env.as_deref().unwrap_or(runtime.env())
+    }
+
     async fn start(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
+        if self.env.is_none() {
+            self.env = Some(runtime.context.listing_env().await?.map_or(Cow::Borrowed(runtime.env()), Cow::Owned));
+        }
         let relations = if self.keys.is_empty() {
-            self.relations.is_empty().then(|| all_relations(runtime.env()))
+            self.relations.is_empty().then(|| self.table.all_subjects(self.env(runtime)))
         } else {
             let (keys, mut found, mut seen) = (self.keys, Vec::new(), BTreeSet::new());
             for key in keys {
@@ -139,12 +152,12 @@ impl<'p> RelationScan<'p> {
     }
 
     async fn find(&mut self, key: &'p VirtualKey, runtime: &mut Runtime<'p>) -> Result<Vec<Oid>> {
-        let (env, value) = (runtime.env(), runtime.eval(&key.value).await?);
+        let value = runtime.eval(&key.value).await?;
         let schema = match &key.schema {
             Some(schema) => Some(runtime.eval(schema).await?),
             None => None,
         };
-        let (column, schema) = (&self.table.keys()[key.position], schema.as_ref());
+        let (column, schema, env) = (&self.table.keys()[key.position], schema.as_ref(), self.env(runtime));
         match (key.test, &value) {
             (KeyTest::AnyOf, Datum::Array(array)) => column.relations(&array.elements, schema, env),
             (KeyTest::Like, Datum::Text(pattern)) => column.relations_with(&NamePrefix::of_like(pattern), schema, env),
@@ -161,7 +174,8 @@ impl<'p> RelationScan<'p> {
             return true;
         }
         for (property, var) in &self.properties {
-            runtime.set(*var, property.of(relation, runtime.env()));
+            let value = property.of(relation, self.env(runtime));
+            runtime.set(*var, value);
         }
         runtime.tick().await;
         // The relation may have no rows, or another condition may keep this one from failing. If not, the filter above
@@ -183,7 +197,7 @@ impl<'p> RelationScan<'p> {
                 batch.push(relation);
             }
         }
-        let built = self.table.read(&batch, runtime.env(), runtime.context.txn()).await?;
+        let built = self.table.read(&batch, self.env(runtime), runtime.context.txn()).await?;
         runtime.context.catalog.catalog().count_built_rows(built.len());
         for row in built {
             runtime.env().work.add(row.iter().map(Datum::size_bytes).sum());

@@ -8,7 +8,7 @@ use super::harness::{Recorder, SqlCluster, with_stack};
 const WINDOW_CLOSED: Duration = Duration::from_secs(8);
 
 #[test]
-fn a_schema_change_is_seen_at_once_and_restarts_only_older_snapshots_that_write_to_its_table() {
+fn a_schema_change_is_seen_at_once_and_restarts_no_older_transaction() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let (a, b, c) = (sql.connect(1), sql.connect(2), sql.connect(3));
@@ -17,9 +17,7 @@ fn a_schema_change_is_seen_at_once_and_restarts_only_older_snapshots_that_write_
         sql.run(&b, "BEGIN; SELECT 1");
         sql.run(&c, "BEGIN; INSERT INTO other VALUES (1)");
         sql.run(&a, "ALTER TABLE t ADD CHECK (v > 0) NOT VALID, ADD COLUMN w int DEFAULT 7");
-        // Serializing this commit before the change would be correct too, but this read rules that out.
-        sql.run(&a, "SELECT * FROM t");
-        assert_eq!(sql.error(&b, "INSERT INTO t VALUES (1, -1); COMMIT"), "40001");
+        assert_eq!(sql.error(&b, "INSERT INTO t VALUES (1, -1); COMMIT"), "23514");
         sql.run(&b, "ROLLBACK");
         sql.run(&c, "COMMIT");
         assert_eq!(sql.run(&b, "INSERT INTO t VALUES (1, 1) RETURNING *"), ["1 1 7"]);

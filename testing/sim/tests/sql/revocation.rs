@@ -50,7 +50,7 @@ fn neither_a_drop_nor_a_change_of_its_own_lets_a_transaction_keep_a_privilege() 
         sql.run(&root, "GRANT SELECT ON t TO ann");
         sql.run(&ann, "BEGIN; SELECT 1");
         sql.run(&root, "DROP TABLE t");
-        assert_eq!(sql.error(&ann, "TABLE t"), "40001");
+        assert_eq!(sql.error(&ann, "TABLE t"), "42P01");
     });
 }
 

@@ -141,7 +141,7 @@ fn a_writer_cannot_commit_after_its_database_was_dropped() {
 fn a_cancelled_index_build_leaves_no_index() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
-        sql.run(&b, "BEGIN; SELECT * FROM t WHERE k = 2 FOR UPDATE");
+        sql.run(&b, "BEGIN; UPDATE t SET v = 0 WHERE k = 2");
         sql.run(&a, "SET statement_timeout = '3s'");
         assert_eq!(sql.error(&a, "CREATE INDEX by_v ON t (v)"), "57014");
         assert_eq!(sql.run(&a, "SELECT to_regclass('by_v')"), ["NULL"]);
@@ -194,7 +194,7 @@ fn data_that_is_dropped_truncated_or_rolled_back_is_deleted() {
 }
 
 #[test]
-fn an_old_transaction_cannot_write_to_an_index_whose_entries_have_been_deleted() {
+fn an_old_transaction_does_not_write_to_an_index_whose_entries_have_been_deleted() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
         sql.run(&a, "CREATE INDEX by_v ON t (v)");
@@ -202,8 +202,8 @@ fn an_old_transaction_cannot_write_to_an_index_whose_entries_have_been_deleted()
         sql.run(&a, "DROP INDEX by_v");
         // Watch the job instead of the keys, because a scan would move the commit above the deletion too.
         wait_until(&mut sql, |sql| sql.jobs(1).iter().all(|job| job.state.is_finished()));
-        assert_eq!(sql.error(&b, "INSERT INTO t VALUES (3, 3); COMMIT"), "40001");
-        assert_eq!(stored_keys(&mut sql).len(), 2);
+        sql.run(&b, "INSERT INTO t VALUES (3, 3); COMMIT");
+        assert_eq!(stored_keys(&mut sql).len(), 3);
     });
 }
 
@@ -231,11 +231,11 @@ fn an_old_transaction_does_not_use_the_counter_that_a_restart_has_replaced() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
         sql.run(&a, "CREATE SEQUENCE s");
-        for call in ["nextval('s')", "setval('s', 500)"] {
+        for (call, next) in [("nextval('s')", "101"), ("setval('s', 500)", "501")] {
             sql.run(&b, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1");
             sql.run(&a, "ALTER SEQUENCE s RESTART WITH 100");
-            assert_eq!(sql.error(&b, &format!("SELECT {call}")), "40001");
-            sql.run(&b, "ROLLBACK");
+            sql.run(&b, &format!("SELECT {call}; COMMIT"));
+            assert_eq!(sql.run(&a, "SELECT nextval('s')"), [next]);
         }
     });
 }

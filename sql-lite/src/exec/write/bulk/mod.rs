@@ -131,7 +131,14 @@ impl BulkLoader {
 
     fn is_run_full(&self) -> bool {
         let bytes_max = (self.written_bytes / 2).max(FIRST_RUN_BYTES).min(self.run_bytes_max);
-        self.sorter.bytes() >= bytes_max || self.sorter.len() >= RUN_BATCHES * self.batch_rows()
+        !self.is_temporary()
+            && (self.sorter.bytes() >= bytes_max || self.sorter.len() >= RUN_BATCHES * self.batch_rows())
+    }
+
+    /// Returns whether the table is temporary. Its entries are all written in the transaction, which then needs no job,
+    /// and keeps its snapshot.
+    fn is_temporary(&self) -> bool {
+        self.target.table.header.id.is_temporary()
     }
 
     fn is_flush_due(&self) -> bool {
@@ -147,7 +154,9 @@ impl BulkLoader {
 
     /// Writes the remaining entries. The user's transaction then sees all entries, and cannot commit below them.
     pub(crate) async fn finish(mut self) -> Result<()> {
-        if self.written == 0 && self.sorter.len() <= self.batch_rows() && self.sorter.bytes() <= SMALL_BYTES {
+        let is_small =
+            self.written == 0 && self.sorter.len() <= self.batch_rows() && self.sorter.bytes() <= SMALL_BYTES;
+        if is_small || self.is_temporary() {
             let table = Arc::clone(&self.target.table);
             return Box::pin(self.write_in_transaction(&table)).await;
         }
@@ -213,6 +222,7 @@ impl BulkLoader {
         split_points.extend(run.split_points(&router).await?);
         context.effects.split_ranges(&split_points).await;
         let as_of = self.timestamp_for_run().await?;
+        context.catalog.note_load(table.header.id, as_of);
         let announces = is_last.then(|| context.catalog.clone());
         let write = async move {
             let mut on_batch = |done: u64| {

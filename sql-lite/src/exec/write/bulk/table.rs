@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, ScanRequest};
-use flotilla_types::{Isolation, KeySpan, Timestamp, Wait};
+use flotilla_types::{Isolation, KeySpan, Wait};
 use futures::future::BoxFuture;
 
 use super::transactional::TransactionalWriter;
@@ -22,7 +22,7 @@ use crate::context::{Progress, Transaction};
 use crate::error::{Result, SqlState};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
-use crate::schema::{Descriptor, IndexState, LoadedOver, StorageId, Table};
+use crate::schema::{Descriptor, IndexState, StorageId, Table};
 use crate::value::Datum;
 
 /// The number of batches and the size in bytes up to which ordinary writes are cheaper than a job.
@@ -41,7 +41,6 @@ pub(in crate::exec::write) struct TableLoad {
     /// The descriptor with which the statement began.
     original: Arc<Table>,
     is_private: bool,
-    began: Timestamp,
     loader: BulkLoader,
     rows: u64,
 }
@@ -55,7 +54,8 @@ impl TableLoad {
         Box::pin(async move {
             let (original, catalog, txn) = (&target.table, &context.catalog, context.txn());
             let is_private = catalog.has_new_storage(original);
-            let is_possible = if original.indexes.iter().any(|index| index.state != IndexState::Public) {
+            let is_building = original.indexes.iter().any(|index| index.state != IndexState::Public);
+            let is_possible = if is_building || original.header.id.is_temporary() {
                 false
             } else if is_private {
                 is_empty(txn, original).await?
@@ -85,12 +85,8 @@ impl TableLoad {
             let random_columns = target.random_columns.clone();
             let loaded = Arc::new(BoundTable { random_columns, ..bind_table(&Arc::new(table), &context.env)? });
             let split_like = Some(Arc::clone(original));
-            // The snapshots of the transactions that are open now, with their uncertainty, must be below all entries.
-            let (began, offset) =
-                (txn.router().clock().now().map_err(KvError::from)?, txn.router().clock().max_offset());
-            let written_at = if is_private { began } else { began.plus(offset) };
-            let loader = BulkLoader { split_like, written_at, ..BulkLoader::new(loaded, indexes, context.clone()) };
-            Ok(Some(Self { original: Arc::clone(original), is_private, began, loader, rows: 0 }))
+            let loader = BulkLoader { split_like, ..BulkLoader::new(loaded, indexes, context.clone()) };
+            Ok(Some(Self { original: Arc::clone(original), is_private, loader, rows: 0 }))
         })
     }
 
@@ -107,7 +103,7 @@ impl TableLoad {
 
     /// Writes the remaining rows. The transaction sees all of them through the descriptors that it has afterwards.
     pub(in crate::exec::write) async fn finish(self) -> Result<()> {
-        let Self { original, is_private, began, mut loader, rows } = self;
+        let Self { original, is_private, mut loader, rows } = self;
         let (batches, bytes) = if is_private { SMALL_PRIVATE } else { SMALL_STAGED };
         if loader.written == 0 && rows <= batches * loader.batch_rows() && loader.sorter.bytes() <= bytes {
             return loader.write_in_transaction(&original).await;
@@ -115,7 +111,7 @@ impl TableLoad {
         let written_at = loader.finish_runs().await?;
         let (loaded, context) = (Arc::clone(&loader.target.table), &loader.context);
         if !is_private {
-            context.catalog.stage(StagedLoad { original, loaded, began, written_at });
+            context.catalog.stage(StagedLoad { original, loaded, written_at });
             return Ok(());
         }
         count_load("new_table");
@@ -236,7 +232,7 @@ pub(crate) async fn publish_staged_loads(context: &ExecContext) -> Result<()> {
         match catalog.snapshot().table(id) {
             Some(current) if is_locked && is_empty(context.txn(), current).await? => {
                 count_load("switched");
-                let loaded_over = Some(LoadedOver { storage: current.primary_index().storage, began: load.began });
+                let loaded_over = Some(current.primary_index().storage);
                 let table = Table { loaded_over, ..load.apply_to(current) };
                 catalog.put(Descriptor::Table(Arc::new(table)));
             }

@@ -19,10 +19,13 @@ const TABLES: [&str; 4] = ["accounts", "ledger", "parents", "children"];
 /// Time limit for reading the whole SQL keyspace.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lists the tables and the complete indexes, the constraints, and `size`, each with whether it holds for all rows.
+/// Lists the tables and the complete indexes, the constraints, the added columns, and `size`, each with whether it is a
+/// rule that holds for all rows.
 const CATALOG_QUERY: &str = "SELECT relname, true FROM pg_class WHERE relname LIKE 'object%' \
     AND oid NOT IN (SELECT indexrelid FROM pg_index WHERE NOT indisvalid) \
     UNION ALL SELECT conname, convalidated FROM pg_constraint WHERE conname LIKE 'object%' \
+    UNION ALL SELECT attname, false FROM pg_attribute JOIN pg_class ON pg_class.oid = attrelid \
+    WHERE attname LIKE 'object%' AND relname IN ('accounts', 'ledger', 'parents', 'children') \
     UNION ALL SELECT attname, attnotnull FROM pg_attribute WHERE attrelid = 'children'::regclass AND attname = 'size'";
 
 /// The contents of a table, all of whose values are integers or NULL.
@@ -90,12 +93,14 @@ async fn audit(client: &mut Client, indexed_tables: &[&str]) -> Result<(), SqlEr
     let (began, level) =
         (client.now(), if client.random.random_bool(0.5) { "SERIALIZABLE" } else { "REPEATABLE READ" });
     client.query(&format!("BEGIN ISOLATION LEVEL {level}"), &[]).await?;
+    let mut tables = Vec::new();
+    for table in TABLES {
+        tables.push(Table::new(&client.query(&format!("SELECT * FROM {table}"), &[]).await?));
+    }
+    // The reads above may have moved the snapshot, and have the columns of the current catalog instead of its own.
     let rows = client.query(CATALOG_QUERY, &[]).await?.rows();
     let catalog = rows.iter().map(|row| (row[0].clone(), row[1] == "t")).collect();
-    let mut snapshot = Snapshot { began, catalog, tables: Vec::new() };
-    for table in TABLES {
-        snapshot.tables.push(Table::new(&client.query(&format!("SELECT * FROM {table}"), &[]).await?));
-    }
+    let snapshot = Snapshot { began, catalog, tables };
     let checked = snapshot.check(&client.shared().model);
     client.verify(checked);
     client.count("SQL snapshots checked");
@@ -146,8 +151,7 @@ fn ensure(holds: bool, problem: impl FnOnce() -> String) -> Result<(), String> {
 impl Snapshot {
     fn check(&self, model: &Model) -> Result<(), String> {
         let [accounts, ledger, parents, children] = &self.tables[..] else { unreachable!("there are four tables") };
-        let columns = self.tables.iter().flat_map(|table| &table.columns);
-        let names = self.catalog.keys().chain(columns).map(String::as_str).filter(|name| name.starts_with(PREFIX));
+        let names = self.catalog.keys().map(String::as_str).filter(|name| name.starts_with(PREFIX));
         model.check_objects(&names.collect(), self.began)?;
         model.check_ledger(&ledger.values("id").collect(), self.began)?;
         model.check_tickets(ledger.values("ticket"))?;

@@ -28,6 +28,20 @@ fn set_policy(sim: &mut RestoreCluster, table: &str) -> Policy {
 }
 
 #[test]
+fn a_transaction_that_is_older_than_a_restore_finds_the_table_without_its_rows() {
+    with_stack(|| {
+        let mut sim = RestoreCluster::new();
+        sim.run("CREATE TABLE t AS SELECT 1 AS k; CREATE TEMP TABLE temporary AS SELECT 2 AS k");
+        sim.full_backup();
+        let old = sim.sql.connect(2);
+        sim.sql.run(&old, "BEGIN; TABLE t");
+        assert_eq!(sim.restore(table("t", Some("copy")), None), NO_NOTES);
+        assert_eq!(sim.sql.run(&old, "SELECT count(*) FROM copy"), ["0"]);
+        sim.assert_rejects(table("temporary", None), "(it has flotilla.public.t)");
+    });
+}
+
+#[test]
 fn a_dropped_table_returns_as_it_was_just_before_the_drop() {
     with_stack(|| {
         let mut sim = RestoreCluster::new();

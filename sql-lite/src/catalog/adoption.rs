@@ -1,0 +1,304 @@
+//! Lets a transaction that keeps its snapshot use tables whose descriptors are newer than that snapshot (ADR 0088).
+//!
+//! Every statement resolves names in the current catalog. Most schema changes leave the stored rows as they are, so the
+//! current descriptor also decodes the rows of an older snapshot. The exception is *new storage*: an index that was
+//! created, replaced or completed after the snapshot. Bulk operations fill such storage below the commit of its
+//! descriptor, so an older snapshot would find any part of the entries in it.
+//!
+//! | new storage | the statement only reads the table | it also writes or locks rows |
+//! |---|---|---|
+//! | a secondary index | is planned without it | the same, but a unique index moves the snapshot |
+//! | all, of a new table | sees no rows | sees the transaction's own rows |
+//! | all, after `TRUNCATE`, a load or a rewrite | reads the former storage | moves the snapshot if that had rows |
+//!
+//! A statement that must not read new storage is planned again, with a *substitute* for the descriptor. *Moving the
+//! snapshot* above the current catalog is a read refresh. It fails with SQLSTATE 40001 if anything that the transaction
+//! has read has changed, so the transaction sees either all of the creator's writes or none.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_kv::ScanRequest;
+use flotilla_types::{Isolation, KeySpan, Timestamp};
+use parking_lot::Mutex;
+
+use super::cache::{Catalog, Version};
+use super::keys;
+use crate::codec::storage_span;
+use crate::context::Transaction;
+use crate::error::Result;
+use crate::schema::{Descriptor, Index, IndexState, Oid, Snapshot, StorageId, Table};
+
+/// What a statement does with the rows of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RowUse {
+    Read,
+    /// Inserts rows, and reads none.
+    Insert,
+    /// Reads rows, and writes or locks some.
+    Change,
+    /// Enforces a foreign key. Locks and guards make that correct for any part of the entries in new storage.
+    Constraint,
+}
+
+/// What a transaction has changed so far, with regard to one table. The last that applies counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnChange {
+    Nothing,
+    OtherTables,
+    Definition,
+    Rows,
+}
+
+/// A table that a statement is about to use.
+pub(super) struct Request {
+    /// The descriptor with the transaction's own changes.
+    pub(super) table: Arc<Table>,
+    /// The catalog version of the statement.
+    pub(super) current: Version,
+    pub(super) row_use: RowUse,
+    pub(super) change: OwnChange,
+    /// Whether the statement can be planned again with a substitute.
+    pub(super) may_substitute: bool,
+}
+
+/// The state of a transaction whose statements have met a later catalog version than its first one.
+pub(super) struct Adoption {
+    catalog: Catalog,
+    txn: Transaction,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The catalog at the read timestamp, as of the last call of [`Adoption::visible`].
+    visible: Version,
+    /// The descriptors with which the current statement is planned instead of the real ones.
+    substitutes: Vec<Arc<Table>>,
+    /// The guards that keep the snapshot below the commits that substitutes have hidden.
+    guards: BTreeSet<KeySpan>,
+    /// The tables whose new storage a statement has read without moving the snapshot.
+    read_tables: BTreeSet<Oid>,
+    /// Whether the snapshot cannot move any more.
+    is_fixed: bool,
+}
+
+impl Adoption {
+    /// `first` is the version that the transaction has used so far.
+    pub(super) fn new(catalog: Catalog, txn: Transaction, first: Version) -> Self {
+        let (substitutes, guards, read_tables) = Default::default();
+        let state = State { visible: first, substitutes, guards, read_tables, is_fixed: false };
+        Self { catalog, txn, state: Mutex::new(state) }
+    }
+
+    pub(super) fn substitutes(&self) -> Vec<Arc<Table>> {
+        self.state.lock().substitutes.clone()
+    }
+
+    /// Puts the substitutes in place of the real descriptors. A rewrite may have replaced a type that they use, so the
+    /// types that have been dropped since return with them.
+    pub(super) fn apply_substitutes(&self, snapshot: &mut Snapshot) {
+        let State { visible, substitutes, .. } = &*self.state.lock();
+        for table in substitutes.iter().map(|table| Descriptor::Table(Arc::clone(table))) {
+            for used in visible.snapshot.types_used_by(&table).into_iter().filter_map(|id| visible.snapshot.get(id)) {
+                if snapshot.get(used.header().id).is_none() {
+                    snapshot.insert(used.clone());
+                }
+            }
+            snapshot.insert(table);
+        }
+    }
+
+    pub(super) fn clear_substitutes(&self) {
+        self.state.lock().substitutes.clear();
+    }
+
+    /// Keeps the snapshot where it is. A statement that would have to move it fails.
+    pub(super) fn fix_snapshot(&self) {
+        self.state.lock().is_fixed = true;
+    }
+
+    /// Prepares the commit. REPEATABLE READ does not validate its reads, so it may commit above what it has hidden, and
+    /// above the entries in a new index that its buffered writes replace.
+    pub(super) async fn end_reads(&self) -> Result<()> {
+        if self.txn.isolation() != Isolation::Serializable {
+            self.txn.forget_reads().await?;
+            let guards = std::mem::take(&mut self.state.lock().guards);
+            for span in &guards {
+                self.txn.remove_guard(span).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the read timestamp, and the catalog at that timestamp. Sends requests only if the snapshot has moved to
+    /// a point between the versions that the transaction knows.
+    pub(super) async fn visible(&self, current: &Version) -> Result<(Timestamp, Version)> {
+        let (read, known) = (self.txn.read_timestamp().await.unwrap_or_default(), self.state.lock().visible.clone());
+        let visible = if read >= current.valid_from {
+            current.clone()
+        } else if read <= known.valid_until {
+            known
+        } else {
+            self.catalog.version_at(read, self.txn.deadline()).await?
+        };
+        self.state.lock().visible = visible.clone();
+        Ok((read, visible))
+    }
+
+    /// Makes the use of a table correct. Returns a new substitute if the statement must be planned again with it. Fails
+    /// with a retryable error if the snapshot would have to move, and cannot.
+    pub(super) async fn adopt(&self, request: &Request) -> Result<Option<Arc<Table>>> {
+        let Request { ref table, ref current, row_use, .. } = *request;
+        let id = table.header.id;
+        let Some(committed) = current.snapshot.table(id) else { return Ok(None) };
+        if row_use != RowUse::Constraint && self.state.lock().substitutes.iter().any(|it| it.header.id == id) {
+            return Ok(None);
+        }
+        let (read, visible) = self.visible(current).await?;
+        let old = visible.snapshot.table(id);
+        // A row may have a new label of an enum, or satisfy only the new constraints of a domain.
+        let has_newer_types = row_use != RowUse::Read
+            && current.snapshot.changed_after(visible.number).any(|it| matches!(it, Descriptor::Type(_)));
+        let is_changed = old.is_none_or(|old| old.header.version != committed.header.version);
+        // Storage that the transaction has allocated itself is not in the committed descriptor.
+        let is_new = |index: &Index| is_readable(committed, index) && !old.is_some_and(|old| is_readable(old, index));
+        if has_newer_types {
+            self.txn.commit_at_or_above(current.valid_from).await?;
+        }
+        if !is_changed {
+            return Ok(None);
+        }
+        if is_new(table.primary_index()) {
+            return self.adopt_new_rows(request, old, read).await;
+        }
+        if row_use != RowUse::Read {
+            self.txn.commit_at_or_above(current.valid_from).await?;
+        }
+        let new: Vec<&Index> = table.indexes.iter().filter(|index| is_new(index)).collect();
+        if new.is_empty() || matches!(row_use, RowUse::Insert | RowUse::Constraint) {
+            return Ok(None);
+        }
+        // `ON CONFLICT` may need a unique index.
+        if !request.may_substitute || (row_use == RowUse::Change && new.iter().any(|index| index.unique)) {
+            return self.move_snapshot(request).await;
+        }
+        let mut substitute = Table::clone(table);
+        for index in substitute.indexes.iter_mut().filter(|index| new.iter().any(|new| new.id == index.id)) {
+            index.state = IndexState::WriteOnly;
+        }
+        Ok(Some(self.substitute(substitute)))
+    }
+
+    /// Implements [`Self::adopt`] for a table all of whose storage is new. `old` is its descriptor at the read
+    /// timestamp `read`, if it existed.
+    async fn adopt_new_rows(
+        &self,
+        request: &Request,
+        old: Option<&Arc<Table>>,
+        read: Timestamp,
+    ) -> Result<Option<Arc<Table>>> {
+        let Request { ref table, ref current, row_use, change, .. } = *request;
+        let is_serializable = self.txn.isolation() == Isolation::Serializable;
+        // A SERIALIZABLE writer must probably refresh its reads to commit, which fails once it has missed a row.
+        let writes = row_use != RowUse::Constraint && (row_use != RowUse::Read || change != OwnChange::Nothing);
+        let has_other_columns = old.is_some_and(|old| !has_same_columns(old, table));
+        // After a read of this table that is too late, and a failed refresh would push the writes to it.
+        let is_unread = !self.state.lock().read_tables.contains(&table.header.id);
+        if ((is_serializable && writes && is_unread) || has_other_columns) && self.try_move(current).await? {
+            return Ok(None);
+        }
+        let shows_loaded_rows = table.loaded_after.is_some_and(|began| began < read);
+        let needs_substitute = old.is_some() || shows_loaded_rows || (is_serializable && table.loaded_after.is_some());
+        let would_hide_own_change = change == OwnChange::Rows || (change == OwnChange::Definition && old.is_some());
+        if row_use == RowUse::Read && needs_substitute && !would_hide_own_change && request.may_substitute {
+            return self.hide_new_rows(table, old, read).await.map(Some);
+        }
+        let must_move = match (row_use, old) {
+            (RowUse::Insert, _) | (RowUse::Constraint, None) => false,
+            (RowUse::Constraint, Some(_)) => true,
+            (_, None) => shows_loaded_rows,
+            (_, Some(old)) => shows_loaded_rows || !self.was_empty(old, read).await?,
+        };
+        if must_move {
+            return self.move_snapshot(request).await;
+        }
+        if row_use == RowUse::Read {
+            self.state.lock().read_tables.insert(table.header.id);
+        }
+        // The storage was unknown to the transaction's first catalog version, which has all acknowledged changes.
+        let spans = table.indexes.iter().map(|index| storage_span(table.header.id, index.storage));
+        self.txn.exclude_uncertainty(spans.collect()).await?;
+        // If only transactions have written to the storage, the KV layer orders this one among them by itself. It can
+        // then commit before the creator, as in PostgreSQL, although it has read the table as empty.
+        let epochs = table.header.epochs;
+        let is_plain = old.is_none() && table.loaded_after.is_none() && (epochs.readers, epochs.writers) == (0, 0);
+        if !(is_plain && (is_serializable || row_use == RowUse::Read)) {
+            self.txn.commit_at_or_above(current.valid_from).await?;
+        }
+        Ok(None)
+    }
+
+    /// Returns a substitute that has the rows of the snapshot: those in the storage of `old`, or else none.
+    async fn hide_new_rows(&self, table: &Table, old: Option<&Arc<Table>>, read: Timestamp) -> Result<Arc<Table>> {
+        let (id, guard) = (table.header.id, KeySpan::point(keys::descriptor(table.header.id)));
+        // Reads of the substitute would not notice that the snapshot has moved above the commit of the new storage.
+        self.txn.guard(guard.clone(), read).await?;
+        {
+            let mut state = self.state.lock();
+            state.guards.insert(guard);
+            state.is_fixed = true;
+        }
+        let mut substitute = Table { header: table.header.clone(), ..Table::clone(old.map_or(table, |old| &**old)) };
+        if old.is_none() {
+            // OIDs and storage ids come from one counter, so this storage never has an entry.
+            substitute.indexes.iter_mut().for_each(|index| index.storage = StorageId(id.0));
+        }
+        Ok(self.substitute(substitute))
+    }
+
+    fn substitute(&self, table: Table) -> Arc<Table> {
+        let table = Arc::new(table);
+        self.state.lock().substitutes.push(Arc::clone(&table));
+        table
+    }
+
+    /// Returns whether `old` certainly had no rows at `read`.
+    async fn was_empty(&self, old: &Table, read: Timestamp) -> Result<bool> {
+        let span = storage_span(old.header.id, old.primary_index().storage);
+        let request = ScanRequest { span, reverse: false, rows_max: 1, bytes_max: 1 << 20, at: Some(read) };
+        let chunk = self.txn.router().scan(request, self.txn.deadline()).await?;
+        Ok(chunk.rows.is_empty() && chunk.resume.is_none())
+    }
+
+    async fn move_snapshot(&self, request: &Request) -> Result<Option<Arc<Table>>> {
+        let has_moved = self.try_move(&request.current).await?;
+        if has_moved { Ok(None) } else { Err(Descriptor::Table(Arc::clone(&request.table)).conflict()) }
+    }
+
+    /// Moves the snapshot above the commit of `current`. Returns false, and leaves the transaction usable, if something
+    /// that it has read has changed.
+    async fn try_move(&self, current: &Version) -> Result<bool> {
+        if self.state.lock().is_fixed {
+            return Ok(false);
+        }
+        let savepoint = self.txn.savepoint().await?;
+        let has_moved = match self.txn.forward_to(current.valid_from).await {
+            Ok(()) => true,
+            Err(error) if error.is_retryable() => self.txn.rollback_to(savepoint).await.map(|()| false)?,
+            Err(error) => return Err(error),
+        };
+        self.txn.release(savepoint).await;
+        self.state.lock().is_fixed = !has_moved;
+        self.txn.check_guards().await.map(|()| has_moved)
+    }
+}
+
+/// Returns whether the storage of `index` has all entries for a snapshot that has the descriptor `table`.
+fn is_readable(table: &Table, index: &Index) -> bool {
+    table.indexes.iter().any(|own| own.storage == index.storage && own.state == IndexState::Public)
+}
+
+fn has_same_columns(a: &Table, b: &Table) -> bool {
+    let [a, b] = [a, b].map(|table| table.visible_columns().map(|(_, column)| (column.id, &column.name, column.ty)));
+    a.eq(b)
+}
