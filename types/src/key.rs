@@ -202,6 +202,8 @@ pub mod keys {
     pub const SQL_CATALOG: Key = Key(bytes::Bytes::from_static(b"\x08\x28"));
     /// The first key above the SQL catalog. The ranges below it are the system ranges, whose placement is built in.
     pub const SQL_TABLES: Key = Key(bytes::Bytes::from_static(b"\x08\x29"));
+    /// The first key of the temporary SQL tables, which take up the rest of the SQL keyspace.
+    pub const SQL_TEMPORARY: Key = Key(bytes::Bytes::from_static(b"\x08\x2c\x60"));
     /// The first key of the coordination keyspace.
     pub const COORDINATION: Key = Key(bytes::Bytes::from_static(b"\x0c"));
     /// The first key of the user keyspace.

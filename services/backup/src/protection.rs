@@ -17,7 +17,8 @@ const JOB_OWNER_PREFIX: &str = "backup job ";
 /// Returns the spans that a backup contains. They do not overlap.
 pub(crate) fn backup_spans() -> Vec<KeySpan> {
     let mut spans = vec![KeySpan::point(auth::catalog_key()), KeySpan::point(policies::key())];
-    spans.extend([KeySpan::prefix(keys::SQL), flotilla_coordination::ownership_span(), keys::user_span()]);
+    let permanent_sql = KeySpan { start: keys::SQL, end: keys::SQL_TEMPORARY };
+    spans.extend([permanent_sql, flotilla_coordination::ownership_span(), keys::user_span()]);
     spans.extend(flotilla_coordination::message_spans());
     spans.push(loading::span());
     spans

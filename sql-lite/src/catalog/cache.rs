@@ -23,6 +23,7 @@ use super::keys;
 use super::locks::NodeLocks;
 use super::sequences::NodeSequences;
 use super::statistics::NodeStatistics;
+use super::temporary::NodeLease;
 use super::window::{self, State};
 use crate::codec::{relation_of, storage_span};
 use crate::context::{NodeMemory, Scheduler};
@@ -76,6 +77,7 @@ struct Shared {
     is_renewing: AtomicBool,
     locks: NodeLocks,
     sequences: NodeSequences,
+    temporary_lease: NodeLease,
     statistics: NodeStatistics,
     /// See [`Catalog::job_turn`].
     job_turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
@@ -124,6 +126,7 @@ impl Catalog {
             is_renewing: AtomicBool::new(false),
             locks: NodeLocks::default(),
             sequences: NodeSequences::default(),
+            temporary_lease: NodeLease::default(),
             job_turns: Mutex::default(),
             keeps_row_ids_ahead: AtomicBool::new(false),
             has_checked_counters: AtomicBool::new(false),
@@ -168,6 +171,10 @@ impl Catalog {
 
     pub(super) fn sequences(&self) -> &NodeSequences {
         &self.0.sequences
+    }
+
+    pub(super) fn temporary_lease(&self) -> &NodeLease {
+        &self.0.temporary_lease
     }
 
     /// Returns the cut-off period of the cached version, without renewing that.
@@ -456,8 +463,16 @@ impl Catalog {
         let router = router.for_purpose(Purpose::FreeSpace);
         let offsets = self.0.ids.allocate(&router, count, deadline).await?;
         let id = |offset| u32::try_from(offset).ok()?.checked_add(Oid::FIRST_USER.0);
-        let first = id(offsets.end).and(id(offsets.start));
+        let first = id(offsets.end).filter(|end| *end <= Oid::TEMPORARY_SCHEMA.0).and(id(offsets.start));
         first.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
+    }
+
+    /// Allocates a number for `txid_current()`. It takes a request, so that the numbers increase across the cluster.
+    pub(crate) async fn allocate_transaction_id(&self, deadline: Duration) -> Result<i64> {
+        /// PostgreSQL gives the lower numbers special meanings.
+        const FIRST: i64 = 3;
+        let ids = IdAllocator::new(keys::transaction_counter(), 0, 1).allocate(self.router(), 1, deadline).await?;
+        Ok(ids.start.cast_signed() + FIRST)
     }
 
     /// Makes the node reserve row ids in the background from now on, so that no statement waits for another region.

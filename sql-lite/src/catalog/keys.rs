@@ -133,8 +133,31 @@ pub(crate) fn all_progress() -> KeySpan {
     KeySpan::prefix(key(b'p', &[]))
 }
 
+/// Returns the key of the lease on a slot of temporary OIDs.
+pub(super) fn temporary_lease(slot: u32) -> Key {
+    key(b't', &slot.to_be_bytes())
+}
+
+pub(super) fn temporary_leases() -> KeySpan {
+    KeySpan::prefix(key(b't', &[]))
+}
+
+/// Returns the key that is deleted when the lease on a slot is revoked. It never has a value.
+pub(super) fn temporary_revocation(slot: u32) -> Key {
+    key(b'R', &slot.to_be_bytes())
+}
+
+pub(super) fn temporary_storage_counter() -> Key {
+    key(b'I', &[])
+}
+
 pub(super) fn id_counter() -> Key {
     key(b'i', &[])
+}
+
+/// Returns the key of the counter behind `txid_current()`.
+pub(super) fn transaction_counter() -> Key {
+    key(b'x', &[])
 }
 
 pub(super) fn row_id_counter() -> Key {

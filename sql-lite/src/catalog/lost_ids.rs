@@ -17,6 +17,7 @@ use crate::schema::{Descriptor, Oid};
 /// The assumed maximum numbers of object ids and of row ids that the last surviving copy of a counter has missed.
 const LOST_IDS_MAX: i64 = 1 << 20;
 const LOST_ROW_IDS_MAX: i64 = 1 << 40;
+const LOST_TEMPORARY_IDS_MAX: i64 = 1 << 28;
 
 impl Catalog {
     /// Raises each counter that has not been written since a recovery replaced its range.
@@ -30,6 +31,15 @@ impl Catalog {
             // The time in microseconds is above the ids in use even if the whole counter is lost.
             let floor = (stale.recovered_at.wall / 1000).cast_signed();
             self.replace(&row_ids, stale.bytes, floor.max(stale.value + LOST_ROW_IDS_MAX), deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::skip_lost_ids`], for the storage ids of temporary relations.
+    pub(super) async fn skip_lost_temporary_ids(&self, deadline: Duration) -> Result<()> {
+        let key = keys::temporary_storage_counter();
+        while let Some(stale) = self.read_if_stale(&key, deadline).await? {
+            self.replace(&key, stale.bytes, stale.value + LOST_TEMPORARY_IDS_MAX, deadline).await?;
         }
         Ok(())
     }
@@ -60,7 +70,7 @@ impl Catalog {
         let snapshot = self.current(deadline).await?;
         let storage = snapshot.descriptors().flat_map(Descriptor::storage).map(|(_, storage)| Oid(storage.0));
         let known = snapshot.descriptors().map(|it| it.header().id).chain(storage).fold(Oid::NONE, Oid::max);
-        let mut span = KeySpan::prefix(flotilla_types::keys::SQL);
+        let mut span = KeySpan { start: flotilla_types::keys::SQL, end: flotilla_types::keys::SQL_TEMPORARY };
         while span.start < span.end {
             let request = ScanRequest { span: span.clone(), reverse: true, rows_max: 1, bytes_max: 1 << 20, at: None };
             let chunk = self.router().scan(request, deadline).await?;

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
 use flotilla_types::{Key, SequenceOp, Write, WriteResult};
+use futures::future::try_join;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
@@ -133,6 +134,11 @@ fn counter_key(sequence: &Sequence) -> Key {
     storage_span(sequence.header.id, sequence.storage).start
 }
 
+/// Returns the key of a second counter, which only `setval` changes. `is_called` is false while the two are equal.
+fn uncalled_key(sequence: &Sequence) -> Key {
+    Key::new([counter_key(sequence).as_bytes(), &[1]].concat())
+}
+
 fn encode(counter: i64) -> Bytes {
     Bytes::copy_from_slice(&counter.to_be_bytes())
 }
@@ -168,7 +174,12 @@ impl Sequences {
             };
             let value = i64::try_from(value_of(sequence, counter)).ok();
             if let Some(value) = value.filter(|value| (sequence.min..=sequence.max).contains(value)) {
-                self.current.insert(id, value);
+                if self.current.insert(id, value).is_none() && self.current.len().is_power_of_two() {
+                    // A session may create and drop temporary sequences for as long as it lasts.
+                    let exists = |id: &Oid| !id.is_temporary() || snapshot.get(*id).is_some();
+                    self.current.retain(|id, _| exists(id));
+                    self.blocks.retain(|id, _| exists(id));
+                }
                 self.last = Some(id);
                 return Ok(value);
             }
@@ -295,7 +306,9 @@ impl Sequences {
             replaced => {
                 // The caller's write may have created the counter again after the job deleted it. Storage ids are never
                 // reused, so no valid value comes from it any more. A failure only leaves the key behind.
-                let _ = self.write(Write::Delete { key: counter_key(sequence) }, deadline).await;
+                for key in [uncalled_key(sequence), counter_key(sequence)] {
+                    let _ = self.write(Write::Delete { key }, deadline).await;
+                }
                 Err(conflict(replaced))
             }
         }
@@ -324,6 +337,10 @@ impl Sequences {
         self.blocks.remove(&header.id);
         let put = Write::Put { key: counter_key(sequence), value: encode(counter) };
         self.write(put, deadline).await?;
+        // The two writes need not be atomic, because the second one never changes the next value.
+        let behind = if *increment > 0 { i64::MIN } else { i64::MAX };
+        let uncalled = encode(if is_called { behind } else { counter });
+        self.write(Write::Put { key: uncalled_key(sequence), value: uncalled }, deadline).await?;
         // Other nodes use up their blocks, as other sessions do with `CACHE` in PostgreSQL.
         self.catalog.sequences().0.lock().remove(&header.id);
         self.check_not_replaced(sequence, deadline).await?;
@@ -379,7 +396,7 @@ pub(crate) async fn advance_sequence(
     let (key, increment, mut has_advanced) = (counter_key(sequence), i128::from(sequence.increment), false);
     let end = i128::from(if increment > 0 { sequence.max } else { sequence.min });
     loop {
-        let expected = read_counter(router, sequence, deadline).await?;
+        let expected = read_counter(router, key.clone(), deadline).await?;
         let next = value_of(sequence, expected) + increment;
         let distances = values.iter().map(|value| (i128::from(*value) - next) * increment.signum());
         let reach = 0..=((end - next) * increment.signum()).div_euclid(2);
@@ -396,10 +413,10 @@ pub(crate) async fn advance_sequence(
     }
 }
 
-/// Reads the counter from its leaseholder's memory. The stored value may include reserved values.
-async fn read_counter(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<i64> {
+/// Reads a counter from its leaseholder's memory. The stored value may include reserved values.
+async fn read_counter(router: &Router, key: Key, deadline: Duration) -> Result<i64> {
     let op = SequenceOp::Advance { by: 0, ahead: 0, always_reserves: false };
-    let read = Write::Sequence { key: counter_key(sequence), op };
+    let read = Write::Sequence { key, op };
     match router.write(router.request_id()?, read, deadline).await {
         Ok((WriteResult::Number(counter), _)) => Ok(counter),
         Ok(_) => Err(SqlError::internal("the read of a counter returned no number")),
@@ -410,9 +427,10 @@ async fn read_counter(router: &Router, sequence: &Sequence, deadline: Duration) 
 
 /// Reads the `last_value` and `is_called` of a sequence.
 pub(crate) async fn sequence_state(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<(i64, bool)> {
-    let counter = read_counter(router, sequence, deadline).await?;
+    let read = |key| read_counter(router, key, deadline);
+    let (counter, uncalled) = try_join(read(counter_key(sequence)), read(uncalled_key(sequence))).await?;
     let (last, min, max) = (value_of(sequence, counter), i128::from(sequence.min), i128::from(sequence.max));
-    let is_called = counter != 0 && if sequence.increment > 0 { last >= min } else { last <= max };
+    let is_called = counter != uncalled && if sequence.increment > 0 { last >= min } else { last <= max };
     let value = if is_called { last } else { last + i128::from(sequence.increment) };
     Ok((i64::try_from(value.clamp(min, max)).map_err(SqlError::internal)?, is_called))
 }

@@ -51,6 +51,15 @@ impl Reads {
         })
     }
 
+    /// Returns whether a lookup has found a temporary object, whose descriptor has no version.
+    pub(crate) fn has_temporary_objects(&self) -> bool {
+        let is_temporary = |read: &Read| match read {
+            Read::Descriptor(id, Some(_)) | Read::Name(_, _, Some(id)) | Read::Part(id, Some(_)) => id.is_temporary(),
+            _ => false,
+        };
+        self.0.iter().any(is_temporary)
+    }
+
     /// Estimates the memory, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         let name_bytes = |read: &Read| if let Read::Name(_, name, _) = read { name.len() } else { 0 };

@@ -23,7 +23,7 @@ use crate::optimize::{Arguments, Assumptions};
 use crate::parse::{Ast, Shape};
 use crate::plan::{LiteralUses, Statement};
 use crate::schema::{DescriptorCharge, Oid, Reads, SnapshotIdentity, StatisticsVersion};
-use crate::value::{Datum, Type};
+use crate::value::{Datum, TextStyle, Type};
 
 /// The node's SQL memory divided by this is the size of the cache.
 const CACHE_DIVISOR: usize = 16;
@@ -63,7 +63,8 @@ pub(super) struct CachedPlan {
     database: Oid,
     snapshot: SnapshotIdentity,
     reads: Reads,
-    /// The latest catalog version in which `reads` are known to hold. `None` if planning saw uncommitted changes.
+    /// The latest catalog version in which `reads` are known to hold. `None` if planning saw uncommitted changes
+    /// or temporary objects.
     version: Option<AtomicU64>,
     /// See [`later_changes`].
     later: Option<(SnapshotIdentity, bool)>,
@@ -73,9 +74,12 @@ pub(super) struct CachedPlan {
     /// The relations that the statement uses, and the statistics that each had.
     statistics: Vec<(Oid, Option<StatisticsVersion>)>,
     roles_version: u64,
+    /// The role for which names were resolved. The cache is that of the user who has logged in.
+    role: Arc<str>,
     search_path: Arc<[String]>,
     time_zone: String,
     extra_float_digits: i32,
+    style: TextStyle,
     enable_optimizer: bool,
     pushdown: Pushdown,
 }
@@ -100,14 +104,16 @@ impl CachedPlan {
             declared: types.map(<[Type]>::to_vec),
             database: env.database,
             snapshot: env.snapshot.identity().clone(),
-            version: scope.version.map(AtomicU64::new),
+            version: scope.version.filter(|_| !reads.has_temporary_objects()).map(AtomicU64::new),
             later: later_changes(&reads, env),
             reads,
             awaits_repair: env.awaits_repair,
             roles_version: env.roles.version(),
+            role: Arc::clone(&env.user),
             search_path: Arc::clone(&env.settings.search_path),
             time_zone: env.settings.time_zone.name().to_owned(),
             extra_float_digits: env.settings.extra_float_digits,
+            style: env.settings.style,
             enable_optimizer: env.settings.enable_optimizer,
             pushdown: env.settings.pushdown,
         }
@@ -123,9 +129,11 @@ impl CachedPlan {
             && self.awaits_repair == env.awaits_repair
             && self.statistics.iter().all(|(id, version)| env.statistics.version(*id) == *version)
             && self.roles_version == env.roles.version()
+            && self.role == env.user
             && self.search_path == settings.search_path
             && self.time_zone == settings.time_zone.name()
             && self.extra_float_digits == settings.extra_float_digits
+            && self.style == settings.style
             && self.enable_optimizer == settings.enable_optimizer
             && self.pushdown == settings.pushdown
             && (scope.may_share || !self.has_literals)
@@ -134,7 +142,8 @@ impl CachedPlan {
     /// Returns whether the catalog of `scope` is a committed one that has what planning has read.
     fn holds_in(&self, scope: &Scope) -> bool {
         let (Some(checked), Some(version)) = (&self.version, scope.version) else { return false };
-        if checked.load(Ordering::Relaxed) == version {
+        // The temporary relations of a session may shadow names in any version.
+        if checked.load(Ordering::Relaxed) == version && !scope.env.snapshot.has_temporary_schema() {
             return true;
         }
         let holds = self.reads.hold_in(&scope.env.snapshot);
@@ -313,7 +322,7 @@ impl PlanCache {
         mut plan: CachedPlan,
         scope: &Scope,
     ) -> Arc<CachedPlan> {
-        if uses.has_current_time || !self.advance_to(scope) {
+        if uses.has_current_time || plan.version.is_none() || !self.advance_to(scope) {
             return Arc::new(plan);
         }
         let memory = self.memory_of(key.user);

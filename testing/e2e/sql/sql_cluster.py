@@ -8,6 +8,8 @@ from cluster import Cluster, Failed, layout, require, wait_for
 from servers import accepts_connections
 
 DATACENTERS = ["dc=east", "dc=central", "dc=west", "dc=north"]
+# The kinds of job that wait for gc.ttl, or for the end of sessions.
+LASTING_JOBS = ("sql_clear_storage", "sql_delete_temporary_storage")
 
 
 def say(text):
@@ -116,7 +118,7 @@ class SqlCluster(Cluster):
         return self.query("jobs", "ls", "--finished", "1000")
 
     def wait_for_jobs(self):
-        """Waits until all jobs have finished, and returns them. Ignores the one that waits for gc.ttl."""
-        jobs = lambda: [job for job in self.jobs() if job["kind"] != "sql_clear_storage"]
+        """Waits until all jobs have finished, and returns them. Ignores the lasting ones."""
+        jobs = lambda: [job for job in self.jobs() if job["kind"] not in LASTING_JOBS]
         self.wait("all jobs to finish", lambda: all(job["finished"] for job in jobs()))
         return jobs()

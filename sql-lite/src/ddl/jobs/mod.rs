@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::environment::job_environment;
 use super::DdlServices;
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, DeleteTemporaryStorage};
 use crate::codec::relation_span;
 use crate::error::{Result, SqlError};
 use crate::exec::ExecContext;
@@ -49,6 +49,7 @@ pub(crate) fn register_jobs(runner: &mut JobRunner, catalog: Catalog, services: 
     runner.register(garbage::KIND, garbage::DeleteStorage(catalog.clone()));
     runner.register(garbage::LOAD_KIND, garbage::DeleteStorage(catalog.clone()));
     runner.register(clear::KIND, clear::ClearStorage(catalog.clone()));
+    runner.register(DeleteTemporaryStorage::KIND, DeleteTemporaryStorage);
     runner.register(index_build::KIND, index_build::BuildIndex { catalog, services });
 }
 
