@@ -133,17 +133,17 @@ fn an_index_build_reports_its_rows() {
 }
 
 #[test]
-fn an_index_build_that_waits_for_one_row_does_not_block_the_writers_of_the_others() {
+fn an_index_build_that_waits_for_the_writer_of_one_row_does_not_block_those_of_the_others() {
     with_stack(|| {
         let mut sql = SqlCluster::new(3);
         let (admin, holder, writer) = (sql.connect(1), sql.connect(2), sql.connect(3));
         sql.run(&admin, "CREATE TABLE t (k int PRIMARY KEY, v int)");
         sql.run(&admin, "INSERT INTO t SELECT k, k FROM generate_series(1, 9) AS k");
         sql.run(&admin, "ALTER TABLE t SPLIT AT VALUES (4), (7)");
-        sql.run(&holder, "BEGIN; SELECT * FROM t WHERE k = 5 FOR UPDATE");
+        sql.run(&holder, "BEGIN; UPDATE t SET v = 0 WHERE k = 5");
         let build = sql.start(&admin, "CREATE INDEX ON t (v)", Recorder::default());
         sql.cluster.run_for(Duration::from_secs(6));
-        assert!(!build.is_complete(), "the build did not wait for the locked row");
+        assert!(!build.is_complete(), "the build did not wait for the open writer");
         sql.run(&writer, "SET lock_timeout = '1s'; UPDATE t SET v = -v WHERE k IN (1, 4, 6, 9)");
         sql.run(&holder, "ROLLBACK");
         sql.wait(&build).unwrap();
