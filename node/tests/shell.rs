@@ -46,7 +46,8 @@ const SCRIPTS: &[(&str, &str)] = &[
     ),
     (
         r"sql --format csv -e '\l f*' -e '\dn' -e '\d' -e '\di public.*' -e '\du root' -e '\d t' 2>&1 | grep -v ^Name",
-        "flotilla,admin\npublic,admin\nSchema,Name,Type,Owner\npublic,t,table,root\npublic,v,view,root\n\
+        "flotilla,admin\npublic,pg_database_owner\n\
+         Schema,Name,Type,Owner\npublic,t,table,root\npublic,v,view,root\n\
          Schema,Name,Type,Owner,Table\npublic,t_pkey,index,root,t\nroot,t,t,{admin}\n\
          public.t (table)\nColumn,Type,Nullable,Default\nid,integer,not null,\"\"\ns,text,\"\",\"\"\n\
          Constraints:\n    t_pkey PRIMARY KEY (id)",

@@ -74,23 +74,17 @@ pub(super) fn option_text(option: &DefElem) -> Result<String> {
     }
 }
 
-/// Accepts the storage parameters that only tune PostgreSQL's storage, and so cannot affect any result.
-pub(super) fn check_storage_parameters(list: &[Node]) -> Result<()> {
-    const NAMES: [&str; 4] = ["fillfactor", "deduplicate_items", "parallel_workers", "toast_tuple_target"];
-    const PREFIXES: [&str; 3] = ["autovacuum_", "vacuum_", "log_autovacuum_"];
-    for parameter in nodes!(list, DefElem)? {
-        let name = parameter.defname.as_str();
-        if !NAMES.contains(&name) && !PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            return Err(error!(INVALID_PARAMETER_VALUE, "unrecognized parameter \"{name}\""));
-        }
-    }
-    Ok(())
-}
-
 /// Returns the keywords for a kind of object, such as `FOREIGN TABLE`.
 pub(super) fn object_keyword(kind: ObjectType) -> String {
     match kind {
         ObjectType::ObjectMatview => "MATERIALIZED VIEW".to_owned(),
+        ObjectType::ObjectFdw => "FOREIGN DATA WRAPPER".to_owned(),
+        ObjectType::ObjectLargeobject => "LARGE OBJECT".to_owned(),
+        ObjectType::ObjectOpclass => "OPERATOR CLASS".to_owned(),
+        ObjectType::ObjectOpfamily => "OPERATOR FAMILY".to_owned(),
+        ObjectType::ObjectStatisticExt => "STATISTICS".to_owned(),
+        ObjectType::ObjectTsconfiguration => "TEXT SEARCH CONFIGURATION".to_owned(),
+        ObjectType::ObjectTsdictionary => "TEXT SEARCH DICTIONARY".to_owned(),
         kind => keywords(&kind, "Object"),
     }
 }
@@ -99,8 +93,16 @@ pub(super) fn object_keyword(kind: ObjectType) -> String {
 pub(super) fn statement_name(statement: &NodeEnum) -> String {
     match statement {
         NodeEnum::CreateTrigStmt(_) => "CREATE TRIGGER".to_owned(),
-        NodeEnum::CreateEnumStmt(_) | NodeEnum::CompositeTypeStmt(_) => "CREATE TYPE".to_owned(),
+        NodeEnum::CompositeTypeStmt(_) => "CREATE TYPE for a composite type".to_owned(),
+        NodeEnum::CreateRangeStmt(_) => "CREATE TYPE for a range type".to_owned(),
         NodeEnum::DefineStmt(define) => format!("CREATE {}", object_keyword(define.kind())),
+        NodeEnum::CreateFunctionStmt(create) if create.is_procedure => "CREATE PROCEDURE".to_owned(),
+        NodeEnum::CreateFdwStmt(_) => "CREATE FOREIGN DATA WRAPPER".to_owned(),
+        NodeEnum::CreateOpClassStmt(_) => "CREATE OPERATOR CLASS".to_owned(),
+        NodeEnum::CreateOpFamilyStmt(_) => "CREATE OPERATOR FAMILY".to_owned(),
+        NodeEnum::CreateStatsStmt(_) => "CREATE STATISTICS".to_owned(),
+        NodeEnum::AlterTsconfigurationStmt(_) => "ALTER TEXT SEARCH CONFIGURATION".to_owned(),
+        NodeEnum::RefreshMatViewStmt(_) => "a materialized view".to_owned(),
         NodeEnum::CheckPointStmt(_) => "CHECKPOINT".to_owned(),
         NodeEnum::RuleStmt(_) => "CREATE RULE".to_owned(),
         other => keywords(other, "").trim_end_matches(" STMT").to_owned(),
@@ -123,7 +125,7 @@ pub(super) fn keywords(variant: &impl Debug, prefix: &str) -> String {
     let mut name = FirstWord(String::new());
     let _ = std::fmt::write(&mut name, format_args!("{variant:?}"));
     let mut words = String::new();
-    for letter in name.0.trim_start_matches(prefix).chars() {
+    for letter in name.0.strip_prefix(prefix).unwrap_or(&name.0).chars() {
         if letter.is_ascii_uppercase() && !words.is_empty() {
             words.push(' ');
         }
