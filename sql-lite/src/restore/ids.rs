@@ -1,7 +1,7 @@
 //! Replaces the OIDs and storage ids of restored descriptors.
 //!
 //! Both kinds of id come from one counter, so one map serves both. The map preserves their order, and with it the order
-//! of all keys. The ids of built-in objects, which include the initial database and schema, stay as they are.
+//! of all keys. The ids of built-in objects, which include the initial databases and schemas, do not change.
 //!
 //! The `visit` functions name every field, so a new field does not compile until it is handled here.
 
@@ -13,9 +13,11 @@ use flotilla_types::KeySpan;
 
 use crate::codec::data_span;
 use crate::schema::{
-    Check, Column, ColumnDefault, Database, Descriptor, ForeignKey, Fragment, Header, Index, IndexKey, KeyPart, Oid,
-    Schema, Sequence, SequenceOwner, StoredExpr, Table, View, ViewColumn, ViewSource,
+    Check, Column, ColumnDefault, Database, Defaults, Descriptor, Domain, DomainUse, Extension, ForeignKey, Fragment,
+    Header, Index, IndexKey, KeyPart, Label, Oid, Schema, Sequence, SequenceOwner, StoredExpr, Table, TypeDefinition,
+    UserType, View, ViewColumn, ViewSource, ViewType,
 };
+use crate::value::{BaseType, Type};
 
 /// The new id for each id in the backup.
 pub(super) struct IdMap(BTreeMap<u32, u32>);
@@ -29,6 +31,10 @@ fn user_ids(descriptors: &[Descriptor]) -> BTreeSet<u32> {
     let mut ids = BTreeSet::new();
     for descriptor in descriptors {
         visit(&mut descriptor.clone(), &mut |id| ids.extend([*id]));
+        // An array type keeps the id after that of its elements.
+        if let Descriptor::Type(user_type) = descriptor {
+            ids.insert(user_type.array_id().0);
+        }
     }
     ids.split_off(&Oid::FIRST_USER.0)
 }
@@ -37,6 +43,12 @@ impl IdMap {
     /// Assigns consecutive ids, of which the caller has reserved [`count`].
     pub(super) fn new(descriptors: &[Descriptor], first_id: u32) -> Self {
         Self(user_ids(descriptors).into_iter().zip(first_id..=u32::MAX).collect())
+    }
+
+    /// Makes the references to some types lead to those of the cluster instead.
+    pub(super) fn reusing(mut self, types: &BTreeMap<Oid, Oid>) -> Self {
+        self.0.extend(types.iter().map(|(old, new)| (old.0, new.0)));
+        self
     }
 
     fn get(&self, old: u32) -> u32 {
@@ -67,6 +79,11 @@ impl IdMap {
     }
 }
 
+/// Replaces each id that a descriptor defines or refers to.
+pub(super) fn replace_ids(descriptor: &mut Descriptor, new_id: &mut dyn FnMut(Oid) -> Oid) {
+    visit(descriptor, &mut |id| *id = new_id(Oid(*id)).0);
+}
+
 type Visitor<'a> = &'a mut dyn FnMut(&mut u32);
 
 /// Calls `visitor` for each id that a descriptor defines or refers to.
@@ -77,14 +94,24 @@ fn visit(descriptor: &mut Descriptor, visitor: Visitor<'_>) {
     visitor(&mut parent.0);
     match descriptor {
         Descriptor::Database(database) => {
-            let Database { header: _, regions: _ } = **database;
+            let Database { header: _, regions: _, locale: _ } = **database;
         }
         Descriptor::Schema(schema) => {
             let Schema { header: _ } = **schema;
         }
+        Descriptor::Defaults(row) => {
+            let Defaults { header, scope, kind, settings: _ } = Arc::make_mut(row);
+            visitor(&mut scope.0);
+            header.name = Defaults::key(*scope, *kind, &header.owner);
+        }
         Descriptor::Table(table) => visit_table(Arc::make_mut(table), visitor),
         Descriptor::View(view) => visit_view(Arc::make_mut(view), visitor),
         Descriptor::Sequence(sequence) => visit_sequence(Arc::make_mut(sequence), visitor),
+        Descriptor::Extension(extension) => {
+            let Extension { schema, header: _ } = Arc::make_mut(extension);
+            visitor(&mut schema.0);
+        }
+        Descriptor::Type(user_type) => visit_user_type(Arc::make_mut(user_type), visitor),
     }
 }
 
@@ -95,22 +122,27 @@ fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
         checks,
         foreign_keys,
         loaded_over,
+        loaded_after: _,
         locality: _,
         homing: _,
         header: _,
         next_column_id: _,
         row_id_offset: _,
+        annotations: _,
     } = table;
     // This storage no longer exists, and a restore may give its id to another.
     *loaded_over = None;
-    for Column { default, id: _, name: _, ty: _, not_null: _, missing_value: _, comment: _ } in columns {
+    for Column { default, ty, domain, id: _, name: _, not_null: _, missing_value: _, comment: _, annotations: _ } in
+        columns
+    {
+        visit_type(ty, domain, visitor);
         match default {
             Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) => visit_expr(expr, visitor),
             Some(ColumnDefault::Identity { sequence, always: _ }) => visitor(&mut sequence.0),
             None => {}
         }
     }
-    for Check { id, expr, name: _, validated: _ } in checks {
+    for Check { id, expr, name: _, validated: _, no_inherit: _, comment: _ } in checks {
         visitor(&mut id.0);
         visit_expr(expr, visitor);
     }
@@ -131,14 +163,18 @@ fn visit_index(index: &mut Index, visitor: Visitor<'_>) {
         nulls_not_distinct: _,
         state: _,
         comment: _,
+        annotations: _,
     } = index;
     visitor(&mut id.0);
     visitor(&mut storage.0);
     constraint.iter_mut().for_each(|id| visitor(&mut id.0));
     predicate.iter_mut().for_each(|expr| visit_expr(expr, visitor));
-    for IndexKey { part, descending: _, nulls_first: _, operator_class: _ } in keys {
+    for IndexKey { part, descending: _, nulls_first: _, operator_class: _, annotations: _ } in keys {
         match part {
-            KeyPart::Expression(expr, _) => visit_expr(expr, visitor),
+            KeyPart::Expression(expr, ty) => {
+                visit_expr(expr, visitor);
+                visit_type(ty, &mut None, visitor);
+            }
             KeyPart::Column(_) => {}
         }
     }
@@ -157,6 +193,7 @@ fn visit_foreign_key(key: &mut ForeignKey, visitor: Visitor<'_>) {
         on_update: _,
         deferral: _,
         validated: _,
+        comment: _,
     } = key;
     for id in [id, referenced_table, referenced_index] {
         visitor(&mut id.0);
@@ -164,9 +201,18 @@ fn visit_foreign_key(key: &mut ForeignKey, visitor: Visitor<'_>) {
 }
 
 fn visit_view(view: &mut View, visitor: Visitor<'_>) {
-    let View { columns, sources, header: _, query: _, literals: _, options: _ } = view;
-    for ViewColumn { name: _, ty: _ } in columns {}
-    for ViewSource { relation, name: _, columns: _, used: _ } in sources {
+    let View { columns, sources, types, extensions, header: _, query: _, literals: _, options: _ } = view;
+    for mut id in std::mem::take(extensions) {
+        visitor(&mut id.0);
+        extensions.insert(id);
+    }
+    for ViewColumn { ty, domain, name: _, comment: _ } in columns {
+        visit_type(ty, domain, visitor);
+    }
+    for ViewType { id, names: _, literals: _, array_literals: _ } in types {
+        visitor(&mut id.0);
+    }
+    for ViewSource { relation, name: _, columns: _, used: _, needs_primary_key: _ } in sources {
         visitor(&mut relation.0);
     }
 }
@@ -184,6 +230,7 @@ fn visit_sequence(sequence: &mut Sequence, visitor: Visitor<'_>) {
         max: _,
         cache: _,
         cycle: _,
+        is_unlogged: _,
     } = sequence;
     visitor(&mut storage.0);
     if let Some(SequenceOwner { table, column: _ }) = owned_by {
@@ -191,10 +238,39 @@ fn visit_sequence(sequence: &mut Sequence, visitor: Visitor<'_>) {
     }
 }
 
+fn visit_user_type(UserType { definition, header: _ }: &mut UserType, visitor: Visitor<'_>) {
+    match definition {
+        TypeDefinition::Enum(labels) => {
+            for Label { id, key: _, name: _, sort_order: _, is_uncommitted: _ } in labels {
+                visitor(&mut id.0);
+            }
+        }
+        TypeDefinition::Domain(Domain { base, default, checks, collation: _, not_null: _ }) => {
+            visit_type(&mut base.ty, &mut base.domain, visitor);
+            default.iter_mut().for_each(|expr| visit_expr(expr, visitor));
+            for check in checks {
+                visitor(&mut check.id.0);
+                visit_expr(&mut check.expr, visitor);
+            }
+        }
+    }
+}
+
+fn visit_type(ty: &mut Type, domain: &mut Option<DomainUse>, visitor: Visitor<'_>) {
+    if let BaseType::Enum(id) = &mut ty.base {
+        visitor(id);
+    }
+    domain.iter_mut().for_each(|domain| visitor(&mut domain.id.0));
+}
+
 fn visit_expr(StoredExpr(fragments): &mut StoredExpr, visitor: Visitor<'_>) {
     for fragment in fragments {
         match fragment {
-            Fragment::Relation(id) => visitor(&mut id.0),
+            Fragment::Relation(id) | Fragment::Type(id) | Fragment::Function { extension: id, name: _ } => {
+                visitor(&mut id.0)
+            }
+            Fragment::TypeLiteral { id, is_array: _ } => visitor(&mut id.0),
+            Fragment::Enum { ty, value: _ } => visit_type(ty, &mut None, visitor),
             Fragment::Sql(_) | Fragment::Column(_) => {}
         }
     }

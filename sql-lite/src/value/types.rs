@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::FormatContext;
 use crate::error::{Result, error};
 
 /// A group of types among which values are converted implicitly (PostgreSQL manual, section 10.1).
@@ -12,7 +13,9 @@ pub(crate) enum Category {
     Array,
     Boolean,
     DateTime,
+    Enum,
     Internal,
+    Network,
     Numeric,
     Pseudo,
     String,
@@ -35,6 +38,13 @@ pub(crate) struct TypeInfo {
     pub(crate) category: Category,
 }
 
+/// All lower OIDs belong to built-in objects.
+pub(super) const FIRST_USER_OID: u32 = 16_384;
+
+/// What all enums have in common. [`Type::oid`] and [`Type::name`] tell them apart.
+const ANY_ENUM: TypeInfo =
+    TypeInfo { oid: 3500, array_oid: 0, name: "anyenum", sql_name: "anyenum", length: 4, category: Category::Enum };
+
 macro_rules! base_types {
     ($($variant:ident $constant:ident = $oid:literal, $array:literal, $name:literal, $sql:literal, $length:literal,
         $category:ident;)*) => {
@@ -42,9 +52,12 @@ macro_rules! base_types {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub(crate) enum BaseType {
             $($variant,)*
+            /// The enum with this OID. Its array type has the next OID.
+            Enum(u32),
         }
 
         impl BaseType {
+            /// The built-in types.
             pub(crate) const ALL: &[Self] = &[$(Self::$variant,)*];
 
             pub(crate) const fn info(self) -> &'static TypeInfo {
@@ -57,6 +70,7 @@ macro_rules! base_types {
                         length: $length,
                         category: Category::$category,
                     },)*
+                    Self::Enum(_) => &ANY_ENUM,
                 }
             }
         }
@@ -83,10 +97,13 @@ base_types! {
     Bytea BYTEA = 17, 1001, "bytea", "bytea", -1, User;
     Date DATE = 1082, 1182, "date", "date", 4, DateTime;
     Time TIME = 1083, 1183, "time", "time without time zone", 8, DateTime;
+    Timetz TIMETZ = 1266, 1270, "timetz", "time with time zone", 12, DateTime;
     Timestamp TIMESTAMP = 1114, 1115, "timestamp", "timestamp without time zone", 8, DateTime;
     Timestamptz TIMESTAMPTZ = 1184, 1185, "timestamptz", "timestamp with time zone", 8, DateTime;
     Interval INTERVAL = 1186, 1187, "interval", "interval", 16, Timespan;
     Uuid UUID = 2950, 2951, "uuid", "uuid", 16, User;
+    Inet INET = 869, 1041, "inet", "inet", -1, Network;
+    Cidr CIDR = 650, 651, "cidr", "cidr", -1, Network;
     Json JSON = 114, 199, "json", "json", -1, User;
     Jsonb JSONB = 3802, 3807, "jsonb", "jsonb", -1, User;
     Oid OID = 26, 1028, "oid", "oid", 4, Numeric;
@@ -101,15 +118,40 @@ base_types! {
     Record RECORD = 2249, 2287, "record", "record", -1, Pseudo;
     Void VOID = 2278, 0, "void", "void", 4, Pseudo;
     Unknown UNKNOWN = 705, 0, "unknown", "unknown", -2, Unknown;
+    Regoper REGOPER = 2203, 2208, "regoper", "regoper", 4, Numeric;
+    Regoperator REGOPERATOR = 2204, 2209, "regoperator", "regoperator", 4, Numeric;
+    Regcollation REGCOLLATION = 4191, 4192, "regcollation", "regcollation", 4, Numeric;
+    Regconfig REGCONFIG = 3734, 3735, "regconfig", "regconfig", 4, Numeric;
+    Regdictionary REGDICTIONARY = 3769, 3770, "regdictionary", "regdictionary", 4, Numeric;
+    Xid XID = 28, 1011, "xid", "xid", 4, User;
+    Xid8 XID8 = 5069, 271, "xid8", "xid8", 8, User;
+    Cid CID = 29, 1012, "cid", "cid", 4, User;
+    Tid TID = 27, 1010, "tid", "tid", 6, User;
+    PgLsn PG_LSN = 3220, 3221, "pg_lsn", "pg_lsn", 8, User;
+    Aclitem ACLITEM = 1033, 1034, "aclitem", "aclitem", 12, User;
+    PgNodeTree PG_NODE_TREE = 194, 0, "pg_node_tree", "pg_node_tree", -1, Internal;
+    PgNdistinct PG_NDISTINCT = 3361, 0, "pg_ndistinct", "pg_ndistinct", -1, Internal;
+    PgDependencies PG_DEPENDENCIES = 3402, 0, "pg_dependencies", "pg_dependencies", -1, Internal;
+    PgMcvList PG_MCV_LIST = 5017, 0, "pg_mcv_list", "pg_mcv_list", -1, Internal;
+    AnyArray ANYARRAY = 2277, 0, "anyarray", "anyarray", -1, Pseudo;
 }
 
 impl BaseType {
+    /// Returns the OID that identifies the type between nodes, and in spilled rows.
+    pub(crate) const fn id(self) -> u32 {
+        Type::new(self).oid()
+    }
+
+    /// Undoes [`Self::id`]. An OID that is not built in is taken for that of an enum.
+    pub(crate) fn from_id(id: u32) -> Option<Self> {
+        if id >= FIRST_USER_OID { Some(Self::Enum(id)) } else { Self::ALL.iter().copied().find(|base| base.id() == id) }
+    }
+
     /// Returns whether this is one of the aliases of `oid` that are shown as the name of an object.
     pub(crate) const fn is_reg(self) -> bool {
-        matches!(
-            self,
-            Self::Regclass | Self::Regtype | Self::Regproc | Self::Regprocedure | Self::Regnamespace | Self::Regrole
-        )
+        use BaseType::*;
+        matches!(self, Regclass | Regtype | Regproc | Regprocedure | Regnamespace | Regrole)
+            || matches!(self, Regoper | Regoperator | Regcollation | Regconfig | Regdictionary)
     }
 
     /// Returns whether this is `oid` or one of its aliases.
@@ -154,6 +196,8 @@ impl Type {
             _ if self.is_array => Some(Self { is_array: false, ..self }),
             BaseType::Int2Vector => Some(Self::INT2),
             BaseType::OidVector => Some(Self::OID),
+            // The statistics, which are its only values, show each element in its text format.
+            BaseType::AnyArray => Some(Self::TEXT),
             _ => None,
         }
     }
@@ -163,7 +207,22 @@ impl Type {
     }
 
     pub(crate) const fn oid(self) -> u32 {
-        if self.is_array { self.base.info().array_oid } else { self.base.info().oid }
+        match self.base {
+            BaseType::Enum(id) => id + self.is_array as u32,
+            base if self.is_array => base.info().array_oid,
+            base => base.info().oid,
+        }
+    }
+
+    /// Returns the OID of the enum, if this is one or an array of one.
+    pub(crate) const fn enum_id(self) -> Option<u32> {
+        if let BaseType::Enum(id) = self.base { Some(id) } else { None }
+    }
+
+    /// Returns the name for a message or for SQL text. Unlike `Display`, this knows the names of enums.
+    pub(crate) fn name(self, context: &dyn FormatContext) -> String {
+        let name = self.enum_id().and_then(|_| context.object_name(BaseType::Regtype, self.oid()));
+        name.unwrap_or_else(|| self.to_string())
     }
 
     pub(crate) fn from_oid(oid: u32) -> Option<Self> {
@@ -184,8 +243,8 @@ impl Type {
 
     /// Returns whether type resolution prefers this type to the others of its category.
     pub(crate) const fn is_preferred(self) -> bool {
-        use BaseType::{Bool, Float8, Interval, Oid, Text, Timestamptz};
-        !self.is_array && matches!(self.base, Bool | Float8 | Oid | Text | Timestamptz | Interval)
+        use BaseType::{Bool, Float8, Inet, Interval, Oid, Text, Timestamptz};
+        !self.is_array && matches!(self.base, Bool | Float8 | Oid | Text | Timestamptz | Interval | Inet)
     }
 
     /// Returns whether this is `smallint`, `integer` or `bigint`.
@@ -204,7 +263,8 @@ impl Type {
     }
 }
 
-/// Writes the type as PostgreSQL's `format_type` does, such as `character varying(20)[]`.
+/// Writes the type as PostgreSQL's `format_type` does, such as `character varying(20)[]`. An enum is
+/// written as its OID: use [`Type::name`] if the type can be one.
 impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         super::modifier::write_name(*self, f)

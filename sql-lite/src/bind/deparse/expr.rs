@@ -12,6 +12,7 @@ use super::{Casts, Deparser, Purpose};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::expr::is_star;
 use crate::error::{Result, SqlError};
+use crate::introspection::NamedType;
 use crate::plan::Var;
 use crate::schema::{DeclaredType, Fragment, Oid, quote_identifier, quote_literal};
 use crate::value::{BaseType, Category, Datum, DefaultFormat, Type, listed_context, to_text};
@@ -358,6 +359,14 @@ impl<'a> Deparser<'a, '_> {
     /// Writes a literal as a value of type `ty`. `label` is the type to append, unless the spelling implies it.
     fn constant(&mut self, constant: &AConst, ty: Type, label: Option<Type>) -> Result<()> {
         let value = literal_text(constant).map(|text| self.binder.parse_constant(&text, ty)).transpose()?;
+        let named_type = match &value {
+            Some(Datum::Int(id)) if ty == Type::REGTYPE => NamedType::by_oid(*id as u32, self.binder.env),
+            _ => None,
+        };
+        if let (Some(NamedType { descriptor, is_array }), Purpose::Stored(_)) = (named_type, self.purpose) {
+            self.out.push_fragment(Fragment::TypeLiteral { id: descriptor.header.id, is_array })?;
+            return if label.is_some() { self.text("::regtype") } else { Ok(()) };
+        }
         match (value, self.purpose) {
             (None, _) if ty == Type::UNKNOWN => return self.text("NULL::unknown"),
             (None, _) => self.text("NULL")?,
