@@ -55,6 +55,8 @@ fn a_snapshot_from_before_the_replacement_of_an_enum_keeps_its_labels() {
         let (mut sql, [migration, reader, _]) = with_types();
         sql.run(&migration, "CREATE TABLE other AS SELECT 1 AS v");
         sql.run(&reader, "BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE other");
+        // The deletion of the former rows must not be uncertain for the snapshot.
+        sql.cluster.run_for(Duration::from_secs(1));
         sql.run(
             &migration,
             "UPDATE other SET v = 2; ALTER TYPE mood RENAME TO old; CREATE TYPE mood AS ENUM ('happy', 'ok', 'sad');

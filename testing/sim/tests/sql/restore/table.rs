@@ -219,7 +219,7 @@ fn an_unfinished_index_is_left_out() {
         let mut sim = RestoreCluster::new();
         sim.run("CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2)");
         let (holder, builder) = (sim.sql.connect(1), sim.sql.connect(3));
-        sim.sql.run(&holder, "BEGIN; SELECT * FROM t WHERE k = 2 FOR UPDATE");
+        sim.sql.run(&holder, "BEGIN; UPDATE t SET v = 0 WHERE k = 2");
         let build = sim.sql.start(&builder, "CREATE INDEX ON t (v)", Recorder::default());
         assert!((0..100).any(|_| sim.run("SELECT to_regclass('t_v_idx') IS NULL, pg_sleep(0.1)") == ["f "]));
         sim.full_backup();
