@@ -1,0 +1,162 @@
+//! Finds matches with the lazy DFAs of `regex-automata`, which take one table lookup for each byte.
+//!
+//! They have no lookaround, and word boundaries only for ASCII. A class such as `\w` would take hundreds of states. So
+//! a pattern with lookaround has no DFAs, and those of a pattern with the others give up at a byte beyond ASCII.
+//!
+//! In the worst case, a byte needs a new DFA state, which takes a step for each NFA state. Every byte is charged that
+//! much, because the count must not depend on what the thread has cached.
+
+use std::ops::Range;
+
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson::{self, NFA, WhichCaptures};
+use regex_automata::{Anchored, Input, MatchKind};
+use regex_syntax::hir::{Class, Hir, Look, Repetition};
+
+use super::syntax::{Anchor, Node, WordAnchor};
+use crate::error::SqlError;
+use crate::functions::limit::WorkLimit;
+
+/// Limits each NFA, and separately the states that each DFA caches.
+const BYTES_MAX: usize = 512 << 10;
+
+/// The reason why a search has no result.
+pub(super) enum Failure {
+    GaveUp,
+    Error(SqlError),
+}
+
+impl From<SqlError> for Failure {
+    fn from(error: SqlError) -> Self {
+        Self::Error(error)
+    }
+}
+
+pub(super) struct Dfas {
+    expression: Hir,
+    is_ascii_only: bool,
+    /// Finds an end of the leftmost match.
+    search: Scanner,
+    /// Find the start of that match, and then all its ends. They are built when a function first needs positions.
+    bounds: Option<Option<(Scanner, Scanner)>>,
+}
+
+impl Dfas {
+    /// Returns `None` if the pattern has lookaround or is too large.
+    pub(super) fn build(tree: &Node) -> Option<Self> {
+        let mut is_ascii_only = false;
+        let expression = translate(tree, &mut is_ascii_only)?;
+        let search = Scanner::build(compile(&expression, false)?, MatchKind::LeftmostFirst, is_ascii_only)?;
+        Some(Self { expression, is_ascii_only, search, bounds: None })
+    }
+
+    pub(super) fn has_match(&mut self, text: &str, limit: &mut WorkLimit<'_>) -> Result<bool, Failure> {
+        Ok(self.search.scan(&Input::new(text).earliest(true), limit)?.is_some())
+    }
+
+    /// Returns the longest or the shortest of the leftmost matches from the offset `from` on.
+    pub(super) fn find(
+        &mut self,
+        text: &str,
+        from: usize,
+        is_longest: bool,
+        limit: &mut WorkLimit<'_>,
+    ) -> Result<Option<Range<usize>>, Failure> {
+        let Some(some_end) = self.search.scan(&Input::new(text).range(from..), limit)? else { return Ok(None) };
+        let bounds = self.bounds.get_or_insert_with(|| {
+            let build = |nfa| Scanner::build(nfa, MatchKind::All, self.is_ascii_only);
+            build(compile(&self.expression, true)?).zip(build(self.search.dfa.get_nfa().clone()))
+        });
+        let (backward, forward) = bounds.as_mut().ok_or(Failure::GaveUp)?;
+        let anchored = Input::new(text).anchored(Anchored::Yes);
+        let start = backward.scan(&anchored.clone().range(from..some_end), limit)?.ok_or(Failure::GaveUp)?;
+        let end = forward.scan(&anchored.range(start..).earliest(!is_longest), limit)?.ok_or(Failure::GaveUp)?;
+        Ok(Some(start..end))
+    }
+}
+
+/// Sets `is_ascii_only` if the result is wrong for other characters.
+fn translate(node: &Node, is_ascii_only: &mut bool) -> Option<Hir> {
+    let mut all = |nodes: &[Node]| nodes.iter().map(|node| translate(node, is_ascii_only)).collect::<Option<_>>();
+    Some(match node {
+        Node::Sequence(items) => Hir::concat(all(items)?),
+        Node::Choice(branches) => Hir::alternation(all(branches)?),
+        Node::Group(_, body) => translate(body, is_ascii_only)?,
+        Node::Repeat(body, quantifier) => Hir::repetition(Repetition {
+            min: quantifier.min.into(),
+            max: quantifier.max.map(u32::from),
+            // The search needs only some end of the match, and so stops at a near one.
+            greedy: false,
+            sub: Box::new(translate(body, is_ascii_only)?),
+        }),
+        Node::Character(set) => {
+            *is_ascii_only |= !set.has_exact_ranges();
+            Hir::class(Class::Unicode(set.to_ranges()))
+        }
+        Node::Anchor(anchor) => {
+            *is_ascii_only |= matches!(anchor, Anchor::Word(..));
+            Hir::look(match anchor {
+                Anchor::Start => Look::Start,
+                Anchor::End => Look::End,
+                Anchor::LineStart => Look::StartLF,
+                Anchor::LineEnd => Look::EndLF,
+                Anchor::Word(WordAnchor::Start, _) => Look::WordStartAscii,
+                Anchor::Word(WordAnchor::End, _) => Look::WordEndAscii,
+                Anchor::Word(WordAnchor::Boundary, _) => Look::WordAscii,
+                Anchor::Word(WordAnchor::NoBoundary, _) => Look::WordAsciiNegate,
+            })
+        }
+        Node::Lookaround { .. } => return None,
+    })
+}
+
+fn compile(expression: &Hir, is_reverse: bool) -> Option<NFA> {
+    let config = thompson::Config::new().which_captures(WhichCaptures::None).nfa_size_limit(Some(BYTES_MAX));
+    thompson::Compiler::new().configure(config.reverse(is_reverse)).build_from_hir(expression).ok()
+}
+
+struct Scanner {
+    dfa: DFA,
+    cache: Cache,
+}
+
+impl Scanner {
+    fn build(nfa: NFA, kind: MatchKind, is_ascii_only: bool) -> Option<Self> {
+        let config = DFA::config().match_kind(kind).cache_capacity(BYTES_MAX).skip_cache_capacity_check(true);
+        let config = (0x80..=0xff).filter(|_| is_ascii_only).fold(config, |config, byte| config.quit(byte, true));
+        let dfa = DFA::builder().configure(config).build_from_nfa(nfa).ok()?;
+        Some(Self { cache: dfa.create_cache(), dfa })
+    }
+
+    /// Reads the span of `input` in the direction of the automaton. Returns the last offset at which it has matched, or
+    /// the first if `input` asks for the earliest. The crate's own searches cannot be interrupted.
+    fn scan(&mut self, input: &Input<'_>, limit: &mut WorkLimit<'_>) -> Result<Option<usize>, Failure> {
+        let (Self { dfa, cache }, text) = (self, input.haystack());
+        let (is_reverse, byte_steps) = (dfa.get_nfa().is_reverse(), dfa.get_nfa().states().len());
+        let (state, mut position, last) = if is_reverse {
+            (dfa.start_state_reverse(cache, input), input.end(), input.start())
+        } else {
+            (dfa.start_state_forward(cache, input), input.start(), input.end())
+        };
+        let (mut state, mut found) = (state.map_err(|_| Failure::GaveUp)?, None);
+        loop {
+            limit.add(byte_steps)?;
+            // A match shows only after the next byte, on which an anchor can depend.
+            let next = match text.get(position.wrapping_sub(usize::from(is_reverse))) {
+                Some(byte) => dfa.next_state(cache, state, *byte),
+                None => dfa.next_eoi_state(cache, state),
+            };
+            state = next.map_err(|_| Failure::GaveUp)?;
+            if state.is_quit() {
+                return Err(Failure::GaveUp);
+            }
+            if state.is_match() {
+                found = Some(position);
+            }
+            if position == last || state.is_dead() || (state.is_match() && input.get_earliest()) {
+                return Ok(found);
+            }
+            position = if is_reverse { position - 1 } else { position + 1 };
+        }
+    }
+}
