@@ -2,7 +2,9 @@
 
 use crate::error::{Result, error};
 use crate::functions::Args;
-use crate::value::datetime::{DAY, Date, HOUR, Local, MINUTE, SECOND, checked_date, checked_timestamp};
+use crate::value::datetime::{
+    BINARY_EPOCH_MICROS, DAY, Date, HOUR, Local, MINUTE, SECOND, checked_date, checked_timestamp,
+};
 use crate::value::{Datum, FormatContext, Interval, TimeZone};
 
 /// Returns the date of the first three arguments. A negative year is before Christ.
@@ -68,9 +70,9 @@ pub(super) fn from_epoch(args: Args<'_>) -> Result<Datum> {
         f64::NEG_INFINITY => i64::MIN,
         seconds if seconds.is_nan() => return Err(error!(DATETIME_FIELD_OVERFLOW, "timestamp cannot be NaN")),
         seconds => {
-            // Scaling the whole number at once would lose the last digits.
-            let fraction = (seconds.fract() * 1e6).round_ties_even() as i128;
-            checked_timestamp(i128::from(seconds as i64) * i128::from(SECOND) + fraction)
+            // PostgreSQL scales the seconds since its own epoch, which decides the last digit.
+            let micros = ((seconds - (BINARY_EPOCH_MICROS / SECOND) as f64) * 1e6).round_ties_even() as i128;
+            checked_timestamp(micros.saturating_add(BINARY_EPOCH_MICROS.into()))
                 .map_err(|_| error!(DATETIME_FIELD_OVERFLOW, "timestamp out of range: \"{seconds}\""))?
         }
     }))

@@ -30,7 +30,9 @@ pub(super) fn to_char(args: Args<'_>) -> Result<Datum> {
     let point = tokens.iter().position(|token| *token == Token::Point).unwrap_or(tokens.len());
     let [before, after] = [&tokens[..point], &tokens[point..]].map(|part| part.iter().copied().filter(is_digit));
     let is_compact = tokens.contains(&Token::FillMode);
-    let number = Digits::new(&rounded(args, after.clone().count())?, before.collect(), after.collect(), is_compact);
+    let text = rounded(args, after.clone().count())?;
+    check_decimals(&text, &tokens[point..], before.clone().count(), is_compact)?;
+    let number = Digits::new(&text, before.collect(), after.collect(), is_compact);
     let (padding, mut out) = (if is_compact { "" } else { " " }, String::new());
 
     let is_number = |token: &Token| is_digit(token) || *token == Token::Point;
@@ -39,8 +41,9 @@ pub(super) fn to_char(args: Args<'_>) -> Result<Datum> {
     let (leading, trailing) = match tokens.iter().position(|token| *token == Token::Sign) {
         None if tokens.contains(&Token::Minus) => ("", ""),
         None => (minus, ""),
-        position if position < first => (sign, ""),
-        position if position > last => ("", sign),
+        position if position < first && first != Some(point) => (sign, ""),
+        // As in PostgreSQL, a sign without digits between it and the point follows the number.
+        position if position < first || position > last => ("", sign),
         Some(_) => return Err(SqlError::unsupported("the pattern \"S\" between digits in to_char")),
     };
 
@@ -64,6 +67,22 @@ pub(super) fn to_char(args: Args<'_>) -> Result<Datum> {
         out.push_str(if Some(position) == last { trailing } else { "" });
     }
     Ok(out.into())
+}
+
+/// Rejects the cases in which PostgreSQL's result ends early, because `number` has no digit for a position after the
+/// point. `tail` is the template from its point on, and `width` the number of its digits before that.
+fn check_decimals(number: &str, tail: &[Token], width: usize, is_compact: bool) -> Result<()> {
+    let magnitude = number.trim_start_matches('-');
+    let (whole, fraction) = magnitude.split_once('.').unwrap_or((magnitude, ""));
+    let is_digit = |token: &&Token| matches!(token, Token::Digit | Token::PaddedDigit);
+    let has_no_fraction = !tail.is_empty() && fraction.is_empty();
+    let mut unfilled = tail.iter().filter(is_digit).skip(fraction.len());
+    let ends_early = has_no_fraction || unfilled.any(|token| !is_compact || *token == Token::PaddedDigit);
+    let has_suffix = tail.iter().any(|token| !is_digit(&token) && !matches!(token, Token::Point | Token::FillMode));
+    if (ends_early && has_suffix) || (has_no_fraction && whole.len() > width) {
+        return Err(SqlError::unsupported("a to_char template with decimals that the number lacks"));
+    }
+    Ok(())
 }
 
 /// A number that has been fitted to the digit positions of a template.
@@ -113,13 +132,18 @@ fn rounded(args: Args<'_>, decimals: usize) -> Result<String> {
     }
 }
 
-fn parse(template: &str) -> Result<Vec<Token>> {
+pub(super) fn check_template_length(template: &str) -> Result<()> {
     if template.len() > TEMPLATE_BYTES_MAX {
         return Err(error!(
             PROGRAM_LIMIT_EXCEEDED,
             "a number template cannot be longer than {TEMPLATE_BYTES_MAX} bytes"
         ));
     }
+    Ok(())
+}
+
+fn parse(template: &str) -> Result<Vec<Token>> {
+    check_template_length(template)?;
     let (mut tokens, mut rest, mut is_quoted) = (Vec::new(), template, false);
     while let Some(character) = rest.chars().next() {
         let starts_with = |pattern: &str| rest.starts_with(pattern) || rest.starts_with(&pattern.to_ascii_lowercase());
@@ -144,6 +168,9 @@ fn parse(template: &str) -> Result<Vec<Token>> {
         };
         tokens.push(token);
         rest = &rest[bytes..];
+    }
+    if tokens.windows(2).any(|pair| pair == [Token::Separator, Token::Point]) {
+        return Err(SqlError::unsupported("a group separator directly before the decimal point in to_char"));
     }
     let count = |wanted| tokens.iter().filter(|token| **token == wanted).count();
     match (count(Token::Point), count(Token::Sign), count(Token::Minus)) {

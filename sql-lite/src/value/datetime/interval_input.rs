@@ -1,25 +1,45 @@
 //! The text input of intervals: PostgreSQL's, SQL's and ISO 8601's forms (PostgreSQL manual, section 8.5.4).
 
-use super::input::{Invalid, Parsed, decimal, digits, parse_clock, take};
+use super::input::{Invalid, Parsed};
+use super::tokens::{Clock, Token, digits, split_fraction, take, tokenize};
 use super::{DAY, Interval, Unit, fields, last_field};
 
-/// Parses an interval. The type's `modifier` decides the unit of a final number that has none.
-pub(super) fn parse(text: &str, modifier: i32) -> Parsed<Interval> {
+/// Parses an interval. The type's `modifier` decides the unit of a final number that has none. If `has_one_sign` is
+/// set, as in the SQL standard, a leading minus applies to all fields unless another one has a sign.
+pub(super) fn parse(text: &str, modifier: i32, has_one_sign: bool) -> Parsed<Interval> {
     let sum = match text.strip_prefix('P') {
         Some(rest) => parse_iso(rest)?,
-        None => parse_words(&text.to_ascii_lowercase(), modifier)?,
+        None => parse_words(&text.to_ascii_lowercase(), modifier, has_one_sign)?,
     };
-    Interval::checked(sum.months, sum.days, sum.micros).map_err(|_| Invalid::Field)
+    let months = i128::from(sum.years) * 12 + i128::from(sum.months);
+    Interval::checked(months, sum.days.into(), sum.micros.into()).map_err(Invalid::Other)
+}
+
+/// A whole part and a fraction, which have the same sign.
+#[derive(Clone, Copy)]
+struct Number(i128, f64);
+
+impl Number {
+    fn times(self, sign: i8) -> Self {
+        Self(self.0 * i128::from(sign), self.1 * f64::from(sign))
+    }
 }
 
 /// The sum of the quantities so far.
 #[derive(Default)]
 struct Sum {
-    months: i128,
-    days: i128,
-    micros: i128,
+    years: i32,
+    months: i32,
+    days: i32,
+    micros: i64,
     /// One bit for each unit that has occurred.
     seen: u16,
+}
+
+/// Adds to a field. Both the amount and the result must fit.
+fn add_to<T: Copy + Into<i128> + TryFrom<i128>>(field: &mut T, amount: i128) -> Parsed<()> {
+    *field = T::try_from(amount).and(T::try_from((*field).into() + amount)).map_err(|_| Invalid::Field)?;
+    Ok(())
 }
 
 impl Sum {
@@ -33,121 +53,172 @@ impl Sum {
         Ok(())
     }
 
-    /// Adds a signed decimal number of units. A fraction of a year is rounded to months. Any other fraction becomes
-    /// days and time.
-    fn add(&mut self, number: &str, unit: Unit) -> Parsed<()> {
-        let (sign, number) = split_sign(number);
-        let (whole, fraction) = decimal(number)?;
-        let (whole, fraction) = (sign * i128::from(whole), sign as f64 * fraction);
+    /// Adds a number of units. A fraction of a year is rounded to months. Any other fraction becomes days and time.
+    fn add(&mut self, Number(whole, fraction): Number, unit: Unit) -> Parsed<()> {
         match unit {
-            Unit::Quarter => return Err(Invalid::Syntax),
-            Unit::Day | Unit::Week => self.days += whole * i128::from(unit.micros() / DAY),
-            _ if unit < Unit::Day => self.micros += whole * i128::from(unit.micros()),
-            _ => self.months += whole * i128::from(unit.months()),
-        }
-        if unit > Unit::Month {
-            self.months += (fraction * unit.months() as f64).round_ties_even() as i128;
-        } else {
-            let micros = (fraction * unit.micros() as f64).round_ties_even() as i128;
-            self.days += micros / i128::from(DAY);
-            self.micros += micros % i128::from(DAY);
-        }
-        Ok(())
-    }
-
-    /// Adds `[+-]years-months`.
-    fn add_years_and_months(&mut self, token: &str) -> Parsed<()> {
-        let (sign, token) = split_sign(token);
-        let (years, months) = token.split_once('-').ok_or(Invalid::Syntax)?;
-        let (years, months) = (digits::<i32>(years)?, digits::<i32>(months)?);
-        if months > 11 {
-            return Err(Invalid::Field);
-        }
-        self.months += sign * (i128::from(years) * 12 + i128::from(months));
-        self.claim(&[Unit::Month])
-    }
-}
-
-fn split_sign(text: &str) -> (i128, &str) {
-    match text.strip_prefix('-') {
-        Some(rest) => (-1, rest.trim_ascii_start()),
-        None => (1, text.strip_prefix('+').unwrap_or(text).trim_ascii_start()),
-    }
-}
-
-/// Splits the text into words and signed numbers, which may contain `:` or `-`.
-fn tokenize(mut text: &str) -> Parsed<Vec<&str>> {
-    let mut tokens = Vec::new();
-    loop {
-        take(&mut text, |c| c.is_ascii_whitespace() || c == ',' || c == '@');
-        let start = text;
-        if text.is_empty() {
-            return Ok(tokens);
-        }
-        if take(&mut text, |c| c.is_ascii_alphabetic()).is_empty() {
-            text = split_sign(text).1;
-            if take(&mut text, |c| c.is_ascii_digit() || ".:-".contains(c)).is_empty() {
-                return Err(Invalid::Syntax);
+            Unit::Quarter => Err(Invalid::Syntax),
+            Unit::Day | Unit::Week | Unit::Month => {
+                let length = unit.micros() / DAY;
+                if unit == Unit::Month {
+                    add_to(&mut self.months, whole)?;
+                } else {
+                    add_to(&mut self.days, whole * i128::from(length))?;
+                }
+                let days = fraction * length as f64;
+                add_to(&mut self.days, days as i128)?;
+                self.add_micros(days.fract() * DAY as f64)
+            }
+            _ if unit < Unit::Day => {
+                add_to(&mut self.micros, whole * i128::from(unit.micros()))?;
+                self.add_micros(fraction * unit.micros() as f64)
+            }
+            _ => {
+                let length = unit.months() / 12;
+                add_to(&mut self.years, whole * i128::from(length))?;
+                add_to(&mut self.months, (fraction * length as f64 * 12.0).round_ties_even() as i128)
             }
         }
-        tokens.push(&start[..start.len() - text.len()]);
+    }
+
+    /// Rounds halves towards zero.
+    fn add_micros(&mut self, micros: f64) -> Parsed<()> {
+        add_to(&mut self.micros, if micros.fract().abs() > 0.5 { micros.round() } else { micros.trunc() } as i128)
+    }
+
+    fn negate(self) -> Parsed<Self> {
+        let mut negated = Self::default();
+        add_to(&mut negated.years, -i128::from(self.years))?;
+        add_to(&mut negated.months, -i128::from(self.months))?;
+        add_to(&mut negated.days, -i128::from(self.days))?;
+        add_to(&mut negated.micros, -i128::from(self.micros))?;
+        Ok(negated)
     }
 }
 
 /// Parses forms such as `1 year 2 days 03:04 ago` and `1-2 3 4:05:06`.
-fn parse_words(text: &str, modifier: i32) -> Parsed<Sum> {
-    let mut tokens = tokenize(text)?;
-    let is_negated = tokens.pop_if(|token| *token == "ago").is_some();
+fn parse_words(text: &str, modifier: i32, has_one_sign: bool) -> Parsed<Sum> {
+    let tokens = tokenize(text)?;
+    let is_all_negative = has_one_sign
+        && matches!(&tokens[..], [Token::Signed(-1, _), rest @ ..]
+            if !rest.iter().any(|token| matches!(token, Token::Signed(..))));
     let is_minute_to_second = fields(modifier).eq([Unit::Second, Unit::Minute]);
-    let mut sum = Sum::default();
+    let (mut sum, mut is_negated) = (Sum::default(), false);
     // What follows a number decides its unit, so the tokens are read backwards. A number before hours counts days.
-    let mut unit = last_field(modifier);
+    let mut next_unit = Some(last_field(modifier));
     for token in tokens.into_iter().rev() {
-        let (sign, unsigned) = split_sign(token);
-        if token.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            unit = Unit::parse(token).ok_or(Invalid::Syntax)?;
-        } else if token.contains(':') {
+        let (sign, text) = match token {
+            Token::Signed(sign, text) => (sign, text),
+            Token::Number(text) | Token::Clock(text) | Token::Compound(text) => {
+                (if is_all_negative { -1 } else { 1 }, text)
+            }
+            Token::NegativeInfinity => return Err(Invalid::Syntax),
+            Token::Word(word) => {
+                is_negated |= word == "ago";
+                next_unit = if word == "ago" { None } else { Some(Unit::parse(word).ok_or(Invalid::Syntax)?) };
+                continue;
+            }
+        };
+        if text.contains(':') {
+            // As in PostgreSQL, a time replaces the fraction of a day that comes after it.
+            sum.micros = 0;
+            let clock = Clock::parse(text, is_minute_to_second);
+            // PostgreSQL reports an invalid time with a sign as a malformed number.
+            let clock = if matches!(token, Token::Signed(..)) { clock.map_err(|_| Invalid::Syntax) } else { clock };
+            add_to(&mut sum.micros, i128::from(sign) * clock?.total_micros())?;
             sum.claim(&[Unit::Hour, Unit::Minute, Unit::Second, Unit::Millisecond, Unit::Microsecond])?;
-            sum.micros += sign * parse_clock(unsigned, is_minute_to_second)?;
-            unit = Unit::Day;
-        } else if unsigned.contains('-') {
-            sum.add_years_and_months(token)?;
-            unit = Unit::Month;
-        } else {
-            sum.claim(&[unit])?;
-            sum.add(token, unit)?;
-            unit = if unit == Unit::Hour { Unit::Day } else { unit };
+            next_unit = Some(Unit::Day);
+            continue;
         }
+        let (number, unit) = match text.split_once('-') {
+            Some((years, months)) => (years_and_months(years, months)?, Unit::Month),
+            None => (plain_number(text)?, next_unit.ok_or(Invalid::Syntax)?),
+        };
+        sum.add(number.times(sign), unit)?;
+        let has_fractional_seconds = unit == Unit::Second && number.1 != 0.0;
+        sum.claim(&[unit, Unit::Millisecond, Unit::Microsecond][..if has_fractional_seconds { 3 } else { 1 }])?;
+        next_unit = Some(if unit == Unit::Hour { Unit::Day } else { unit });
     }
     match sum.seen {
         0 => Err(Invalid::Syntax),
-        _ if is_negated => Ok(Sum { months: -sum.months, days: -sum.days, micros: -sum.micros, ..sum }),
+        _ if is_negated => sum.negate(),
         _ => Ok(sum),
     }
 }
 
-/// Parses what follows the `P` of `P1Y2M3DT4H5M6S` or `P0001-02-03T04:05:06`.
+fn plain_number(text: &str) -> Parsed<Number> {
+    let (whole, fraction) = split_fraction(text)?;
+    Ok(Number(digits::<i64>(whole)?.into(), fraction))
+}
+
+/// Returns the number of months in `years-months`.
+fn years_and_months(years: &str, months: &str) -> Parsed<Number> {
+    let years = digits::<i64>(years)?;
+    let mut rest = months.strip_prefix('-').unwrap_or(months);
+    match digits::<i32>(take(&mut rest, |byte| byte.is_ascii_digit()))? {
+        count if count > 11 || (count > 0 && months.starts_with('-')) => Err(Invalid::Field),
+        count if rest.is_empty() && months != "-" => Ok(Number(i128::from(years) * 12 + i128::from(count), 0.0)),
+        _ => Err(Invalid::Syntax),
+    }
+}
+
+/// Parses what follows the `P` of `P1Y2M3DT4H5M6S`, `P0001-02-03T04:05:06` or `P00010203T040506`.
 fn parse_iso(text: &str) -> Parsed<Sum> {
+    const DATE: [(char, Unit); 4] = [('Y', Unit::Year), ('M', Unit::Month), ('D', Unit::Day), ('W', Unit::Week)];
+    const TIME: [(char, Unit); 3] = [('H', Unit::Hour), ('M', Unit::Minute), ('S', Unit::Second)];
     if text.is_empty() {
         return Err(Invalid::Syntax);
     }
-    let (date, time) = text.split_once('T').unwrap_or((text, ""));
     let mut sum = Sum::default();
-    add_iso_part(&mut sum, date, '-', &[('Y', Unit::Year), ('M', Unit::Month), ('D', Unit::Day), ('W', Unit::Week)])?;
-    add_iso_part(&mut sum, time, ':', &[('H', Unit::Hour), ('M', Unit::Minute), ('S', Unit::Second)])?;
+    for (position, part) in text.split('T').enumerate() {
+        let (units, separator) = if position == 0 { (&DATE[..], '-') } else { (&TIME[..], ':') };
+        add_iso_part(&mut sum, part, separator, units)?;
+    }
     Ok(sum)
 }
 
-/// Adds numbers that either have designators, or are joined by `separator` and stand for the first three `units`.
-fn add_iso_part(sum: &mut Sum, mut text: &str, separator: char, units: &[(char, Unit)]) -> Parsed<()> {
-    if text.ends_with(|c: char| c.is_ascii_digit()) {
-        return text.splitn(3, separator).zip(units).try_for_each(|(number, (_, unit))| sum.add(number, *unit));
+/// Adds numbers that have designators, or else stand for the first three `units`. Those are joined by `separator`, or
+/// written as one number in the basic format.
+fn add_iso_part(sum: &mut Sum, part: &str, separator: char, units: &[(char, Unit)]) -> Parsed<()> {
+    let mut text = part;
+    if !part.ends_with(|c: char| c.is_ascii_digit() || c == '.') {
+        while !text.is_empty() {
+            let number = take_iso_number(&mut text)?;
+            let (_, unit) = units.iter().find(|(letter, _)| text.starts_with(*letter)).ok_or(Invalid::Syntax)?;
+            sum.add(number, *unit)?;
+            text = &text[1..];
+        }
+        return Ok(());
     }
-    while !text.is_empty() {
-        let number = take(&mut text, |c| c.is_ascii_digit() || c == '.' || c == '-');
-        let (_, unit) = units.iter().find(|(designator, _)| text.starts_with(*designator)).ok_or(Invalid::Syntax)?;
-        sum.add(number, *unit)?;
-        text = &text[1..];
+    let (basic_width, fraction_unit) = if separator == '-' { (8, Unit::Day) } else { (6, Unit::Microsecond) };
+    let first @ Number(whole, fraction) = take_iso_number(&mut text)?;
+    if text.is_empty() && part.trim_start_matches('-').bytes().take_while(u8::is_ascii_digit).count() == basic_width {
+        for (count, (_, unit)) in [whole / 10_000, whole / 100 % 100, whole % 100].into_iter().zip(units) {
+            sum.add(Number(count, 0.0), *unit)?;
+        }
+        return sum.add(Number(0, fraction), fraction_unit);
     }
-    Ok(())
+    sum.add(first, units[0].1)?;
+    for (_, unit) in &units[1..3] {
+        let Some(rest) = text.strip_prefix(separator) else { break };
+        text = rest;
+        sum.add(take_iso_number(&mut text)?, *unit)?;
+    }
+    if text.is_empty() { Ok(()) } else { Err(Invalid::Syntax) }
+}
+
+/// Removes a floating-point number, which may have a minus sign and an exponent.
+fn take_iso_number(text: &mut &str) -> Parsed<Number> {
+    let mut rest = text.strip_prefix('-').unwrap_or(text);
+    take(&mut rest, |byte| byte.is_ascii_digit() || byte == b'.');
+    if let Some(exponent) = rest.strip_prefix(['e', 'E']) {
+        rest = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
+        take(&mut rest, |byte| byte.is_ascii_digit());
+    }
+    let value = text[..text.len() - rest.len()].parse::<f64>().ok().filter(|value| value.is_finite());
+    *text = rest;
+    match value.ok_or(Invalid::Syntax)? {
+        // Larger numbers have no exact fraction.
+        value if value.abs() > 1e15 => Err(Invalid::Field),
+        value => Ok(Number(value as i128, value.fract())),
+    }
 }

@@ -18,11 +18,19 @@ const OFFSET_LIMIT: i64 = 168 * 3600;
 const ABBREVIATIONS: &[(&str, i64)] = &[
     ("z", 0), ("zulu", 0), ("ut", 0), ("utc", 0), ("uct", 0), ("gmt", 0), ("wet", 0), ("bst", 60), ("cet", 60),
     ("met", 60), ("mez", 60), ("wat", 60), ("cest", 120), ("mest", 120), ("mesz", 120), ("eet", 120), ("ist", 120),
-    ("sast", 120), ("eest", 180), ("eat", 180), ("idt", 180), ("msk", 180), ("pkt", 300), ("ict", 420), ("awst", 480),
-    ("hkt", 480), ("sgt", 480), ("jst", 540), ("kst", 540), ("acst", 570), ("aest", 600), ("acdt", 630), ("aedt", 660),
+    ("sast", 120), ("eest", 180), ("eat", 180), ("idt", 180), ("pkt", 300), ("ict", 420), ("awst", 480),
+    ("hkt", 480), ("jst", 540), ("kst", 540), ("acst", 570), ("aest", 600), ("acdt", 630), ("aedt", 660),
     ("nzst", 720), ("nzdt", 780), ("ndt", -150), ("adt", -180), ("brt", -180), ("nst", -210), ("ast", -240),
     ("edt", -240), ("est", -300), ("cdt", -300), ("cst", -360), ("mdt", -360), ("mst", -420), ("pdt", -420),
     ("pst", -480), ("akdt", -480), ("akst", -540), ("hst", -600),
+];
+
+/// Abbreviations whose offset has changed, with the zones whose history they follow.
+#[rustfmt::skip]
+const CHANGING_ABBREVIATIONS: &[(&str, &str)] = &[
+    ("msk", "Europe/Moscow"), ("sgt", "Asia/Singapore"), ("art", "America/Argentina/Buenos_Aires"),
+    ("clt", "America/Santiago"), ("vet", "America/Caracas"), ("yekt", "Asia/Yekaterinburg"), ("omst", "Asia/Omsk"),
+    ("novt", "Asia/Novosibirsk"), ("krat", "Asia/Krasnoyarsk"), ("irkt", "Asia/Irkutsk"), ("vlat", "Asia/Vladivostok"),
 ];
 
 /// A time zone. Cloning is cheap.
@@ -37,6 +45,8 @@ enum Rules {
     /// Seconds east of UTC.
     Fixed(i64),
     Varying(jiff::tz::TimeZone),
+    /// The offset that the name, which is an abbreviation, has most recently had in this zone.
+    Abbreviation(jiff::tz::TimeZone),
 }
 
 impl TimeZone {
@@ -57,7 +67,7 @@ impl TimeZone {
     pub(crate) fn parse(name: &str) -> Result<Self> {
         let lower = name.to_ascii_lowercase();
         let seconds = match lower.strip_prefix("interval") {
-            Some(quoted) => interval_input::parse(quoted.trim().trim_matches('\''), -1)
+            Some(quoted) => interval_input::parse(quoted.trim().trim_matches('\''), -1, false)
                 .ok()
                 .filter(|interval| interval.months == 0 && interval.days == 0)
                 .map(|interval| (interval.micros / SECOND) as f64),
@@ -72,11 +82,53 @@ impl TimeZone {
 
     /// Looks up a zone in a literal or in `AT TIME ZONE`: an abbreviation, an IANA name or a POSIX rule.
     pub(crate) fn lookup(name: &str) -> Result<Self> {
-        if let Some((_, minutes)) = ABBREVIATIONS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) {
-            return Ok(Self { name: name.to_ascii_uppercase().into(), rules: Rules::Fixed(minutes * 60) });
-        }
+        Self::abbreviated(name).map_or_else(|| Self::named(name), Ok)
+    }
+
+    pub(super) fn abbreviated(name: &str) -> Option<Self> {
+        let rules = match ABBREVIATIONS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) {
+            Some((_, minutes)) => Rules::Fixed(minutes * 60),
+            None => {
+                let (_, zone) = CHANGING_ABBREVIATIONS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
+                Rules::Abbreviation(jiff::tz::TimeZone::get(zone).ok()?)
+            }
+        };
+        Some(Self { name: name.to_ascii_uppercase().into(), rules })
+    }
+
+    /// Looks up an IANA name or a POSIX rule.
+    pub(super) fn named(name: &str) -> Result<Self> {
         let zone = Self::from_database(name).or_else(|| Self::from_posix(name));
         zone.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "time zone \"{name}\" not recognized"))
+    }
+
+    /// Replaces an abbreviation whose offset has changed by its zone, as `date_trunc` does.
+    pub(crate) fn with_full_rules(self) -> Self {
+        match self.rules {
+            Rules::Abbreviation(zone) => Self { rules: Rules::Varying(zone), ..self },
+            _ => self,
+        }
+    }
+
+    /// Returns whether the zone is a number or an abbreviation that has always had the same offset.
+    pub(super) const fn is_fixed(&self) -> bool {
+        matches!(self.rules, Rules::Fixed(_))
+    }
+
+    /// Returns the zones of the IANA database.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        jiff::tz::db().available().filter_map(|name| Self::from_database(name.as_str()))
+    }
+
+    /// Returns the zone for each abbreviation that [`Self::lookup`] knows, and whether it is a daylight saving time.
+    pub(crate) fn abbreviations() -> impl Iterator<Item = (Self, bool)> {
+        let is_summer = |name: &str| name.ends_with("dt") || ["bst", "cest", "eest", "mest", "mesz"].contains(&name);
+        let names = ABBREVIATIONS.iter().map(|it| it.0).chain(CHANGING_ABBREVIATIONS.iter().map(|it| it.0));
+        names.filter_map(move |name| Some((Self::abbreviated(name)?, is_summer(name))))
+    }
+
+    pub(crate) fn is_daylight_saving(&self, at: i64) -> bool {
+        matches!(&self.rules, Rules::Varying(zone) if zone.to_offset_info(equivalent(at.into())).dst().is_dst())
     }
 
     fn from_database(name: &str) -> Option<Self> {
@@ -113,7 +165,9 @@ impl TimeZone {
         match (&self.rules, self.name.strip_prefix('<')) {
             (Rules::Varying(zone), _) => zone.to_offset_info(equivalent(at.into())).abbreviation().to_owned(),
             (Rules::Fixed(_), Some(quoted)) => quoted.chars().take_while(|c| *c != '>').collect(),
-            (Rules::Fixed(_), None) => self.name.chars().take_while(char::is_ascii_alphabetic).collect(),
+            (Rules::Fixed(_), None) | (Rules::Abbreviation(_), _) => {
+                self.name.chars().take_while(char::is_ascii_alphabetic).collect()
+            }
         }
     }
 
@@ -122,7 +176,13 @@ impl TimeZone {
         match &self.rules {
             Rules::Fixed(offset) => *offset,
             Rules::Varying(zone) => zone.to_offset(equivalent(at.into())).seconds().into(),
+            Rules::Abbreviation(zone) => abbreviation_offset(&self.name, zone, equivalent(at.into())),
         }
+    }
+
+    /// Returns whether the zone has ever changed its offset.
+    pub(super) fn varies(&self) -> bool {
+        matches!(&self.rules, Rules::Varying(zone) if zone.following(jiff::Timestamp::MIN).next().is_some())
     }
 
     /// Returns the local time at a finite timestamp.
@@ -135,12 +195,10 @@ impl TimeZone {
     pub(crate) fn timestamp(&self, local: Local) -> Result<i64> {
         let offset = match &self.rules {
             Rules::Fixed(offset) => *offset,
-            Rules::Varying(zone) => {
-                match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(equivalent(local.micros()))).offset() {
-                    AmbiguousOffset::Unambiguous { offset }
-                    | AmbiguousOffset::Gap { before: offset, .. }
-                    | AmbiguousOffset::Fold { after: offset, .. } => offset.seconds().into(),
-                }
+            Rules::Varying(zone) => offset_at_local(zone, local),
+            Rules::Abbreviation(zone) => {
+                let at = local.micros() - i128::from(offset_at_local(zone, local) * SECOND);
+                abbreviation_offset(&self.name, zone, equivalent(at))
             }
         };
         checked_timestamp(local.micros() - i128::from(offset * SECOND))
@@ -150,6 +208,25 @@ impl TimeZone {
     pub(crate) fn reinterpret(&self, at: i64, other: &Self) -> Result<i64> {
         if is_finite_timestamp(at) { other.timestamp(self.local(at)) } else { Ok(at) }
     }
+}
+
+fn offset_at_local(zone: &jiff::tz::TimeZone, local: Local) -> i64 {
+    match zone.to_ambiguous_timestamp(Offset::UTC.to_datetime(equivalent(local.micros()))).offset() {
+        AmbiguousOffset::Unambiguous { offset }
+        | AmbiguousOffset::Gap { before: offset, .. }
+        | AmbiguousOffset::Fold { after: offset, .. } => offset.seconds().into(),
+    }
+}
+
+/// Returns the offset of the last period up to `at` in which `zone` had the abbreviation `name`, or else that of the
+/// first one. If the zone has never had it, returns the zone's own offset.
+fn abbreviation_offset(name: &str, zone: &jiff::tz::TimeZone, at: jiff::Timestamp) -> i64 {
+    let current = zone.to_offset_info(at);
+    let is_own = current.abbreviation() == name;
+    // A zone with daylight saving time has transitions without end, but no more than these in its history.
+    let mut transitions = zone.preceding(at).take(256).chain(zone.following(at).take(256));
+    let named = if is_own { None } else { transitions.find(|transition| transition.abbreviation() == name) };
+    named.map_or(current.offset(), |transition| transition.offset()).seconds().into()
 }
 
 /// Returns an instant within the years that `jiff` supports at which every zone has the same offset as at `micros`.
@@ -162,7 +239,7 @@ fn equivalent(micros: i128) -> jiff::Timestamp {
 }
 
 /// Parses `[+-]hours[:minutes[:seconds]]` into seconds.
-pub(super) fn parse_offset(text: &str) -> Option<i64> {
+fn parse_offset(text: &str) -> Option<i64> {
     let mut parts = text.strip_prefix(['+', '-']).unwrap_or(text).split(':');
     let mut seconds = 0;
     for (scale, part) in [3600, 60, 1].into_iter().zip(&mut parts) {
