@@ -1,5 +1,7 @@
 //! The tokens of a query string, as PostgreSQL's scanner sees them.
 
+use std::borrow::Cow;
+
 use pg_query::protobuf::{ScanToken, Token as Kind};
 
 use super::rescans::{is_too_slow, prefix};
@@ -28,7 +30,7 @@ impl Token<'_> {
         self.text.eq_ignore_ascii_case(word)
     }
 
-    const fn is_constant(&self) -> bool {
+    pub(super) const fn is_constant(&self) -> bool {
         matches!(self.kind, Kind::Sconst | Kind::Usconst | Kind::Bconst | Kind::Xconst | Kind::Iconst | Kind::Fconst)
     }
 }
@@ -59,6 +61,27 @@ pub(super) fn scan_with_comments(sql: &str) -> pg_query::Result<Vec<ScanToken>> 
         return Err(pg_query::Error::Scan("too many consecutive operator characters".to_owned()));
     }
     pg_query::scan_tokens(sql)
+}
+
+/// Replaces `\v` in escape strings by the `v` that it means in PostgreSQL 15. The newer scanner reads a vertical tab.
+/// Spaces after such a string keep the offsets of all tokens.
+pub(super) fn without_vertical_tab_escapes(sql: &str) -> Cow<'_, str> {
+    let may_have_one = sql.contains(r"\v") && (sql.contains("E'") || sql.contains("e'"));
+    let Some(tokens) = may_have_one.then(|| scan(sql)).flatten() else { return Cow::Borrowed(sql) };
+    let mut out = String::with_capacity(sql.len());
+    for token in tokens.iter().filter(|token| token.kind == Kind::Sconst && token.text.starts_with(['E', 'e'])) {
+        out.push_str(&sql[out.len()..token.start]);
+        let mut characters = token.text.chars();
+        while let Some(c) = characters.next() {
+            match (c == '\\').then(|| characters.next()).flatten() {
+                Some('v') => out.push('v'),
+                escaped => out.extend(std::iter::once(c).chain(escaped)),
+            }
+        }
+        out.extend(std::iter::repeat_n(' ', token.end() - out.len()));
+    }
+    out.push_str(&sql[out.len()..]);
+    Cow::Owned(out)
 }
 
 /// Returns the start of a statement with parameters in place of its constants, and without comments. Unlike

@@ -77,7 +77,9 @@ pub(super) fn modifies_in_with(query: &NodeEnum) -> bool {
 /// Implements `FETCH` and `MOVE`.
 pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt) -> Result<Outcome> {
     let (session, call, name) = (executor.session, executor.call, &statement.portalname);
-    start_portal(executor, name).await?;
+    if !start_portal(executor, name).await? {
+        return Err(SqlError::unsupported("FETCH or MOVE as the first use of this kind of portal"));
+    }
     let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
     let rows = portal.rows.as_mut().ok_or_else(|| not_runnable(name))?;
     let Some((skipped, count)) = forward_distance(statement, rows.position()) else {
@@ -109,24 +111,36 @@ pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt
     Ok(Outcome::Done(format!("FETCH {}", rows.send(count, formats, executor.request).await?)))
 }
 
-/// Starts the query of a portal that a `Bind` message has created, if no `Execute` message has done so yet.
-async fn start_portal(executor: &mut Executor<'_, '_>, name: &str) -> Result<()> {
-    let Some(portal) = executor.portals.get_mut(name).filter(|portal| !portal.has_started) else { return Ok(()) };
+/// Starts the queries that have been bound but not executed, so that they do not see what the next statement writes.
+pub(super) async fn start_bound_queries(executor: &mut Executor<'_, '_>) -> Result<()> {
+    for name in executor.portals.bound_queries() {
+        // A retry of the transaction would not start the query again.
+        executor.session.note_side_effect();
+        start_portal(executor, &name).await?;
+    }
+    Ok(())
+}
+
+/// Starts the query of a portal that a `Bind` message has created, if no `Execute` message has done so yet. Returns
+/// false if only that message can, because the statement is not a query or locks rows.
+async fn start_portal(executor: &mut Executor<'_, '_>, name: &str) -> Result<bool> {
+    let Some(portal) = executor.portals.get_mut(name).filter(|portal| !portal.has_started) else { return Ok(true) };
     let (prepared, parameters) = (Arc::clone(&portal.statement), portal.parameters.clone());
-    let unsupported = || SqlError::unsupported("FETCH or MOVE as the first use of this kind of portal");
     let query = prepared.query.as_ref();
-    let query = query.filter(|query| query.node().is_some_and(has_plan) && query.parsed.as_of.is_none());
+    let Some(query) = query.filter(|query| query.node().is_some_and(has_plan) && query.parsed.as_of.is_none()) else {
+        return Ok(false);
+    };
     let context = executor.begin_statement().await?;
     let Invocation { statement: plan, parameters } =
-        prepared.plan(query.ok_or_else(unsupported)?, &parameters, &scope(executor.session, &context))?;
+        prepared.plan(query, &parameters, &scope(executor.session, &context))?;
     if plan.writes {
-        return Err(unsupported());
+        return Ok(false);
     }
     let mut rows = Rows::lazy(plan, parameters, context).await?;
     rows.settle().await?;
     let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
     (portal.rows, portal.has_started) = (Some(rows), true);
-    Ok(())
+    Ok(true)
 }
 
 /// Returns how many rows to skip and how many to return, or `None` if that needs a row before `position`.

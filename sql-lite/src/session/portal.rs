@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use pg_query::NodeEnum;
 
 use super::Format;
 use super::prepared::Prepared;
@@ -103,6 +104,15 @@ impl Portals {
 
     pub(super) fn get_mut(&mut self, name: &str) -> Option<&mut Portal> {
         self.by_name.get_mut(name)
+    }
+
+    /// Returns the names of the portals for a `SELECT` that has not started.
+    pub(super) fn bound_queries(&self) -> Vec<String> {
+        let is_waiting = |portal: &Portal| {
+            let node = portal.statement.query.as_ref().and_then(|query| query.node());
+            !portal.has_started && matches!(node, Some(NodeEnum::SelectStmt(_)))
+        };
+        self.by_name.iter().filter(|(_, portal)| is_waiting(portal)).map(|(name, _)| name.clone()).collect()
     }
 
     pub(super) fn remove(&mut self, name: &str) -> Option<Portal> {

@@ -9,11 +9,13 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{Alias, JoinExpr, JoinType, Node, RangeSubselect};
 
 use super::Lockable;
-use crate::bind::columns::{Column, compute};
+use crate::bind::columns::{Column, Variables, compute};
+use crate::bind::deparse::Columns;
 use crate::bind::scope::{Clause, Item, check_distinct_names, unqualified_columns};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
 use crate::plan::{self, Comparison, Expr, ExprKind, Join, JoinKind, JoinMethod, Plan, Var};
+use crate::value::Type;
 
 /// The result of `USING` or `NATURAL`.
 #[derive(Default)]
@@ -54,6 +56,7 @@ impl Binder<'_> {
             NodeEnum::RangeTableSample(_) => return Err(SqlError::unsupported("TABLESAMPLE")),
             _ => return Err(SqlError::unsupported("XMLTABLE or JSON_TABLE")),
         };
+        self.trace_item(node, &plan, &item);
         if let Some(alias) = alias {
             apply_alias(&mut item, alias)?;
         }
@@ -73,23 +76,30 @@ impl Binder<'_> {
 
     fn join(&mut self, node: &JoinExpr) -> Result<Plan> {
         let start = self.scope.current().items.len();
-        let left = self.table_expression(ast::child(&node.larg)?)?;
+        let mut left = self.table_expression(ast::child(&node.larg)?)?;
         let middle = self.scope.current().items.len();
-        let right = self.table_expression(ast::child(&node.rarg)?)?;
+        let mut right = self.table_expression(ast::child(&node.rarg)?)?;
         let (left_items, right_items) = self.scope.current().items[start..].split_at_mut(middle - start);
         check_distinct_names(left_items, right_items)?;
         if matches!(node.jointype(), JoinType::JoinRight | JoinType::JoinFull) {
             check_independent(&right, left_items)?;
-            make_nullable(left_items)?;
+            left = make_nullable(left, left_items, &mut self.vars)?;
         }
         if matches!(node.jointype(), JoinType::JoinLeft | JoinType::JoinFull) {
-            make_nullable(right_items)?;
+            right = make_nullable(right, right_items, &mut self.vars)?;
         }
 
         let mut merged = self.merge_columns(node, start, middle)?;
         self.scope.current().first_visible = start;
         merged.conditions.extend(self.condition(Clause::Scalar("JOIN conditions"), &node.quals)?);
         self.scope.current().first_visible = 0;
+        self.trace_columns(node, Columns::Merged, &merged.columns);
+        let is_computed = |column: &&Column| merged.computed.iter().any(|(var, _)| *var == column.var);
+        self.trace_columns(
+            node,
+            Columns::Computed,
+            &merged.columns.iter().filter(is_computed).cloned().collect::<Vec<_>>(),
+        );
         if !merged.columns.is_empty() || node.alias.is_some() {
             self.add_join_item(node, start, merged.columns)?;
         }
@@ -121,16 +131,28 @@ impl Binder<'_> {
             let depth = self.scope.depth();
             let (left, right) = (self.reference(left, depth, -1), self.reference(right, depth, -1));
             let (mut values, ty) = self.unify(vec![left.clone(), right.clone()], "JOIN/USING")?;
+            let case_rules = self.vars.inherited_case_rules(&left).max(self.vars.inherited_case_rules(&right));
             merged.conditions.push(self.compare(Comparison::Equal, left, right)?);
             let value = match node.jointype() {
                 JoinType::JoinFull => Expr::new(ExprKind::Coalesce(values), ty),
                 JoinType::JoinRight => values.swap_remove(1),
+                // As in PostgreSQL, an inner join prefers the column that needs no cast.
+                JoinType::JoinInner
+                    if matches!(
+                        values[..],
+                        [Expr { kind: ExprKind::Cast { .. }, .. }, Expr { kind: ExprKind::Var(_), .. }]
+                    ) =>
+                {
+                    values.swap_remove(1)
+                }
                 _ => values.swap_remove(0),
             };
             let var = if let ExprKind::Var(var) = value.kind {
                 var
             } else {
                 let var = self.vars.add(&name, ty);
+                self.vars.set_case_rules(var, case_rules);
+                self.vars.set_domain(var, self.vars.domain_of(&value));
                 merged.computed.push((var, value));
                 var
             };
@@ -144,10 +166,11 @@ impl Binder<'_> {
         let items = &mut self.scope.current().items;
         let names: BTreeSet<&str> = merged.iter().map(|column| column.name.as_str()).collect();
         let others = unqualified_columns(&items[start..]).filter(|column| !names.contains(column.name.as_str()));
-        let mut item = Item { columns: merged.iter().chain(others).cloned().collect(), ..Item::default() };
+        let mut item =
+            Item { columns: merged.iter().chain(others).cloned().collect(), is_join: true, ..Item::default() };
         self.limits.add_columns(item.columns.len())?;
         if let Some(alias) = &node.join_using_alias {
-            let item = Item { lockable: Lockable::Not("a join"), ..Item::new(&alias.aliasname, merged) };
+            let item = Item { lockable: Lockable::Not("a join"), is_join: true, ..Item::new(&alias.aliasname, merged) };
             check_distinct_names(&items[start..], std::slice::from_ref(&item))?;
             items.push(item);
         }
@@ -159,7 +182,8 @@ impl Binder<'_> {
             item.lockable = Lockable::Not("a join");
             apply_alias(&mut item, alias)?;
         }
-        items.push(item);
+        self.trace_columns(node, Columns::Join, &item.columns);
+        self.scope.current().items.push(item);
         Ok(())
     }
 }
@@ -217,13 +241,38 @@ fn check_independent(right: &Plan, left: &[Item]) -> Result<()> {
         .with_detail("The combining JOIN type must be INNER or LEFT for a LATERAL reference."))
 }
 
-fn make_nullable(items: &mut [Item]) -> Result<()> {
+/// Prepares the input of an outer join for being replaced by NULLs, and adds a marker for its items that need one.
+fn make_nullable(input: Plan, items: &mut [Item], vars: &mut Variables) -> Result<Plan> {
+    let mut marker = None;
     for item in items {
         if let (true, Some(name)) = (item.is_working_table, &item.name) {
             let message = format!("recursive reference to query \"{name}\" must not appear within an outer join");
             return Err(error!(INVALID_RECURSION, "{message}"));
         }
         item.is_nullable = true;
+        if item.key.is_empty() && item.marker.is_none() && !item.is_join {
+            item.marker = Some(*marker.get_or_insert_with(|| vars.add("matched", Type::BOOL)));
+        }
     }
-    Ok(())
+    Ok(compute(input, marker.map(|marker| (marker, Expr::constant(true, Type::BOOL))).into_iter().collect()))
+}
+
+/// Removes from the plan of a `FROM` clause the nodes that compute `unused` markers. They would hinder the optimizer.
+pub(super) fn remove_markers(plan: &mut Plan, unused: &mut BTreeSet<Var>) {
+    match plan {
+        _ if unused.is_empty() => {}
+        Plan::Join(join) => {
+            remove_markers(&mut join.right, unused);
+            remove_markers(&mut join.left, unused);
+        }
+        Plan::Filter { input, .. } => remove_markers(input, unused),
+        Plan::Compute { input, exprs } => {
+            let is_unused = matches!(exprs[..], [(var, _)] if unused.remove(&var));
+            remove_markers(input, unused);
+            if is_unused {
+                *plan = std::mem::replace(input, Plan::one_row());
+            }
+        }
+        _ => {}
+    }
 }

@@ -6,7 +6,7 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{LimitOption, Node, SelectStmt, SortBy, SortByDir, SortByNulls};
 
-use super::Target;
+use super::{Deferred, Target};
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::{Projection, free_vars, is_same};
@@ -14,11 +14,12 @@ use crate::bind::expr::check_comparable;
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::Clause;
 use crate::error::{Result, SqlError, error};
-use crate::plan::{Expr, Plan, SortKey, Var};
+use crate::functions::Volatility;
+use crate::plan::{self, Expr, Plan, SortKey, Var};
 use crate::value::Type;
 
 #[derive(Clone, Copy, PartialEq, Default)]
-pub(super) struct Direction {
+pub(crate) struct Direction {
     pub(super) descending: bool,
     nulls_first: bool,
 }
@@ -55,20 +56,23 @@ enum Distinct {
     On(Vec<usize>),
 }
 
+impl Ordering {
+    /// Returns whether the query has `ORDER BY`, and neither that nor `DISTINCT` uses a set-returning function.
+    pub(super) fn is_independent_of_sets(&self, targets: &[Target], deferred: &Deferred) -> bool {
+        let on = match &self.distinct {
+            Distinct::No => &[][..],
+            Distinct::Rows(_) => return false,
+            Distinct::On(positions) => positions,
+        };
+        let positions = self.keys.iter().map(|(position, _)| position).chain(on);
+        !self.keys.is_empty() && !deferred.has_set(&free_vars(positions.map(|position| &targets[*position].expr)))
+    }
+}
+
 pub(super) struct Limit {
     offset: Option<Expr>,
     count: Option<Expr>,
     with_ties: bool,
-}
-
-impl Limit {
-    pub(super) fn apply(self, input: Plan, order: &[SortKey]) -> Plan {
-        if self.offset.is_none() && self.count.is_none() {
-            return input;
-        }
-        let ties = order.iter().filter(|_| self.with_ties).map(|key| key.var).collect();
-        Plan::Limit { input: Box::new(input), offset: self.offset, count: self.count, ties }
-    }
 }
 
 impl Binder<'_> {
@@ -137,7 +141,7 @@ impl Binder<'_> {
             None => {
                 let expr = self.expr_in(clause, node)?;
                 targets.iter().position(|target| is_same(&target.expr, &expr)).unwrap_or_else(|| {
-                    targets.push(Target { name: ast::column_name(node).to_owned(), expr });
+                    targets.push(self.target(ast::column_name(node).to_owned(), expr));
                     targets.len() - 1
                 })
             }
@@ -178,7 +182,7 @@ impl Binder<'_> {
     }
 
     /// Binds the `ORDER BY` of an aggregate or a window, which cannot refer to the select list.
-    pub(super) fn sort_exprs(&mut self, nodes: &[Node]) -> Result<Vec<(Expr, Direction)>> {
+    pub(crate) fn sort_exprs(&mut self, nodes: &[Node]) -> Result<Vec<(Expr, Direction)>> {
         let bind = |node: &Node| {
             let sort = expect_node!(node, SortBy)?;
             Ok((self.key_expr(ast::child(&sort.node)?, "ordering")?, Direction::of(sort)?))
@@ -202,7 +206,7 @@ impl Binder<'_> {
     ) -> (Plan, Vec<SortKey>) {
         let mut projection = Projection::new(input);
         let mut var_of = |position: usize| {
-            let Target { name, expr } = &mut targets[position];
+            let Target { name, expr, .. } = &mut targets[position];
             let placeholder = Expr::constant(false, Type::BOOL);
             let var = projection.var_for(name, std::mem::replace(expr, placeholder), &mut self.vars);
             *expr = self.vars.expr(var);
@@ -225,9 +229,25 @@ impl Binder<'_> {
         (plan, keys)
     }
 
+    /// Adds the node for `LIMIT` and `OFFSET`. As in PostgreSQL, volatile targets are also computed for skipped rows.
+    pub(super) fn plan_limit(&mut self, input: Plan, limit: Limit, order: &[SortKey], targets: &mut [Target]) -> Plan {
+        let Limit { offset, count, with_ties } = limit;
+        if offset.is_none() && count.is_none() {
+            return input;
+        }
+        let mut projection = Projection::new(input);
+        for Target { name, expr, .. } in targets.iter_mut().filter(|_| offset.is_some()) {
+            if plan::Node::Expr(expr).volatility() == Volatility::Volatile {
+                let var = projection.var_for(name, expr.clone(), &mut self.vars);
+                *expr = self.vars.expr(var);
+            }
+        }
+        let ties = order.iter().filter(|_| with_ties).map(|key| key.var).collect();
+        Plan::Limit { input: Box::new(projection.into_plan()), offset, count, ties }
+    }
+
     pub(super) fn limit(&mut self, select: &SelectStmt) -> Result<Limit> {
-        let mut bind =
-            |node, clause| ast::optional(node).map(|node| self.row_independent(node, Type::INT8, clause)).transpose();
+        let mut bind = |node, clause| ast::optional(node).map(|node| self.row_count(node, clause)).transpose();
         Ok(Limit {
             offset: bind(&select.limit_offset, "OFFSET")?,
             count: bind(&select.limit_count, "LIMIT")?,
@@ -236,14 +256,19 @@ impl Binder<'_> {
     }
 
     /// Binds the argument of a clause that is evaluated once, and so cannot use the columns of its own query.
-    pub(super) fn row_independent(&mut self, node: &NodeEnum, ty: Type, clause: &'static str) -> Result<Expr> {
+    pub(super) fn row_independent(&mut self, node: &NodeEnum, clause: &'static str) -> Result<Expr> {
         let expr = self.expr_in(Clause::Scalar(clause), node)?;
-        let result = if self.scope.innermost_level(&free_vars([&expr])) == Some(self.scope.depth()) {
-            Err(error!(INVALID_COLUMN_REFERENCE, "argument of {clause} must not contain variables"))
-        } else {
-            self.argument(expr, ty, clause)
-        };
-        result.map_err(|error| error.at(ast::location(node)))
+        if self.scope.innermost_level(&free_vars([&expr])) == Some(self.scope.depth()) {
+            let message = format!("argument of {clause} must not contain variables");
+            return Err(error!(INVALID_COLUMN_REFERENCE, "{message}").at(ast::location(node)));
+        }
+        Ok(expr)
+    }
+
+    /// Like [`Self::row_independent`], for a number of rows.
+    pub(super) fn row_count(&mut self, node: &NodeEnum, clause: &'static str) -> Result<Expr> {
+        let expr = self.row_independent(node, clause)?;
+        self.argument(expr, Type::INT8, clause).map_err(|error| error.at(ast::location(node)))
     }
 }
 

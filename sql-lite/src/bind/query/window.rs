@@ -2,8 +2,10 @@
 //!
 //! The calls that have equal definitions share one `Window` node.
 
+use pg_query::NodeEnum;
 use pg_query::protobuf::{FuncCall, Node, WindowDef};
 
+use super::function::{plan_sets, take_needed};
 use super::ordering::Direction;
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
@@ -12,26 +14,28 @@ use crate::bind::expr::is_repeatable;
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::Clause;
 use crate::error::{Result, SqlError, error};
-use crate::functions::Body;
-use crate::plan::{AggregateCall, Call, Expr, Frame, FrameBound, FrameUnit, Plan, SortKey, Var, Window};
-use crate::value::{CastContext, Type};
+use crate::functions::{Body, Volatility};
+use crate::plan::{AggregateCall, Call, Expr, Frame, FrameBound, FrameUnit, Plan, Var, Window};
+use crate::value::{CastContext, Category, Type};
+
+const RANGE: &str = "RANGE with offset PRECEDING/FOLLOWING";
 
 /// The bits of `WindowDef::frame_options`. Each bit for a frame's end is the one for its start shifted left by one.
-mod option {
-    pub(super) const NON_DEFAULT: i32 = 0x1;
-    pub(super) const ROWS: i32 = 0x4;
-    pub(super) const GROUPS: i32 = 0x8;
-    pub(super) const START_CURRENT_ROW: i32 = 0x200;
-    pub(super) const START_OFFSET_PRECEDING: i32 = 0x800;
-    pub(super) const START_OFFSET_FOLLOWING: i32 = 0x2000;
-    pub(super) const EXCLUDE: i32 = 0x3_8000;
+pub(crate) mod option {
+    pub(crate) const NON_DEFAULT: i32 = 0x1;
+    pub(crate) const ROWS: i32 = 0x4;
+    pub(crate) const GROUPS: i32 = 0x8;
+    pub(crate) const BETWEEN: i32 = 0x10;
+    pub(crate) const START_CURRENT_ROW: i32 = 0x200;
+    pub(crate) const START_OFFSET_PRECEDING: i32 = 0x800;
+    pub(crate) const START_OFFSET_FOLLOWING: i32 = 0x2000;
+    pub(crate) const EXCLUDE: i32 = 0x3_8000;
 }
 
 #[derive(PartialEq)]
 struct Definition {
     partition_by: Vec<Expr>,
     order_by: Vec<(Expr, Direction)>,
-    /// The offsets of `RANGE` are still `FrameBound::Offset`s, because the sort key has no variable yet.
     frame: Frame,
     has_frame_clause: bool,
 }
@@ -117,6 +121,7 @@ impl Binder<'_> {
         }
         check_list_length(calls.len() + 1, "lists of window functions")?;
         let var = self.vars.add(call.function.name, ty);
+        self.vars.set_domain(var, self.vars.result_domain(&call));
         calls.push((var, AggregateCall { call, distinct: false, order_by: Vec::new(), filter }));
         Ok(Expr::var(var, ty))
     }
@@ -159,10 +164,13 @@ impl Binder<'_> {
             return Err(error!(WINDOWING_ERROR, "GROUPS mode requires an ORDER BY clause"));
         }
         let has_offset = node.start_offset.is_some() || node.end_offset.is_some();
-        let ty = if unit == FrameUnit::Range && has_offset { self.widen_range_key(order_by)? } else { Type::INT8 };
+        let key_type = (unit == FrameUnit::Range && has_offset).then(|| self.range_key(order_by)).transpose()?;
         let mut bound = |options: i32, offset| -> Result<FrameBound> {
             Ok(if options & (option::START_OFFSET_PRECEDING | option::START_OFFSET_FOLLOWING) != 0 {
-                let count = self.row_independent(ast::child(offset)?, ty, keyword)?;
+                let count = match key_type {
+                    Some(key_type) => self.range_offset(ast::child(offset)?, key_type)?,
+                    None => self.row_count(ast::child(offset)?, keyword)?,
+                };
                 FrameBound::Offset { preceding: options & option::START_OFFSET_PRECEDING != 0, count }
             } else if options & option::START_CURRENT_ROW != 0 {
                 FrameBound::CurrentRow
@@ -173,25 +181,47 @@ impl Binder<'_> {
         Ok(Frame { unit, start: bound(options, &node.start_offset)?, end: bound(options >> 1, &node.end_offset)? })
     }
 
-    /// Converts the sort key to a type in which an offset can be added to it, and returns the type of that offset.
-    fn widen_range_key(&mut self, order_by: &mut [(Expr, Direction)]) -> Result<Type> {
-        const RANGE: &str = "RANGE with offset PRECEDING/FOLLOWING";
+    /// Returns the type of the sort key of a `RANGE` frame with an offset. A date becomes a timestamp.
+    fn range_key(&mut self, order_by: &mut [(Expr, Direction)]) -> Result<Type> {
         let [(key, _)] = order_by else {
             return Err(error!(WINDOWING_ERROR, "{RANGE} requires exactly one ORDER BY column"));
         };
-        let (key_type, offset_type) = match key.ty.without_modifier() {
-            Type::INT2 | Type::INT4 | Type::INT8 => (Type::INT8, Type::INT8),
-            Type::FLOAT4 | Type::FLOAT8 => (Type::FLOAT8, Type::FLOAT8),
-            Type::NUMERIC => (Type::NUMERIC, Type::NUMERIC),
-            Type::DATE => (Type::TIMESTAMP, Type::INTERVAL),
-            ty @ (Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::INTERVAL) => (ty, Type::INTERVAL),
-            ty => return Err(error!(FEATURE_NOT_SUPPORTED, "{RANGE} is not supported for column type {ty}")),
-        };
-        *key = self.coerce(key.clone(), key_type, CastContext::Implicit)?;
-        Ok(offset_type)
+        let ty = key.ty.without_modifier();
+        if ty == Type::DATE {
+            *key = self.coerce(key.clone(), Type::TIMESTAMP, CastContext::Implicit)?;
+        }
+        Ok(ty)
     }
 
-    pub(super) fn plan_windows(&mut self, mut plan: Plan, windows: Vec<WindowGroup>) -> Result<Plan> {
+    fn range_offset(&mut self, node: &NodeEnum, key_type: Type) -> Result<Expr> {
+        let offset = self.row_independent(node, "RANGE")?;
+        let (from, column) = (offset.ty.without_modifier(), key_type.name(self.env));
+        let unsupported = format!("{RANGE} is not supported for column type {column}");
+        let to = match key_type.category() {
+            _ if key_type.is_integer() && from == Type::UNKNOWN => key_type,
+            _ if key_type.is_integer() => Type::INT8,
+            _ if key_type == Type::NUMERIC => Type::NUMERIC,
+            _ if matches!(key_type, Type::FLOAT4 | Type::FLOAT8) => Type::FLOAT8,
+            Category::DateTime | Category::Timespan => Type::INTERVAL,
+            _ => return Err(error!(FEATURE_NOT_SUPPORTED, "{unsupported}")),
+        };
+        self.try_coerce(offset, to, CastContext::Implicit)?.ok_or_else(|| {
+            error!(FEATURE_NOT_SUPPORTED, "{unsupported} and offset type {}", from.name(self.env))
+                .with_hint("Cast the offset value to an appropriate type.")
+        })
+    }
+
+    /// Adds the nodes for the windows, and below them those for the `sets` that their keys use.
+    pub(super) fn plan_windows(
+        &mut self,
+        mut plan: Plan,
+        windows: Vec<WindowGroup>,
+        sets: &mut Vec<(Var, Call)>,
+    ) -> Result<Plan> {
+        let keys = windows.iter().flat_map(|WindowGroup { definition, .. }| {
+            definition.partition_by.iter().chain(definition.order_by.iter().map(|(key, _)| key))
+        });
+        plan = plan_sets(plan, take_needed(sets, free_vars(keys)));
         for WindowGroup { definition, calls, .. } in windows.into_iter().filter(|window| !window.calls.is_empty()) {
             self.env.check_canceled()?;
             let mut projection = Projection::new(plan);
@@ -199,33 +229,25 @@ impl Binder<'_> {
             let partition_by = definition.partition_by.into_iter().map(&mut var_for).collect();
             let order_by: Vec<_> =
                 definition.order_by.into_iter().map(|(key, order)| order.key(var_for(key))).collect();
-            let mut frame = definition.frame;
-            if let (FrameUnit::Range, [key]) = (frame.unit, &order_by[..]) {
-                (frame.start, frame.end) = (self.range_bound(frame.start, *key)?, self.range_bound(frame.end, *key)?);
-            }
+            let frame = definition.frame;
             plan =
                 Plan::Window(Box::new(Window { input: projection.into_plan(), partition_by, order_by, frame, calls }));
         }
         Ok(plan)
     }
-
-    fn range_bound(&mut self, bound: FrameBound, key: SortKey) -> Result<FrameBound> {
-        let FrameBound::Offset { preceding, count: offset } = bound else { return Ok(bound) };
-        if !is_repeatable(&offset) {
-            return Err(SqlError::unsupported("a subquery or a volatile function in the offset of RANGE"));
-        }
-        let operator = if preceding == key.descending { "+" } else { "-" };
-        Ok(FrameBound::Value { value: self.binary(operator, self.vars.expr(key.var), offset.clone())?, offset })
-    }
 }
 
 fn check_window_syntax(call: &Call, node: &FuncCall) -> Result<()> {
+    let is_volatile = |arg: &Expr| crate::plan::Node::Expr(arg).volatility() == Volatility::Volatile;
     let message = if node.agg_distinct {
         "DISTINCT is not implemented for window functions"
     } else if !node.agg_order.is_empty() {
         "aggregate ORDER BY is not implemented for window functions"
     } else if node.agg_filter.is_some() && matches!(call.function.body, Body::Window(_)) {
         "FILTER is not implemented for non-aggregate window functions"
+    } else if matches!(call.function.body, Body::Window(_)) && call.args.iter().any(is_volatile) {
+        // PostgreSQL evaluates the argument each time that it is returned, and not once for each row.
+        "volatile arguments are not implemented for non-aggregate window functions"
     } else {
         return Ok(());
     };

@@ -43,11 +43,18 @@ impl KeyChanges {
     /// Records the events of a change. Call [`Self::flush`] afterwards, if it is due.
     pub(super) fn add(&mut self, Change { target, old, new }: Change<'_>, context: &ExecContext) -> Result<()> {
         let (table, env) = (&target.table, &context.env);
+        if env.settings.skips_foreign_keys {
+            return Ok(());
+        }
         let position = self.position_of(table, old.is_some(), context)?;
         let TableKeys { to_parents, from_children, .. } = &self.tables[position];
         if let Some(old) = old {
             for reference in from_children.iter().flatten() {
-                let is_kept = |new: &[Datum]| reference.columns.iter().all(|pair| old[pair.parent] == new[pair.parent]);
+                // A change from 1.0 to 1.00 keeps every reference valid, but it does fire an action.
+                let has_action = reference.action(true) != ReferentialAction::NoAction;
+                let is_same = if has_action { Datum::is_identical } else { Datum::eq };
+                let is_kept =
+                    |new: &[Datum]| reference.columns.iter().all(|pair| is_same(&old[pair.parent], &new[pair.parent]));
                 if new.is_some_and(is_kept) {
                     continue;
                 }

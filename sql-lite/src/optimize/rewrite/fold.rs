@@ -6,11 +6,17 @@
 
 use crate::context::Environment;
 use crate::error::Result;
+use crate::functions::{Body, Effect};
 use crate::optimize::{for_each_subquery, is_single_row, keeps_invariance};
-use crate::plan::{Expr, ExprKind, InLists, Plan};
+use crate::plan::{Expr, ExprKind, InLists, Node, Plan};
 
 pub(crate) fn fold_constants(plan: &mut Plan, env: &Environment) -> Result<()> {
-    fold_plan(plan, false, &mut 0, env)
+    // Stable functions and casts depend on the settings.
+    let changes_settings = |node: Node<'_>| {
+        matches!(node, Node::Expr(Expr { kind: ExprKind::Call(call), .. })
+            if matches!(call.function.body, Body::Effect(Effect::SetConfig)))
+    };
+    if Node::Plan(plan).descendants().any(changes_settings) { Ok(()) } else { fold_plan(plan, false, &mut 0, env) }
 }
 
 /// `is_repeated` says whether `plan` may be started several times. `slots` counts the marks.
@@ -65,7 +71,6 @@ mod tests {
     use crate::bind::bind_statement;
     use crate::optimize::optimize;
     use crate::parse::{Ast, parse};
-    use crate::plan::Node;
 
     #[test]
     fn only_the_largest_constant_parts_of_repeated_expressions_are_marked() {

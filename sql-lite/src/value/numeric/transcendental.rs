@@ -20,6 +20,8 @@ use crate::error::{Result, SqlError, error};
 const GUARD_DIGITS: i64 = 24;
 /// Maximum working precision of a series, which bounds the time of one call.
 const PRECISION_MAX: i64 = 6000;
+/// The logarithm of e to base 10, with the 15 digits that PostgreSQL uses to choose a scale.
+const ROUNDED_LOG10_E: f64 = (LOG10_E * 1e15 + 0.5) as i64 as f64 / 1e15;
 /// The exponential function overflows from this argument on, and is zero from its negation on.
 const EXP_ARGUMENT_MAX: f64 = 6000.0;
 
@@ -155,8 +157,10 @@ fn finite_power(base: &BigDecimal, power: &BigDecimal) -> Result<Numeric> {
     if base.is_zero() {
         return Ok(Numeric::zero(INEXACT_DIGITS));
     }
-    let ln_estimate = ln(base, (-ln_exponent(base)).max(0))?;
-    exponential(estimate(&multiply(&ln_estimate, power)), &[base, power], |precision| {
+    // PostgreSQL's estimate has eight digits, which decides the scale of a result near a power of ten.
+    let scale = (8 - ln_exponent(base)).max(0);
+    let ln_estimate = rounded(&multiply(&rounded(&ln(base, scale)?, scale), power), scale);
+    exponential(estimate(&ln_estimate), &[base, power], |precision| {
         Ok(multiply(&ln(base, precision + exponent(power).max(0))?, power))
     })
 }
@@ -199,7 +203,7 @@ fn exponential(
     if estimate.abs() >= EXP_ARGUMENT_MAX {
         return if estimate > 0.0 { Err(overflow()) } else { Ok(Numeric::zero(INEXACT_SCALE_MAX)) };
     }
-    let result_exponent = (estimate * LOG10_E) as i64;
+    let result_exponent = (estimate * ROUNDED_LOG10_E) as i64;
     let scale = inexact_scale(result_exponent, operands);
     let precision = scale + result_exponent.max(0) + GUARD_DIGITS;
     let one = power_of_ten(precision);

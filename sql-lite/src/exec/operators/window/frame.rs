@@ -2,36 +2,35 @@
 
 use super::super::Runtime;
 use super::partition::Partition;
+use super::range::RangeOffset;
 use crate::error::{Result, SqlError, error};
-use crate::plan::{Expr, FrameBound, FrameUnit, SortKey};
+use crate::plan::{FrameBound, FrameUnit, SortKey};
 use crate::spill::RowReader;
-use crate::value::{Datum, Numeric};
+use crate::value::Datum;
 
 /// The start or the exclusive end of a frame.
-pub(super) struct Edge<'p> {
-    distance: Distance<'p>,
+pub(super) struct Edge {
+    distance: Distance,
     is_end: bool,
     /// With `Distance::Value`, the first group after the edge of the previous row.
     group: usize,
-    /// For the groups before and after the edge, which can be in different blocks.
-    readers: (RowReader, RowReader),
+    reader: RowReader,
 }
 
 /// How far an edge is from the current row. Counts are negative for `PRECEDING`.
-enum Distance<'p> {
+enum Distance {
     Unbounded,
     Rows(isize),
     Groups(isize),
-    /// The edge is where the sort key has the value of this expression.
-    Value(&'p Expr, &'p SortKey),
+    Value(RangeOffset),
 }
 
-impl<'p> Edge<'p> {
+impl Edge {
     /// Evaluates and checks the offset of a bound. `key` is the first sort key.
-    pub(super) async fn new(
+    pub(super) async fn new<'p>(
         unit: FrameUnit,
         bound: &'p FrameBound,
-        key: Option<&'p SortKey>,
+        key: Option<&SortKey>,
         is_end: bool,
         runtime: &mut Runtime<'p>,
     ) -> Result<Self> {
@@ -44,6 +43,11 @@ impl<'p> Edge<'p> {
         let distance = match bound {
             FrameBound::Unbounded => Distance::Unbounded,
             FrameBound::CurrentRow => counted(0),
+            FrameBound::Offset { preceding, count } if unit == FrameUnit::Range => {
+                let key = *key.ok_or_else(|| SqlError::internal("a RANGE frame with an offset has no sort key"))?;
+                let size = not_null(runtime.eval(count).await?)?;
+                Distance::Value(RangeOffset::new(size, *preceding, is_end, key, runtime.vars.get(key.var).ty.base))
+            }
             FrameBound::Offset { preceding, count } => {
                 let count = not_null(runtime.eval(count).await?)?.as_int()?;
                 if count < 0 {
@@ -55,17 +59,12 @@ impl<'p> Edge<'p> {
                 let count = isize::try_from(count).unwrap_or(isize::MAX);
                 counted(if *preceding { -count } else { count })
             }
-            FrameBound::Value { offset, value } => {
-                check_range_offset(&not_null(runtime.eval(offset).await?)?)?;
-                let no_key = || SqlError::internal("a RANGE frame with an offset has no sort key");
-                Distance::Value(value, key.ok_or_else(no_key)?)
-            }
         };
-        Ok(Self { distance, is_end, group: 0, readers: Default::default() })
+        Ok(Self { distance, is_end, group: 0, reader: RowReader::default() })
     }
 
     /// Returns the position of the edge for the current row, which is in the slots.
-    pub(super) async fn locate(&mut self, partition: &Partition, runtime: &mut Runtime<'p>) -> Result<usize> {
+    pub(super) async fn locate(&mut self, partition: &Partition, runtime: &mut Runtime<'_>) -> Result<usize> {
         let is_end = self.is_end;
         let moved = |from: usize, by: isize| (from + usize::from(is_end)).saturating_add_signed(by);
         let group = match self.distance {
@@ -73,57 +72,27 @@ impl<'p> Edge<'p> {
             Distance::Rows(count) => return Ok(moved(partition.position, count).min(partition.rows.len())),
             Distance::Groups(0) => return Ok(if is_end { partition.peers.end } else { partition.peers.start }),
             Distance::Groups(count) => moved(partition.group, count),
-            Distance::Value(value, key) => Box::pin(self.search(value, key, partition, runtime)).await?,
+            Distance::Value(_) => Box::pin(self.search(partition, runtime)).await?,
         };
-        partition.group_start(group, &mut self.readers.1).await
+        partition.group_start(group, &mut self.reader).await
     }
 
-    /// Returns the first group after the edge, which is where `key` has the value `value`.
+    /// Returns the first group after an edge that depends on the value of the sort key.
     ///
-    /// The search starts at the previous row's edge, because a binary search would read many blocks for each row. The
-    /// edge can also move back: January 30 at 23:00 plus a month is later than January 31 at 01:00 plus a month.
-    async fn search(
-        &mut self,
-        value: &'p Expr,
-        key: &SortKey,
-        partition: &Partition,
-        runtime: &mut Runtime<'p>,
-    ) -> Result<usize> {
-        // The value is NULL if the key is, so the frame of such a row ends with its peers.
-        let (value, is_end, groups) = (runtime.eval(value).await?, self.is_end, &partition.groups);
-        let is_before_edge = |group: &[Datum]| {
-            let is_reversed = if group[1].is_null() || value.is_null() { key.nulls_first } else { key.descending };
-            let order = if is_reversed { value.cmp(&group[1]) } else { group[1].cmp(&value) };
-            if is_end { order.is_le() } else { order.is_lt() }
-        };
+    /// The search continues from the previous row's edge. As in PostgreSQL, an edge thus never moves back, although
+    /// January 30 at 23:00 plus a month is later than January 31 at 01:00 plus a month.
+    async fn search(&mut self, partition: &Partition, runtime: &mut Runtime<'_>) -> Result<usize> {
+        let Distance::Value(offset) = &self.distance else { return Ok(self.group) };
+        let limit = offset.limit(runtime.get(offset.key.var), runtime.env())?;
         if partition.position == 0 {
             self.group = 0;
         }
-        while self.group > 0 && !is_before_edge(groups.get(self.group - 1, &mut self.readers.0).await?) {
-            self.group -= 1;
-            runtime.tick().await;
-        }
-        while self.group < groups.len() && is_before_edge(groups.get(self.group, &mut self.readers.1).await?) {
+        while self.group < partition.groups.len()
+            && offset.is_before_edge(&partition.groups.get(self.group, &mut self.reader).await?[1], &limit)
+        {
             self.group += 1;
             runtime.tick().await;
         }
         Ok(self.group)
     }
-}
-
-fn check_range_offset(offset: &Datum) -> Result<()> {
-    let is_invalid = match offset {
-        Datum::Int(offset) => *offset < 0,
-        Datum::Float(offset) => offset.is_nan() || *offset < 0.0,
-        Datum::Numeric(offset) => *offset == Numeric::NaN || *offset < Numeric::from(0_i128),
-        Datum::Interval(offset) => offset.total_micros() < 0,
-        _ => false,
-    };
-    if is_invalid {
-        return Err(error!(
-            INVALID_PRECEDING_OR_FOLLOWING_SIZE,
-            "invalid preceding or following size in window function"
-        ));
-    }
-    Ok(())
 }

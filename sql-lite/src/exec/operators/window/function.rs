@@ -23,6 +23,8 @@ pub(super) struct FunctionState<'p> {
     readers: (RowReader, RowReader),
     /// Scratch space for the arguments of one row.
     values: Vec<Datum>,
+    /// The position of the row whose argument `ntile` uses, which is the first one that is not NULL.
+    first_tiled: usize,
     /// An aggregate's state as the only group of a list, and the positions that it covers.
     states: Option<Box<dyn States>>,
     added: Option<Range<usize>>,
@@ -40,6 +42,7 @@ impl<'p> FunctionState<'p> {
             arguments: RowStore::new(width, runtime.env()),
             readers: Default::default(),
             values: Vec::new(),
+            first_tiled: 0,
             states: None,
             added: None,
             result: Datum::Null,
@@ -60,7 +63,7 @@ impl<'p> FunctionState<'p> {
     /// Prepares for the next partition.
     pub(super) fn clear(&mut self) {
         self.arguments.clear();
-        self.added = None;
+        (self.added, self.first_tiled) = (None, 0);
     }
 
     /// Evaluates the arguments for the next row of the partition, which is in the slots.
@@ -91,7 +94,7 @@ impl<'p> FunctionState<'p> {
         let ordinal = |index: usize| Ok(Datum::Int(index as i64 + 1));
         let fraction = |part: usize, whole: usize| Ok(Datum::Float(part as f64 / whole.max(1) as f64));
         let (position, count) = (partition.position, partition.rows.len());
-        let own = if function == WindowFunction::Ntile { 0 } else { position };
+        let own = if function == WindowFunction::Ntile { self.first_tiled } else { position };
         let arguments = self.arguments.get(own, &mut self.readers.0).await?;
         // The remaining functions return the first argument of another row.
         let target = match function {
@@ -101,8 +104,11 @@ impl<'p> FunctionState<'p> {
             WindowFunction::PercentRank => return fraction(partition.peers.start, count - 1),
             WindowFunction::CumeDist => return fraction(partition.peers.end, count),
             WindowFunction::Ntile => match arguments[0] {
-                Datum::Int(buckets @ 1..) => return ordinal(bucket(position, count, buckets as usize)),
-                Datum::Null => None,
+                Datum::Int(buckets @ 1..) => return ordinal(bucket(position - own, count, buckets as usize)),
+                Datum::Null => {
+                    self.first_tiled += 1;
+                    None
+                }
                 _ => return Err(error!(INVALID_ARGUMENT_FOR_NTILE, "argument of ntile must be greater than zero")),
             },
             WindowFunction::Lag | WindowFunction::Lead => {

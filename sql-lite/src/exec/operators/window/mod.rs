@@ -8,6 +8,7 @@
 mod frame;
 mod function;
 mod partition;
+mod range;
 mod ranking;
 
 use self::frame::Edge;
@@ -65,7 +66,7 @@ struct State<'p> {
     partition: Partition,
     reader: RowReader,
     /// The start and the end of the frame, unless no function depends on it.
-    edges: Option<(Edge<'p>, Edge<'p>)>,
+    edges: Option<(Edge, Edge)>,
     functions: Vec<FunctionState<'p>>,
     needs_groups: bool,
     /// The sort key whose values the edges of the frame search, if they do.
@@ -93,7 +94,8 @@ impl<'p> WindowFunctions<'p> {
         let bounds = [&frame.start, &frame.end];
         let is_bounded = bounds.iter().any(|bound| !matches!(bound, FrameBound::Unbounded));
         let frame_needs_groups = edges.is_some() && is_bounded && frame.unit != FrameUnit::Rows;
-        let is_searched = bounds.iter().any(|bound| matches!(bound, FrameBound::Value { .. }));
+        let has_offset = bounds.iter().any(|bound| matches!(bound, FrameBound::Offset { .. }));
+        let is_searched = has_offset && frame.unit == FrameUnit::Range;
         Ok(Box::new(State {
             remaining,
             partition: Partition::new(self.vars.len(), runtime.env()),
