@@ -1,0 +1,50 @@
+"""The differences that are accepted. In none of them do both systems return rows."""
+
+import re
+
+from expressions import select
+
+
+def evaluation_order(difference, run):
+    """An operand fails in both systems. Whether it is evaluated, and which of two errors is reported, is open."""
+    if difference.statement.kind != "expression" or "INSTEAD" not in difference.kind:
+        return False
+    operands = [operand for operand in difference.statement.parts[1].descendants() if operand.kind]
+    return any(run(select(operand)).kind == "error" for operand in operands)
+
+
+def overflow_in_postgres(difference, _):
+    """PostgreSQL 15 does not notice an overflow or an infinity in these functions, and returns a meaningless value."""
+    is_listed = re.match(r'SELECT "(age|make_interval)"', str(difference.statement))
+    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed
+
+
+def no_overflow(difference, _):
+    """`avg` and `width_bucket` return a result where one of PostgreSQL's intermediate values overflows."""
+    is_listed = re.match(r'SELECT "?(avg|width_bucket)', str(difference.statement))
+    return difference.kind == "SUCCESS INSTEAD OF 22003" and is_listed
+
+
+def large_offset(difference, _):
+    """A `timetz` cannot be moved to an offset of 16 hours or more. PostgreSQL could not read such a value again."""
+    return difference.kind == "22009 INSTEAD OF SUCCESS" and str(difference.statement).startswith('SELECT "timezone"')
+
+
+def invalid_datetime(difference, _):
+    """Both reject the text of a date or a time, but blame different parts of it."""
+    return {difference.expected.sqlstate, difference.actual.sqlstate} <= {"22007", "22008", "22009", "22023"}
+
+
+def repeated_field(difference, _):
+    """A template has the weekday or the fraction of a second twice. PostgreSQL compares the two in different units."""
+    messages = difference.expected.message + difference.actual.message
+    return re.search(r'conflicting values for "(day|dy|i?d|ff.|ms|us)"', messages, re.IGNORECASE)
+
+
+CHECKS = [evaluation_order, overflow_in_postgres, no_overflow, large_offset, invalid_datetime, repeated_field]
+KNOWN = {check.__name__: check for check in CHECKS}
+
+
+def name_of(difference, run):
+    """Returns the name of the known difference, or `None`. `run` compares another statement."""
+    return next((name for name, check in KNOWN.items() if check(difference, run)), None)
