@@ -19,12 +19,14 @@ use super::stream::Stream;
 pub struct ConnectionInfo {
     /// The address of the other end, which may be a proxy.
     pub remote: SocketAddr,
+    /// The address of this end, if it is known.
+    pub local: Option<SocketAddr>,
     /// The certificate that the other end presented, verified against the CA bundle of the port.
     pub certificate: Option<CertificateInfo>,
     /// Cancelled when `certificate` is no longer accepted. Reads of the connection fail from then on.
     pub certificate_withdrawn: CancellationToken,
     /// Whether the port requires TLS. It is false only with `--insecure`. The SQL port also passes on plaintext
-    /// connections, so its server must check [`Stream::is_encrypted`].
+    /// connections, so its server must check [`Stream::tls_parameters`].
     pub secure: bool,
     pub(super) authentication: Arc<Authentication>,
     pub(super) certificate_used: AtomicBool,
@@ -37,8 +39,8 @@ impl ConnectionInfo {
     #[must_use]
     pub fn new(remote: SocketAddr, certificate: Option<CertificateInfo>, secure: bool) -> Self {
         let (certificate_withdrawn, certificate_used) = (CancellationToken::new(), AtomicBool::new(false));
-        let (authentication, rejections) = (Arc::default(), None);
-        Self { remote, certificate, certificate_withdrawn, secure, authentication, certificate_used, rejections }
+        let (authentication, rejections, local) = (Arc::default(), None, None);
+        Self { remote, local, certificate, certificate_withdrawn, secure, authentication, certificate_used, rejections }
     }
 
     /// Records that a request on this connection had valid credentials. The limits on unauthenticated input are then

@@ -61,7 +61,9 @@ pub(crate) fn write_datum(value: &Datum, out: &mut Vec<u8>) {
         Datum::Record(fields) => {
             write_tagged(RECORD, fields.len() as u64, out);
             for field in fields.iter() {
-                write_bytes(field.ty.base as u8, field.name.as_bytes(), out);
+                write_varint(field.ty.base.id().into(), out);
+                write_varint(field.name.len() as u64, out);
+                out.extend_from_slice(field.name.as_bytes());
                 write_tagged(field.ty.is_array.into(), zigzag(field.ty.modifier.into()), out);
                 write_datum(&field.value, out);
             }
@@ -142,7 +144,8 @@ fn read_nested(reader: &mut ValueReader<'_>, depth: usize) -> Result<Datum> {
 }
 
 fn read_field(reader: &mut ValueReader<'_>, depth: usize) -> Result<Field> {
-    let base = *BaseType::ALL.get(usize::from(read_tag(reader, depth)?)).ok_or_else(|| corrupt("unknown type"))?;
+    let base =
+        u32::try_from(reader.varint()?).ok().and_then(BaseType::from_id).ok_or_else(|| corrupt("unknown type"))?;
     let name = text(reader.field()?)?;
     let ty = Type { base, is_array: read_tag(reader, depth)? != 0, modifier: read_int(reader)? as i32 };
     Ok(Field { name, ty, value: read_nested(reader, depth)? })

@@ -6,7 +6,7 @@
 use super::key::{self, KeyReader, Order};
 use super::value::{self, ValueReader};
 pub use crate::value::fuzz::BUFFER_BYTES;
-use crate::value::{Datum, Interval, Numeric};
+use crate::value::{Datum, Inet, Interval, Numeric, TimeWithZone};
 
 /// Checks that only canonical keys decode, that they sort as their values do, and that values round-trip. Returns
 /// whether all of the input was valid.
@@ -77,6 +77,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Datum::Timestamp(1 << 50),
         Interval { months: 1, days: -2, micros: 3 }.into(),
         Datum::Uuid([1; 16]),
+        Inet::from_octets(&[10, 1, 2, 3], 9).into(),
+        Inet::from_octets(&[1; 16], 128).into(),
+        TimeWithZone::checked(1, -3600).into(),
         Datum::array(vec![Datum::Int(1), Datum::Null]),
     ];
     let seeds = |value: &Datum| {

@@ -13,15 +13,18 @@
 //! | `39` | negative numeric | payload of the absolute value, inverted |
 //! | `40` `42` `44` | text, `char(n)` without padding, bytes | bytes with `00` escaped as `00 ff`, then `00 01` |
 //! | `48` `4a` `4c` | date, time, timestamp | an integer |
+//! | `4b` | time with time zone | the time in UTC and the offset west of UTC, as integers |
 //! | `4e` | interval | its length, as an integer of days and one of the remaining microseconds |
 //! | `50` | uuid | 16 bytes |
+//! | `52` `53` | IPv4, IPv6 address | the network, the prefix length, and the address unless the prefix covers it |
+//! | `58` | enum | its sort key, as text |
 //! | `60` | array | the elements, `01`, and the lower bound as an integer |
 //!
 //! All bytes of a descending column are inverted. Integers use the fewest bytes possible. This also avoids leading zero
 //! bytes, which the engine's key encoding escapes as two bytes each.
 //!
 //! Equal values have the same encoding, and decoding rejects any other. So the encoding of some types is *lossy*: it
-//! does not distinguish 1.0 from 1.00, −0 from 0, or `1 day` from `24 hours`.
+//! does not distinguish 1.0 from 1.00, −0 from 0, or `1 day` from `24 hours`, and it omits the label of an enum.
 
 use std::sync::Arc;
 
@@ -32,7 +35,7 @@ use smallvec::SmallVec;
 use super::corrupt;
 use crate::error::{Result, SqlError, error};
 use crate::schema::IndexKey;
-use crate::value::{Array, BaseType, Datum, Interval, Numeric, Type, canonical_float};
+use crate::value::{Array, BaseType, Datum, EnumValue, Inet, Interval, Numeric, TimeWithZone, Type, canonical_float};
 
 /// Terminates the digits of a number and the elements of an array. Sorts before every digit pair and every tag.
 const END: u8 = 0x01;
@@ -54,9 +57,13 @@ const BPCHAR: u8 = 0x42;
 const BYTES: u8 = 0x44;
 const DATE: u8 = 0x48;
 const TIME: u8 = 0x4a;
+const TIME_WITH_ZONE: u8 = 0x4b;
 const TIMESTAMP: u8 = 0x4c;
 const INTERVAL: u8 = 0x4e;
 const UUID: u8 = 0x50;
+const IPV4: u8 = 0x52;
+const IPV6: u8 = 0x53;
+const ENUM: u8 = 0x58;
 const ARRAY: u8 = 0x60;
 const NULL_HIGH: u8 = 0xf0;
 
@@ -103,8 +110,8 @@ pub(crate) fn check_key_type(ty: Type) -> Result<()> {
 
 /// Returns whether a value of `ty` may decode as one that is equal but prints differently.
 pub(super) const fn is_lossy(ty: Type) -> bool {
-    use BaseType::{Bpchar, Float4, Float8, Interval, Numeric};
-    matches!(ty.base, Float4 | Float8 | Numeric | Interval | Bpchar)
+    use BaseType::{Bpchar, Enum, Float4, Float8, Interval, Numeric};
+    matches!(ty.base, Float4 | Float8 | Numeric | Interval | Bpchar | Enum(_))
 }
 
 /// Appends the encoding of `value`.
@@ -144,10 +151,23 @@ fn encode_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
             encode_tagged_int(INTERVAL, micros.div_euclid(DAY_MICROS) as i64, out);
             encode_int(micros.rem_euclid(DAY_MICROS) as i64, out);
         }
+        Datum::TimeWithZone(time) => {
+            encode_tagged_int(TIME_WITH_ZONE, time.utc_micros(), out);
+            encode_int(-i64::from(time.offset), out);
+        }
+        Datum::Inet(value) => {
+            out.push(if value.width() == 32 { IPV4 } else { IPV6 });
+            out.extend(value.network().octets());
+            out.push(value.prefix());
+            if value.prefix() < value.width() {
+                out.extend(value.octets());
+            }
+        }
         Datum::Uuid(uuid) => {
             out.push(UUID);
             out.extend_from_slice(uuid);
         }
+        Datum::Enum(value) => encode_bytes(ENUM, value.key().as_bytes(), out),
         Datum::Jsonb(_) | Datum::Array(_) | Datum::Record(_) => {
             return Err(SqlError::unsupported("a jsonb value, record or nested array in an index key"));
         }
@@ -294,6 +314,13 @@ impl<'a> KeyReader<'a> {
             TIMESTAMP => Datum::Timestamp(self.int()?),
             INTERVAL => Datum::Interval(self.interval()?),
             UUID => Datum::Uuid(self.bytes()?),
+            TIME_WITH_ZONE => self.time_with_zone()?.into(),
+            IPV4 => self.inet::<4>()?.into(),
+            IPV6 => self.inet::<16>()?.into(),
+            ENUM => match self.text()? {
+                key if key.is_empty() || key.contains('/') => return Err(corrupt("invalid enum in a key")),
+                key => Datum::Enum(EnumValue::new(&key, "")),
+            },
             _ => return Err(corrupt("unknown tag in a key")),
         })
     }
@@ -366,6 +393,20 @@ impl<'a> KeyReader<'a> {
             }
             _ => Err(corrupt("invalid interval in a key")),
         }
+    }
+
+    fn time_with_zone(&mut self) -> Result<TimeWithZone> {
+        let (utc, east) = (self.int()?, -i64::from(self.int32()?));
+        let time = utc.checked_add(east * 1_000_000).and_then(|micros| TimeWithZone::checked(micros, east));
+        time.ok_or_else(|| corrupt("invalid time in a key"))
+    }
+
+    /// Decodes an address of `N` bytes.
+    fn inet<const N: usize>(&mut self) -> Result<Inet> {
+        let (network, prefix) = (self.bytes::<N>()?, self.byte()?);
+        let address = if usize::from(prefix) < 8 * N { self.bytes()? } else { network };
+        let value = Inet::from_octets(&address, prefix).filter(|value| value.network().octets()[..] == network);
+        value.ok_or_else(|| corrupt("invalid address in a key"))
     }
 
     fn text(&mut self) -> Result<Arc<str>> {

@@ -82,7 +82,7 @@ fn estimated_column_bytes(datum: &Datum) -> usize {
         Datum::Null => 0,
         Datum::Text(text) | Datum::Bpchar(text) => 6 + text.len(),
         Datum::Bytes(bytes) => 6 + bytes.len(),
-        Datum::Uuid(_) => 19,
+        Datum::Uuid(_) | Datum::Inet(_) => 19,
         _ => 11,
     }
 }

@@ -11,7 +11,7 @@ use super::key::KeyReader;
 use super::*;
 use crate::error::SqlState;
 use crate::schema::{Column, ColumnId, Header, Index, IndexKey, IndexState, KeyPart, Oid, StorageId, Table};
-use crate::value::{Datum, Interval, Json, Numeric, Type, hex_digits};
+use crate::value::{Datum, EnumValue, Inet, Interval, Json, Numeric, TimeWithZone, Type, hex_digits};
 
 /// Generates integers of every encoded length, biased towards powers of two and small values.
 fn integers() -> BoxedStrategy<i64> {
@@ -25,6 +25,7 @@ fn scalars() -> Vec<BoxedStrategy<Datum>> {
         (integers(), 0_i64..24).prop_map(|(digits, scale)| Numeric::from(BigDecimal::new(digits.into(), scale)));
     let special = proptest::sample::select(vec![Numeric::NegativeInfinity, Numeric::Infinity, Numeric::NaN]);
     let part = || prop_oneof![-31..32, any::<i32>(), Just(i32::MIN), Just(i32::MAX)];
+    let octet = || prop_oneof![Just(0_u8), Just(0x80), Just(0xff)];
     vec![
         any::<bool>().prop_map(Datum::Bool).boxed(),
         integers().prop_map(Datum::Int).boxed(),
@@ -40,6 +41,12 @@ fn scalars() -> Vec<BoxedStrategy<Datum>> {
             .prop_map(|(months, days, micros)| Interval { months, days, micros }.into())
             .boxed(),
         any::<[u8; 16]>().prop_map(Datum::Uuid).boxed(),
+        (prop_oneof![vec(octet(), 4), vec(octet(), 16)], 0_u8..=32, 0_u8..2)
+            .prop_map(|(octets, prefix, wide)| Inet::from_octets(&octets, prefix << (2 * wide)).into())
+            .boxed(),
+        (0_i64..=24, -3_i64..=3)
+            .prop_map(|(hour, east)| TimeWithZone::checked(hour * 3_600_000_000, east * 3600).into())
+            .boxed(),
     ]
 }
 
@@ -68,14 +75,17 @@ pub(crate) fn table(order_bits: u8) -> Table {
         ty,
         not_null: false,
         default: None,
+        domain: None,
         missing_value: None,
         comment: None,
+        annotations: crate::schema::ColumnAnnotations::default(),
     };
     let key = |id: &u16| IndexKey {
         part: KeyPart::Column(ColumnId(*id)),
         descending: order(order_bits).descending,
         nulls_first: order(order_bits).nulls_first,
         operator_class: None,
+        annotations: crate::schema::ColumnAnnotations::default(),
     };
     let index = |id, keys: &[u16], include, unique| Index {
         id: Oid(id),
@@ -89,6 +99,7 @@ pub(crate) fn table(order_bits: u8) -> Table {
         constraint: None,
         state: IndexState::Public,
         comment: None,
+        annotations: crate::schema::IndexAnnotations::default(),
     };
     Table {
         header: Header::new(Oid(300), Oid::NONE, "t", "root"),
@@ -103,6 +114,8 @@ pub(crate) fn table(order_bits: u8) -> Table {
         foreign_keys: Vec::new(),
         row_id_offset: 0,
         loaded_over: None,
+        loaded_after: None,
+        annotations: crate::schema::TableAnnotations::default(),
         homing: None,
         locality: crate::schema::TableLocality::default(),
     }
@@ -232,6 +245,28 @@ fn check_golden(name: &str, lines: impl Iterator<Item = String>) {
         std::fs::write(&path, lines.join("\n") + "\n").unwrap();
     }
     assert_eq!(std::fs::read_to_string(path).unwrap().lines().collect::<Vec<_>>(), lines);
+}
+
+#[test]
+fn encodings_of_addresses_and_zoned_times_match_their_golden_file() {
+    let times = [(0, 3600), (0, 0), (3_600_000_000, -1)].map(|(micros, east)| TimeWithZone::checked(micros, east));
+    let addresses =
+        [(&[10, 0, 0, 0][..], 8), (&[10, 1, 2, 3], 8), (&[10, 0, 0, 1], 32), (&[0; 16], 0), (&[1; 16], 128)];
+    let addresses = addresses.map(|(octets, prefix)| Datum::from(Inet::from_octets(octets, prefix)));
+    let values = [&times.map(Datum::from)[..], &addresses].concat();
+    assert!(values.is_sorted() && values.iter().map(|value| encoded_key(value, order(0))).is_sorted());
+    let line = |value: &Datum| format!("{} {}", hex(&encoded_key(value, order(0))), hex(&encoded_field(value)));
+    check_golden("inet-timetz-1.txt", values.iter().map(line));
+}
+
+#[test]
+fn enums_match_their_golden_file() {
+    let values = [("0U", "z"), ("U", ""), ("U5", "a/b"), ("z", "a")].map(|(key, label)| EnumValue::new(key, label));
+    let values = values.map(Datum::Enum);
+    assert!(values.is_sorted() && values.iter().map(|value| encoded_key(value, order(0))).is_sorted());
+    values.iter().for_each(check_round_trip);
+    let line = |value: &Datum| format!("{} {}", hex(&encoded_key(value, order(0))), hex(&encoded_field(value)));
+    check_golden("enums-1.txt", values.iter().map(line));
 }
 
 #[test]

@@ -14,6 +14,9 @@
 //! | `0f` | interval | months, days and microseconds as signed varints |
 //! | `11` | jsonb | its text form |
 //! | `12` | array | the lower bound as a signed varint, then a field for each element |
+//! | `18` | inet | the prefix length, then the 4 or 16 bytes of the address |
+//! | `19` | time with time zone | microseconds, and seconds east of UTC, as signed varints |
+//! | `1c` | enum | its sort key, `/`, and the label with which it was written |
 //!
 //! Lengths are varints (LEB128). Signed varints are zigzag-encoded.
 
@@ -25,7 +28,7 @@ use bigdecimal::num_bigint::BigInt;
 use super::corrupt;
 use super::key::EXPONENT_MAX;
 use crate::error::{Result, SqlError};
-use crate::value::{Array, Datum, Interval, Json, Numeric};
+use crate::value::{Array, Datum, EnumValue, Inet, Interval, Json, Numeric, TimeWithZone};
 
 const FALSE: u8 = 0x01;
 const TRUE: u8 = 0x02;
@@ -45,6 +48,9 @@ const INTERVAL: u8 = 0x0f;
 const UUID: u8 = 0x10;
 const JSONB: u8 = 0x11;
 const ARRAY: u8 = 0x12;
+const INET: u8 = 0x18;
+const TIME_WITH_ZONE: u8 = 0x19;
+const ENUM: u8 = 0x1c;
 
 /// Maximum size of a text that is compared with the previous row's, in bytes. Longer ones rarely repeat.
 const REUSED_TEXT_BYTES_MAX: usize = 64;
@@ -104,6 +110,9 @@ fn write_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
         Datum::Timestamp(micros) => write_ints(TIMESTAMP, &[*micros], out),
         Datum::Interval(value) => write_ints(INTERVAL, &[value.months.into(), value.days.into(), value.micros], out),
         Datum::Uuid(uuid) => write_bytes(UUID, uuid, out),
+        Datum::Inet(value) => out.extend([INET, value.prefix()].into_iter().chain(value.octets())),
+        Datum::TimeWithZone(time) => write_ints(TIME_WITH_ZONE, &[time.micros, time.offset.into()], out),
+        Datum::Enum(value) => write_bytes(ENUM, value.as_stored().as_bytes(), out),
         Datum::Jsonb(json) => {
             // A value that was built by functions may be nested more deeply than the parser accepts.
             let text = json.to_string();
@@ -244,6 +253,7 @@ pub(super) fn decode_into(contents: &[u8], slot: &mut Datum) -> Result<()> {
                 *old = text(bytes)?;
             }
         }
+        ([ENUM, bytes @ ..], Datum::Enum(old)) if old.as_stored().as_bytes() == bytes => {}
         (_, slot) => *slot = decode(contents)?,
     }
     Ok(())
@@ -271,6 +281,14 @@ fn decode_scalar(contents: &[u8]) -> Result<Datum> {
         TIMESTAMP => Datum::Timestamp(reader.int()?),
         INTERVAL => Interval { months: reader.int32()?, days: reader.int32()?, micros: reader.int()? }.into(),
         UUID => Datum::Uuid(reader.rest_as_array()?),
+        INET => {
+            let value = reader.rest().split_first().and_then(|(prefix, octets)| Inet::from_octets(octets, *prefix));
+            value.ok_or_else(|| corrupt("invalid address"))?.into()
+        }
+        TIME_WITH_ZONE => {
+            TimeWithZone::checked(reader.int()?, reader.int()?).ok_or_else(|| corrupt("invalid time"))?.into()
+        }
+        ENUM => Datum::Enum(EnumValue::from_stored(text(reader.rest())?)?),
         JSONB => Json::parse(&text(reader.rest())?).map_err(|_| corrupt("invalid jsonb"))?.into(),
         _ => return Err(corrupt("unknown tag in a value")),
     };

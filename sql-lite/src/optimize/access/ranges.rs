@@ -11,13 +11,14 @@ use super::implication::implies;
 use crate::bind::bind_table;
 use crate::context::Environment;
 use crate::error::Result;
+use crate::functions::{CallKind, resolve};
 use crate::optimize::estimate::Estimator;
 use crate::optimize::{VarSet, has_subquery, is_volatile, mirrored, parts, uses_any, without_noop_casts};
 use crate::plan::{
-    BoundIndex, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, Var, conjuncts,
+    BoundIndex, Call, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, Var, conjuncts,
 };
 use crate::schema::{Index, IndexState, KeyPart, Table};
-use crate::value::{Datum, Type};
+use crate::value::{Datum, DefaultFormat, Type};
 
 /// Matches conditions with the keys of one index.
 pub(super) struct Matcher<'a> {
@@ -74,6 +75,7 @@ impl<'a> Matcher<'a> {
             self.values(key, condition).is_some()
                 || self.limit(key, condition).is_some()
                 || self.text_prefix(key, condition).is_some()
+                || self.subnet(key, condition).is_some()
         };
         if !self.keys.iter().map_while(Option::as_ref).any(|key| conditions.iter().any(|it| narrows(key, it))) {
             return None;
@@ -102,6 +104,10 @@ impl<'a> Matcher<'a> {
             if let Some(prefix) = conditions.iter().find_map(|condition| self.text_prefix(key, condition)) {
                 upper.extend(successor(&prefix).map(|end| (Comparison::Less, Expr::constant(end, Type::TEXT))));
                 lower.push((Comparison::GreaterOrEqual, Expr::constant(prefix, Type::TEXT)));
+            }
+            for [first, last] in conditions.iter().filter_map(|condition| self.subnet(key, condition)) {
+                lower.push((Comparison::GreaterOrEqual, first));
+                upper.push((Comparison::LessOrEqual, last));
             }
             (range.lower, range.upper) = (tightest(lower), tightest(upper));
             break;
@@ -192,12 +198,13 @@ impl<'a> Matcher<'a> {
         (!has_subquery(value)).then_some((op, day))
     }
 
-    /// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'` or `starts_with`.
+    /// Returns the text with which `key` must start, if `condition` is `key LIKE 'text%'` or `starts_with`. For
+    /// `ILIKE`, the text ends before the first character that may have a case.
     fn text_prefix(&self, key: &Expr, condition: &Expr) -> Option<String> {
         let ExprKind::Call(call) = &condition.kind else { return None };
         let [operand, pattern] = &call.args[..] else { return None };
         let special: &[char] = match call.function.name {
-            "~~" => &['%', '_', '\\'],
+            "~~" | "~~*" => &['%', '_', '\\'],
             "^@" | "starts_with" => &[],
             _ => return None,
         };
@@ -206,13 +213,43 @@ impl<'a> Matcher<'a> {
         }
         // All parameters that start with `%` share a plan, instead of getting one each.
         let compare = |op, text: &str| Expr::compare(op, pattern.clone(), Expr::constant(text, Type::TEXT));
-        let open = Expr::and(vec![compare(Comparison::GreaterOrEqual, "%"), compare(Comparison::Less, "&")])?;
+        let mut open = Expr::and(vec![compare(Comparison::GreaterOrEqual, "%"), compare(Comparison::Less, "&")])?;
+        let ignores_case = call.function.name == "~~*";
+        if ignores_case {
+            open = Expr::new(ExprKind::Or(vec![open, compare(Comparison::GreaterOrEqual, "A")]), Type::BOOL);
+        }
         if !pattern.is_constant() && self.estimator.fixed_truth(&open) != Some(false) {
             return None;
         }
         let Datum::Text(pattern) = self.estimator.fixed_value(pattern)? else { return None };
-        let prefix = pattern.split(special).next()?;
+        let may_have_case = |c: char| ignores_case && (c.is_ascii_alphabetic() || !c.is_ascii());
+        let prefix = pattern.split(|c| special.contains(&c) || may_have_case(c)).next()?;
         (!prefix.is_empty()).then(|| prefix.to_owned())
+    }
+
+    /// Returns the first and the last value of a network, if `condition` says that it contains the address `key`.
+    fn subnet(&self, key: &Expr, condition: &Expr) -> Option<[Expr; 2]> {
+        let ExprKind::Call(call) = &condition.kind else { return None };
+        let (("<<" | "<<=", [address, network]) | (">>" | ">>=", [network, address])) =
+            (call.function.name, &call.args[..])
+        else {
+            return None;
+        };
+        if network.ty != Type::INET
+            || !is_key(key, address)
+            || !self.is_known_before_scan(network)
+            || has_subquery(network)
+        {
+            return None;
+        }
+        let call = |name: &str, args: Vec<Expr>| {
+            let types: Vec<_> = args.iter().map(|arg| arg.ty).collect();
+            let function = resolve(name, &types, CallKind::Function, &DefaultFormat).ok()?.function;
+            Some(Expr::new(ExprKind::Call(Call::new(function, args)), Type::INET))
+        };
+        let broadcast = call("broadcast", vec![network.clone()])?;
+        let last = call("set_masklen", vec![broadcast, Expr::constant(-1, Type::INT4)])?;
+        Some([call("network", vec![network.clone()])?, last])
     }
 
     /// Returns whether `expr` can be used in a key range, which is evaluated before the scan starts.
