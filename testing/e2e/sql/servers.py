@@ -64,7 +64,7 @@ def postgres(dsn):
             os.chown(directory, nobody.pw_uid, nobody.pw_gid)
             options.update(user=nobody.pw_uid, group=nobody.pw_gid, extra_groups=[])
         # The C locale sorts text by bytes, as SQLite and Flotilla do.
-        initdb = [postgres_program("initdb"), "data", "-U", "root", "-A", "trust", "-E", "UTF8", "--locale=C", "-N"]
+        initdb = [postgres_program("initdb"), "data", "-U", "root", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "-N"]
         done = subprocess.run(initdb, capture_output=True, text=True, **options)
         if done.returncode != 0:
             raise Failed(f"initdb failed: {done.stderr}")

@@ -3,6 +3,7 @@
 //! The operators take a backslash as the escape character. For an `ESCAPE` clause, the parser first passes the pattern
 //! to `like_escape`.
 
+use super::case::lowercase;
 use crate::context::Environment;
 use crate::error::{Result, error};
 use crate::functions::aggregate::content;
@@ -17,8 +18,11 @@ macro_rules! operators {
             $(
                 Function::scalar("~~", &[$ty, TEXT], BOOL, |args| Ok(like(args, Mode::Text)?.into())),
                 Function::scalar("!~~", &[$ty, TEXT], BOOL, |args| Ok((!like(args, Mode::Text)?).into())),
-                Function::scalar("~~*", &[$ty, TEXT], BOOL, |args| Ok(like(args, Mode::AnyCase)?.into())),
-                Function::scalar("!~~*", &[$ty, TEXT], BOOL, |args| Ok((!like(args, Mode::AnyCase)?).into())),
+                Function::scalar("~~*", &[$ty, TEXT], BOOL, |args| Ok(ilike(args)?.into())),
+                Function::scalar("!~~*", &[$ty, TEXT], BOOL, |args| Ok((!ilike(args)?).into())),
+                Function::scalar("~~*", &[$ty, TEXT], BOOL, |args| Ok(like(args, Mode::AsciiCase)?.into())).for_ascii(),
+                Function::scalar("!~~*", &[$ty, TEXT], BOOL, |args| Ok((!like(args, Mode::AsciiCase)?).into()))
+                    .for_ascii(),
             )*
             Function::scalar("~~", &[BYTEA, BYTEA], BOOL, |args| Ok(like(args, Mode::Bytes)?.into())),
             Function::scalar("!~~", &[BYTEA, BYTEA], BOOL, |args| Ok((!like(args, Mode::Bytes)?).into())),
@@ -32,7 +36,8 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = operators!(TEXT BPCHAR);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Text,
-    AnyCase,
+    /// Ignores the case of ASCII letters.
+    AsciiCase,
     Bytes,
 }
 
@@ -44,7 +49,7 @@ impl Mode {
     }
 
     fn equal(self, a: u8, b: u8) -> bool {
-        a == b || (self == Self::AnyCase && a.eq_ignore_ascii_case(&b))
+        a == b || (self == Self::AsciiCase && a.eq_ignore_ascii_case(&b))
     }
 
     /// Returns the number of bytes at the start of `input` at which no match of `pattern` can begin.
@@ -58,6 +63,14 @@ impl Mode {
 
 fn like(args: Args<'_>, mode: Mode) -> Result<bool> {
     matches(content(&args[0])?, content(&args[1])?, mode, args.env)
+}
+
+fn ilike(args: Args<'_>) -> Result<bool> {
+    let (input, pattern) = (args[0].as_str()?, args[1].as_str()?);
+    if input.is_ascii() && pattern.is_ascii() {
+        return like(args, Mode::AsciiCase);
+    }
+    matches(lowercase(input, args.env).as_bytes(), lowercase(pattern, args.env).as_bytes(), Mode::Text, args.env)
 }
 
 /// Matches without recursion. After a mismatch only the last `%` needs to take more input, because it can absorb

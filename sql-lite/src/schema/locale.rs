@@ -1,0 +1,71 @@
+//! Locales and collations.
+//!
+//! All of those that Flotilla has order text by its bytes. They differ only in which characters have a case: all
+//! letters of Unicode in the locale `C.UTF-8`, and only those of ASCII in the locale `C`.
+
+use serde::{Deserialize, Serialize};
+
+/// The locale of a database that was created without one.
+const DEFAULT_LOCALE: &str = "C.UTF-8";
+
+/// The OID, the name and the locale of each collation. `default` has the locale of the database.
+pub(crate) const COLLATIONS: [(u32, &str, Option<&str>); 6] = [
+    (100, "default", None),
+    (950, "C", Some("C")),
+    (951, "POSIX", Some("POSIX")),
+    (12_340, "ucs_basic", Some("C")),
+    (12_341, "C.utf8", Some("C.utf8")),
+    (12_342, "C.UTF-8", Some("C.UTF-8")),
+];
+
+/// Returns the OID of the collation called `name`, or 0 if there is none.
+pub(crate) fn collation_oid(name: &str) -> u32 {
+    COLLATIONS.iter().find(|(_, known, _)| *known == name).map_or(0, |(oid, ..)| *oid)
+}
+
+/// The characters that have a case under a collation. Where two collations meet, the greater value wins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CaseRules {
+    /// Those of the database's locale.
+    #[default]
+    Database,
+    Unicode,
+    Ascii,
+}
+
+impl CaseRules {
+    /// Returns the rules of a `COLLATE` clause. `None` stands for a missing one.
+    pub(crate) fn of_collation(name: Option<&str>) -> Self {
+        let locale = COLLATIONS.iter().find(|(_, known, _)| Some(*known) == name).and_then(|(.., locale)| *locale);
+        locale.and_then(Self::of_locale).unwrap_or_default()
+    }
+
+    /// Returns the rules of a locale, or `None` if Flotilla does not have it.
+    pub(crate) fn of_locale(name: &str) -> Option<Self> {
+        match name.to_ascii_lowercase().as_str() {
+            "c" | "posix" => Some(Self::Ascii),
+            "c.utf-8" | "c.utf8" => Some(Self::Unicode),
+            _ => None,
+        }
+    }
+}
+
+/// `LC_COLLATE` and `LC_CTYPE` of a database. They never change, because indexes depend on them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Locale {
+    /// It is only reported back.
+    pub(crate) collate: String,
+    pub(crate) ctype: String,
+}
+
+impl Locale {
+    pub(crate) fn case_rules(&self) -> CaseRules {
+        CaseRules::of_locale(&self.ctype).unwrap_or(CaseRules::Unicode)
+    }
+}
+
+impl Default for Locale {
+    fn default() -> Self {
+        Self { collate: DEFAULT_LOCALE.to_owned(), ctype: DEFAULT_LOCALE.to_owned() }
+    }
+}
