@@ -10,6 +10,7 @@ use super::editor::Editor;
 use super::tree::{self, nodes};
 use crate::catalog::LockMode;
 use crate::error::{Result, SqlState, error};
+use crate::introspection::{VirtualTable, resolve_relation};
 use crate::schema::{Oid, Privilege, Relation};
 
 /// The time for which `NOWAIT` waits after all. A transaction releases its locks only after its end has been reported.
@@ -37,6 +38,10 @@ pub(super) async fn execute(editor: &Editor<'_>, statement: &LockStmt) -> Result
     let timeout = if statement.nowait { Some(NOWAIT_TIMEOUT) } else { editor.txn().limits().lock_timeout };
     let user: &str = &editor.env().user;
     for name in nodes!(statement.relations, RangeVar)? {
+        // This mode conflicts only with changes of a table's definition, which a system catalog never has.
+        if mode == LockMode::AccessShare && VirtualTable::by_id(resolve_relation(name, editor.env())?).is_some() {
+            continue;
+        }
         let relation = editor.relation(name, None)?;
         if !is_lockable(relation) {
             return Err(error!(WRONG_OBJECT_TYPE, "cannot lock relation \"{}\"", name.relname));
@@ -57,7 +62,8 @@ pub(super) async fn execute(editor: &Editor<'_>, statement: &LockStmt) -> Result
             }
             if let Relation::View(view) = relation {
                 let role = if view.options.security_invoker == Some(true) { user } else { header.owner.as_str() };
-                let sources = view.sources.iter().rev().filter_map(|it| editor.snapshot().relation(it.relation));
+                let sources = view.sources.iter().rev().filter(|source| source.is_read());
+                let sources = sources.filter_map(|it| editor.snapshot().relation(it.relation));
                 pending.extend(sources.filter(|source| is_lockable(*source)).map(|source| (source, role)));
             }
         }
