@@ -7,6 +7,9 @@
 //!
 //! An aggregate with `DISTINCT` or `ORDER BY` has a sorter of its own, whose keys start with that of the group. Every
 //! group in the table then gets a marker, so that the groups are finished in the order of those sorters.
+//!
+//! An ordered-set aggregate needs the number of its rows before the first one. Its sorter therefore also has records
+//! with counts, which precede the rows of their group.
 
 use super::encoder::{Encoder, decode_into};
 use super::{Demand, Node, Operator, Runtime};
@@ -18,7 +21,7 @@ use crate::plan::{AggregateCall, Call, Expr, Plan, Var};
 use crate::spill::{Allowance, ByteStrings, KeyTable, Sorted, Sorter};
 use crate::value::Datum;
 
-/// The last byte of a key in the sorter of groups, after the key of the group.
+/// The byte after the key of the group, in the sorter of groups and in that of an ordered-set aggregate.
 const MARKER: u8 = 0;
 const ROW: u8 = 1;
 /// Maximum size of the table with which a `DISTINCT` aggregate drops duplicates before it sorts them, in bytes.
@@ -116,20 +119,47 @@ struct OrderedArguments {
     is_seen_full: bool,
     allowance: Allowance,
     encoder: Encoder,
+    /// For an ordered-set aggregate, the key of the last row's group, and its rows that no record counts yet.
+    counted_group: Vec<u8>,
+    uncounted_rows: i64,
 }
 
 impl OrderedArguments {
     fn new(runtime: &Runtime<'_>) -> Self {
         let (env, encoder) = (runtime.env(), Encoder::new(runtime));
         let (sorter, seen) = (Sorter::new(env), KeyTable::new(env.spill.hash_seed()));
-        Self { sorter, sorted: None, seen, is_seen_full: false, allowance: Allowance::new(env), encoder }
+        let (allowance, counted_group) = (Allowance::new(env), Vec::new());
+        Self { sorter, sorted: None, seen, is_seen_full: false, allowance, encoder, counted_group, uncounted_rows: 0 }
+    }
+
+    /// Adds a record that counts the latest rows, which all belong to one group.
+    fn push_count(&mut self) -> Result<()> {
+        if self.uncounted_rows == 0 {
+            return Ok(());
+        }
+        self.encoder.clear();
+        self.encoder.key.extend(self.counted_group.iter().chain(&[MARKER]));
+        self.encoder.add_value(&Datum::Int(std::mem::take(&mut self.uncounted_rows)))?;
+        self.sorter.push(&self.encoder.key, &self.encoder.value)
     }
 
     /// Adds the arguments `values` of the current row. As in PostgreSQL, `DISTINCT` also sorts by the arguments.
     fn push(&mut self, aggregate: &AggregateCall, group: &[u8], values: &[Datum], runtime: &Runtime<'_>) -> Result<()> {
+        let is_ordered_set = aggregate.call.function.is_ordered_set;
+        if is_ordered_set {
+            if values.last().is_some_and(Datum::is_null) {
+                return Ok(());
+            }
+            if self.counted_group != group {
+                self.push_count()?;
+                group.clone_into(&mut self.counted_group);
+            }
+            self.uncounted_rows += 1;
+        }
         let encoder = &mut self.encoder;
         encoder.clear();
         encoder.key.extend_from_slice(group);
+        encoder.key.extend(is_ordered_set.then_some(ROW));
         encoder.add_sort_keys(&aggregate.order_by, runtime)?;
         if aggregate.distinct {
             values.iter().try_for_each(|value| encoder.add_key(value))?;
@@ -151,6 +181,7 @@ impl OrderedArguments {
     }
 
     async fn sort(&mut self, env: &Environment) -> Result<()> {
+        self.push_count()?;
         self.seen.clear();
         self.allowance.reset();
         self.is_seen_full = false;
@@ -257,7 +288,9 @@ impl<'p> Aggregates<'p> {
                 while let Some((key, mut bytes)) = sorted.peek()
                     && key.starts_with(group_key)
                 {
-                    if !distinct || key != previous.as_slice() {
+                    if call.function.is_ordered_set && key.get(group_key.len()) == Some(&MARKER) {
+                        column.states.get(group).expect_rows(read_datum(&mut bytes)?.as_int()?.cast_unsigned());
+                    } else if !distinct || key != previous.as_slice() {
                         key.clone_into(previous);
                         read_values(&mut bytes, call.args.len(), &mut self.values)?;
                         accumulate(&mut *column.states, group, call, &self.values, env, &mut self.memory)?;
