@@ -10,7 +10,7 @@ use super::routines::Routine;
 use super::{effect, find_object, oid, stable};
 use crate::error::{Result, error};
 use crate::schema::{KeyPart, Relation, take_identifier};
-use crate::value::{BaseType, Datum, Field, FormatContext, Type, cast, write_binary};
+use crate::value::{BaseType, Datum, Field, FormatContext, Type, write_binary};
 
 const CHAR: Declared = Declared::Exact(Type::CHAR);
 const OIDVECTOR: Declared = Declared::Exact(Type::OIDVECTOR);
@@ -110,8 +110,12 @@ fn name_byte(args: Args<'_>) -> Result<Datum> {
     let Some(position) = usize::try_from(args[1].as_int()?).ok().filter(|it| *it < size) else {
         return Ok(Datum::Null);
     };
-    let byte = args[0].as_str()?.as_bytes().get(position).map_or(0, |byte| byte.cast_signed());
-    cast(i32::from(byte).into(), Type::INT4, Type::CHAR, true, args.env)
+    // A cast rejects a byte beyond ASCII, but `pg_dump` tests the first byte of the name of every table and type.
+    Ok(match args[0].as_str()?.as_bytes().get(position) {
+        None => "".into(),
+        Some(byte) if byte.is_ascii() => char::from(*byte).to_string().into(),
+        Some(byte) => format!("\\{byte:03o}").into(),
+    })
 }
 
 fn of_function(args: Args<'_>, describe: fn(&Routine) -> String) -> Result<Datum> {

@@ -10,7 +10,8 @@ fn waits_for_locks_are_shown_with_their_blockers() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let [holder, locker, advisory, monitor] = [1; 4].map(|node| sql.connect(node));
-        sql.run(&monitor, "CREATE TABLE t (k int PRIMARY KEY); CREATE USER ann");
+        sql.run(&monitor, "CREATE TABLE t (k int PRIMARY KEY)");
+        sql.run(&monitor, "CREATE USER ann");
         sql.run(&holder, "BEGIN; INSERT INTO t VALUES (1); SELECT pg_advisory_lock(7)");
         let pid = sql.run(&holder, "SELECT pg_backend_pid()").remove(0);
         let locking = sql.start_and_pause(&locker, "BEGIN; LOCK TABLE t");
