@@ -25,7 +25,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-regions e2e-tutorial
+.PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
 
 define HELP
@@ -74,6 +74,10 @@ Usage: make TARGET [VARIABLE=value ...]
                      builds under faults; the disk space of dropped data; 5,000 tables. Default: all four.
                      SCENARIO=clients|faults|space|tables, or deletes for the disk space of three million deleted keys
                      ARGS="--help"
+  e2e-differential   Compare random expressions and queries with PostgreSQL 15: rows, types and errors.
+                     ARGS="--help"
+  e2e-apps           Run Gitea, Airflow, dbt, pg_dump and other unmodified applications, and SQLAlchemy's compliance
+                     suite, on PostgreSQL and on three nodes. Default: both.  SCENARIO=all|compliance  ARGS="--help"
   e2e-isolation      Compare random interleavings of READ COMMITTED transactions with PostgreSQL: results, errors and
                      who waits, while ranges split and leaders move.  ARGS="--help"
   e2e-large          Test transactions of two million rows, rows of 256 KiB and statements on large tables, within 1 GiB
@@ -93,7 +97,7 @@ Usage: make TARGET [VARIABLE=value ...]
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
 demo, sim, models, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit
-with a nonzero status on failure. e2e-backup, e2e-compose and e2e-kubernetes install some tools with micromamba.
+with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose and e2e-kubernetes need micromamba.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -222,8 +226,14 @@ else
 	@testing/e2e/run sql/tables $(ARGS)
 endif
 
+e2e-apps: build
+	@$(foreach scenario,$(or $(SCENARIO),all compliance),testing/e2e/run apps/$(scenario) $(ARGS) &&) true
+
 e2e-large: build
 	@testing/e2e/run large/checks $(ARGS)
+
+e2e-differential: build
+	@testing/e2e/run differential/compare $(ARGS)
 
 e2e-isolation: build
 	@testing/e2e/run isolation/compare $(ARGS)
@@ -260,13 +270,18 @@ ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
 KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit conntrack openssl \
 	conda:kubernetes-server=1.34 conda:kubernetes-client=1.34 conda:kubernetes-helm conda:etcd conda:coredns
 
+# What testing/e2e/apps needs, besides the Python and npm packages that it installs itself.
+APP_PACKAGES := postgresql pgbouncer prometheus-postgres-exporter conda:gitea=1.25 conda:nodejs=22
+
 # Make runs this target once per invocation, so it looks at all goals to find the extra packages that they need.
 packages:
 	@scripts/install-packages \
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-sql e2e-isolation sqllogictest versus-postgres-large,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
+		$(if $(filter e2e-differential,$(MAKECMDGOALS)),postgresql) \
 		$(if $(filter test-scenarios versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
+		$(if $(filter e2e-apps,$(MAKECMDGOALS)),$(APP_PACKAGES)) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
 		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \

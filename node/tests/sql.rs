@@ -65,8 +65,10 @@ async fn a_driver_uses_parameters_portals_pipelines_and_copy() {
     let portal = txn.bind("SELECT id, tags FROM t WHERE id >= $1 ORDER BY id", &[&1_i32]).await.unwrap();
     let rows = txn.query_portal(&portal, 2).await.unwrap();
     assert_eq!((rows.len(), rows[1].get::<_, Vec<Option<i64>>>(1)), (2, tags));
+    let unstarted = txn.bind("SELECT id FROM t", &[]).await.unwrap();
     txn.execute("INSERT INTO t VALUES (4)", &[]).await.unwrap();
     assert_eq!(txn.query_portal(&portal, 2).await.unwrap().len(), 1, "a portal does not see later writes");
+    assert_eq!(txn.query_portal(&unstarted, 0).await.unwrap().len(), 3, "nor does one that was only bound");
     txn.commit().await.unwrap();
 
     assert_conflicts_name_their_table(&client, &connect(&server).await).await;

@@ -161,6 +161,16 @@ impl Verifier {
         Self::derive(password, self.salt.clone(), self.iterations).stored_key.ct_eq(&self.stored_key).into()
     }
 
+    /// Like [`Verifier::verify`], but takes at least as long as for [`Verifier::unmatchable`], so that the time does
+    /// not reveal a user whose verifier has fewer iterations.
+    #[must_use]
+    pub fn verify_padded(&self, password: &Password) -> bool {
+        if let Some(missing) = NonZeroU32::new(ITERATIONS.get().saturating_sub(self.iterations.get())) {
+            std::hint::black_box(Self::derive(password, self.salt.clone(), missing));
+        }
+        self.verify(password)
+    }
+
     /// Returns the salt, which a SCRAM server sends in its first message.
     #[must_use]
     pub fn salt(&self) -> &[u8] {

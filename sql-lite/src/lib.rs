@@ -16,6 +16,7 @@
 //! `plan` (expressions and plans), `introspection` (`pg_catalog`), `context` (what a statement runs in) and `spill`
 //! (containers that move to disk).
 //! `watch` streams a table's changes, and `restore` creates the objects of a backup. Neither has a session.
+//! `notify` stores and delivers the notifications of `LISTEN` and `NOTIFY`.
 //!
 //! # Invariants
 //!
@@ -38,6 +39,7 @@ mod functions;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod introspection;
+mod notify;
 mod optimize;
 mod parse;
 mod plan;
@@ -53,7 +55,8 @@ pub use codec::data_span;
 pub use context::{Login, ReleaseThread, SpillDisk};
 pub use error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
-pub use parse::{STACK_BYTES, Splitter};
+pub use notify::Notification;
+pub use parse::{STACK_BYTES, Splitter, created_names, stand_in};
 pub use session::{
     BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
     Format, Output, PlanCacheTotals, RemoteSessions, Roles, ScanProcessor, Session, Signal, SignalOutcome, SqlConsumer,

@@ -10,7 +10,7 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The version of the first release. Development builds used the lower numbers for other formats, so reusing one
     /// would let such a build join a cluster or open a store.
-    pub const INITIAL: Self = Self(14);
+    pub const INITIAL: Self = Self(15);
 }
 
 impl Default for ClusterVersion {

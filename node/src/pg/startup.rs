@@ -116,8 +116,18 @@ impl Handshake<'_> {
         };
         let mut server_settings = server.settings.get().cloned().unwrap_or_default();
         server_settings.push(("ssl", self.control.info.secure.to_string()));
-        let options =
-            ConnectOptions { user, login, database, settings, server_settings, client_address, server_address, tls, process_id, cancel_secret };
+        let options = ConnectOptions {
+            user,
+            login,
+            database,
+            settings,
+            server_settings,
+            client_address,
+            server_address,
+            tls,
+            process_id,
+            cancel_secret,
+        };
         let mut session = match engine.connect(options).await {
             Ok(session) => session,
             Err(error) => return Err(server.cut_off_error(&error).await.unwrap_or(error)),

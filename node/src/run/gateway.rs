@@ -91,7 +91,8 @@ impl Gateway {
             config.summary(),
         );
         let spill = SpillFile::start(&config.spill, None).map_err(NodeError::SqlThreads)?;
-        let sql_config = SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store: None };
+        let sql_config =
+            SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store: None };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, _) =
             listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;

@@ -250,7 +250,8 @@ impl Node {
         let spill = SpillFile::start(&config.spill, Some((config.store.as_path(), config.reserve_bytes)));
         let spill = spill.map_err(NodeError::SqlThreads)?;
         let store = Some((config.store.clone(), config.memory.block_cache));
-        let sql_config = SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store };
+        let sql_config =
+            SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, forwarded) =
             listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;

@@ -144,7 +144,8 @@ impl Backups {
     /// Starts a restore of `target` as it was at the time that `options` names.
     ///
     /// # Errors
-    /// Returns `Invalid` for a span outside the application keys, and `Rejected` if no backup covers that time.
+    /// Returns `Invalid` for a span outside the application keys or a backup of an unsupported cluster version, and
+    /// `Rejected` if no backup covers that time.
     pub async fn restore(
         &self,
         request: RequestId,
@@ -161,7 +162,14 @@ impl Backups {
                 Some(at) => collection.covering(at).await?,
                 None => collection.manifest(collection.require_latest().await?).await?,
             };
-            self.env.router.require_version(ClusterVersion(manifest.cluster_version))?;
+            let version = ClusterVersion(manifest.cluster_version);
+            if version < ClusterVersion::INITIAL {
+                return Err(SystemError::Invalid(format!(
+                    "the backup has cluster version {version}, which only development builds wrote: restore it with \
+                     the build that made it"
+                )));
+            }
+            self.env.router.require_version(version)?;
             let (url, as_of) = (collection.url(), as_of.unwrap_or(manifest.id.timestamp()));
             let origin = (manifest.cluster != self.env.cluster).then(|| format!(" of cluster {}", manifest.cluster));
             let (origin, time) = (origin.unwrap_or_default(), format_time(as_of));

@@ -54,12 +54,12 @@ pub(super) fn location(node: &NodeEnum) -> i32 {
     }
     location_of! {
         AArrayExpr AConst AExpr BoolExpr BooleanTest CaseExpr CoalesceExpr CollateClause ColumnRef FuncCall MinMaxExpr
-        NullTest ParamRef RowExpr SetToDefault SqlvalueFunction SubLink TypeCast
+        GroupingFunc NullTest ParamRef RowExpr SetToDefault SqlvalueFunction SubLink TypeCast
     }
 }
 
 /// Returns the name of an output column that has no alias.
-pub(super) fn column_name(node: &NodeEnum) -> &str {
+pub(crate) fn column_name(node: &NodeEnum) -> &str {
     own_name(node).or_else(|| fallback_name(node)).unwrap_or("?column?")
 }
 
@@ -79,6 +79,7 @@ fn own_name(node: &NodeEnum) -> Option<&str> {
         NodeEnum::AArrayExpr(_) => Some("array"),
         NodeEnum::RowExpr(_) => Some("row"),
         NodeEnum::CoalesceExpr(_) => Some("coalesce"),
+        NodeEnum::GroupingFunc(_) => Some("grouping"),
         NodeEnum::MinMaxExpr(expr) => Some(if expr.op() == MinMaxOp::IsGreatest { "greatest" } else { "least" }),
         NodeEnum::SqlvalueFunction(function) => Some(keyword(function.op())),
         _ => None,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::functions::{CallKind, resolve};
 use crate::plan::{Call, Expr, ExprKind, Node, Plan, SubqueryKind, Var, Vars};
-use crate::schema::Oid;
-use crate::value::{BaseType, Datum, Type};
+use crate::schema::{CaseRules, DeclaredType, DomainUse, Oid};
+use crate::value::{BaseType, Datum, DefaultFormat, Type};
 
 /// A variable under the name by which SQL refers to it.
 #[derive(Clone)]
@@ -29,6 +29,10 @@ pub(crate) struct Variables {
     sources: BTreeMap<Var, (Oid, u16)>,
     /// The fields of the variables of type `record`, as far as they are known.
     fields: BTreeMap<Var, Fields>,
+    /// The domains of the variables that have one.
+    domains: BTreeMap<Var, DomainUse>,
+    /// The rules of the variables whose collation is not that of their type.
+    case_rules: BTreeMap<Var, CaseRules>,
 }
 
 impl Variables {
@@ -49,6 +53,10 @@ impl Variables {
             self.set_source(var, source);
         }
         self.fields.extend(self.fields_of(expr).map(|fields| (var, fields)));
+        self.set_domain(var, self.domain_of(expr));
+        if let ExprKind::Var(original) = expr.kind {
+            self.set_case_rules(var, self.case_rules(original));
+        }
         var
     }
 
@@ -56,6 +64,7 @@ impl Variables {
     pub(super) fn add_for_call(&mut self, call: &Call, ty: Type) -> Var {
         let var = self.add(call.function.name, ty);
         self.fields.extend(result_fields(call).map(|fields| (var, fields)));
+        self.set_domain(var, self.result_domain(call));
         var
     }
 
@@ -77,6 +86,77 @@ impl Variables {
 
     pub(super) fn set_source(&mut self, var: Var, source: (Oid, u16)) {
         self.sources.insert(var, source);
+    }
+
+    /// Returns the rules of the variable's collation. The type `name` has the collation "C".
+    pub(super) fn case_rules(&self, var: Var) -> CaseRules {
+        let of_type = if self.ty(var).base == BaseType::Name { CaseRules::Ascii } else { CaseRules::Database };
+        self.case_rules.get(&var).copied().unwrap_or(of_type)
+    }
+
+    pub(super) fn set_case_rules(&mut self, var: Var, rules: CaseRules) {
+        if rules != self.case_rules(var) {
+            self.case_rules.insert(var, rules);
+        }
+    }
+
+    /// Returns the rules of `expr` if it is a variable, and otherwise those of the database.
+    pub(super) fn inherited_case_rules(&self, expr: &Expr) -> CaseRules {
+        if let ExprKind::Var(var) = expr.kind { self.case_rules(var) } else { CaseRules::Database }
+    }
+
+    pub(super) fn domain(&self, var: Var) -> Option<DomainUse> {
+        self.domains.get(&var).copied()
+    }
+
+    pub(super) fn set_domain(&mut self, var: Var, domain: Option<DomainUse>) {
+        self.domains.extend(domain.map(|domain| (var, domain)));
+    }
+
+    /// Returns the type of an expression as PostgreSQL reports it.
+    pub(super) fn declared(&self, expr: &Expr) -> DeclaredType {
+        DeclaredType { ty: expr.ty, domain: self.domain_of(expr) }
+    }
+
+    /// Returns the domain of an expression. It has one only if it passes on values of that domain unchanged.
+    pub(super) fn domain_of(&self, expr: &Expr) -> Option<DomainUse> {
+        match &expr.kind {
+            ExprKind::Domain { domain, .. } => Some(domain.used),
+            ExprKind::Var(var) => self.domain(*var),
+            ExprKind::Let { body, .. } => self.domain_of(body),
+            ExprKind::Coalesce(args) | ExprKind::Extreme { args, .. } => self.common_domain(args),
+            ExprKind::Case { branches, otherwise } => {
+                self.common_domain(branches.iter().map(|(_, result)| result).chain([&**otherwise]))
+            }
+            ExprKind::Array(elements) => self.common_domain(elements).map(array_of_domain),
+            ExprKind::Subscript { array, .. } => self.domain_of(array).and_then(element_of_domain),
+            ExprKind::Slice { array, .. } => self.domain_of(array).filter(|domain| domain.is_array),
+            ExprKind::Subquery(subquery) => match subquery.kind {
+                SubqueryKind::Scalar(var) => self.domain(var),
+                SubqueryKind::Array(var) => self.domain(var).map(array_of_domain),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Returns the domain that all of `exprs` have.
+    pub(super) fn common_domain<'e>(&self, exprs: impl IntoIterator<Item = &'e Expr>) -> Option<DomainUse> {
+        let mut domains = exprs.into_iter().map(|expr| self.domain_of(expr));
+        let first = domains.next()??;
+        domains.all(|domain| domain == Some(first)).then_some(first)
+    }
+
+    /// Returns the domain of the result of a function that passes on the values of its argument.
+    pub(super) fn result_domain(&self, call: &Call) -> Option<DomainUse> {
+        match (call.function.name, &call.args[..]) {
+            ("array_agg", [element]) if !element.ty.is_array => self.domain_of(element).map(array_of_domain),
+            ("first_value" | "last_value" | "nth_value" | "lag" | "lead", [value] | [value, _]) => {
+                self.domain_of(value)
+            }
+            ("unnest", [array]) => self.domain_of(array).and_then(element_of_domain),
+            _ => None,
+        }
     }
 
     /// Returns the fields of an expression of type `record`, if they are known before execution.
@@ -106,6 +186,14 @@ impl Variables {
     }
 }
 
+const fn array_of_domain(element: DomainUse) -> DomainUse {
+    DomainUse { is_array: true, ..element }
+}
+
+fn element_of_domain(array: DomainUse) -> Option<DomainUse> {
+    array.is_array.then_some(DomainUse { is_array: false, ..array })
+}
+
 const fn is_null(expr: &Expr) -> bool {
     matches!(expr.kind, ExprKind::Constant(Datum::Null))
 }
@@ -114,7 +202,7 @@ fn result_fields(call: &Call) -> Option<Fields> {
     if call.function.columns.len() < 2 {
         return None;
     }
-    let resolved = resolve(call.function.name, &call.types, CallKind::Function).ok()?;
+    let resolved = resolve(call.function.name, &call.types, CallKind::Function, &DefaultFormat).ok()?;
     Some(resolved.columns.iter().map(|(name, ty)| ((*name).to_owned(), *ty)).collect())
 }
 
@@ -149,6 +237,11 @@ impl Projection {
         let var = self.var_for(name, expr, vars);
         self.available.remove(&var);
         var
+    }
+
+    /// Makes the next variable for `var` a copy of it.
+    pub(super) fn withhold(&mut self, var: Var) {
+        self.available.remove(&var);
     }
 
     pub(super) fn into_plan(self) -> Plan {

@@ -6,9 +6,12 @@
 //!
 //! `expr` binds scalar expressions, `query` binds `SELECT` and `VALUES`, `modify` binds `INSERT`, `UPDATE` and
 //! `DELETE`, and `stored` binds the expressions in descriptors. All of them look names up in a [`Scope`].
+//! `deparse` writes what they have bound as SQL again.
 
 mod ast;
+mod collation;
 mod columns;
+mod deparse;
 mod expr;
 mod limits;
 mod literals;
@@ -19,25 +22,32 @@ mod scope;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod types;
 
 use std::collections::BTreeSet;
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::Node as TreeNode;
 
+pub(crate) use self::ast::column_name;
+use self::collation::Collations;
 use self::columns::Variables;
 pub(crate) use self::columns::is_same;
+use self::deparse::Trace;
+pub(crate) use self::deparse::{to_stored, view_definition};
 use self::limits::Limits;
 pub(crate) use self::literals::Literals;
 use self::parameters::Parameters;
 use self::query::{Ctes, Relations};
 use self::scope::Scope;
 pub(crate) use self::stored::{bind_standalone, bind_table, parse_stored};
+use self::types::UserTypes;
+pub(crate) use self::types::bind_domain;
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::parse::LongLists;
 use crate::plan::{Command, Expr, Node, OutputColumn, Plan, Statement, ValueRows};
-use crate::schema::{ViewColumn, ViewLiterals, ViewSource};
+use crate::schema::{Oid, ViewColumn, ViewLiterals, ViewSource, ViewType};
 use crate::value::Type;
 
 /// The state of binding one statement or one standalone expression. It is not used again after an error.
@@ -48,11 +58,17 @@ struct Binder<'a> {
     scope: Scope,
     ctes: Ctes,
     relations: Relations,
+    types: UserTypes,
     limits: Limits,
+    collations: Collations,
+    /// The extensions whose functions the statement's own text calls.
+    extensions: BTreeSet<Oid>,
     /// Whether the plan modifies or locks rows.
     writes: bool,
     /// Collects the date and time literals, if the statement is the query of a new view.
     view_literals: Option<ViewLiterals>,
+    /// Collects what the deparser needs, if it runs afterwards.
+    trace: Option<Trace>,
     /// The lists for which the syntax tree has placeholders.
     lists: Option<&'a LongLists>,
     /// The literals, if the plan may be shared.
@@ -68,9 +84,13 @@ impl<'a> Binder<'a> {
             scope: Scope::default(),
             ctes: Ctes::default(),
             relations: Relations::default(),
+            types: UserTypes::default(),
             limits: Limits::new(&env.memory),
+            collations: Collations::default(),
+            extensions: BTreeSet::new(),
             writes: false,
             view_literals: None,
+            trace: None,
             lists: None,
             literals: None,
         }
@@ -165,6 +185,7 @@ pub(crate) fn bind_with_lists(
         name: column.name,
         var: column.var,
         ty: binder.vars.ty(column.var),
+        domain: binder.vars.domain(column.var),
         source: binder.vars.source(column.var),
     });
     Ok(Statement {
@@ -174,24 +195,38 @@ pub(crate) fn bind_with_lists(
         operators: Node::Plan(&plan).descendants().filter(|node| matches!(node, Node::Plan(_))).count(),
         plan,
         vars: binder.vars.into_vars(),
-        accesses: binder.relations.into_accesses(),
+        accesses: binder.relations.into_accesses(&binder.scope),
         writes: binder.writes,
         memory: binder.limits.into_memory(),
     })
 }
 
-/// Binds the query of a new view, and returns its columns, the relations that it names, and its literals.
-pub(crate) fn bind_view(
-    query: &NodeEnum,
-    env: &Environment,
-) -> Result<(Vec<ViewColumn>, Vec<ViewSource>, ViewLiterals)> {
-    let mut binder = Binder { view_literals: Some(ViewLiterals::new()), ..Binder::new(None, env) };
+/// The fields of a `View` that follow from its query.
+pub(crate) struct BoundView {
+    pub(crate) columns: Vec<ViewColumn>,
+    pub(crate) sources: Vec<ViewSource>,
+    pub(crate) literals: ViewLiterals,
+    pub(crate) types: Vec<ViewType>,
+    pub(crate) extensions: BTreeSet<Oid>,
+}
+
+/// Binds the query of a new view.
+pub(crate) fn bind_view(query: &NodeEnum, env: &Environment) -> Result<BoundView> {
+    let mut binder =
+        Binder { view_literals: Some(ViewLiterals::new()), types: UserTypes::for_view(), ..Binder::new(None, env) };
     let query = binder.statement(query)?;
     let (plan, columns) = binder.finish(query)?;
     if Node::Plan(&plan).descendants().any(|node| matches!(node, Node::Plan(Plan::Modify(_)))) {
         return Err(error!(FEATURE_NOT_SUPPORTED, "views must not contain data-modifying statements in WITH"));
     }
-    let columns = columns.into_iter().map(|column| ViewColumn { name: column.name, ty: binder.vars.ty(column.var) });
+    let columns = columns.into_iter().map(|column| ViewColumn {
+        comment: None,
+        name: column.name,
+        ty: binder.vars.ty(column.var),
+        domain: binder.vars.domain(column.var),
+    });
     let used: BTreeSet<_> = binder.scope.referenced_vars().collect();
-    Ok((columns.collect(), binder.relations.view_sources(&used), binder.view_literals.unwrap_or_default()))
+    let types = binder.types.of_view.unwrap_or_default().into_values().collect();
+    let (sources, literals) = (binder.relations.view_sources(&used), binder.view_literals.unwrap_or_default());
+    Ok(BoundView { columns: columns.collect(), sources, literals, types, extensions: binder.extensions })
 }

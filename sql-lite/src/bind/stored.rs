@@ -10,10 +10,11 @@ use super::scope::Clause;
 use crate::context::{Environment, Reservation};
 use crate::error::{Result, error};
 use crate::functions::NEXT_IDENTITY;
+use crate::introspection::type_name_by_oid;
 use crate::parse::{parse_expr, reserve_memory};
 use crate::plan::{BoundIndex, BoundTable, Call, Expr, ExprKind, Node, Var};
-use crate::schema::{Column, ColumnDefault, Index, KeyPart, StoredExpr, Table};
-use crate::value::{CastContext, Datum, Type};
+use crate::schema::{Column, ColumnDefault, Index, KeyPart, Oid, StoredExpr, Table};
+use crate::value::{BaseType, CastContext, Datum, Type};
 
 /// Binds an expression without subqueries, aggregates or parameters. `Var(i)` is the column at position `i` of `table`.
 /// The result is cast to `target` as in an assignment, and is never unknown. `clause` names the place in errors.
@@ -36,18 +37,32 @@ pub(super) fn bind_with_alias(
     env: &Environment,
 ) -> Result<Expr> {
     let mut binder = Binder::new(None, env);
-    binder.scope.enter();
-    if let Some((table, alias)) = table {
-        // These are the first variables, so their numbers are the positions of the columns.
-        let row = binder.row_vars(table);
-        binder.scope.current().items.push(table_item(table, alias, &row)?);
+    binder.enter_table(table)?;
+    binder.standalone(ast, target, clause)
+}
+
+impl Binder<'_> {
+    /// Prepares a new binder for [`Self::standalone`], with the columns of a table that may have an alias.
+    pub(super) fn enter_table(&mut self, table: Option<(&Table, Option<&str>)>) -> Result<()> {
+        self.scope.enter();
+        if let Some((table, alias)) = table {
+            // These are the first variables, so their numbers are the positions of the columns.
+            let row = self.row_vars(table);
+            self.scope.current().items.push(table_item(table, alias, &row)?);
+        }
+        Ok(())
     }
-    let expr = binder.expr_in(Clause::Standalone(clause), ast)?;
-    let Some(target) = target else { return binder.known(expr) };
-    let ty = expr.ty.without_modifier();
-    binder.try_coerce(expr, target, CastContext::Assignment)?.ok_or_else(|| {
-        error!(DATATYPE_MISMATCH, "argument of {clause} must be type {}, not type {ty}", target.without_modifier())
-    })
+
+    /// See [`bind_standalone`].
+    pub(super) fn standalone(&mut self, ast: &NodeEnum, target: Option<Type>, clause: &'static str) -> Result<Expr> {
+        let expr = self.expr_in(Clause::Standalone(clause), ast)?;
+        let Some(target) = target else { return self.known(expr) };
+        let ty = expr.ty;
+        self.try_coerce(expr, target, CastContext::Assignment)?.ok_or_else(|| {
+            let (target, ty) = (self.name_of(target), self.name_of(ty));
+            error!(DATATYPE_MISMATCH, "argument of {clause} must be type {target}, not type {ty}")
+        })
+    }
 }
 
 /// Binds the stored expressions of a table.
@@ -65,7 +80,13 @@ pub(crate) fn bind_table(table: &Arc<Table>, env: &Environment) -> Result<BoundT
     let checks = checks.collect::<Result<_>>()?;
     let indexes =
         table.indexes.iter().map(|index| bind_index(index, table, env, &mut memory)).collect::<Result<_>>()?;
+    let (mut binder, mut domains) = (Binder::new(None, env), Vec::new());
+    for (position, column) in table.columns.iter().enumerate() {
+        domains.extend(column.domain.map(|used| binder.domain(used)).transpose()?.map(|domain| (position, domain)));
+    }
+    memory.grow(binder.limits.bytes())?;
     Ok(BoundTable {
+        domains,
         table: Arc::clone(table),
         defaults,
         generated,
@@ -87,7 +108,14 @@ fn bind_default(column: &Column, table: &Table, env: &Environment, memory: &mut 
                 CastContext::Assignment,
             )
         }
-        Some(ColumnDefault::Generated(_)) | None => Ok(Expr::constant(Datum::Null, column.ty)),
+        Some(ColumnDefault::Generated(_)) => Ok(Expr::constant(Datum::Null, column.ty)),
+        None => {
+            let domain = column.domain.filter(|used| !used.is_array).map(|used| env.user_type(used.id)).transpose()?;
+            match domain.and_then(|domain| domain.domain()?.default.as_ref()) {
+                Some(expr) => bind_stored(expr, table, column.ty, env, memory),
+                None => Ok(Expr::constant(Datum::Null, column.ty)),
+            }
+        }
     }
 }
 
@@ -103,7 +131,8 @@ fn bind_index(index: &Index, table: &Table, env: &Environment, memory: &mut Rese
 
 /// Parses a stored expression of `table`. Returns its syntax tree, and the reservation to keep for as long as that.
 pub(crate) fn parse_stored(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<(NodeEnum, Reservation)> {
-    let sql = expr.to_sql(table, |relation| relation.to_string())?;
+    let name = |kind, id: Oid| if kind == BaseType::Regtype { type_name_by_oid(id) } else { id.to_string() };
+    let sql = expr.to_sql(table, &env.snapshot, name)?;
     let memory = reserve_memory(&sql, &env.memory)?;
     Ok((parse_expr(&sql)?, memory))
 }

@@ -5,18 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_types::budget::Budget;
+use flotilla_types::budget::{Budget, Consumer};
 
 use super::keys;
-use crate::context::owner_consumer;
 use crate::error::{Result, error};
-use crate::schema::{Descriptor, Oid, Snapshot};
+use crate::schema::{DATABASE_OWNER_ROLE, Defaults, DefaultsKind, Descriptor, Oid, Snapshot};
 
 /// The node's SQL memory divided by this is the maximum size of the catalog.
 const MEMORY_DIVISOR: usize = 4;
 
 /// Checks that the descriptors `ids` of `changed` may replace those of `latest`, on a node with `memory_bytes` of SQL
-/// memory. A privileged change may use all of the limit. One that does not make the catalog larger is always allowed.
+/// memory. A privileged change may use all of the limit. One that adds to no role's part is always allowed.
 pub(super) fn check_growth(
     latest: &Snapshot,
     changed: &Snapshot,
@@ -24,28 +23,42 @@ pub(super) fn check_growth(
     memory_bytes: usize,
     is_privileged: bool,
 ) -> Result<()> {
-    let [old, new] = [latest, changed].map(|snapshot| bytes_by_owner(ids.iter().filter_map(|id| snapshot.get(*id))));
-    let growth = new.values().sum::<usize>().saturating_sub(old.values().sum());
+    let growth = bytes_by_payer(changed, ids).values().sum::<usize>();
+    let growth = growth.saturating_sub(bytes_by_payer(latest, ids).values().sum());
     let bytes_max = memory_bytes / MEMORY_DIVISOR;
     let hint = "Drop objects that are no longer needed, or raise --sql-memory on all nodes.";
     if growth > 0 && latest.size_bytes() + growth > bytes_max {
         let message = format!("the catalog would need more than {bytes_max} bytes of memory");
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "{message}").with_hint(hint));
     }
-    if growth == 0 || is_privileged {
+    if is_privileged {
         return Ok(());
     }
+    let (mut totals, mut ids) = (latest.bytes_by_owner().collect::<BTreeMap<_, _>>(), ids.clone());
+    let settings_and_schemas =
+        |database| Defaults::ids_in(latest, database).into_iter().chain(latest.children(database));
+    for descriptor in latest.children(Oid::NONE).flat_map(settings_and_schemas).filter_map(|id| latest.get(id)) {
+        let Some(payer) = paying_database_owner(latest, descriptor) else { continue };
+        let (header, bytes) = (descriptor.header(), descriptor.size_bytes());
+        totals.entry(header.owner.as_str()).and_modify(|total| *total = total.saturating_sub(bytes));
+        *totals.entry(payer).or_default() += bytes;
+        // It moves to another share if its database gets another owner.
+        ids.insert(header.id);
+    }
+    let (old, new) = (bytes_by_payer(latest, &ids), bytes_by_payer(changed, &ids));
     let budget = Budget::new(bytes_max);
-    let reservation = |owner: &str| budget.share(&owner_consumer(owner)).reservation();
+    // The change is not privileged, so it cannot use the reserve even for an object of an administrator.
+    let reservation = |owner: &str| budget.share(&Consumer::user(owner, false)).reservation();
     let mut held = Vec::new();
-    for (owner, bytes) in latest.bytes_by_owner() {
+    for (owner, bytes) in totals {
+        let released = old.get(owner).copied().unwrap_or(0).saturating_sub(new.get(owner).copied().unwrap_or(0));
         let mut memory = reservation(owner);
-        memory.resize(bytes);
+        memory.resize(bytes.saturating_sub(released));
         held.push(memory);
     }
     for (owner, bytes) in new {
-        let mut memory = reservation(owner);
-        if memory.try_grow(bytes.saturating_sub(old.get(owner).copied().unwrap_or(0))).is_err() {
+        let (mut memory, added) = (reservation(owner), bytes.saturating_sub(old.get(owner).copied().unwrap_or(0)));
+        if added > 0 && memory.try_grow(added).is_err() {
             let message = format!("the objects of role \"{owner}\" would exceed its share of the catalog's memory");
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "{message}").with_hint(hint));
         }
@@ -54,10 +67,22 @@ pub(super) fn check_growth(
     Ok(())
 }
 
-fn bytes_by_owner<'a>(descriptors: impl Iterator<Item = &'a Descriptor>) -> BTreeMap<&'a str, usize> {
+/// Returns the owner of the database, if `descriptor` counts towards that role's share instead of its own owner's.
+/// Those are a database's settings and the schemas of `pg_database_owner`, which all owners of databases can enlarge.
+fn paying_database_owner<'a>(snapshot: &'a Snapshot, descriptor: &Descriptor) -> Option<&'a str> {
+    let database = match descriptor {
+        Descriptor::Defaults(row) if row.kind == DefaultsKind::CommonSettings => row.scope,
+        Descriptor::Schema(schema) if schema.header.owner == DATABASE_OWNER_ROLE => schema.header.parent,
+        _ => return None,
+    };
+    Some(snapshot.get(database)?.header().owner.as_str())
+}
+
+fn bytes_by_payer<'a>(snapshot: &'a Snapshot, ids: &BTreeSet<Oid>) -> BTreeMap<&'a str, usize> {
     let mut totals = BTreeMap::new();
-    for descriptor in descriptors {
-        *totals.entry(descriptor.header().owner.as_str()).or_default() += descriptor.size_bytes();
+    for descriptor in ids.iter().filter_map(|id| snapshot.get(*id)) {
+        let payer = paying_database_owner(snapshot, descriptor).unwrap_or(descriptor.header().owner.as_str());
+        *totals.entry(payer).or_default() += descriptor.size_bytes();
     }
     totals
 }
@@ -106,5 +131,44 @@ mod tests {
         let mut smaller = catalog.clone();
         smaller.remove(Oid(1));
         assert!(check_growth(&catalog, &smaller, &[Oid(1)].into(), 0, false).is_ok());
+    }
+
+    fn schema(id: u32, database: Oid, owner: &str, comment_bytes: usize) -> Descriptor {
+        let header = Header::new(Oid(id), database, id.to_string(), owner);
+        Descriptor::Schema(Arc::new(Schema { header: Header { comment: Some("x".repeat(comment_bytes)), ..header } }))
+    }
+
+    fn allows(catalog: &Snapshot, descriptor: Descriptor) -> bool {
+        let (id, mut changed) = (descriptor.header().id, catalog.clone());
+        changed.insert(descriptor);
+        check_growth(catalog, &changed, &[id].into(), MEMORY_BYTES, false).is_ok()
+    }
+
+    #[test]
+    fn a_change_of_owner_needs_capacity_in_the_share_of_the_new_owner() {
+        let mut catalog = Snapshot::default();
+        catalog.insert(schema(900_000, Oid::NONE, "bob", 200_000));
+        assert!(allows(&catalog, schema(900_000, Oid::NONE, "ann", 200_000)));
+        fill(&mut catalog, "ann", false);
+        assert!(!allows(&catalog, schema(900_000, Oid::NONE, "ann", 199_000)));
+    }
+
+    #[test]
+    fn the_owner_of_a_database_pays_for_its_settings_and_its_public_schema() {
+        let mut catalog = Snapshot::initial();
+        let public = catalog.descriptors().find(|it| it.header().owner == DATABASE_OWNER_ROLE).unwrap();
+        let database = public.header().parent;
+        let owner = catalog.get(database).unwrap().header().owner.clone();
+        let mut row = Defaults::new(Oid(900_000), database, DefaultsKind::CommonSettings, "");
+        row.settings.push(("a.b".to_owned(), "x".repeat(30_000)));
+        let added = [Descriptor::Defaults(Arc::new(row)), schema(900_001, database, DATABASE_OWNER_ROLE, 30_000)];
+        assert!(added.iter().all(|descriptor| allows(&catalog, descriptor.clone())));
+        for id in 900_002..900_200 {
+            if allows(&catalog, schema(id, database, &owner, 10_000)) {
+                catalog.insert(schema(id, database, &owner, 10_000));
+            }
+        }
+        assert!(allows(&catalog, schema(900_001, database, "bob", 30_000)));
+        assert!(!added.iter().any(|descriptor| allows(&catalog, descriptor.clone())));
     }
 }

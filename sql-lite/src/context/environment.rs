@@ -1,5 +1,6 @@
 //! Everything that binding and expression evaluation may depend on, besides the rows.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use flotilla_kv::Clock;
@@ -7,11 +8,14 @@ use flotilla_system::auth;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
+use rand_xoshiro::Xoroshiro128StarStar;
 
 use super::{LaterCatalog, MemoryBudget, Progress, Settings, SpillAccount, WorkMeter};
-use crate::error::Result;
-use crate::schema::{Oid, Privilege, Relation, Snapshot, Statistics, Table, TableStatistics};
-use crate::value::{BaseType, Datum, FormatContext, TimeZone};
+use crate::error::{Result, SqlError, error};
+use crate::schema::{
+    Extension, Label, Locale, Oid, Privilege, Relation, Snapshot, Statistics, Table, TableStatistics, UserType, View,
+};
+use crate::value::{BaseType, Datum, EnumValue, FormatContext, TextStyle, TimeZone, Type};
 
 /// The work of converting between the name and the OID of an object.
 const LOOKUP_STEPS: usize = 4 << 10;
@@ -30,8 +34,9 @@ pub(crate) struct Environment {
     pub(crate) later: Option<LaterCatalog>,
     /// Whether a recovery from a lost quorum may have left secondary indexes wrong, so that no plan may read them.
     pub(crate) awaits_repair: bool,
-    /// The role whose privileges apply. It differs from `session_user` only in a referential action.
+    /// The role whose privileges apply: that of `SET ROLE`, or the owner of the table in a referential action.
     pub(crate) user: Arc<str>,
+    /// The user whose shares of the resources the statement uses. Only an administrator can change it.
     pub(crate) session_user: Arc<str>,
     pub(crate) roles: Arc<auth::Catalog>,
     pub(crate) settings: Arc<Settings>,
@@ -53,15 +58,24 @@ pub(crate) struct Environment {
 /// A virtual table whose rows come from the session or the node instead of from descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionTable {
-    /// `pg_settings`: name, setting, unit, short_desc, vartype, boot_val, reset_val.
+    /// `pg_settings`: name, setting, unit, category, short_desc, context, vartype, source, min_val, max_val, enumvals,
+    /// boot_val, reset_val.
     Settings,
     /// `pg_prepared_statements`: name, statement, prepare_time, parameter_types, from_sql.
     PreparedStatements,
     /// `pg_cursors`: name, statement, is_holdable, is_binary, is_scrollable, creation_time.
     Cursors,
-    /// `pg_stat_activity`: datid, datname, pid, usename, application_name, client_addr (text), backend_start,
-    /// xact_start, query_start, state, query.
+    /// `pg_stat_activity`: datid, datname, pid, usesysid, usename, application_name, client_addr, client_port,
+    /// backend_start, xact_start, query_start, state_change, wait_event_type, wait_event, state, backend_xid, query.
     Activity,
+    /// `pg_stat_ssl`: pid, ssl, version, cipher.
+    Encryption,
+    /// `pg_locks`: locktype, database, relation, classid, objid, objsubid, virtualtransaction, pid, mode, granted,
+    /// waitstart.
+    Locks,
+    /// `pg_stat_database`: datid, datname, numbackends, sessions, xact_commit, xact_rollback, deadlocks, tup_returned,
+    /// tup_inserted, tup_updated, tup_deleted.
+    Databases,
     /// `pg_stat_statements`: userid, dbid, queryid, query, calls, total_exec_time, min_exec_time, max_exec_time,
     /// mean_exec_time, rows, errors, retries, round_trips.
     StatementStatistics,
@@ -74,6 +88,23 @@ pub(crate) enum SessionTable {
 pub(crate) trait SessionState: Send + Sync {
     /// Returns the number that identifies the session in `pg_stat_activity` and in cancel requests.
     fn process_id(&self) -> i32;
+    /// Returns the generator of `random()` once `setseed` has created one. It is separate from `Environment::rng`,
+    /// because UUIDs, salts and random bytes must stay unpredictable.
+    fn seeded_rng(&self) -> Option<&Mutex<Option<Xoroshiro128StarStar>>> {
+        None
+    }
+    /// Returns the settings and the current user, which `set_config` may have changed since the statement began.
+    fn changed_settings(&self) -> Option<(Arc<Settings>, Arc<str>)> {
+        None
+    }
+    /// Returns the client's end of the connection, if the session has one.
+    fn client_address(&self) -> Option<SocketAddr> {
+        None
+    }
+    /// Returns the server's end of the connection, if the session has one.
+    fn server_address(&self) -> Option<SocketAddr> {
+        None
+    }
     /// Returns the region of the node or gateway that runs the session, if its locality has one.
     fn region(&self) -> Option<&str> {
         None
@@ -82,11 +113,27 @@ pub(crate) trait SessionState: Send + Sync {
     fn check_canceled(&self) -> Result<()> {
         Ok(())
     }
+    /// Returns when the node or gateway started, as a `timestamptz`.
+    fn node_start_time(&self) -> i64 {
+        0
+    }
+    /// Returns the sessions of this node behind whose table lock or advisory lock the session `process_id` waits.
+    fn blocking_sessions(&self, _process_id: i32) -> Vec<i32> {
+        Vec::new()
+    }
     /// Reports that a statement is being planned without statistics for `table`.
     fn lacks_statistics(&self, _table: Oid) {}
     /// Returns the number of rows of `table` that have changed since it was analyzed, as far as the node knows.
     fn changed_rows(&self, _table: Oid) -> u64 {
         0
+    }
+    /// Returns the result of `pg_listening_channels`.
+    fn listening_channels(&self) -> Vec<Arc<str>> {
+        Vec::new()
+    }
+    /// Returns the size of the node's longest queue of notifications, as a fraction of its limit.
+    fn notification_queue_usage(&self) -> f64 {
+        0.0
     }
     /// Returns whether the server has repeated a statement or a transaction of the current message after a conflict.
     fn is_repeating(&self) -> bool {
@@ -96,6 +143,8 @@ pub(crate) trait SessionState: Send + Sync {
     fn is_only_statement(&self) -> bool {
         false
     }
+    /// Removes the node's entries of `pg_stat_statements` whose `userid`, `dbid` and `queryid` satisfy `matches`.
+    fn reset_statement_statistics(&self, _matches: &dyn Fn([i64; 3]) -> bool) {}
     /// Changes the progress that the running statement shows, if any.
     fn update_progress(&self, _change: &dyn Fn(&mut Option<Progress>)) {}
     /// Reads the progress of the statements on other nodes, for the next call of [`Self::rows`].
@@ -106,6 +155,10 @@ pub(crate) trait SessionState: Send + Sync {
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>>;
     /// Resolves the input of a `reg` type. This is here because it also finds functions and virtual tables.
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32>;
+    /// Returns the result of `pg_get_viewdef`. This is here because it needs the binder.
+    fn view_definition(&self, _view: &Arc<View>, _env: &Environment) -> Result<String> {
+        Err(SqlError::unsupported("pg_get_viewdef outside a session"))
+    }
     /// Returns the output of a `reg` type.
     fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String>;
 }
@@ -125,10 +178,17 @@ impl Environment {
         self.work.check_if_due(|| self.check_canceled())
     }
 
+    /// Makes the effects of `set_config` visible to the rest of the statement.
+    pub(crate) fn adopt_current_settings(&mut self) {
+        if let Some(current) = self.session.changed_settings() {
+            (self.settings, self.user) = current;
+        }
+    }
+
     /// Returns the statistics of `table`, unless it has never been analyzed, or has been truncated since.
     pub(crate) fn statistics(&self, table: &Table) -> Option<Arc<TableStatistics>> {
         let statistics = self.statistics.of(table).cloned();
-        if statistics.is_none() {
+        if statistics.is_none() && !table.header.id.is_temporary() {
             self.session.lacks_statistics(table.header.id);
         }
         statistics
@@ -160,11 +220,43 @@ impl Environment {
         (self.snapshot.get(relation.header().parent)?.header().parent == self.database).then_some(relation)
     }
 
+    /// Returns an enum or a domain that a plan or a descriptor refers to. That fails in a pushed-down program, which
+    /// has no catalog, and for the parameter of a statement that was prepared before the type was dropped.
+    pub(crate) fn user_type(&self, id: Oid) -> Result<&Arc<UserType>> {
+        self.snapshot.user_type(id).ok_or_else(|| error!(UNDEFINED_OBJECT, "type with OID {id} does not exist"))
+    }
+
+    /// Returns the value for a label of the enum `id`. As in PostgreSQL 15, fails with SQLSTATE 55P04 if this
+    /// transaction has added the label.
+    pub(crate) fn value_of_label(&self, id: u32, label: &Label) -> Result<EnumValue> {
+        if label.is_uncommitted {
+            let (label, name) = (&label.name, Type::new(BaseType::Enum(id)).name(self));
+            return Err(error!(UNSAFE_NEW_ENUM_VALUE_USAGE, "unsafe use of new value \"{label}\" of enum type {name}")
+                .with_hint("New enum values must be committed before they can be used."));
+        }
+        Ok(label.value())
+    }
+
+    pub(crate) fn locale(&self) -> Locale {
+        self.snapshot.database_of(self.database).map(|database| database.locale.clone()).unwrap_or_default()
+    }
+
+    /// Returns the extension called `name`, if it is installed in the current database.
+    pub(crate) fn extension(&self, name: &str) -> Option<&Arc<Extension>> {
+        self.snapshot.lookup_extension(self.database, name)
+    }
+
+    /// Returns whether the objects of an extension are found without their schema.
+    pub(crate) fn is_in_search_path(&self, extension: &Extension) -> bool {
+        extension.schema == Oid::PG_CATALOG || self.search_path().contains(&extension.schema)
+    }
+
     /// Returns the id of a schema of the current database.
     pub(crate) fn schema_id(&self, name: &str) -> Option<Oid> {
         match name {
             "pg_catalog" => Some(Oid::PG_CATALOG),
             "information_schema" => Some(Oid::INFORMATION_SCHEMA),
+            "pg_temp" => self.snapshot.get(Oid::TEMPORARY_SCHEMA).map(|schema| schema.header().id),
             name => self.snapshot.lookup(self.database, name),
         }
     }
@@ -188,6 +280,27 @@ impl Environment {
         };
         names.filter_map(|name| self.schema_id(name)).filter(may_use).collect()
     }
+
+    /// Returns the schemas in which the name of a relation is searched. Unless the setting `search_path` lists them,
+    /// the temporary schema and `pg_catalog` come first. The temporary schema need not exist.
+    pub(crate) fn relation_search_path(&self) -> Vec<Oid> {
+        let listed = self.search_path();
+        let implicit = [Oid::TEMPORARY_SCHEMA, Oid::PG_CATALOG].into_iter().filter(|id| !listed.contains(id));
+        implicit.chain(listed.iter().copied()).collect()
+    }
+
+    /// Returns whether a relation without a schema in its name is created as a temporary one. The temporary schema can
+    /// be the first of the setting `search_path` before it exists.
+    pub(crate) fn creates_temporary_relations(&self) -> bool {
+        let first = self.search_path().first().copied();
+        let id_of = |name: &str| match name {
+            "pg_temp" => Some(Oid::TEMPORARY_SCHEMA),
+            "$user" => self.schema_id(&self.user),
+            name => self.schema_id(name),
+        };
+        let mut ids = self.settings.search_path.iter().filter_map(|name| id_of(name));
+        ids.find(|id| id.is_temporary() || Some(*id) == first).is_some_and(Oid::is_temporary)
+    }
 }
 
 impl FormatContext for Environment {
@@ -195,8 +308,8 @@ impl FormatContext for Environment {
         &self.settings.time_zone
     }
 
-    fn has_iso_intervals(&self) -> bool {
-        self.settings.has_iso_intervals
+    fn style(&self) -> TextStyle {
+        self.settings.style
     }
 
     fn extra_float_digits(&self) -> i32 {
@@ -216,6 +329,22 @@ impl FormatContext for Environment {
     fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32> {
         self.add_work(LOOKUP_STEPS + SCHEMA_STEPS * self.settings.search_path.len())?;
         self.session.object_oid(kind, name, self)
+    }
+
+    fn enum_label<'a>(&'a self, id: u32, value: &'a EnumValue) -> Result<&'a str> {
+        Ok(self.user_type(Oid(id))?.label_of(value))
+    }
+
+    fn enum_value(&self, id: u32, text: &str) -> Result<EnumValue> {
+        let labels = self.user_type(Oid(id))?.labels();
+        self.add_work(labels.len())?;
+        labels.iter().find(|label| label.name == text).map_or_else(
+            || {
+                let name = Type::new(BaseType::Enum(id)).name(self);
+                Err(error!(INVALID_TEXT_REPRESENTATION, "invalid input value for enum {name}: \"{text}\""))
+            },
+            |label| self.value_of_label(id, label),
+        )
     }
 }
 

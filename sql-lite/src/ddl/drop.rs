@@ -10,18 +10,18 @@ use pg_query::protobuf::{DropStmt, ObjectType};
 
 use super::editor::Editor;
 use super::tree::{self, required};
-use super::{lock, names, sequence, table};
+use super::{install, lock, names, sequence, table, types};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::introspection::find_relation;
 use crate::schema::{
-    ColumnDefault, ColumnId, Descriptor, Oid, Relation, Snapshot, StoredExpr, Table, View, quote_identifier,
+    ColumnDefault, ColumnId, Descriptor, Oid, Relation, Snapshot, StoredExpr, Table, UserType, View, quote_identifier,
 };
 
 /// Something that can be dropped. The first `Oid` of a part is its table. Objects are removed in the order of the
 /// variants, so that the descriptors are valid when the loss of a primary key rewrites a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Object {
-    /// A check or a foreign key.
+    /// A check or a foreign key. Its first `Oid` can also be a domain.
     Constraint(Oid, Oid),
     Default(Oid, ColumnId),
     SecondaryIndex(Oid, Oid),
@@ -63,10 +63,18 @@ impl Object {
         let Some(descriptor) = editor.snapshot().get(self.descriptor()) else { return String::new() };
         let header = descriptor.header();
         let is_visible = !matches!(editor.snapshot().get(header.parent), Some(Descriptor::Schema(_)))
+            || header.parent.is_temporary()
             || editor.env().search_path().contains(&header.parent);
         let schema = editor.env().schema_name(header.parent).filter(|_| !is_visible);
         let schema = schema.map(|schema| format!("{}.", quote_identifier(schema))).unwrap_or_default();
+        if matches!(descriptor, Descriptor::Extension(_)) {
+            return format!("extension {}", header.name);
+        }
         let whole = format!("{} {schema}{}", descriptor.kind(), quote_identifier(&header.name));
+        if let (Descriptor::Type(user_type), Self::Constraint(_, id)) = (descriptor, self) {
+            let check = user_type.domain().and_then(|domain| domain.checks.iter().find(|check| check.id == id));
+            return format!("constraint {}", check.map_or("", |check| &check.name));
+        }
         let Descriptor::Table(table) = descriptor else { return whole };
         let column = |id| table.column(id).map_or("", |column| &column.name);
         match self {
@@ -88,12 +96,21 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &DropStmt) -> Re
     use ObjectType::{ObjectIndex, ObjectSchema, ObjectSequence, ObjectTable, ObjectView};
     let kind = statement.remove_type();
     let tag = format!("DROP {}", tree::object_keyword(kind));
-    tree::reject(&[(![ObjectTable, ObjectView, ObjectSequence, ObjectIndex, ObjectSchema].contains(&kind), &tag)])?;
+    let is_other = matches!(kind, ObjectType::ObjectType | ObjectType::ObjectDomain | ObjectType::ObjectExtension);
+    tree::reject(&[(
+        !is_other && ![ObjectTable, ObjectView, ObjectSequence, ObjectIndex, ObjectSchema].contains(&kind),
+        &tag,
+    )])?;
     if statement.concurrent {
         editor.require_own_transaction("DROP INDEX CONCURRENTLY")?;
     }
     let mut roots = Vec::new();
     for name in &statement.objects {
+        if kind == ObjectType::ObjectExtension
+            && install::skips_language(editor, &tree::name_parts(required(&name.node)?)?.concat())
+        {
+            continue;
+        }
         match resolve(editor, kind, required(&name.node)?) {
             Ok(object) => roots.push(object),
             Err(error) => {
@@ -112,6 +129,12 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &DropStmt) -> Re
 
 /// Resolves a name in a `DROP` statement, and checks that the object may be dropped by itself.
 fn resolve(editor: &Editor<'_>, kind: ObjectType, name: &NodeEnum) -> Result<Object> {
+    if matches!(kind, ObjectType::ObjectType | ObjectType::ObjectDomain) {
+        return types::resolve_dropped(editor, name, kind).map(Object::Descriptor);
+    }
+    if kind == ObjectType::ObjectExtension {
+        return install::owned(editor, &tree::name_parts(name)?.concat()).map(|it| Object::Descriptor(it.header.id));
+    }
     let name = tree::relation_name(&tree::name_parts(name)?)?;
     if kind == ObjectType::ObjectSchema {
         let id = editor.schema(&name.relname)?;
@@ -204,6 +227,11 @@ fn report(editor: &mut Editor<'_>, roots: &[Object], dependents: &[(Object, Obje
 }
 
 async fn remove(editor: &mut Editor<'_>, object: Object) -> Result<()> {
+    if let Object::Constraint(domain, id) = object
+        && let Some(domain) = editor.snapshot().user_type(domain).cloned()
+    {
+        return types::remove_constraint(editor, &domain, id);
+    }
     match object {
         Object::Descriptor(id) => editor.remove(id),
         Object::PrimaryKey(id, _) => table::drop_primary_key(editor, &editor.table(id)?).await?,
@@ -246,6 +274,11 @@ impl Dependents {
             Object::PrimaryKey(table, index) | Object::SecondaryIndex(table, index) => {
                 let keys = snapshot.foreign_keys_to(table).filter(|(_, key)| key.referenced_index == index);
                 found.normal.extend(keys.map(|(child, key)| Object::part_of(child, key.id)));
+                let groups = |view: &View| view.sources.iter().any(|it| it.relation == table && it.needs_primary_key);
+                let dependents = matches!(object, Object::PrimaryKey(..)).then(|| snapshot.dependents(table));
+                let views =
+                    dependents.into_iter().flatten().filter(|it| matches!(it, Descriptor::View(it) if groups(it)));
+                found.normal.extend(views.map(|view| Object::Descriptor(view.header().id)));
             }
             Object::Constraint(..) | Object::Default(..) => {}
         }
@@ -255,7 +288,8 @@ impl Dependents {
     fn add_for_descriptor(&mut self, snapshot: &Snapshot, id: Oid) {
         self.automatic.extend(sequence::owned_by(snapshot, id, None).into_iter().map(Object::Descriptor));
         self.normal.extend(snapshot.foreign_keys_to(id).map(|(child, key)| Object::part_of(child, key.id)));
-        let mentions = |expr: &StoredExpr| expr.relations().any(|relation| relation == id);
+        let mentions =
+            |expr: &StoredExpr| expr.relations().chain(expr.types()).chain(expr.extensions()).any(|named| named == id);
         // An index is a child of its schema, but has no descriptor.
         let mut candidates: Vec<_> = snapshot.children(id).filter_map(|child| snapshot.get(child)).collect();
         candidates.extend(snapshot.dependents(id));
@@ -266,12 +300,30 @@ impl Dependents {
                 Descriptor::View(view) if view.sources.iter().any(|source| source.relation == id) => {
                     self.normal.push(Object::Descriptor(view.header.id));
                 }
+                Descriptor::View(view) if descriptor.used_types().contains(&id) || view.extensions.contains(&id) => {
+                    self.normal.push(Object::Descriptor(view.header.id));
+                }
+                Descriptor::Extension(extension) => self.normal.push(Object::Descriptor(extension.header.id)),
+                Descriptor::Type(user_type) => self.add_domain(user_type, id, mentions),
                 Descriptor::Table(table) => {
+                    let columns = table.columns.iter().filter(|column| column.declared().user_type() == Some(id));
+                    self.normal.extend(columns.map(|column| Object::Column(table.header.id, column.id)));
                     self.add_computed_columns(table, mentions);
                     self.normal.extend(computed_parts(table, mentions));
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// Adds a domain if it is based on the type `id` or its default satisfies `mentions`, or else its checks that do.
+    fn add_domain(&mut self, user_type: &UserType, id: Oid, mentions: impl Fn(&StoredExpr) -> bool) {
+        let (Some(domain), own_id) = (user_type.domain(), user_type.header.id) else { return };
+        if domain.base.user_type() == Some(id) || domain.default.as_ref().is_some_and(&mentions) {
+            self.normal.push(Object::Descriptor(own_id));
+        } else {
+            let checks = domain.checks.iter().filter(|check| mentions(&check.expr));
+            self.normal.extend(checks.map(|check| Object::Constraint(own_id, check.id)));
         }
     }
 

@@ -8,7 +8,7 @@ use flotilla_system::auth::audit::Details;
 use pg_query::protobuf::{ObjectType, RangeVar};
 
 use super::jobs::Allocations;
-use super::{DdlResult, DdlServices, TxnPosition, names, tree};
+use super::{DdlResult, DdlServices, TxnPosition, names, temporary, tree};
 use crate::catalog::LockMode;
 use crate::context::{Environment, Transaction};
 use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
@@ -34,8 +34,8 @@ pub(super) struct Editor<'a> {
     pub(super) result: DdlResult,
     /// Takes the descriptions of the changes that the statement makes outside its transaction.
     pub(super) audit: Details,
-    /// The session's `Login::password_generation`.
-    pub(super) password_generation: Option<u64>,
+    /// The session's `Login::password`.
+    pub(super) password: Option<flotilla_system::auth::PasswordProof>,
     /// The session's `Login::is_insecure`.
     pub(super) is_insecure: bool,
 }
@@ -60,7 +60,7 @@ impl<'a> Editor<'a> {
             unplaced: Vec::new(),
             result,
             audit,
-            password_generation: None,
+            password: None,
             is_insecure: false,
         }
     }
@@ -112,7 +112,18 @@ impl<'a> Editor<'a> {
         self.context.catalog.catalog().allocate_id(self.txn().router(), self.txn().deadline()).await.map(Oid)
     }
 
+    /// Allocates the OID of an object that belongs to `owner`, which is a schema or a table and may be temporary.
+    pub(super) async fn allocate_oid_in(&self, owner: Oid) -> Result<Oid> {
+        match owner.is_temporary() {
+            true => Box::pin(self.context.catalog.allocate_temporary_oid(&self.services.jobs)).await,
+            false => self.allocate_oid().await,
+        }
+    }
+
     pub(super) async fn allocate_storage(&mut self, relation: Oid) -> Result<StorageId> {
+        if relation.is_temporary() {
+            return Box::pin(self.context.catalog.allocate_temporary_storage(relation, &self.services.jobs)).await;
+        }
         let storage = StorageId(self.allocate_oid().await?.0);
         self.allocations.insert((relation, storage));
         self.unplaced.push((relation, storage));
@@ -126,11 +137,23 @@ impl<'a> Editor<'a> {
 
     /// Returns the header of a new object that the user owns.
     pub(super) async fn new_header(&self, parent: Oid, name: &str) -> Result<Header> {
-        Ok(Header::new(self.allocate_oid().await?, parent, name, &*self.env().user))
+        Ok(Header::new(self.allocate_oid_in(parent).await?, parent, name, &*self.env().user))
     }
 
-    /// Adds or replaces a descriptor.
-    pub(super) fn put(&mut self, descriptor: Descriptor) {
+    /// Adds or replaces a descriptor. A new one gets the default privileges, unless it has some already.
+    pub(super) fn put(&mut self, mut descriptor: Descriptor) {
+        let header = descriptor.header();
+        if header.grants.acl.is_none() && self.snapshot().get(header.id).is_none() {
+            if let Some(acl) = super::access::default_privileges::for_new_object(&descriptor, self) {
+                descriptor.header_mut().grants.acl = Some(acl);
+            }
+        } else if let Descriptor::Table(table) = &mut descriptor
+            && !table.header.grants.columns.is_empty()
+        {
+            // The privileges on a dropped column would keep their grantees from being dropped.
+            let visible: BTreeSet<_> = table.visible_columns().map(|(_, column)| column.id).collect();
+            Arc::make_mut(table).header.grants.columns.retain(|id, _| visible.contains(id));
+        }
         self.touch_dependencies(descriptor.header().id, Some(&descriptor));
         self.edited.insert(descriptor.header().id);
         self.context.catalog.put(descriptor);
@@ -140,10 +163,14 @@ impl<'a> Editor<'a> {
     pub(super) fn put_table(&mut self, table: Table) -> Arc<Table> {
         let table = Arc::new(table);
         self.put(Descriptor::Table(Arc::clone(&table)));
-        table
+        self.snapshot().table(table.header.id).cloned().unwrap_or(table)
     }
 
+    /// Removes a descriptor, with the stored defaults that apply in it.
     pub(super) fn remove(&mut self, id: Oid) {
+        if matches!(self.snapshot().get(id), Some(Descriptor::Database(_) | Descriptor::Schema(_))) {
+            crate::schema::Defaults::ids_in(self.snapshot(), id).into_iter().for_each(|row| self.remove(row));
+        }
         self.touch_dependencies(id, None);
         self.context.catalog.remove(id);
         self.context.env.snapshot = self.context.catalog.snapshot();
@@ -243,10 +270,11 @@ impl<'a> Editor<'a> {
 
     /// Returns the schema in which the relation `name` would be created, and checks that the user may do that.
     pub(super) fn creation_schema(&self, name: &RangeVar) -> Result<Oid> {
-        tree::reject(&[
-            (name.relpersistence == "t" || name.schemaname == "pg_temp", "a temporary relation"),
-            (!name.catalogname.is_empty() && name.catalogname != self.env().database_name(), "a cross-database name"),
-        ])?;
+        let is_foreign = !name.catalogname.is_empty() && name.catalogname != self.env().database_name();
+        tree::reject(&[(is_foreign, "a cross-database name")])?;
+        if temporary::is_requested(self, name)? {
+            return Ok(Oid::TEMPORARY_SCHEMA);
+        }
         let path = self.env().search_path();
         let default = path.first().and_then(|id| self.env().schema_name(*id));
         let schema = Some(name.schemaname.as_str()).filter(|schema| !schema.is_empty()).or(default);
@@ -258,6 +286,9 @@ impl<'a> Editor<'a> {
     /// Returns the header for a new relation, or `None` if `IF NOT EXISTS` skips it.
     pub(super) async fn new_relation(&mut self, name: &RangeVar, if_not_exists: bool) -> Result<Option<Header>> {
         let schema = self.creation_schema(name)?;
+        if schema.is_temporary() {
+            temporary::create_schema(self);
+        }
         match names::check_relation_unused(self.snapshot(), schema, &name.relname) {
             Ok(()) => self.new_header(schema, &name.relname).await.map(Some),
             Err(error) => self.skip_or_fail(if_not_exists, error).map(|()| None),
@@ -311,6 +342,11 @@ fn references(descriptor: &Descriptor) -> BTreeSet<(Oid, u32)> {
         Descriptor::Sequence(sequence) => {
             sequence.owned_by.iter().map(|owner| (owner.table, u32::from(owner.column.0))).collect()
         }
-        Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::View(_) => BTreeSet::new(),
+        Descriptor::Database(_)
+        | Descriptor::Schema(_)
+        | Descriptor::Defaults(_)
+        | Descriptor::Extension(_)
+        | Descriptor::View(_)
+        | Descriptor::Type(_) => BTreeSet::new(),
     }
 }

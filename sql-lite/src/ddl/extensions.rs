@@ -16,8 +16,9 @@ use serde_json::{Map, Value};
 
 use super::editor::Editor;
 use super::jobs::garbage;
-use super::{analyze, database, scan, table};
+use super::{analyze, database, scan, table, tree};
 use crate::bind::{bind_standalone, bind_table};
+use crate::catalog::{LockMode, RowUse};
 use crate::codec::{IndexCodec, display_key, in_region, relation_span, storage_span};
 use crate::error::{Notice, Result, Severity, SqlError, error};
 use crate::exec::Execution;
@@ -161,6 +162,7 @@ async fn split(editor: &Editor<'_>, name: &RangeVar, query: &NodeEnum, expiratio
     let (table, position) = table_and_index(editor, name)?;
     // Every range has a cost for the whole cluster.
     editor.check_admin("split a range")?;
+    tree::reject(&[(table.header.id.is_temporary(), "splitting a temporary table")])?;
     let expiry = match expiration {
         // An offset would not point into the client's text.
         Some(time) => evaluate_expiry(editor, time).await.map_err(|error| error.with(|fields| fields.offset = None))?,
@@ -267,10 +269,12 @@ impl<'a> SplitPoints<'a> {
 async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>) -> Result<()> {
     editor.require_own_transaction("a change of the placement policy")?;
     editor.check_admin("change a placement policy")?;
-    let span = relation_span(editor.named_table(name)?.header.id);
+    let id = editor.named_table(name)?.header.id;
+    tree::reject(&[(id.is_temporary(), "a placement policy for a temporary table")])?;
+    let span = relation_span(id);
     editor.audit.add(format!("span={span} policy={}", text.unwrap_or("none")));
     let (router, deadline) = (editor.txn().router(), editor.txn().limited_deadline());
-    let events = editor.services.events.for_user(Some(&editor.env().user));
+    let events = editor.services.events.for_user(Some(editor.env().login_user()));
     let Some(text) = text else { return Ok(policies::remove(router, &events, &span, deadline).await.map(drop)?) };
 
     let fields: Map<String, Value> = serde_json::from_str(text).map_err(invalid_policy)?;
@@ -310,7 +314,10 @@ fn invalid_policy(reason: impl std::fmt::Display) -> SqlError {
 async fn check_table(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
     let table = editor.named_table(name)?;
     editor.check_privilege(table.header.id, Privilege::Select)?;
-    editor.context.catalog.use_relation(table.header.id, false).await?;
+    let (id, catalog) = (table.header.id, &editor.context.catalog);
+    catalog.use_for_statement(id, LockMode::AccessShare).await?;
+    // Only the indexes that the snapshot has can be compared.
+    let table = catalog.adopt(id, RowUse::Read).await?.unwrap_or(table);
     let target = bind_table(&table, editor.env())?;
     let is_checked = |at: &usize| table.indexes[*at].state == IndexState::Public && !table.indexes[*at].name.is_empty();
     let positions: Vec<usize> = (0..table.indexes.len()).filter(is_checked).collect();

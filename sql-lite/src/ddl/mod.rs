@@ -9,6 +9,7 @@
 //! a conflicting change. `ALTER TABLE` and `CREATE INDEX` lock their table first, as does every scan of a table. A
 //! `CREATE INDEX` that is a transaction by itself leaves the scan to a job, and does not block writers.
 
+mod access;
 mod analyze;
 mod audit;
 mod comment;
@@ -16,6 +17,7 @@ mod database;
 mod drop;
 mod editor;
 mod extensions;
+mod install;
 mod jobs;
 mod lock;
 pub(crate) mod names;
@@ -26,7 +28,9 @@ mod scan;
 mod scatter;
 mod sequence;
 mod table;
+mod temporary;
 mod tree;
+mod types;
 mod view;
 
 use std::sync::Arc;
@@ -155,9 +159,10 @@ impl SchemaChanges {
         }
         self.is_concurrent = matches!(ast, Ast::Postgres(NodeEnum::IndexStmt(create)) if create.concurrent);
         let mut editor = Editor::new(context, &self.services, &mut self.allocations, position);
+        let before = editor.snapshot().clone();
         let action = action.map(|action| login.auditor.begin(action, Some(Arc::clone(text))));
         editor.audit = action.as_ref().map(|action| action.details().clone()).unwrap_or_default();
-        editor.password_generation = login.password_generation;
+        editor.password.clone_from(&login.password);
         editor.is_insecure = login.is_insecure;
         // The futures are large, and would otherwise be part of the future of every statement.
         let tag = match ast {
@@ -173,6 +178,8 @@ impl SchemaChanges {
             None => {}
         }
         let tag = tag?;
+        temporary::check_separation(&editor)?;
+        types::check_relations(&editor, &before)?;
         if matches!(ast, Ast::Postgres(NodeEnum::AlterTableStmt(_))) {
             analyze::keep_after_rewrite(&editor, context)?;
         }
@@ -189,6 +196,11 @@ impl SchemaChanges {
         if context.catalog.has_staged_loads() {
             Box::pin(publish_staged_loads(context)).await?;
         }
+        let on_commit = context.catalog.temporary_on_commit();
+        if !on_commit.is_empty() {
+            let editor = Editor::new(context, &self.services, &mut self.allocations, TxnPosition::InBlock);
+            Box::pin(temporary::before_commit(editor, &on_commit)).await?;
+        }
         let changes = context.catalog.changes();
         if changes.is_empty() && self.allocations.is_empty() {
             return Ok(());
@@ -200,7 +212,8 @@ impl SchemaChanges {
                 let builds = index_build::start(&self.services, context, before, after, self.is_concurrent);
                 self.builds.extend(Box::pin(builds).await?);
             }
-            self.events.extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.user.clone(), event)));
+            self.events
+                .extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.login_user().clone(), event)));
         }
         Ok(())
     }
@@ -264,6 +277,12 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
         NodeEnum::SelectStmt(select) => table::select_into(editor, select).await,
         NodeEnum::IndexStmt(create) => table::create_index(editor, create).await.map(tagged("CREATE INDEX")),
         NodeEnum::ViewStmt(create) => view::create(editor, create).await.map(tagged("CREATE VIEW")),
+        NodeEnum::CreateEnumStmt(create) => types::create_enum(editor, create).await.map(tagged("CREATE TYPE")),
+        NodeEnum::AlterEnumStmt(alter) => types::alter_enum(editor, alter).await.map(tagged("ALTER TYPE")),
+        NodeEnum::CreateDomainStmt(create) => types::create_domain(editor, create).await.map(tagged("CREATE DOMAIN")),
+        NodeEnum::AlterDomainStmt(alter) => types::alter_domain(editor, alter).await.map(tagged("ALTER DOMAIN")),
+        NodeEnum::CreateExtensionStmt(create) => install::create(editor, create).await.map(tagged("CREATE EXTENSION")),
+        NodeEnum::AlterExtensionStmt(alter) => install::update(editor, alter).map(tagged("ALTER EXTENSION")),
         NodeEnum::CreateSeqStmt(create) => sequence::create(editor, create).await.map(tagged("CREATE SEQUENCE")),
         NodeEnum::AlterSeqStmt(alter) => sequence::alter(editor, alter).await.map(tagged("ALTER SEQUENCE")),
         NodeEnum::AlterTableStmt(alter) => table::alter(editor, alter).await,
@@ -275,7 +294,16 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
         NodeEnum::LockStmt(lock) => lock::execute(editor, lock).await.map(tagged("LOCK TABLE")),
         NodeEnum::VacuumStmt(vacuum) => Box::pin(analyze::execute(editor, vacuum)).await,
         NodeEnum::CommentStmt(comment) => comment::set(editor, comment).map(tagged("COMMENT")),
-        NodeEnum::GrantStmt(grant) => privileges::grant(editor, grant).await,
+        NodeEnum::GrantStmt(grant) => access::grant::execute(editor, grant).await,
+        NodeEnum::AlterDefaultPrivilegesStmt(alter) => {
+            access::default_privileges::alter(editor, alter).await.map(tagged("ALTER DEFAULT PRIVILEGES"))
+        }
+        NodeEnum::AlterDatabaseSetStmt(alter) => {
+            access::settings::alter_database(editor, alter).await.map(tagged("ALTER DATABASE"))
+        }
+        NodeEnum::AlterRoleSetStmt(alter) => {
+            access::settings::alter_role(editor, alter).await.map(tagged("ALTER ROLE"))
+        }
         NodeEnum::DropOwnedStmt(drop) => privileges::drop_owned(editor, drop).await.map(tagged("DROP OWNED")),
         NodeEnum::ReassignOwnedStmt(reassign) => {
             privileges::reassign_owned(editor, reassign).await.map(tagged("REASSIGN OWNED"))

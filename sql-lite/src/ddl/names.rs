@@ -14,7 +14,7 @@ pub(super) fn for_relation(snapshot: &Snapshot, table: &Table, columns: &[&str],
 
 /// Returns a name for a check or a foreign key of `table` that no constraint in its schema has.
 pub(super) fn for_constraint(snapshot: &Snapshot, table: &Table, columns: &[&str], label: &str) -> String {
-    first_unused(table, columns, label, |name| !snapshot.tables_with_constraint(table.header.parent, name).is_empty())
+    first_unused(table, columns, label, |name| !snapshot.objects_with_constraint(table.header.parent, name).is_empty())
 }
 
 /// Returns the id and name of every constraint of `table`. A constraint that has an index is listed under its id.

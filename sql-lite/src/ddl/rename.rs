@@ -6,7 +6,7 @@ use pg_query::protobuf::{AlterObjectSchemaStmt, ObjectType, RenameStmt};
 
 use super::editor::Editor;
 use super::tree::{self, required};
-use super::{database, names, sequence, table};
+use super::{database, install, names, sequence, table, temporary, types};
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, Privilege, Relation};
 
@@ -16,12 +16,17 @@ pub(super) fn rename(editor: &mut Editor<'_>, statement: &RenameStmt) -> Result<
     let kind = match statement.rename_type() {
         Kind::ObjectColumn => statement.relation_type(),
         Kind::ObjectTabconstraint => Kind::ObjectTable,
+        Kind::ObjectDomconstraint => Kind::ObjectDomain,
         kind => kind,
     };
     let tag = format!("ALTER {}", tree::object_keyword(kind));
     match kind {
         Kind::ObjectDatabase => rename_database(editor, old, new)?,
         Kind::ObjectSchema => rename_schema(editor, old, new)?,
+        Kind::ObjectDomain if statement.rename_type() == Kind::ObjectDomconstraint => {
+            types::rename_constraint(editor, tree::child(&statement.object)?, old, new)?;
+        }
+        Kind::ObjectType | Kind::ObjectDomain => types::rename(editor, tree::child(&statement.object)?, kind, new)?,
         Kind::ObjectTable | Kind::ObjectView | Kind::ObjectSequence | Kind::ObjectIndex => {
             if let Some(id) = editor.altered_relation(required(&statement.relation)?, kind, statement.missing_ok)? {
                 match statement.rename_type() {
@@ -38,7 +43,8 @@ pub(super) fn rename(editor: &mut Editor<'_>, statement: &RenameStmt) -> Result<
 
 fn rename_database(editor: &mut Editor<'_>, old: &str, new: &str) -> Result<()> {
     let id = editor.database(old)?;
-    editor.check_admin("rename database")?;
+    editor.check_owner(id)?;
+    super::roles::check_cached_creates_databases(editor, "rename database")?;
     database::check_database_name(editor, new)?;
     if id == editor.env().database {
         return Err(error!(FEATURE_NOT_SUPPORTED, "current database cannot be renamed"));
@@ -112,8 +118,16 @@ fn rename_constraint(editor: &mut Editor<'_>, id: Oid, old: &str, new: &str) -> 
 pub(super) fn set_schema(editor: &mut Editor<'_>, statement: &AlterObjectSchemaStmt) -> Result<String> {
     let kind = statement.object_type();
     let tag = format!("ALTER {}", tree::object_keyword(kind));
+    if matches!(kind, ObjectType::ObjectType | ObjectType::ObjectDomain) {
+        return types::set_schema(editor, tree::child(&statement.object)?, kind, &statement.newschema).map(|()| tag);
+    }
+    if kind == ObjectType::ObjectExtension {
+        let name = tree::name_parts(tree::child(&statement.object)?)?.concat();
+        return install::set_schema(editor, &name, &statement.newschema).map(|()| tag);
+    }
     let name = statement.relation.as_ref().ok_or_else(|| SqlError::unsupported(&tag))?;
     let Some(id) = editor.altered_relation(name, kind, statement.missing_ok)? else { return Ok(tag) };
+    temporary::check_move(editor, id, &statement.newschema)?;
     let schema = editor.schema(&statement.newschema)?;
     editor.check_privilege(schema, Privilege::Create)?;
     let mut moved = sequence::owned_by(editor.snapshot(), id, None);

@@ -19,10 +19,9 @@ use crate::schema::{ColumnId, Descriptor, Header, Oid, Privilege, Sequence, Sequ
 use crate::value::{DefaultFormat, Type, from_text};
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateSeqStmt) -> Result<()> {
-    match editor.new_relation(required(&statement.sequence)?, statement.if_not_exists).await? {
-        Some(header) => define(editor, header, Type::INT8, None, &tree::options(&statement.options)?).await,
-        None => Ok(()),
-    }
+    let name = required(&statement.sequence)?;
+    let Some(header) = editor.new_relation(name, statement.if_not_exists).await? else { return Ok(()) };
+    define(editor, header, Type::INT8, None, name.relpersistence == "u", &tree::options(&statement.options)?).await
 }
 
 /// Creates the sequence of a serial or identity column.
@@ -42,10 +41,12 @@ pub(super) async fn create_for_column(
     if options.iter().any(|option| ["as", "owned_by"].contains(&&*option.defname)) {
         return Err(error!(SYNTAX_ERROR, "conflicting or redundant options"));
     }
-    let id = editor.allocate_oid().await?;
+    let id = editor.allocate_oid_in(table.header.id).await?;
     let header = Header::new(id, table.header.parent, name, &table.header.owner);
     let owner = SequenceOwner { table: table.header.id, column: column.id };
-    define(editor, header, column.ty, Some(owner), &options).await.map(|()| id)
+    let persistence = options.extract_if(.., |option| ["logged", "unlogged"].contains(&&*option.defname)).last();
+    let is_unlogged = persistence.map_or(table.annotations.is_unlogged, |option| option.defname == "unlogged");
+    define(editor, header, column.ty, Some(owner), is_unlogged, &options).await.map(|()| id)
 }
 
 async fn define(
@@ -53,6 +54,7 @@ async fn define(
     header: Header,
     ty: Type,
     owned_by: Option<SequenceOwner>,
+    is_unlogged: bool,
     options: &[&DefElem],
 ) -> Result<()> {
     let storage = editor.allocate_storage(header.id).await?;
@@ -68,6 +70,7 @@ async fn define(
         cache: 1,
         cycle: false,
         owned_by,
+        is_unlogged,
     };
     let restart = apply_options(editor, &mut sequence, true, None, options)?;
     sequence.first = restart.unwrap_or(sequence.start);
@@ -82,7 +85,7 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterSeqStmt) -> 
     }
 }
 
-fn get(editor: &Editor<'_>, id: Oid) -> Result<Arc<Sequence>> {
+pub(super) fn get(editor: &Editor<'_>, id: Oid) -> Result<Arc<Sequence>> {
     match editor.descriptor(id)? {
         Descriptor::Sequence(sequence) => Ok(sequence),
         _ => Err(SqlError::internal(format!("descriptor {id} is not a sequence"))),
@@ -158,7 +161,11 @@ fn apply_options(
     for option in options {
         let number = || option.arg.as_ref().map(|_| integer(option)).transpose();
         match (option.defname.as_str(), tree::child(&option.arg).ok()) {
-            ("as", Some(NodeEnum::TypeName(name))) => ty = Some(resolve_type(name)?),
+            ("as", Some(NodeEnum::TypeName(name))) => {
+                let declared = resolve_type(name, editor.env())?;
+                // A domain is not an integer type, whatever it is based on.
+                ty = Some(if declared.domain.is_some() { Type::UNKNOWN } else { declared.ty });
+            }
             ("owned_by", Some(name)) => sequence.owned_by = owner(editor, sequence, &tree::name_parts(name)?)?,
             ("increment", _) => sequence.increment = integer(option)?,
             ("cache", _) => sequence.cache = integer(option)?,

@@ -8,7 +8,8 @@ use pg_query::{DeparseOptions, Node};
 
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
-use crate::bind::bind_view;
+use crate::bind::{BoundView, bind_view, view_definition};
+use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, Snapshot, View, ViewColumn, ViewOptions, ViewSource};
 use crate::value::parse_bool;
@@ -18,12 +19,18 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
     // As in PostgreSQL, `OR REPLACE` does not keep the old options.
     let options = change_options(ViewOptions::default(), &statement.options, false)?;
     let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
-    let (mut columns, sources, literals) = bind_view(ast, editor.env())?;
+    let BoundView { mut columns, sources, literals, types, extensions } = bind_view(ast, editor.env())?;
     name_columns(&mut columns, &tree::strings(&statement.aliases))?;
     let query = ast.deparse(DeparseOptions::default());
     let query =
         query.map_err(|error| SqlError::unsupported("this query in a view").with_detail(format!("{error}.")))?;
 
+    let mut name = name.clone();
+    if name.relpersistence == "p" && sources.iter().any(|source| source.relation.is_temporary()) {
+        "t".clone_into(&mut name.relpersistence);
+        editor.notice(error!(SUCCESSFUL_COMPLETION, "view \"{}\" will be a temporary view", name.relname));
+    }
+    let name = &name;
     let existing = editor.snapshot().lookup(editor.creation_schema(name)?, &name.relname);
     let header = match existing.filter(|_| statement.replace) {
         Some(id) => {
@@ -31,7 +38,8 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
                 return Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is not a view", name.relname));
             };
             editor.check_owner(id)?;
-            check_replacement(&old.columns, &columns)?;
+            columns.iter_mut().zip(&old.columns).for_each(|(new, old)| new.comment.clone_from(&old.comment));
+            check_replacement(&old.columns, &columns, editor.env())?;
             if reaches(editor.snapshot(), &sources, id) {
                 let message = format!("infinite recursion detected in rules for relation \"{}\"", name.relname);
                 return Err(error!(INVALID_OBJECT_DEFINITION, "{message}"));
@@ -40,7 +48,10 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
         }
         None => editor.new_relation(name, false).await?.ok_or_else(tree::malformed)?,
     };
-    editor.put(Descriptor::View(Arc::new(View { header, columns, query, sources, literals, options })));
+    let view = Arc::new(View { header, columns, query, sources, literals, types, extensions, options });
+    // A view without a definition would make every dump of the database fail.
+    view_definition(&view, editor.env())?;
+    editor.put(Descriptor::View(view));
     Ok(())
 }
 
@@ -93,13 +104,16 @@ fn name_columns(columns: &mut [ViewColumn], aliases: &[&str]) -> Result<()> {
 }
 
 /// Checks that a new query only adds columns, so that the views that use this one stay valid.
-fn check_replacement(old: &[ViewColumn], new: &[ViewColumn]) -> Result<()> {
+fn check_replacement(old: &[ViewColumn], new: &[ViewColumn], env: &Environment) -> Result<()> {
     let problem = match old.iter().zip(new).find(|(old, new)| old != new) {
         _ if new.len() < old.len() => "drop columns from view".to_owned(),
         Some((old, new)) if old.name != new.name => {
             format!("change name of view column \"{}\" to \"{}\"", old.name, new.name)
         }
-        Some((old, new)) => format!("change data type of view column \"{}\" from {} to {}", old.name, old.ty, new.ty),
+        Some((old, new)) => {
+            let (from, to) = (old.declared().name(env), new.declared().name(env));
+            format!("change data type of view column \"{}\" from {from} to {to}", old.name)
+        }
         None => return Ok(()),
     };
     Err(error!(INVALID_TABLE_DEFINITION, "cannot {problem}"))
@@ -109,7 +123,7 @@ fn check_replacement(old: &[ViewColumn], new: &[ViewColumn]) -> Result<()> {
 fn reaches(snapshot: &Snapshot, sources: &[ViewSource], view: Oid) -> bool {
     let (mut pending, mut seen) = (vec![sources], BTreeSet::new());
     while let Some(sources) = pending.pop() {
-        for source in sources.iter().filter(|source| seen.insert(source.relation)) {
+        for source in sources.iter().filter(|source| source.is_read() && seen.insert(source.relation)) {
             if let Some(Descriptor::View(inner)) = snapshot.get(source.relation) {
                 pending.push(&inner.sources);
             }

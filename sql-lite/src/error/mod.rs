@@ -34,6 +34,7 @@ sql_states! {
     SUCCESSFUL_COMPLETION = "00000",
     WARNING = "01000",
     PRIVILEGE_NOT_REVOKED = "01006",
+    PRIVILEGE_NOT_GRANTED = "01007",
     CONNECTION_FAILURE = "08006",
     PROTOCOL_VIOLATION = "08P01",
     FEATURE_NOT_SUPPORTED = "0A000",
@@ -82,6 +83,7 @@ sql_states! {
     INVALID_PASSWORD = "28P01",
     DEPENDENT_OBJECTS_STILL_EXIST = "2BP01",
     INVALID_CURSOR_NAME = "34000",
+    EXTERNAL_ROUTINE_INVOCATION_EXCEPTION = "39000",
     INVALID_SAVEPOINT_SPECIFICATION = "3B001",
     INVALID_CATALOG_NAME = "3D000",
     INVALID_SCHEMA_NAME = "3F000",
@@ -135,6 +137,7 @@ sql_states! {
     OBJECT_IN_USE = "55006",
     CANT_CHANGE_RUNTIME_PARAM = "55P02",
     LOCK_NOT_AVAILABLE = "55P03",
+    UNSAFE_NEW_ENUM_VALUE_USAGE = "55P04",
     QUERY_CANCELED = "57014",
     ADMIN_SHUTDOWN = "57P01",
     CANNOT_CONNECT_NOW = "57P03",
@@ -181,12 +184,14 @@ pub struct ErrorFields {
     pub context: Option<String>,
     /// The byte offset in the query text, from 0. The protocol counts characters from 1 instead.
     pub offset: Option<usize>,
-    /// The schema of the table.
+    /// The schema of the table or the domain.
     pub schema: Option<String>,
     /// The table whose constraint was violated.
     pub table: Option<String>,
     /// The column whose `NOT NULL` constraint was violated.
     pub column: Option<String>,
+    /// The domain whose constraint was violated.
+    pub data_type: Option<String>,
     /// The violated constraint.
     pub constraint: Option<String>,
     /// The function in PostgreSQL that reports this error. It is set only where drivers act on it.
@@ -220,6 +225,7 @@ impl SqlError {
             schema: None,
             table: None,
             column: None,
+            data_type: None,
             constraint: None,
             routine: None,
             conflict_key: None,

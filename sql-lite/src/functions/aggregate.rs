@@ -88,8 +88,10 @@ macro_rules! extremes {
     };
 }
 
-pub(super) const EXTREMES: &[Function] =
-    extremes!(INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC OID TEXT BPCHAR DATE TIME TIMESTAMP TIMESTAMPTZ INTERVAL ARRAY);
+pub(super) const EXTREMES: &[Function] = extremes! {
+    INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC OID TEXT BPCHAR DATE TIME TIMETZ TIMESTAMP TIMESTAMPTZ INTERVAL INET ARRAY
+    ENUM
+};
 
 macro_rules! bitwise {
     ($($ty:ident)*) => {
@@ -408,7 +410,7 @@ fn add_reals(sum: &Datum, value: &Datum) -> Result<Datum> {
 }
 
 /// Returns `result`, unless it is infinite although both of its operands are finite.
-fn check_overflow(result: f64, a: f64, b: f64) -> Result<f64> {
+pub(super) fn check_overflow(result: f64, a: f64, b: f64) -> Result<f64> {
     if result.is_infinite() && a.is_finite() && b.is_finite() {
         return Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "value out of range: overflow"));
     }

@@ -33,6 +33,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("array_position", &[ARRAY, ELEMENT], INT4, position).called_on_null(),
     Function::scalar("array_position", &[ARRAY, ELEMENT, INT4], INT4, position).called_on_null(),
     Function::scalar("array_positions", &[ARRAY, ELEMENT], INT4_ARRAY, positions).called_on_null(),
+    Function::scalar("array_fill", &[ELEMENT, INT4_ARRAY], ARRAY, fill).called_on_null(),
+    Function::scalar("array_fill", &[ELEMENT, INT4_ARRAY, INT4_ARRAY], ARRAY, fill).called_on_null(),
+    Function::scalar("trim_array", &[ARRAY, INT4], ARRAY, trim),
     Function::scalar("array_to_string", &[ARRAY, TEXT], TEXT, to_string).stable(),
     Function::scalar("array_to_string", &[ARRAY, TEXT, TEXT], TEXT, to_string).stable().called_on_null(),
     Function::set("unnest", &[ARRAY], ELEMENT, |args| Ok(Box::new(shared_elements(&args[0])?.map(Ok)))),
@@ -98,6 +101,44 @@ fn concatenate(args: Args<'_>) -> Result<Datum> {
         ([], _) => Ok(args[1].clone()),
         (left, right) => rebuild(&args[0], left.iter().chain(right)),
     }
+}
+
+/// Repeats a value. The other arguments have the length and the lower bound of each dimension.
+fn fill(args: Args<'_>) -> Result<Datum> {
+    if args.values[1..].iter().any(Datum::is_null) {
+        return Err(error!(NULL_VALUE_NOT_ALLOWED, "dimension array or low bound array cannot be null"));
+    }
+    let lengths = elements(&args[1])?;
+    let bounds = args.values.get(2).map(elements).transpose()?;
+    if bounds.is_some_and(|bounds| bounds.len() != lengths.len()) {
+        return Err(error!(ARRAY_SUBSCRIPT_ERROR, "wrong number of array subscripts")
+            .with_detail("Low bound array has different size than dimensions array."));
+    }
+    if lengths.iter().chain(bounds.unwrap_or_default()).any(Datum::is_null) {
+        return Err(error!(NULL_VALUE_NOT_ALLOWED, "dimension values cannot be null"));
+    }
+    match (lengths, bounds.and_then(<[Datum]>::first).map_or(Ok(1), Datum::as_int)?) {
+        ([] | [Datum::Int(0)], _) => Ok(Datum::array(Vec::new())),
+        ([length], lower_bound @ (0 | 1)) => {
+            let length = usize::try_from(length.as_int()?).unwrap_or(usize::MAX);
+            crate::value::check_value_size(length.saturating_mul(args[0].size_bytes()))?;
+            Ok(Datum::Array(Arc::new(Array {
+                elements: vec![args[0].clone(); length],
+                lower_bound: lower_bound as i32,
+            })))
+        }
+        ([_], _) => Err(SqlError::unsupported("an array whose lower bound is not 0 or 1")),
+        _ => Err(SqlError::unsupported("a multidimensional array")),
+    }
+}
+
+/// Removes a number of elements at the end.
+fn trim(args: Args<'_>) -> Result<Datum> {
+    let (elements, count) = (elements(&args[0])?, args[1].as_int()?);
+    let kept = usize::try_from(count).ok().and_then(|count| elements.len().checked_sub(count)).ok_or_else(|| {
+        error!(ARRAY_SUBSCRIPT_ERROR, "number of elements to trim must be between 0 and {}", elements.len())
+    })?;
+    Ok(Datum::array(elements[..kept].to_vec()))
 }
 
 fn push_back(args: Args<'_>) -> Result<Datum> {

@@ -6,12 +6,12 @@ use std::sync::LazyLock;
 use flotilla_types::stable_hash;
 use rustc_hash::FxHashMap;
 
-use super::{Declared, Function, all};
+use super::{Declared, Function, all, with_variants};
 
 /// The built-in functions, and the first stages of the aggregates.
 static BY_ID: LazyLock<FxHashMap<u64, &'static Function>> = LazyLock::new(|| {
     let partial = all().filter_map(|function| Some(&function.stages?[0]));
-    all().chain(partial).map(|function| (signature_hash(function), function)).collect()
+    with_variants().chain(partial).map(|function| (signature_hash(function), function)).collect()
 });
 
 fn signature_hash(function: &Function) -> u64 {
@@ -21,13 +21,15 @@ fn signature_hash(function: &Function) -> u64 {
         Declared::Element => 2,
         Declared::Array => 3,
         Declared::NonArray => 4,
+        Declared::Enum => 5,
     };
     function
         .name
         .bytes()
+        .chain(function.extension.unwrap_or_default().bytes())
         .map(u64::from)
         .chain(function.parameters.iter().map(parameter))
-        .fold(function.is_variadic.into(), stable_hash)
+        .fold(u64::from(function.is_variadic) + 2 * u64::from(function.is_for_ascii), stable_hash)
 }
 
 /// Returns the id of `function`, or `None` if it exists only inside plans.
@@ -45,6 +47,6 @@ mod tests {
 
     #[test]
     fn no_two_functions_have_the_same_id() {
-        assert_eq!(BY_ID.len(), all().count() + all().filter(|function| function.stages.is_some()).count());
+        assert_eq!(BY_ID.len(), with_variants().count() + all().filter(|function| function.stages.is_some()).count());
     }
 }

@@ -9,10 +9,16 @@ mod aggregate;
 mod array;
 mod catalog;
 mod datetime;
+mod digest;
+mod enums;
+mod extension;
 mod ids;
 mod json;
 mod limit;
 mod math;
+mod network;
+mod ordered_set;
+mod regression;
 mod resolve;
 mod session;
 mod signature;
@@ -20,23 +26,37 @@ mod states;
 mod string;
 #[cfg(test)]
 mod tests;
+mod variadic;
 
 use std::fmt;
+use std::sync::LazyLock;
 
-pub(crate) use self::catalog::{declared_name, definitions, function_by_oid, functions_with_oids, role_name};
+pub(crate) use self::catalog::objects::NAME_SUBSCRIPT;
+pub(crate) use self::catalog::privileges::may_read_catalog;
+pub(crate) use self::catalog::routines::{COMPARISONS, Routine};
+pub(crate) use self::catalog::types::BuiltInType;
+pub(crate) use self::catalog::{definitions, role_name};
+pub(crate) use self::extension::{AVAILABLE_EXTENSIONS, AvailableExtension, PG_STAT_STATEMENTS, PLPGSQL};
 pub(crate) use self::ids::{function_by_id, function_id};
 pub(crate) use self::json::build::{write_string as write_json_string, write_value as write_json};
-pub(crate) use self::resolve::{CallKind, resolve};
+pub(crate) use self::json::record::{ARRAY_MEMBER, SCALAR_MEMBER, needs_column_definitions};
+pub(crate) use self::resolve::{CallKind, Resolved, function_exists, resolve, resolve_in};
 pub(crate) use self::session::NEXT_IDENTITY;
 pub use self::signature::{Signature, SignatureKind, signatures};
 pub(crate) use self::states::{States, states};
-pub use self::string::pattern::clear_pattern_cache;
+pub use self::string::regex::clear_pattern_cache;
+pub(crate) use self::variadic::with_array_argument;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::value::{Datum, Type};
 
 /// Returns all overloads of all functions.
 pub(crate) fn all() -> impl Iterator<Item = &'static Function> {
+    with_variants().filter(|function| !function.is_for_ascii)
+}
+
+/// Returns the overloads and their variants for the collation "C".
+fn with_variants() -> impl Iterator<Item = &'static Function> {
     [
         aggregate::FUNCTIONS,
         aggregate::BITWISE,
@@ -44,18 +64,34 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Function> {
         aggregate::STATISTICS,
         array::FUNCTIONS,
         catalog::FUNCTIONS,
+        catalog::acl::FUNCTIONS,
+        catalog::addresses::FUNCTIONS,
+        catalog::objects::FUNCTIONS,
         catalog::privileges::FUNCTIONS,
+        catalog::server::FUNCTIONS,
+        catalog::server::MISSING_COUNTERS,
         datetime::FUNCTIONS,
+        enums::FUNCTIONS,
+        datetime::time_with_zone::FUNCTIONS,
+        extension::pg_stat_statements::FUNCTIONS,
+        extension::pgcrypto::FUNCTIONS,
+        extension::uuid_ossp::FUNCTIONS,
         json::FUNCTIONS,
         json::PREDICATES,
         json::build::FUNCTIONS,
         json::modify::FUNCTIONS,
+        json::record::FUNCTIONS,
         math::FUNCTIONS,
+        network::FUNCTIONS,
+        ordered_set::FUNCTIONS,
+        regression::FUNCTIONS,
         session::FUNCTIONS,
         session::ADVISORY_LOCKS,
         string::FUNCTIONS,
         string::binary::FUNCTIONS,
+        string::case::FUNCTIONS,
         string::format::FUNCTIONS,
+        string::hash::FUNCTIONS,
         string::like::FUNCTIONS,
         string::regexp::FUNCTIONS,
     ]
@@ -81,6 +117,12 @@ pub(crate) struct Function {
     /// For an aggregate that can be computed in parts: an aggregate that returns its state for the rows of one part,
     /// and one that computes the result from those states.
     pub(crate) stages: Option<&'static [Self; 2]>,
+    /// The extension that must be installed, and in whose schema the function is. `None` is `pg_catalog`.
+    pub(crate) extension: Option<&'static str>,
+    /// Whether this is the variant of another overload for the collation "C", in which only ASCII letters have a case.
+    pub(crate) is_for_ascii: bool,
+    /// Whether this is an aggregate that takes its last argument from `WITHIN GROUP (ORDER BY ...)`.
+    pub(crate) is_ordered_set: bool,
 }
 
 /// The declared type of a parameter or a result (PostgreSQL manual, section 38.2.5).
@@ -95,6 +137,8 @@ pub(crate) enum Declared {
     Array,
     /// Like `Any`, but not an array.
     NonArray,
+    /// `anyenum`: like `Element`, but the common type must be an enum.
+    Enum,
 }
 
 /// When two calls with the same arguments have the same result.
@@ -145,6 +189,8 @@ pub(crate) enum Body {
 pub(crate) trait Accumulator: Send {
     /// Adds the arguments of one row.
     fn add(&mut self, args: Args<'_>) -> Result<()>;
+    /// Says, before the first row of an ordered-set aggregate, that `count` more rows will be added.
+    fn expect_rows(&mut self, _count: u64) {}
     /// Says, before the first row, that [`Self::remove`] will be called, for which a state may have to keep more.
     fn expect_removals(&mut self) {}
     /// Undoes the oldest `add` that has not been undone, for a window frame that moves. Returns false if the result
@@ -194,6 +240,7 @@ pub(crate) enum Effect {
     AdvisoryUnlockAll,
     Sleep,
     SetConfig,
+    Notify,
     CancelBackend,
     TerminateBackend,
     /// `pg_relation_size` and its variants, which count the relation's own `data`, its secondary `indexes`, or both.
@@ -202,6 +249,14 @@ pub(crate) enum Effect {
         indexes: bool,
     },
     DatabaseSize,
+    TablespaceSize,
+    SequenceLastValue,
+    /// `txid_current` and its variants. Unless one `assigns` an id, it returns NULL before the first write.
+    TransactionId {
+        assigns: bool,
+        is_xid8: bool,
+    },
+    ExportSnapshot,
 }
 
 impl Effect {
@@ -220,8 +275,20 @@ impl Effect {
 impl Function {
     /// Returns an immutable, strict function. The methods below change the defaults.
     const fn new(name: &'static str, parameters: &'static [Declared], result: Declared, body: Body) -> Self {
-        let (volatility, stages) = (Volatility::Immutable, None);
-        Self { name, parameters, is_variadic: false, result, columns: &[], is_strict: true, volatility, body, stages }
+        Self {
+            name,
+            parameters,
+            is_variadic: false,
+            result,
+            columns: &[],
+            is_strict: true,
+            volatility: Volatility::Immutable,
+            body,
+            stages: None,
+            extension: None,
+            is_for_ascii: false,
+            is_ordered_set: false,
+        }
     }
 
     const fn scalar(
@@ -254,6 +321,25 @@ impl Function {
         Self { is_strict: false, ..self }
     }
 
+    const fn in_extension(self, name: &'static str) -> Self {
+        Self { extension: Some(name), ..self }
+    }
+
+    const fn for_ascii(self) -> Self {
+        Self { is_for_ascii: true, ..self }
+    }
+
+    const fn ordered_set(self) -> Self {
+        Self { is_ordered_set: true, ..self }
+    }
+
+    /// Returns the variant for the collation "C", if the result depends on the case or the class of characters.
+    pub(crate) fn ascii_variant(&self) -> Option<&'static Self> {
+        static VARIANTS: LazyLock<Vec<&Function>> =
+            LazyLock::new(|| with_variants().filter(|function| function.is_for_ascii).collect());
+        VARIANTS.iter().copied().find(|variant| variant.name == self.name && variant.parameters == self.parameters)
+    }
+
     const fn variadic(self) -> Self {
         Self { is_variadic: true, ..self }
     }
@@ -269,7 +355,9 @@ impl Function {
 
 impl PartialEq for Function {
     fn eq(&self, other: &Self) -> bool {
-        self.name == other.name && self.parameters == other.parameters
+        self.name == other.name
+            && self.parameters == other.parameters
+            && (self.extension, self.is_for_ascii) == (other.extension, other.is_for_ascii)
     }
 }
 
@@ -281,7 +369,9 @@ impl fmt::Debug for Function {
 
 /// Short names for the declared types, for the tables of functions.
 mod declared {
-    pub(super) use super::Declared::{Any as ANY, Array as ARRAY, Element as ELEMENT, NonArray as NON_ARRAY};
+    pub(super) use super::Declared::{
+        Any as ANY, Array as ARRAY, Element as ELEMENT, Enum as ENUM, NonArray as NON_ARRAY,
+    };
     use super::{Declared, Type};
 
     macro_rules! exact {
@@ -290,7 +380,7 @@ mod declared {
 
     exact! {
         BOOL INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC TEXT BPCHAR NAME BYTEA DATE TIME TIMESTAMP TIMESTAMPTZ INTERVAL UUID
-        JSON JSONB OID REGCLASS REGTYPE RECORD VOID
+        TIMETZ INET CIDR JSON JSONB OID REGCLASS REGTYPE RECORD VOID
     }
 
     pub(super) const TEXT_ARRAY: Declared = Declared::Exact(Type::TEXT.array());

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use super::{Declared, Function};
 use crate::error::{BuiltIn, Result, SqlError, error};
-use crate::value::{BaseType, CastContext, Category, Type, cast_context, common_type};
+use crate::value::{BaseType, CastContext, Category, DefaultFormat, FormatContext, Type, cast_context, common_type};
 
 /// The syntax of a call, which affects the rules for unknown literals and the wording of errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,9 +36,24 @@ static OVERLOADS: LazyLock<BTreeMap<&str, Vec<&Function>>> = LazyLock::new(|| {
     overloads
 });
 
+pub(crate) fn function_exists(name: &str) -> bool {
+    OVERLOADS.contains_key(name)
+}
+
 /// Chooses the overload. Fails with 42883 or 42725, or with 0A000 for a well-known PostgreSQL function that Flotilla
 /// lacks. `count(*)` is `count` with no arguments.
-pub(crate) fn resolve(name: &str, arguments: &[Type], kind: CallKind) -> Result<Resolved> {
+pub(crate) fn resolve(name: &str, arguments: &[Type], kind: CallKind, context: &dyn FormatContext) -> Result<Resolved> {
+    resolve_in(name, arguments, kind, context, &|function| function.extension.is_none())
+}
+
+/// Like [`resolve`], among the overloads that satisfy `is_visible`, which may be those of extensions.
+pub(crate) fn resolve_in(
+    name: &str,
+    arguments: &[Type],
+    kind: CallKind,
+    context: &dyn FormatContext,
+    is_visible: &dyn Fn(&Function) -> bool,
+) -> Result<Resolved> {
     let overloads = OVERLOADS.get(name).map_or(&[][..], Vec::as_slice);
     if overloads.is_empty()
         && let Some(error) = BuiltIn::Function.unsupported(name)
@@ -46,10 +61,14 @@ pub(crate) fn resolve(name: &str, arguments: &[Type], kind: CallKind) -> Result<
         return Err(error);
     }
     let types: Vec<Type> = arguments.iter().map(|ty| ty.without_modifier()).collect();
-    match choose(overloads, &types, kind)[..] {
-        [function] => Ok(instantiate(function, arguments)),
-        [] => Err(undefined(name, &types, kind)),
-        _ => Err(ambiguous(name, &types, kind)),
+    let visible: Vec<_> = overloads.iter().copied().filter(|function| is_visible(function)).collect();
+    match (&choose(&visible, &types, kind)[..], overloads.iter().map(|function| function.extension).min().flatten()) {
+        ([function], _) => Ok(instantiate(function, arguments)),
+        ([], Some(extension)) if visible.is_empty() => Err(undefined(name, &types, kind, context).with_hint(format!(
+            "The extension \"{extension}\" has this function. Run CREATE EXTENSION, or name the extension's schema."
+        ))),
+        ([], _) => Err(undefined(name, &types, kind, context)),
+        _ => Err(ambiguous(name, &types, kind, context)),
     }
 }
 
@@ -61,7 +80,8 @@ fn choose(overloads: &[&'static Function], types: &[Type], kind: CallKind) -> Ve
         _ => types,
     };
     let is_exact = |function: &&Function| pairs(function, exact).all(|(declared, ty)| declared == Declared::Exact(ty));
-    if let Some(function) = candidates.iter().copied().filter(is_exact).min_by_key(|function| function.is_variadic) {
+    let rank = |function: &&Function| (function.is_variadic, function.extension.is_some());
+    if let Some(function) = candidates.iter().copied().filter(is_exact).min_by_key(rank) {
         return vec![function];
     }
     candidates.retain(|function| accepts(function, types));
@@ -107,6 +127,7 @@ fn accepts(function: &Function, types: &[Type]) -> bool {
     let fits = |(declared, ty): (Declared, Type)| match declared {
         Declared::Exact(to) => is_implicit(ty, to),
         Declared::NonArray => ty.element().is_none(),
+        Declared::Enum => element_type(function, types).is_some_and(|ty| ty.category() == Category::Enum),
         Declared::Any | Declared::Element | Declared::Array => true,
     };
     pairs(function, types).all(fits) && element_type(function, types).is_some()
@@ -117,12 +138,13 @@ fn element_type(function: &Function, types: &[Type]) -> Option<Type> {
     let mut elements = Vec::new();
     for (declared, ty) in pairs(function, types).filter(|(_, ty)| *ty != Type::UNKNOWN) {
         match declared {
-            Declared::Element => elements.push(ty.without_modifier()),
+            Declared::Element | Declared::Enum => elements.push(ty.without_modifier()),
             Declared::Array => elements.push(ty.element()?.without_modifier()),
             _ => {}
         }
     }
-    let common = if elements.is_empty() { Type::TEXT } else { common_type(&elements, function.name).ok()? };
+    let common =
+        if elements.is_empty() { Type::TEXT } else { common_type(&elements, function.name, &DefaultFormat).ok()? };
     let needs_array = function.result == Declared::Array || function.parameters.contains(&Declared::Array);
     let has_array = !common.is_array && common.array().oid() != 0;
     (elements.iter().all(|ty| is_implicit(*ty, common)) && (has_array || !needs_array)).then_some(common)
@@ -181,7 +203,7 @@ fn instantiate(function: &'static Function, arguments: &[Type]) -> Resolved {
     let element = element_type(function, arguments).unwrap_or(Type::TEXT);
     let actual = |declared| match declared {
         Declared::Exact(ty) => ty,
-        Declared::Element => element,
+        Declared::Element | Declared::Enum => element,
         Declared::Array => element.array(),
         Declared::Any | Declared::NonArray => Type::TEXT,
     };
@@ -199,18 +221,19 @@ fn instantiate(function: &'static Function, arguments: &[Type]) -> Resolved {
     }
 }
 
-fn signature(name: &str, types: &[Type], kind: CallKind) -> String {
-    match (kind, types) {
+fn signature(name: &str, types: &[Type], kind: CallKind, context: &dyn FormatContext) -> String {
+    let types: Vec<String> = types.iter().map(|ty| ty.name(context)).collect();
+    match (kind, &types[..]) {
         (CallKind::Operator, [operand]) => format!("{name} {operand}"),
         (CallKind::Operator, [left, right]) => format!("{left} {name} {right}"),
-        _ => format!("{name}({})", types.iter().map(Type::to_string).collect::<Vec<_>>().join(", ")),
+        _ => format!("{name}({})", types.join(", ")),
     }
 }
 
 const ADD_CASTS: &str = "You might need to add explicit type casts.";
 
-fn undefined(name: &str, types: &[Type], kind: CallKind) -> SqlError {
-    let call = signature(name, types, kind);
+fn undefined(name: &str, types: &[Type], kind: CallKind, context: &dyn FormatContext) -> SqlError {
+    let call = signature(name, types, kind, context);
     match kind {
         CallKind::Function => error!(UNDEFINED_FUNCTION, "function {call} does not exist")
             .with_hint(format!("No function matches the given name and argument types. {ADD_CASTS}")),
@@ -223,8 +246,8 @@ fn undefined(name: &str, types: &[Type], kind: CallKind) -> SqlError {
     }
 }
 
-fn ambiguous(name: &str, types: &[Type], kind: CallKind) -> SqlError {
-    let call = signature(name, types, kind);
+fn ambiguous(name: &str, types: &[Type], kind: CallKind, context: &dyn FormatContext) -> SqlError {
+    let call = signature(name, types, kind, context);
     match kind {
         CallKind::Function => error!(AMBIGUOUS_FUNCTION, "function {call} is not unique")
             .with_hint(format!("Could not choose a best candidate function. {ADD_CASTS}")),
@@ -238,7 +261,7 @@ mod tests {
     use super::*;
 
     fn operands(name: &str, arguments: [Type; 2]) -> Vec<Type> {
-        resolve(name, &arguments, CallKind::Operator).unwrap().arguments
+        resolve(name, &arguments, CallKind::Operator, &DefaultFormat).unwrap().arguments
     }
 
     #[test]

@@ -4,7 +4,7 @@ use rand::RngCore;
 
 use super::declared::*;
 use super::{Args, Body, Declared, Effect, Function};
-use crate::context::unknown_setting;
+use crate::context::{Settings, unknown_setting};
 use crate::error::{Result, error};
 use crate::schema::Oid;
 use crate::value::{Datum, Type};
@@ -23,12 +23,18 @@ pub(super) const FUNCTIONS: &[Function] = &[
     effect("pg_advisory_unlock_all", &[], VOID, Effect::AdvisoryUnlockAll),
     effect("pg_sleep", &[FLOAT8], VOID, Effect::Sleep),
     effect("set_config", &[TEXT, TEXT, BOOL], TEXT, Effect::SetConfig).called_on_null(),
+    effect("pg_notify", &[TEXT, TEXT], VOID, Effect::Notify).called_on_null(),
+    Function::set("pg_listening_channels", &[], TEXT, listening_channels).stable(),
+    Function::scalar("pg_notification_queue_usage", &[], FLOAT8, notification_queue_usage).volatile(),
     effect("pg_cancel_backend", &[INT4], BOOL, Effect::CancelBackend),
     effect("pg_terminate_backend", &[INT4], BOOL, Effect::TerminateBackend),
     Function::scalar("version", &[], TEXT, version).stable(),
     Function::scalar("current_database", &[], NAME, |args| Ok(args.env.database_name().into())).stable(),
     Function::scalar("current_schema", &[], NAME, current_schema).stable(),
     Function::scalar("current_schemas", &[BOOL], NAME_ARRAY, current_schemas).stable(),
+    Function::scalar("pg_my_temp_schema", &[], OID, temporary_schema).stable(),
+    // No session sees the temporary schema of another.
+    Function::scalar("pg_is_other_temp_schema", &[OID], BOOL, |_| Ok(false.into())).stable(),
     Function::scalar("current_user", &[], NAME, user).stable(),
     Function::scalar("session_user", &[], NAME, |args| Ok(Datum::Text(args.env.session_user.clone()))).stable(),
     Function::scalar("current_setting", &[TEXT], TEXT, current_setting).stable(),
@@ -37,9 +43,9 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("gateway_region", &[], TEXT, gateway_region).stable(),
     Function::scalar("default_region", &[], TEXT, default_region).stable(),
     Function::scalar("pg_is_in_recovery", &[], BOOL, |_| Ok(false.into())).stable(),
-    Function::scalar("pg_client_encoding", &[], NAME, |_| Ok("UTF8".into())).stable(),
+    Function::scalar("pg_client_encoding", &[], NAME, |args| Ok(args.env.settings.get("client_encoding").into()))
+        .stable(),
     Function::scalar("getdatabaseencoding", &[], NAME, |_| Ok("UTF8".into())).stable(),
-    Function::scalar("uuid_generate_v4", &[], UUID, random_uuid).volatile(),
     Function::scalar("gen_random_uuid", &[], UUID, random_uuid).volatile(),
     Function::scalar("pg_typeof", &[ANY], REGTYPE, |args| Ok(args.types[0].oid().into())).stable().called_on_null(),
     Function::scalar("num_nulls", &[ANY, ANY], INT4, |args| Ok(count_nulls(args, true))).variadic().called_on_null(),
@@ -88,6 +94,14 @@ fn user(args: Args<'_>) -> Result<Datum> {
     Ok(Datum::Text(args.env.user.clone()))
 }
 
+fn listening_channels(args: Args<'_>) -> Result<super::RowSet> {
+    Ok(Box::new(args.env.session.listening_channels().into_iter().map(|name| Ok(Datum::Text(name)))))
+}
+
+fn notification_queue_usage(args: Args<'_>) -> Result<Datum> {
+    Ok(args.env.session.notification_queue_usage().into())
+}
+
 fn gateway_region(args: Args<'_>) -> Result<Datum> {
     args.env.gateway_region().map(Datum::from).ok_or_else(|| {
         error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "the node of this session is in no region")
@@ -108,22 +122,25 @@ fn current_schema(args: Args<'_>) -> Result<Datum> {
 }
 
 fn current_schemas(args: Args<'_>) -> Result<Datum> {
-    let mut path = args.env.search_path();
-    if args[0].as_bool()? && !path.contains(&Oid::PG_CATALOG) {
-        path.insert(0, Oid::PG_CATALOG);
-    }
-    Ok(Datum::array(path.into_iter().map(|id| args.env.schema_name(id).into()).collect()))
+    let path = if args[0].as_bool()? { args.env.relation_search_path() } else { args.env.search_path() };
+    Ok(Datum::array(path.into_iter().filter_map(|id| args.env.schema_name(id)).map(Datum::from).collect()))
+}
+
+fn temporary_schema(args: Args<'_>) -> Result<Datum> {
+    Ok(args.env.schema_id("pg_temp").unwrap_or(Oid::NONE).into())
 }
 
 fn current_setting(args: Args<'_>) -> Result<Datum> {
     let name = args[0].as_str()?;
-    match args.env.settings.get(name) {
+    // In a referential action, the expression and `env.user` are those of the table's owner, and not the client's.
+    Settings::check_readable(name, || args.env.roles.is_admin(&args.env.user))?;
+    match args.env.settings.show(name, &args.env.roles)? {
         None if !args.values.get(1).is_some_and(Datum::is_true) => Err(unknown_setting(name)),
         value => Ok(value.into()),
     }
 }
 
-fn random_uuid(args: Args<'_>) -> Result<Datum> {
+pub(super) fn random_uuid(args: Args<'_>) -> Result<Datum> {
     let mut bytes = [0; 16];
     args.env.rng.lock().fill_bytes(&mut bytes);
     Ok(Datum::Uuid(uuid::Builder::from_random_bytes(bytes).into_uuid().into_bytes()))

@@ -1,6 +1,6 @@
 //! The list of all functions with actual types, for generators of test statements.
 
-use super::{Body, Declared, Function};
+use super::{Body, Declared, Function, needs_column_definitions};
 use crate::value::Type;
 
 /// The types that stand in for those that a polymorphic function leaves open.
@@ -34,10 +34,12 @@ pub enum SignatureKind {
     Window,
 }
 
-/// Returns the signatures of all built-in functions. A polymorphic function is listed with several types.
+/// Returns the signatures of the built-in functions that need no extension and no syntax of their own. A polymorphic
+/// function is listed with several types.
 pub fn signatures() -> impl Iterator<Item = Signature> {
     let name = |ty: Type| format!("{}{}", if ty.is_array { "_" } else { "" }, ty.base.info().name);
-    instances().map(move |(function, parameters, result)| Signature {
+    let is_plain = |it: &Function| it.extension.is_none() && !it.is_ordered_set && !needs_column_definitions(it);
+    instances().filter(move |(function, ..)| is_plain(function)).map(move |(function, parameters, result)| Signature {
         name: function.name,
         kind: match function.body {
             _ if function.is_operator() => SignatureKind::Operator,
@@ -53,13 +55,14 @@ pub fn signatures() -> impl Iterator<Item = Signature> {
 
 /// Returns each function with the types of its arguments and its result. A variadic one gets an extra argument.
 pub(super) fn instances() -> impl Iterator<Item = (&'static Function, Vec<Type>, Type)> {
-    super::all().flat_map(|function| {
+    // No enum is built in.
+    super::all().filter(|function| !function.parameters.contains(&Declared::Enum)).flat_map(|function| {
         let is_exact = function.parameters.iter().all(|declared| matches!(declared, Declared::Exact(_)));
         ELEMENT_TYPES.into_iter().take(if is_exact { 1 } else { usize::MAX }).map(move |element| {
             let actual = |declared: &Declared| match declared {
                 Declared::Exact(ty) => *ty,
                 Declared::Array => element.array(),
-                Declared::Any | Declared::Element | Declared::NonArray => element,
+                Declared::Any | Declared::Element | Declared::NonArray | Declared::Enum => element,
             };
             let repeated = function.parameters.last().filter(|_| function.is_variadic);
             (function, function.parameters.iter().chain(repeated).map(actual).collect(), actual(&function.result))

@@ -188,6 +188,7 @@ fn is_single_row(plan: &Plan) -> bool {
         Plan::VirtualScan { .. }
         | Plan::CteScan { .. }
         | Plan::ProjectSet { .. }
+        | Plan::Expand(_)
         | Plan::SetOperation { .. }
         | Plan::Recursive(_) => false,
         Plan::Join(join) if join.kind == JoinKind::Full => false,

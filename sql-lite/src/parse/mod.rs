@@ -10,19 +10,21 @@ mod memory;
 mod rescans;
 mod script;
 mod shape;
+mod stand_in;
 #[cfg(test)]
 mod tests;
 mod tokens;
 mod tree;
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{RangeVar, RawStmt};
+use pg_query::protobuf::{AlterEnumStmt, RangeVar, RawStmt};
 
 pub(crate) use self::lists::LongLists;
 pub(crate) use self::long_query::split_statements;
 pub(crate) use self::memory::reserve_memory;
 pub use self::script::Splitter;
 pub(crate) use self::shape::{LiteralToken, Shape};
+pub use self::stand_in::{created_names, stand_in};
 pub(crate) use self::tokens::normalize;
 pub(crate) use self::tree::{child, malformed, required, string, strings};
 use crate::context::{MemoryBudget, Reservation};
@@ -32,6 +34,9 @@ use crate::error::{Result, SqlError, error};
 pub const STACK_BYTES: usize = 256 << 20;
 /// Maximum nesting depth of expressions, subqueries and joins. Deeper statements fail with SQLSTATE 54001.
 pub(crate) const DEPTH_MAX: usize = 1000;
+
+/// Stands for the empty string as an existing label in an `AlterEnumStmt`. No other string can contain this character.
+pub(crate) const EMPTY_LABEL: &str = "\0";
 
 /// One statement of a query string.
 #[derive(Debug, Clone)]
@@ -145,7 +150,8 @@ fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
     #[cfg(test)]
     tests::PARSED_BYTES.set(tests::PARSED_BYTES.get() + sql.len());
     rescans::check(sql)?;
-    let result = pg_query::parse(sql, 0).map_err(|error| convert_error(error, sql))?;
+    let result =
+        pg_query::parse(&tokens::without_vertical_tab_escapes(sql), 0).map_err(|error| convert_error(error, sql))?;
     let convert = |raw: RawStmt| {
         let start = usize::try_from(raw.stmt_location).unwrap_or(0);
         let length = usize::try_from(raw.stmt_len).ok().filter(|length| *length > 0);
@@ -158,11 +164,27 @@ fn parse_postgres(sql: &str, original: &str) -> Result<Vec<(usize, Parsed)>> {
             NodeEnum::VariableShowStmt(show) if show.name == "jobs" => Ast::Extension(Extension::ShowJobs),
             NodeEnum::VariableShowStmt(show) if show.name == "regions" => Ast::Extension(Extension::ShowRegions),
             NodeEnum::VariableShowStmt(show) if show.name == "placement" => Ast::Extension(Extension::ShowPlacement),
+            NodeEnum::AlterEnumStmt(alter) => Ast::Postgres(NodeEnum::AlterEnumStmt(with_empty_labels(alter, &text))),
             node => Ast::Postgres(node),
         };
         Some((end, Parsed { text, offset, ast, as_of: None }))
     };
     Ok(result.protobuf.stmts.into_iter().filter_map(convert).collect())
+}
+
+/// Puts [`EMPTY_LABEL`] where the statement `text` names the label `''`, which the tree shows like an absent clause.
+fn with_empty_labels(mut alter: AlterEnumStmt, text: &str) -> AlterEnumStmt {
+    let tokens = tokens::scan(text).unwrap_or_default();
+    // The last string is the new label after `TO`, or the neighbour after `BEFORE` or `AFTER`.
+    let field = match tokens.iter().rev().find(|token| !token.is_constant() && !token.is("uescape")) {
+        Some(keyword) if keyword.is("to") => &mut alter.old_val,
+        Some(keyword) if keyword.is("before") || keyword.is("after") => &mut alter.new_val_neighbor,
+        _ => return alter,
+    };
+    if field.is_empty() {
+        EMPTY_LABEL.clone_into(field);
+    }
+    alter
 }
 
 fn convert_error(error: pg_query::Error, sql: &str) -> SqlError {

@@ -266,6 +266,11 @@ impl<'a> Evaluator<'a> {
                 value::cast(self.eval(input)?, input.ty, expr.ty, *explicit, self.inputs.env)?
             }
             ExprKind::Compare { .. } | ExprKind::Not(_) | ExprKind::And(_) | ExprKind::Or(_) => self.test(expr)?.into(),
+            ExprKind::Domain { input, domain } => {
+                let value = self.eval(input)?;
+                domain.check(&value, self.inputs.env)?;
+                value
+            }
             ExprKind::IsDistinct { left, right } => (self.eval(left)? != self.eval(right)?).into(),
             ExprKind::IsNull(input) => self.eval(input)?.is_null().into(),
             ExprKind::Quantified { op, all, left, array } => self.quantified(*op, *all, left, array)?,
@@ -378,7 +383,12 @@ impl<'a> Evaluator<'a> {
     }
 
     fn call<'p>(&mut self, node: &'p Expr, call: &'p Call) -> Evaluated<'p> {
-        let is_volatile = call.function.volatility == Volatility::Volatile;
+        let is_volatile = match call.function.volatility {
+            Volatility::Immutable => false,
+            // A repetition must not see the effect of a later `set_config` in the same expression.
+            Volatility::Stable => call.function.name == "current_setting",
+            Volatility::Volatile => true,
+        };
         if is_volatile && let Some(value) = self.results.get(node) {
             return Ok(value);
         }

@@ -1,8 +1,9 @@
 //! Scalar expressions after name and type resolution. All casts are explicit.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
-use super::{Literal, Plan, Var};
+use super::{BoundDomain, Literal, Plan, Var};
 use crate::functions::Function;
 use crate::value::{Datum, Type};
 
@@ -33,6 +34,11 @@ pub(crate) enum ExprKind {
     Cast {
         input: Box<Expr>,
         explicit: bool,
+    },
+    /// A cast to a domain, or to an array of one. It checks `input`, which already has the underlying type.
+    Domain {
+        input: Box<Expr>,
+        domain: Arc<BoundDomain>,
     },
     /// Both sides have the same `Datum` variant. Their types may differ, as `integer` and `bigint` do.
     Compare {
@@ -242,6 +248,12 @@ impl Expr {
     /// spells out the casts that a query leaves implicit, which matters only where a cast could truncate a string.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         fn normalize(expr: &mut Expr) {
+            // Such a cast only turns a domain into its underlying type.
+            while let ExprKind::Cast { input, .. } = &expr.kind
+                && input.ty == expr.ty
+            {
+                *expr = Expr::clone(input);
+            }
             if let ExprKind::Cast { explicit, .. } = &mut expr.kind {
                 *explicit &= expr.ty != expr.ty.without_modifier();
             }

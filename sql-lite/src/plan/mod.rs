@@ -11,6 +11,7 @@
 
 mod branches;
 mod display;
+mod domain;
 mod eval;
 mod expr;
 mod grouping;
@@ -27,6 +28,7 @@ use std::sync::Arc;
 
 pub(crate) use self::branches::INDEXED_BRANCHES_MIN;
 pub(crate) use self::display::*;
+pub(crate) use self::domain::BoundDomain;
 pub(crate) use self::eval::*;
 pub(crate) use self::expr::*;
 pub(crate) use self::in_list::InLists;
@@ -37,7 +39,7 @@ pub(crate) use self::node::*;
 pub(crate) use self::values::{Cell, ValueRows};
 pub(crate) use self::visit::Node;
 use crate::context::Reservation;
-use crate::schema::{Oid, Privilege};
+use crate::schema::{DomainUse, Oid, Privilege};
 use crate::value::Type;
 
 /// A bound `SELECT`, `INSERT`, `UPDATE` or `DELETE`.
@@ -99,6 +101,7 @@ pub(crate) struct OutputColumn {
     pub(crate) name: String,
     pub(crate) var: Var,
     pub(crate) ty: Type,
+    pub(crate) domain: Option<DomainUse>,
     /// The table and column number, if the column is a plain reference.
     pub(crate) source: Option<(Oid, u16)>,
 }
@@ -110,6 +113,8 @@ pub(crate) struct Access {
     pub(crate) privilege: Privilege,
     /// The role that needs the privilege: the owner of the enclosing view, or `None` for the session's user.
     pub(crate) role: Option<String>,
+    /// The columns on which the privilege suffices. If there are none, it does on any one column.
+    pub(crate) columns: std::collections::BTreeSet<crate::schema::ColumnId>,
 }
 
 /// A column of an intermediate result, and the index of its slot.

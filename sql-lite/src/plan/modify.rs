@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Expr, Plan, Var};
+use super::{BoundDomain, Expr, Plan, Var};
 use crate::context::Reservation;
 use crate::schema::Table;
 
@@ -62,6 +62,8 @@ pub(crate) struct BoundTable {
     pub(crate) defaults: Vec<Expr>,
     /// The positions and expressions of the generated columns.
     pub(crate) generated: Vec<(usize, Expr)>,
+    /// The positions of the columns that have a domain, each with that domain.
+    pub(crate) domains: Vec<(usize, Arc<BoundDomain>)>,
     /// One entry for each of `Table::checks`.
     pub(crate) checks: Vec<Expr>,
     /// One entry for each of `Table::indexes`.

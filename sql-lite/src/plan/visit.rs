@@ -207,7 +207,8 @@ impl<'a> Node<'a> {
         let bytes = |node| match node {
             Self::Plan(Plan::Values { rows, .. }) => size_of::<Plan>() + rows.packed_bytes(),
             Self::Plan(Plan::Expand(expand)) => {
-                size_of::<Plan>() + expand.sets.iter().map(|set| size_of_val(set) + size_of_val(&set[..])).sum::<usize>()
+                size_of::<Plan>()
+                    + expand.sets.iter().map(|set| size_of_val(set) + size_of_val(&set[..])).sum::<usize>()
             }
             Self::Plan(_) => size_of::<Plan>(),
             Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),

@@ -79,8 +79,10 @@ pub(super) fn sequence_of(column: &Column) -> Option<Oid> {
 /// Returns whether the values in a table of `owner` may advance `sequence`. Anyone can name a sequence in a default, and
 /// could otherwise use up that of another user.
 pub(super) fn may_call(roles: &auth::Catalog, owner: &str, sequence: &Sequence) -> bool {
-    let (subject, sequence) =
-        (Subject { roles, user: owner, as_of: None }, Descriptor::Sequence(Arc::new(sequence.clone())));
+    let (subject, sequence) = (
+        Subject { roles, user: owner, as_of: None, database_owner: None },
+        Descriptor::Sequence(Arc::new(sequence.clone())),
+    );
     [Privilege::Usage, Privilege::Update].into_iter().any(|privilege| subject.check(&sequence, privilege).is_ok())
 }
 

@@ -9,6 +9,7 @@
 //! | `selection` | chooses the objects, and removes the parts that cannot be restored | the backup |
 //! | `ids` | replaces all OIDs and storage ids | the reserved ids |
 //! | `target` | finds a schema, unused names and existing roles | the cluster's catalog |
+//! | `types` | finds the enums and domains of a single table | the cluster's catalog |
 //! | `localities` | checks that the regions exist, and places the ranges | the cluster's catalog and nodes |
 //! | `counters` | moves row ids and sequences past the values in use | the restored rows |
 //!
@@ -24,8 +25,10 @@ mod ids;
 mod localities;
 mod name;
 mod repair;
+mod requirements;
 mod selection;
 mod target;
+mod types;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +39,7 @@ use flotilla_system::jobs::{JobId, Jobs};
 use flotilla_system::policies::derived;
 use flotilla_system::repair::{Repair, Step};
 use flotilla_system::{SystemError, auth, records};
-use flotilla_types::{KeySpan, Purpose, Strength, Wait};
+use flotilla_types::{KeySpan, Purpose, Strength, Timestamp, Wait};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use serde::{Deserialize, Serialize};
@@ -46,6 +49,7 @@ use self::ids::IdMap;
 pub(crate) use self::repair::RepairJob;
 use self::repair::{Scope, SqlRepair};
 use self::selection::Selection;
+use self::types::TableTypes;
 use crate::catalog::placement::relation_of_record;
 use crate::catalog::{Catalog, TxnCatalog, keys};
 use crate::codec::relation_span;
@@ -213,10 +217,20 @@ fn adapted(
     first_id: u32,
     cluster: &Snapshot,
 ) -> Result<(Vec<Descriptor>, Vec<String>)> {
-    let Selection { mut descriptors, destination, was_confined, mut notes } = selection;
-    IdMap::new(&descriptors, first_id).apply(&mut descriptors);
-    let Some(name) = destination else { return target::check_empty(cluster).map(|()| (descriptors, notes)) };
-    target::place_table(&mut descriptors, &name, cluster, &mut notes)?;
+    let Selection { mut descriptors, destination, type_schemas, was_confined, requirements, mut notes } = selection;
+    let ids = IdMap::new(&descriptors, first_id);
+    let Some(name) = destination else {
+        ids.apply(&mut descriptors);
+        return target::check_empty(cluster).map(|()| (descriptors, notes));
+    };
+    let extensions = requirements.check(&name, cluster)?;
+    let types = TableTypes::new(&descriptors, &type_schemas, &extensions, &name, source.own_as_of.is_some(), cluster)?;
+    let schemas = types.choose_names(&mut descriptors, &name.table, cluster, &mut notes);
+    ids.reusing(&types.reused).apply(&mut descriptors);
+    let first_type = descriptors.len() - schemas.len();
+    let (relations, new_types) = descriptors.split_at_mut(first_type);
+    new_types.iter_mut().zip(schemas).for_each(|(new, schema)| new.header_mut().parent = schema);
+    target::place_table(relations, &name, cluster, &mut notes)?;
     if let Some(Descriptor::Table(table)) = descriptors.first_mut() {
         localities::adapt_table(Arc::make_mut(table), cluster, was_confined, !source.without_localities)?;
     }
@@ -240,13 +254,17 @@ async fn put_descriptors(
     let (txn, cluster) = (catalog.txn(), catalog.snapshot());
     let (mut descriptors, mut notes) = adapted(Selection::new(source)?, source, first_id, &cluster)?;
     if source.table.is_none() {
-        // The backup has its own versions of the initial database and schema, unless they were dropped.
+        // The backup has its own versions of the initial databases and schemas, unless they were dropped.
         cluster.descriptors().for_each(|initial| catalog.remove(initial.header().id));
     }
     let roles = read_roles(catalog).await?;
     counters::advance(&mut descriptors, &roles, txn.router(), job, deadline, &mut notes).await?;
     for mut descriptor in descriptors {
-        target::remove_missing_roles(&mut descriptor, &roles, source.own_as_of, &mut notes);
+        if !target::remove_missing_roles(&mut descriptor, &roles, source.own_as_of, &mut notes) {
+            continue;
+        }
+        // The rows were loaded before this transaction began.
+        catalog.note_load(descriptor.header().id, Timestamp::ZERO);
         catalog.put(descriptor);
     }
     if notes.len() > NOTES_MAX {

@@ -6,7 +6,7 @@
 //! The selection depends only on the backup and the request. Every owner of a restore job derives the same ids from it,
 //! so a change in what is selected needs a new cluster version.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_backup::{SqlSource, TableName};
@@ -14,10 +14,13 @@ use flotilla_types::Row;
 
 use super::localities;
 use super::name::FullName;
+use super::requirements::Requirements;
 use crate::catalog::keys;
 use crate::error::{Result, SqlError, error};
 use crate::functions::definitions::foreign_key_clause;
-use crate::schema::{ColumnDefault, Descriptor, IndexState, Oid, Snapshot, StoredExpr, Table, quote_identifier};
+use crate::schema::{
+    ColumnDefault, Descriptor, IndexState, Oid, Snapshot, StoredExpr, Table, TypeDefinition, UserType, quote_identifier,
+};
 use crate::value::BaseType;
 
 /// Maximum number of tables that the error for an unknown table lists.
@@ -25,12 +28,16 @@ const LISTED_TABLES_MAX: usize = 10;
 
 /// The objects of one restore, with the ids and names that they have in the backup.
 pub(super) struct Selection {
-    /// All descriptors, or one table followed by the sequences that it owns.
+    /// All descriptors, or one table followed by the sequences that it owns and then by the types that it uses.
     pub(super) descriptors: Vec<Descriptor>,
     /// The name under which the one table is restored, or `None` for all databases.
     pub(super) destination: Option<FullName>,
+    /// The name of the schema of each type that the one table uses.
+    pub(super) type_schemas: BTreeMap<Oid, String>,
     /// Whether the rows of the one table were confined to their regions.
     pub(super) was_confined: bool,
+    /// What the one table needs from its database.
+    pub(super) requirements: Requirements,
     pub(super) notes: Vec<String>,
 }
 
@@ -42,7 +49,14 @@ impl Selection {
             Some(table) => Self::of_table(&backup, table)?,
             None => {
                 let descriptors = backup.descriptors().cloned().collect();
-                Self { descriptors, destination: None, was_confined: false, notes: Vec::new() }
+                Self {
+                    descriptors,
+                    destination: None,
+                    type_schemas: BTreeMap::new(),
+                    was_confined: false,
+                    requirements: Requirements::default(),
+                    notes: Vec::new(),
+                }
             }
         };
         selection.prune(&backup)?;
@@ -62,11 +76,18 @@ impl Selection {
         };
         let mut descriptors = vec![Descriptor::Table(Arc::clone(table))];
         descriptors.extend(backup.descriptors().filter(is_owned).cloned());
+        let mut type_schemas = BTreeMap::new();
+        for used in backup.types_used_by(&descriptors[0]).into_iter().filter_map(|id| backup.get(id)) {
+            let schema = backup.get(used.header().parent).map(|schema| schema.header().name.clone());
+            type_schemas.insert(used.header().id, schema.unwrap_or_default());
+            descriptors.push(used.clone());
+        }
         // The schema is not restored. `target` finds one by its name.
         descriptors.iter_mut().for_each(|descriptor| descriptor.header_mut().parent = Oid::NONE);
         let notes = describe_dependents(backup, table.header.id);
         let was_confined = localities::is_confined(backup, table.header.id);
-        Ok(Self { descriptors, destination: new_name.or(Some(name)), was_confined, notes })
+        let requirements = Requirements::new(table, &descriptors, backup);
+        Ok(Self { descriptors, destination: new_name.or(Some(name)), type_schemas, was_confined, requirements, notes })
     }
 
     fn prune(&mut self, backup: &Snapshot) -> Result<()> {
@@ -78,6 +99,11 @@ impl Selection {
             pruner.columns(table)?;
             pruner.checks(table);
             pruner.foreign_keys(table)?;
+        }
+        for descriptor in &mut self.descriptors {
+            if let Descriptor::Type(user_type) = descriptor {
+                pruner.domain(Arc::make_mut(user_type));
+            }
         }
         Ok(())
     }
@@ -189,7 +215,7 @@ impl Pruner<'_> {
             }
             let text = match &column.default {
                 Some(ColumnDefault::Expression(expr)) if self.has_missing_relation(expr) => {
-                    let sql = expr.to_sql(table, |id| self.backup.qualified_name(id))?;
+                    let sql = expr.to_sql(table, self.backup, |_, id| self.backup.qualified_name(id))?;
                     format!("has no default because it used a relation that was not restored: DEFAULT {sql}")
                 }
                 Some(ColumnDefault::Generated(expr)) if contains_oid(expr) => {
@@ -213,6 +239,24 @@ impl Pruner<'_> {
             let text = "is NOT VALID because it depends on a relation's OID: use VALIDATE CONSTRAINT";
             self.note("constraint", &check.name, table.header.id, text);
         }
+    }
+
+    fn domain(&mut self, UserType { header, definition }: &mut UserType) {
+        let TypeDefinition::Domain(domain) = definition else { return };
+        let name = self.backup.qualified_name(header.id);
+        if domain.default.take_if(|expr| self.has_missing_relation(expr)).is_some() {
+            self.notes.push(format!("domain {name} has no default because it used a relation that was not restored"));
+        }
+        domain.checks.retain_mut(|check| {
+            let is_kept = !self.has_missing_relation(&check.expr);
+            if contains_oid(&check.expr) {
+                let (constraint, fate) =
+                    (quote_identifier(&check.name), if is_kept { "is NOT VALID" } else { "was left out" });
+                self.notes.push(format!("constraint {constraint} of domain {name} {fate}: it uses a relation's OID"));
+                check.validated = false;
+            }
+            is_kept
+        });
     }
 
     fn foreign_keys(&mut self, table: &mut Table) -> Result<()> {

@@ -11,11 +11,13 @@ use flotilla_types::Timestamp;
 use super::name::FullName;
 use crate::ddl::names;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{ColumnId, Descriptor, Oid, PUBLIC_ROLE, Snapshot, Table, quote_identifier};
+use crate::schema::{ColumnId, Descriptor, Oid, Snapshot, Table, is_pseudo_role, quote_identifier};
 
-/// Fails if the cluster has any object besides the initial database and schema.
+/// Fails if the cluster has any object besides the initial databases and schemas.
 pub(super) fn check_empty(cluster: &Snapshot) -> Result<()> {
-    let Some(object) = cluster.descriptors().find(|object| object.header().id >= Oid::FIRST_USER) else {
+    // The stored defaults of the backup replace those of the cluster.
+    let is_object = |it: &&Descriptor| it.header().id >= Oid::FIRST_USER && !matches!(it, Descriptor::Defaults(_));
+    let Some(object) = cluster.descriptors().find(is_object) else {
         return Ok(());
     };
     let (kind, name) = (object.kind(), cluster.qualified_name(object.header().id));
@@ -35,7 +37,7 @@ pub(super) fn schema_for(cluster: &Snapshot, name: &FullName) -> Result<Oid> {
         })
     };
     let schema = find(find(Oid::NONE, "database", &name.database)?, "schema", &name.schema)?;
-    if cluster.lookup(schema, &name.table).is_some() {
+    if cluster.lookup(schema, &name.table).is_some() || cluster.lookup_type(schema, &name.table).is_some() {
         let advice = "drop or rename it, or restore the table under a new name";
         return Err(error!(DUPLICATE_TABLE, "relation {name} already exists; {advice}"));
     }
@@ -111,30 +113,37 @@ impl<'a> Renamer<'a> {
 
 /// Removes an object's references to roles that do not exist. A role that is created later under such a name would
 /// otherwise inherit the privileges. If the descriptor is from the time `as_of` in this cluster, that includes the
-/// roles whose names have been reused since.
+/// roles whose names have been reused since. Returns false if the descriptor itself must go with its role.
 pub(super) fn remove_missing_roles(
     descriptor: &mut Descriptor,
     roles: &auth::Catalog,
     as_of: Option<Timestamp>,
     notes: &mut Vec<String>,
-) {
+) -> bool {
     let is_same = |role: &auth::Role| as_of.is_none_or(|at| role.created <= at);
-    let exists = |role: &str| role == PUBLIC_ROLE || roles.roles().get(role).is_some_and(is_same);
+    let exists = |role: &str| is_pseudo_role(role) || roles.roles().get(role).is_some_and(is_same);
     let fate =
         |role: &str| if roles.roles().contains_key(role) { "was dropped and created again" } else { "does not exist" };
+    if matches!(descriptor, Descriptor::Defaults(_)) && !exists(&descriptor.header().owner) {
+        let owner = &descriptor.header().owner;
+        notes.push(format!("stored defaults of role {owner} were left out because the role {}", fate(owner)));
+        return false;
+    }
     let (kind, is_view) = (descriptor.kind(), matches!(descriptor, Descriptor::View(_)));
     let header = descriptor.header_mut();
     let object = format!("{kind} {}", quote_identifier(&header.name));
     if !exists(&header.owner) {
-        let owner = std::mem::replace(&mut header.owner, ADMIN.to_owned());
+        let owner = header.owner.clone();
+        header.set_owner(ADMIN);
         notes.push(format!("{object} is owned by {ADMIN} because role {owner} {}", fate(&owner)));
         // A view reads with its owner's privileges, so its grantees would gain those of an administrator.
-        if is_view && !std::mem::take(&mut header.grants).is_empty() {
+        if is_view && std::mem::take(&mut header.grants).grantees().any(|role| role != ADMIN) {
             notes.push(format!("all grants on {object} were left out because its owner has changed"));
         }
     }
-    for role in header.grants.keys().filter(|role| !exists(role)) {
+    for role in header.grants.grantees().filter(|role| !exists(role)).collect::<BTreeSet<_>>() {
         notes.push(format!("the grants on {object} to role {role} were left out because the role {}", fate(role)));
     }
-    header.grants.retain(|role, _| exists(role));
+    header.grants.remove_grantees(&header.owner, |role| !exists(role));
+    true
 }

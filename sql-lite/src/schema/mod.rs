@@ -1,9 +1,14 @@
-//! Descriptors of databases, schemas, tables, views and sequences, and immutable snapshots of all of them.
+//! Descriptors of databases, schemas, tables, views, sequences and types, and immutable snapshots of all of them.
 //!
 //! This module only defines the data. `catalog` stores and caches it, and `ddl` changes it. Descriptors are stored as
 //! JSON, so a field that is added later needs `#[serde(default)]` and a new cluster version.
 
+mod acl;
+mod annotations;
+mod defaults;
 mod expression;
+mod extension;
+mod locale;
 mod locality;
 mod names;
 mod objects;
@@ -12,13 +17,23 @@ mod size;
 mod snapshot;
 mod statistics;
 mod table;
+mod types;
 
+pub(crate) use self::acl::{
+    Acl, AclItem, AclKind, DATABASE_OWNER_ROLE, PUBLIC_ROLE, Privilege, Privileges, is_pseudo_role,
+};
+pub(crate) use self::annotations::{
+    ColumnAnnotations, IndexAnnotations, ReplicaIdentity, StorageParameters, TableAnnotations,
+};
+pub(crate) use self::defaults::{Defaults, DefaultsKind};
 pub(crate) use self::expression::{Fragment, StoredExpr};
+pub(crate) use self::extension::Extension;
+pub(crate) use self::locale::{COLLATIONS, CaseRules, Locale, collation_oid};
 pub(crate) use self::locality::{Regions, SurvivalGoal, TableLocality};
 pub(crate) use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
 pub(crate) use self::objects::{
-    Database, Descriptor, Epochs, Header, Oid, PUBLIC_ROLE, Privilege, Schema, Sequence, SequenceOwner, StorageId,
-    View, ViewColumn, ViewLiterals, ViewOptions, ViewSource,
+    Database, Descriptor, Epochs, Header, Oid, Schema, Sequence, SequenceOwner, StorageId, View, ViewColumn,
+    ViewLiterals, ViewOptions, ViewSource,
 };
 pub(crate) use self::reads::Reads;
 pub(crate) use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity};
@@ -26,6 +41,7 @@ pub(crate) use self::statistics::{
     ColumnStatistics, IndexStatistics, Origin, Runs, Statistics, StatisticsVersion, TableStatistics,
 };
 pub(crate) use self::table::{
-    Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart, LoadedOver,
+    Check, Column, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexKey, IndexState, KeyPart,
     ReferentialAction, RowHoming, Table,
 };
+pub(crate) use self::types::{DeclaredType, Domain, DomainUse, Label, TypeDefinition, UserType, ViewType};

@@ -16,6 +16,10 @@ pub(crate) fn quote_identifier(name: &str) -> Cow<'_, str> {
 }
 
 fn is_reserved(word: &str) -> bool {
+    // These became keywords after PostgreSQL 15. The grammar still takes them for the names of tables and columns.
+    if word.starts_with("json") || word == "merge_action" {
+        return false;
+    }
     let kind = pg_query::scan(word).ok().and_then(|scan| scan.tokens.first().map(|token| token.keyword_kind()));
     !matches!(kind, Some(KeywordKind::NoKeyword | KeywordKind::UnreservedKeyword))
 }
@@ -27,6 +31,10 @@ pub(crate) fn quote_literal(text: &str) -> String {
 
 /// Returns the OID under which `pg_roles` lists a role. Roles have no stored id, so it is derived from the name.
 pub(crate) fn role_oid(name: &str) -> u32 {
+    // `pg_dump` recognizes this role by the OID that it has in PostgreSQL.
+    if name == super::DATABASE_OWNER_ROLE {
+        return 6171;
+    }
     let hash = Md5::digest(name);
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) >> 2 | 1 << 30
 }

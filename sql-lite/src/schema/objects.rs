@@ -1,12 +1,16 @@
 //! The kinds of descriptor, and what they have in common.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ColumnId, Regions, Table};
+use super::acl::{Acl, AclItem, AclKind, DATABASE_OWNER_ROLE, Grants, PUBLIC_ROLE, Privilege, Privileges};
+use super::annotations::is_default;
+use super::defaults::Defaults;
+use super::{ColumnId, DeclaredType, DomainUse, Extension, Locale, Regions, Table, UserType, ViewType};
 use crate::error::{SqlError, error};
 use crate::value::{Datum, Type};
 
@@ -17,11 +21,26 @@ pub(crate) struct Oid(pub(crate) u32);
 impl Oid {
     /// The parent of all databases.
     pub(crate) const NONE: Self = Self(0);
+    /// The parent of all [`Defaults`].
+    pub(crate) const DEFAULTS: Self = Self(2);
     /// The schemas of virtual tables, which exist in every database and have no descriptor.
     pub(crate) const PG_CATALOG: Self = Self(11);
     pub(crate) const INFORMATION_SCHEMA: Self = Self(13_000);
     /// The first OID that is allocated. As in PostgreSQL, all lower ones belong to built-in objects.
     pub(crate) const FIRST_USER: Self = Self(16_384);
+    /// The schema of a session's temporary relations. It is the same in all sessions, so that they can share a plan
+    /// whose names it does not shadow. The relations have the higher OIDs, which unlike all others are reused.
+    pub(crate) const TEMPORARY_SCHEMA: Self = Self(0x6000_0000);
+
+    /// Returns whether this is the temporary schema, or an object in it.
+    pub(crate) const fn is_temporary(self) -> bool {
+        self.0 >= Self::TEMPORARY_SCHEMA.0 && self.0 <= i32::MAX.cast_unsigned()
+    }
+
+    /// Returns whether this is a parent that always exists, and has no descriptor.
+    pub(crate) fn is_root(self) -> bool {
+        self == Self::NONE || self == Self::DEFAULTS
+    }
 }
 
 impl fmt::Display for Oid {
@@ -40,23 +59,6 @@ impl From<Oid> for Datum {
 /// to a new id, so a rollback only has to restore the descriptor. The ids come from the OID counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct StorageId(pub(crate) u32);
-
-/// The grantee that stands for all users.
-pub(crate) const PUBLIC_ROLE: &str = "public";
-
-/// A privilege that `GRANT` gives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) enum Privilege {
-    Insert,
-    Select,
-    Update,
-    Delete,
-    Truncate,
-    References,
-    Usage,
-    Create,
-    Connect,
-}
 
 /// Counts the changes of a descriptor by whom they concern. The commit of a schema change advances the counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,17 +84,36 @@ pub(crate) struct Header {
     /// The schema of a relation, the database of a schema, or `Oid::NONE`.
     pub(crate) parent: Oid,
     pub(crate) name: String,
-    /// The role that has all privileges, and may alter and drop the object.
+    /// The role that may alter and drop the object, and grant any privilege on it.
     pub(crate) owner: String,
-    /// The privileges of other roles, by name.
-    pub(crate) grants: BTreeMap<String, BTreeSet<Privilege>>,
+    pub(crate) grants: Grants,
     pub(crate) comment: Option<String>,
 }
 
 impl Header {
     pub(crate) fn new(id: Oid, parent: Oid, name: impl Into<String>, owner: impl Into<String>) -> Self {
         let (name, owner, epochs) = (name.into(), owner.into(), Epochs::default());
-        Self { id, version: 0, epochs, parent, name, owner, grants: BTreeMap::new(), comment: None }
+        Self { id, version: 0, epochs, parent, name, owner, grants: Grants::default(), comment: None }
+    }
+
+    /// Returns the header of the schema `public` of a new database, which has the privileges of PostgreSQL 15.
+    pub(crate) fn of_public_schema(id: Oid, database: Oid) -> Self {
+        let mut acl = Acl::initial(AclKind::Schema, DATABASE_OWNER_ROLE);
+        acl.grant(&AclItem::new(PUBLIC_ROLE, DATABASE_OWNER_ROLE, Privileges::of(&[Privilege::Usage])));
+        let grants = Grants { acl: Some(acl), ..Grants::default() };
+        let comment = Some("standard public schema".to_owned());
+        Self { grants, comment, ..Self::new(id, database, "public", DATABASE_OWNER_ROLE) }
+    }
+
+    /// Returns the privileges on the object, which is of the given kind.
+    pub(crate) fn acl(&self, kind: AclKind) -> Cow<'_, Acl> {
+        self.grants.acl.as_ref().map_or_else(|| Cow::Owned(Acl::initial(kind, &self.owner)), Cow::Borrowed)
+    }
+
+    /// Gives the object to `owner`, who takes the place of the former owner in its privileges.
+    pub(crate) fn set_owner(&mut self, owner: &str) {
+        self.grants.replace_owner(&self.owner, owner);
+        owner.clone_into(&mut self.owner);
     }
 
     /// Returns whether the object was created by a transaction that is still open.
@@ -107,6 +128,8 @@ pub(crate) struct Database {
     /// `None` leaves the placement of the database's tables to the cluster's policies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) regions: Option<Regions>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) locale: Locale,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -127,6 +150,12 @@ pub(crate) struct View {
     pub(crate) query: String,
     pub(crate) sources: Vec<ViewSource>,
     pub(crate) literals: ViewLiterals,
+    /// The enums and domains that the query names, or of which it has literals.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) types: Vec<ViewType>,
+    /// The extensions whose functions the query calls.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) extensions: BTreeSet<Oid>,
     #[serde(default)]
     pub(crate) options: ViewOptions,
 }
@@ -151,19 +180,40 @@ impl ViewOptions {
 pub(crate) struct ViewColumn {
     pub(crate) name: String,
     pub(crate) ty: Type,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) domain: Option<DomainUse>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) comment: Option<String>,
+}
+
+impl ViewColumn {
+    pub(crate) const fn declared(&self) -> DeclaredType {
+        DeclaredType { ty: self.ty, domain: self.domain }
+    }
 }
 
 /// A relation as a view's query saw it when the view was created. Renaming the relation or its columns, or adding
 /// columns, therefore does not change the meaning of the query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ViewSource {
-    /// The name as the query writes it, with its schema if it has one.
+    /// The name as the query writes it, with its schema if it has one. For a `regclass` constant, an empty schema and
+    /// the constant's text.
     pub(crate) name: Vec<String>,
     pub(crate) relation: Oid,
     /// All columns of the relation. The columns of a view are numbered from 1.
     pub(crate) columns: Vec<(ColumnId, String)>,
     /// The columns that the query refers to, which cannot be dropped or change their type.
     pub(crate) used: BTreeSet<ColumnId>,
+    /// Whether the query groups by the primary key and selects other columns, so that the key cannot be dropped.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) needs_primary_key: bool,
+}
+
+impl ViewSource {
+    /// Returns whether the query reads the relation, as opposed to naming it in a constant.
+    pub(crate) fn is_read(&self) -> bool {
+        self.name.first().is_some_and(|part| !part.is_empty())
+    }
 }
 
 /// The definition of a sequence. Its counter is stored separately and is not transactional.
@@ -182,6 +232,9 @@ pub(crate) struct Sequence {
     pub(crate) cache: i64,
     pub(crate) cycle: bool,
     pub(crate) owned_by: Option<SequenceOwner>,
+    /// Whether it was declared `UNLOGGED`, which is only reported back.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_unlogged: bool,
 }
 
 /// The column together with which a sequence is dropped.
@@ -196,9 +249,12 @@ pub(crate) struct SequenceOwner {
 pub(crate) enum Descriptor {
     Database(Arc<Database>),
     Schema(Arc<Schema>),
+    Defaults(Arc<Defaults>),
     Table(Arc<Table>),
     View(Arc<View>),
     Sequence(Arc<Sequence>),
+    Type(Arc<UserType>),
+    Extension(Arc<Extension>),
 }
 
 impl Descriptor {
@@ -206,9 +262,12 @@ impl Descriptor {
         match self {
             Self::Database(database) => &database.header,
             Self::Schema(schema) => &schema.header,
+            Self::Defaults(defaults) => &defaults.header,
             Self::Table(table) => &table.header,
             Self::View(view) => &view.header,
             Self::Sequence(sequence) => &sequence.header,
+            Self::Type(user_type) => &user_type.header,
+            Self::Extension(extension) => &extension.header,
         }
     }
 
@@ -217,9 +276,12 @@ impl Descriptor {
         match self {
             Self::Database(database) => &mut Arc::make_mut(database).header,
             Self::Schema(schema) => &mut Arc::make_mut(schema).header,
+            Self::Defaults(defaults) => &mut Arc::make_mut(defaults).header,
             Self::Table(table) => &mut Arc::make_mut(table).header,
             Self::View(view) => &mut Arc::make_mut(view).header,
             Self::Sequence(sequence) => &mut Arc::make_mut(sequence).header,
+            Self::Type(user_type) => &mut Arc::make_mut(user_type).header,
+            Self::Extension(extension) => &mut Arc::make_mut(extension).header,
         }
     }
 
@@ -228,7 +290,7 @@ impl Descriptor {
         match self {
             Self::Table(table) => table.indexes.iter().map(|index| (table.header.id, index.storage)).collect(),
             Self::Sequence(sequence) => vec![(sequence.header.id, sequence.storage)],
-            Self::Database(_) | Self::Schema(_) | Self::View(_) => Vec::new(),
+            _ => Vec::new(),
         }
     }
 
@@ -239,14 +301,29 @@ impl Descriptor {
             .with_hint("The transaction might succeed if retried.")
     }
 
+    /// Returns the kind of the object's privileges, or `None` if `GRANT` does not apply to it.
+    pub(crate) const fn acl_kind(&self) -> Option<AclKind> {
+        Some(match self {
+            Self::Database(_) => AclKind::Database,
+            Self::Schema(_) => AclKind::Schema,
+            Self::Table(_) | Self::View(_) => AclKind::Table,
+            Self::Sequence(_) => AclKind::Sequence,
+            Self::Type(_) => AclKind::Type,
+            Self::Defaults(_) | Self::Extension(_) => return None,
+        })
+    }
+
     /// Returns the word for this kind of object in messages.
     pub(crate) const fn kind(&self) -> &'static str {
         match self {
             Self::Database(_) => "database",
             Self::Schema(_) => "schema",
+            Self::Defaults(_) => "defaults",
+            Self::Extension(_) => "extension",
             Self::Table(_) => "table",
             Self::View(_) => "view",
             Self::Sequence(_) => "sequence",
+            Self::Type(_) => "type",
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Estimates of the memory of descriptors.
 
-use super::{Column, ColumnDefault, Descriptor, Fragment, Header, Index, IndexKey, KeyPart, StoredExpr, Table, View};
+use super::{
+    Column, ColumnDefault, Descriptor, Fragment, Header, Index, IndexKey, KeyPart, StoredExpr, Table, UserType, View,
+};
 
 /// The memory of a small named part, such as a grant or a constraint, in bytes.
 const PART_BYTES: usize = 128;
@@ -12,9 +14,11 @@ impl Descriptor {
         let contents = match self {
             Self::Table(table) => table_bytes(table),
             Self::View(view) => view_bytes(view),
-            Self::Database(_) | Self::Schema(_) | Self::Sequence(_) => 0,
+            Self::Defaults(row) => row.settings.iter().map(|(name, value)| PART_BYTES + name.len() + value.len()).sum(),
+            Self::Type(user_type) => type_bytes(user_type),
+            Self::Database(_) | Self::Schema(_) | Self::Extension(_) | Self::Sequence(_) => 0,
         };
-        (4 + grants.len()) * PART_BYTES + text_bytes(comment.as_deref()) + contents
+        (4 + grants.items().count()) * PART_BYTES + text_bytes(comment.as_deref()) + contents
     }
 }
 
@@ -23,7 +27,10 @@ fn text_bytes(text: Option<&str>) -> usize {
 }
 
 fn expr_bytes(expr: &StoredExpr) -> usize {
-    let text = |fragment: &Fragment| if let Fragment::Sql(text) = fragment { text.len() } else { 0 };
+    let text = |fragment: &Fragment| match fragment {
+        Fragment::Sql(text) | Fragment::Enum { value: text, .. } => text.len(),
+        _ => 0,
+    };
     expr.0.iter().map(|fragment| size_of::<Fragment>() + text(fragment)).sum()
 }
 
@@ -31,6 +38,9 @@ fn table_bytes(table: &Table) -> usize {
     table.columns.iter().map(column_bytes).sum::<usize>()
         + table.indexes.iter().map(index_bytes).sum::<usize>()
         + table.checks.iter().map(|check| PART_BYTES + expr_bytes(&check.expr)).sum::<usize>()
+        + table.checks.iter().map(|check| text_bytes(check.comment.as_deref())).sum::<usize>()
+        + table.foreign_keys.iter().map(|key| text_bytes(key.comment.as_deref())).sum::<usize>()
+        + table.annotations.parameters.size_bytes()
         + table.foreign_keys.len() * 2 * PART_BYTES
         + table.homing.iter().flat_map(|homing| &homing.regions).map(|it| size_of::<String>() + it.len()).sum::<usize>()
 }
@@ -41,7 +51,7 @@ fn column_bytes(column: &Column) -> usize {
         Some(ColumnDefault::Identity { .. }) | None => 0,
     };
     let texts = column.name.len() + text_bytes(column.missing_value.as_deref()) + text_bytes(column.comment.as_deref());
-    size_of::<Column>() + default + texts
+    size_of::<Column>() + default + texts + column.annotations.parameters.size_bytes()
 }
 
 fn index_bytes(index: &Index) -> usize {
@@ -52,10 +62,21 @@ fn index_bytes(index: &Index) -> usize {
         + keys
         + index.predicate.as_ref().map_or(0, expr_bytes)
         + text_bytes(index.comment.as_deref())
+        + text_bytes(index.annotations.constraint_comment.as_deref())
+        + index.annotations.parameters.size_bytes()
+}
+
+fn type_bytes(user_type: &UserType) -> usize {
+    let labels = user_type.labels().iter().map(|label| PART_BYTES + label.key.len() + label.name.len());
+    let expressions = user_type.domain().into_iter().flat_map(|domain| domain.expressions());
+    labels.chain(expressions.map(|expr| PART_BYTES + expr_bytes(expr))).sum()
 }
 
 fn view_bytes(view: &View) -> usize {
     let columns = view.columns.len() + view.sources.iter().map(|source| 1 + source.columns.len()).sum::<usize>();
-    let literals: usize = view.literals.iter().map(|(text, value)| PART_BYTES + text.len() + value.len()).sum();
-    view.query.len() + columns * PART_BYTES / 2 + literals
+    let of_types = view.types.iter().flat_map(|used| used.literals.iter().chain(&used.array_literals));
+    let literals: usize =
+        view.literals.iter().chain(of_types).map(|(text, value)| PART_BYTES + text.len() + value.len()).sum();
+    let comments: usize = view.columns.iter().map(|column| text_bytes(column.comment.as_deref())).sum();
+    view.query.len() + comments + columns * PART_BYTES / 2 + literals + view.types.len() * 2 * PART_BYTES
 }

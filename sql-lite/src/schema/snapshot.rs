@@ -2,6 +2,7 @@
 //! over all of them.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -10,12 +11,14 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::reads::{Read, ReadLog};
 use super::{
-    ColumnDefault, Database, Descriptor, ForeignKey, Header, Index, Oid, PUBLIC_ROLE, Privilege, Regions, Schema,
-    Sequence, StoredExpr, Table, View, quote_identifier,
+    Acl, AclKind, Check, ColumnDefault, Database, Descriptor, Domain, Extension, ForeignKey, Header, Index, Locale,
+    Oid, Regions, Schema, Sequence, StoredExpr, Table, UserType, View, quote_identifier,
 };
 
 /// The database that a new cluster has.
 pub(crate) const DEFAULT_DATABASE: &str = "flotilla";
+/// The other one. `createuser`, `createdb`, `pg_dumpall` and the test runners of web frameworks connect to it by name.
+const MAINTENANCE_DATABASE: &str = "postgres";
 
 /// The descriptors of all databases. A clone copies only a pointer, because every statement makes several.
 #[derive(Debug, Clone, Default)]
@@ -25,15 +28,15 @@ pub(crate) struct Snapshot(Arc<Contents>, Option<ReadLog>);
 #[derive(Debug, Clone, Default)]
 struct Contents {
     descriptors: RedBlackTreeMapSync<Oid, Descriptor>,
-    /// The id for each parent and name. Indexes share the namespace of their table's schema.
+    /// The id for each parent and [`entry_name`]. Indexes share the namespace of their table's schema.
     names: RedBlackTreeMapSync<(Oid, String), Oid>,
-    /// The table of each visible index and of each constraint.
+    /// The table or the domain of each visible index and of each constraint.
     part_tables: RedBlackTreeMapSync<Oid, Oid>,
-    /// The schema, the name and the table of each constraint.
+    /// The schema, the name and the table or domain of each constraint.
     constraint_names: RedBlackTreeSetSync<(Oid, String, Oid)>,
     /// Pairs of a table and a table that has a foreign key to it.
     references: RedBlackTreeSetSync<(Oid, Oid)>,
-    /// Pairs of a relation and a descriptor that names it in another way. See [`Snapshot::dependents`].
+    /// Pairs of a relation or a type and a descriptor that names it in another way. See [`Snapshot::dependents`].
     dependents: RedBlackTreeSetSync<(Oid, Oid)>,
     /// The version and the id of each descriptor.
     versions: RedBlackTreeSetSync<(u64, Oid)>,
@@ -76,13 +79,38 @@ fn constraints(table: &Table) -> impl Iterator<Item = (Oid, &str)> {
     indexes.chain(checks).chain(table.foreign_keys.iter().map(|key| (key.id, &*key.name)))
 }
 
+/// Follows the name of a type among the names in its schema, because an index or a sequence may have the same name.
+const TYPE_SUFFIX: char = '\0';
+/// Follows the name of an extension among the names in its database, because a schema may have the same name.
+const EXTENSION_SUFFIX: &str = "\0extension";
+
+/// Returns the name under which a descriptor is listed in its parent.
+fn entry_name(descriptor: &Descriptor) -> String {
+    let name = &descriptor.header().name;
+    match descriptor {
+        Descriptor::Type(_) => format!("{name}{TYPE_SUFFIX}"),
+        Descriptor::Extension(_) => format!("{name}{EXTENSION_SUFFIX}"),
+        _ => name.clone(),
+    }
+}
+
+/// Returns the constraints of `descriptor`, if it is a domain.
+fn domain_constraints(descriptor: &Descriptor) -> impl Iterator<Item = &Check> {
+    let domain = if let Descriptor::Type(user_type) = descriptor { user_type.domain() } else { None };
+    domain.into_iter().flat_map(|domain| &domain.checks)
+}
+
 /// Returns the relations of which `descriptor` is one of the [`Snapshot::dependents`].
 fn named_relations(descriptor: &Descriptor) -> Vec<Oid> {
     match descriptor {
+        Descriptor::Type(user_type) => {
+            user_type.domain().into_iter().flat_map(Domain::expressions).flat_map(StoredExpr::relations).collect()
+        }
         Descriptor::Table(table) => table.expressions().flat_map(StoredExpr::relations).collect(),
+        Descriptor::Extension(extension) => vec![extension.schema],
         Descriptor::View(view) => view.sources.iter().map(|source| source.relation).collect(),
         Descriptor::Sequence(sequence) => sequence.owned_by.iter().map(|owner| owner.table).collect(),
-        Descriptor::Database(_) | Descriptor::Schema(_) => Vec::new(),
+        Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::Defaults(_) => Vec::new(),
     }
 }
 
@@ -128,27 +156,30 @@ impl<'a> Relation<'a> {
 }
 
 impl Snapshot {
-    /// Returns the catalog of a new cluster: the default database with its schema `public`, under PostgreSQL's OIDs.
+    /// Returns the catalog of a new cluster: two databases, each with its schema `public`.
     pub(crate) fn initial() -> Self {
-        let header = |id, parent, name, privilege: Privilege| {
-            let mut header = Header::new(Oid(id), parent, name, ADMIN);
-            header.grants.insert(PUBLIC_ROLE.to_owned(), [privilege].into());
-            header
-        };
-        let database = Database { header: header(5, Oid::NONE, DEFAULT_DATABASE, Privilege::Connect), regions: None };
-        let schema = Schema { header: header(2200, database.header.id, "public", Privilege::Usage) };
         let mut snapshot = Self::default();
-        snapshot.insert(Descriptor::Database(Arc::new(database)));
-        snapshot.insert(Descriptor::Schema(Arc::new(schema)));
+        for (id, name, schema) in [(5, DEFAULT_DATABASE, 2200), (6, MAINTENANCE_DATABASE, 2201)] {
+            let mut header = Header::new(Oid(id), Oid::NONE, name, ADMIN);
+            header.grants.acl = Some(Acl::initial(AclKind::Database, ADMIN));
+            let schema = Schema { header: Header::of_public_schema(Oid(schema), header.id) };
+            let database = Database { header, regions: None, locale: Locale::default() };
+            snapshot.insert(Descriptor::Database(Arc::new(database)));
+            snapshot.insert(Descriptor::Schema(Arc::new(schema)));
+        }
         snapshot
     }
 
     /// Adds a descriptor, or replaces the one with its id. The caller makes sure that its names are unused.
     pub(crate) fn insert(&mut self, descriptor: Descriptor) {
-        let Header { id, version, parent, ref name, ref owner, .. } = *descriptor.header();
+        let Header { id, version, parent, ref owner, .. } = *descriptor.header();
         self.remove(id);
         let contents = Arc::make_mut(&mut self.0);
-        contents.names.insert_mut((parent, name.clone()), id);
+        contents.names.insert_mut((parent, entry_name(&descriptor)), id);
+        for check in domain_constraints(&descriptor) {
+            contents.part_tables.insert_mut(check.id, id);
+            contents.constraint_names.insert_mut((parent, check.name.clone(), id));
+        }
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
                 contents.names.insert_mut((parent, index.name.clone()), index.id);
@@ -162,7 +193,9 @@ impl Snapshot {
                 contents.references.insert_mut((key.referenced_table, id));
             }
         }
-        for relation in named_relations(&descriptor) {
+        for relation in
+            named_relations(&descriptor).into_iter().chain(descriptor.used_types()).chain(descriptor.used_extensions())
+        {
             contents.dependents.insert_mut((relation, id));
         }
         contents.versions.insert_mut((version, id));
@@ -213,6 +246,11 @@ impl Snapshot {
         self.0.replaced_bytes
     }
 
+    /// Returns whether the snapshot has the temporary objects of a session. Planning must not depend on this.
+    pub(crate) fn has_temporary_schema(&self) -> bool {
+        self.0.descriptors.contains_key(&Oid::TEMPORARY_SCHEMA)
+    }
+
     /// Returns the number of descriptors.
     pub(crate) fn count(&self) -> usize {
         self.0.descriptors.size()
@@ -221,11 +259,13 @@ impl Snapshot {
     /// Removes a descriptor, if it exists.
     pub(crate) fn remove(&mut self, id: Oid) {
         let Some(descriptor) = self.0.descriptors.get(&id).cloned() else { return };
-        let Header { version, parent, ref name, ref owner, .. } = *descriptor.header();
+        let Header { version, parent, ref owner, .. } = *descriptor.header();
         let contents = Arc::make_mut(&mut self.0);
         contents.descriptors.remove_mut(&id);
         contents.memory.remove_mut(&id);
-        for relation in named_relations(&descriptor) {
+        for relation in
+            named_relations(&descriptor).into_iter().chain(descriptor.used_types()).chain(descriptor.used_extensions())
+        {
             contents.dependents.remove_mut(&(relation, id));
         }
         contents.versions.remove_mut(&(version, id));
@@ -233,7 +273,11 @@ impl Snapshot {
         contents.resize(owner, |bytes| bytes - size);
         contents.replaced_bytes += size;
         contents.identity = SnapshotIdentity::default();
-        contents.remove_name(parent, name, id);
+        contents.remove_name(parent, &entry_name(&descriptor), id);
+        for check in domain_constraints(&descriptor) {
+            contents.part_tables.remove_mut(&check.id);
+            contents.constraint_names.remove_mut(&(parent, check.name.clone(), id));
+        }
         if let Descriptor::Table(table) = &descriptor {
             for index in table.visible_indexes() {
                 contents.remove_name(parent, &index.name, index.id);
@@ -290,8 +334,9 @@ impl Snapshot {
         self.0.versions.range((version + 1, Oid::NONE)..).filter_map(|(_, id)| self.get(*id))
     }
 
-    /// Returns the views that read `relation`, the sequences that it owns, and the tables whose expressions name it, in
-    /// the order of their ids.
+    /// Returns the views that read `relation`, the sequences that it owns, and the tables and domains whose
+    /// expressions name it, in the order of their ids. For a type or an extension, returns the descriptors that use
+    /// it, and for a schema its extensions.
     pub(crate) fn dependents(&self, relation: Oid) -> impl Iterator<Item = &Descriptor> {
         self.record(|| Read::Listing);
         let pairs = self.0.dependents.range((relation, Oid::NONE)..=(relation, Oid(u32::MAX)));
@@ -300,10 +345,15 @@ impl Snapshot {
 
     /// Returns the tables in `schema` that have a constraint called `name`.
     pub(crate) fn tables_with_constraint(&self, schema: Oid, name: &str) -> Vec<&Arc<Table>> {
+        self.objects_with_constraint(schema, name).into_iter().filter_map(|id| self.table(id)).collect()
+    }
+
+    /// Like [`Self::tables_with_constraint`], but returns ids, and also those of domains.
+    pub(crate) fn objects_with_constraint(&self, schema: Oid, name: &str) -> Vec<Oid> {
         self.record(|| Read::Listing);
         let with_table = |table| (schema, name.to_owned(), table);
         let entries = self.0.constraint_names.range(with_table(Oid::NONE)..=with_table(Oid(u32::MAX)));
-        entries.filter_map(|(_, _, table)| self.table(*table)).collect()
+        entries.map(|(_, _, id)| *id).collect()
     }
 
     /// Returns the table that has the index or the constraint `id`.
@@ -321,7 +371,40 @@ impl Snapshot {
         id
     }
 
-    /// Returns the ids of the databases, schemas or relations in `parent`, in the order of their names.
+    /// Returns the enum or the domain called `name` in `schema`.
+    pub(crate) fn lookup_type(&self, schema: Oid, name: &str) -> Option<&Arc<UserType>> {
+        self.user_type(self.lookup(schema, &format!("{name}{TYPE_SUFFIX}"))?)
+    }
+
+    /// Returns whether `schema` has a table or a view called `name`. PostgreSQL gives those a type of the same name.
+    pub(crate) fn has_row_type(&self, schema: Oid, name: &str) -> bool {
+        matches!(
+            self.lookup(schema, name).and_then(|id| self.get(id)),
+            Some(Descriptor::Table(_) | Descriptor::View(_))
+        )
+    }
+
+    pub(crate) fn user_type(&self, id: Oid) -> Option<&Arc<UserType>> {
+        if let Descriptor::Type(user_type) = self.get(id)? { Some(user_type) } else { None }
+    }
+
+    /// Returns the domain that has the constraint `id`.
+    pub(crate) fn domain_of_constraint(&self, id: Oid) -> Option<&Arc<UserType>> {
+        self.record(|| Read::Listing);
+        self.user_type(*self.0.part_tables.get(&id)?)
+    }
+
+    /// Returns the enums and domains that `descriptor` uses, directly or through domains.
+    pub(crate) fn types_used_by(&self, descriptor: &Descriptor) -> BTreeSet<Oid> {
+        let mut found = descriptor.used_types();
+        let mut pending: Vec<Oid> = found.iter().copied().collect();
+        while let Some(id) = pending.pop() {
+            pending.extend(self.get(id).into_iter().flat_map(Descriptor::used_types).filter(|id| found.insert(*id)));
+        }
+        found
+    }
+
+    /// Returns the ids of the databases, schemas, relations or types in `parent`, in the order of their names.
     pub(crate) fn children(&self, parent: Oid) -> impl Iterator<Item = Oid> {
         self.children_with_prefix(parent, "")
     }
@@ -330,7 +413,30 @@ impl Snapshot {
     pub(crate) fn children_with_prefix<'a>(&'a self, parent: Oid, prefix: &'a str) -> impl Iterator<Item = Oid> {
         self.record(|| Read::Listing);
         let from = self.0.names.range((parent, prefix.to_owned())..);
-        from.take_while(move |((other, name), _)| *other == parent && name.starts_with(prefix)).map(|(_, id)| *id)
+        let entries = from.take_while(move |((other, name), _)| *other == parent && name.starts_with(prefix));
+        entries.filter(|((_, name), _)| !name.ends_with(EXTENSION_SUFFIX)).map(|(_, id)| *id)
+    }
+
+    /// Returns the extension called `name`, if it is installed in `database`.
+    pub(crate) fn lookup_extension(&self, database: Oid, name: &str) -> Option<&Arc<Extension>> {
+        self.extension(self.lookup(database, &format!("{name}{EXTENSION_SUFFIX}"))?)
+    }
+
+    pub(crate) fn extension(&self, id: Oid) -> Option<&Arc<Extension>> {
+        if let Descriptor::Extension(extension) = self.get(id)? { Some(extension) } else { None }
+    }
+
+    /// Returns the extensions of `database` in the order of their names. They are not among its [`Self::children`].
+    pub(crate) fn extensions(&self, database: Oid) -> impl Iterator<Item = &Arc<Extension>> {
+        self.record(|| Read::Listing);
+        let entries = self.0.names.range((database, String::new())..).take_while(move |((it, _), _)| *it == database);
+        entries.filter_map(|(_, id)| self.extension(*id))
+    }
+
+    /// Returns the name of the schema that has the functions of the extension `id`.
+    pub(crate) fn schema_of_extension(&self, id: Oid) -> &str {
+        let schema = self.extension(id).and_then(|extension| self.get(extension.schema));
+        schema.map_or("pg_catalog", |schema| &schema.header().name)
     }
 
     /// Returns the qualified and quoted name of a descriptor, or its OID if there is no such descriptor.
@@ -361,7 +467,13 @@ impl Snapshot {
             Some(Descriptor::Table(table)) => Some(Relation::Table(table)),
             Some(Descriptor::View(view)) => Some(Relation::View(view)),
             Some(Descriptor::Sequence(sequence)) => Some(Relation::Sequence(sequence)),
-            Some(Descriptor::Database(_) | Descriptor::Schema(_)) => None,
+            Some(
+                Descriptor::Database(_)
+                | Descriptor::Schema(_)
+                | Descriptor::Defaults(_)
+                | Descriptor::Extension(_)
+                | Descriptor::Type(_),
+            ) => None,
             None => {
                 let table = self.table_of_part(id)?;
                 Some(Relation::Index(table, table.index(id)?))

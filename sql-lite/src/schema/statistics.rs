@@ -56,6 +56,13 @@ pub(crate) struct Runs {
     pub(crate) last: Option<Timestamp>,
 }
 
+impl Runs {
+    /// Returns `last` as a `timestamptz`.
+    pub(crate) fn last_time(self) -> Datum {
+        self.last.map_or(Datum::Null, |at| Datum::Timestamp((at.wall / 1000).cast_signed()))
+    }
+}
+
 /// The distribution of the values of a column or of an index expression, as in PostgreSQL's `pg_stats`. Values that are
 /// large, arrays or not comparable are in neither list.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -3,7 +3,8 @@
 use flotilla_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Header, Oid, StorageId, StoredExpr, TableLocality};
+use super::annotations::{ColumnAnnotations, IndexAnnotations, TableAnnotations, is_default};
+use super::{DeclaredType, DomainUse, Header, Oid, StorageId, StoredExpr, TableLocality};
 use crate::error::{Result, SqlError};
 use crate::value::Type;
 
@@ -31,15 +32,21 @@ pub(crate) struct Table {
     /// The lowest row id for new rows. It is zero unless the table was restored, with row ids from another counter.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) row_id_offset: i64,
-    /// Describes the last load into the empty table, which tells a load from `TRUNCATE` or a rewrite.
+    /// The empty primary storage that the last load has replaced, which tells a load from `TRUNCATE` or a rewrite.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) loaded_over: Option<LoadedOver>,
+    pub(crate) loaded_over: Option<StorageId>,
+    /// Set if the transaction that created the primary storage has written entries below its own commit, with a bulk
+    /// operation. They are all above this timestamp. The commit of a schema change sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) loaded_after: Option<Timestamp>,
     /// Anything but the default needs a database with regions.
     #[serde(default, skip_serializing_if = "TableLocality::is_default")]
     pub(crate) locality: TableLocality,
     /// Set if the table is homed by row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) homing: Option<RowHoming>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) annotations: TableAnnotations,
 }
 
 /// Divides each index of a table into one span for each region (docs/design/sql.md, "Tables homed by row").
@@ -64,14 +71,6 @@ impl RowHoming {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LoadedOver {
-    /// The empty primary storage that the load has replaced.
-    pub(crate) storage: StorageId,
-    /// All entries of the load were written more than the maximum clock offset above this timestamp.
-    pub(crate) began: Timestamp,
-}
-
 const fn is_zero(number: &i64) -> bool {
     *number == 0
 }
@@ -80,12 +79,29 @@ const fn is_zero(number: &i64) -> bool {
 pub(crate) struct Column {
     pub(crate) id: ColumnId,
     pub(crate) name: String,
+    /// The type of the values, which is the underlying type if the column has a domain.
     pub(crate) ty: Type,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) domain: Option<DomainUse>,
     pub(crate) not_null: bool,
     pub(crate) default: Option<ColumnDefault>,
     /// The value in the rows that were written before the column was added, in the text format of `DefaultFormat`.
     pub(crate) missing_value: Option<String>,
     pub(crate) comment: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) annotations: ColumnAnnotations,
+}
+
+impl Column {
+    /// Returns a nullable column without a default.
+    pub(crate) fn new(id: ColumnId, name: &str, DeclaredType { ty, domain }: DeclaredType) -> Self {
+        let (name, annotations) = (name.to_owned(), ColumnAnnotations::default());
+        Self { id, name, ty, domain, not_null: false, default: None, missing_value: None, comment: None, annotations }
+    }
+
+    pub(crate) const fn declared(&self) -> DeclaredType {
+        DeclaredType { ty: self.ty, domain: self.domain }
+    }
 }
 
 /// The source of a column's value if a statement gives none.
@@ -119,6 +135,8 @@ pub(crate) struct Index {
     pub(crate) constraint: Option<Oid>,
     pub(crate) state: IndexState,
     pub(crate) comment: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) annotations: IndexAnnotations,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -126,8 +144,11 @@ pub(crate) struct IndexKey {
     pub(crate) part: KeyPart,
     pub(crate) descending: bool,
     pub(crate) nulls_first: bool,
-    /// A `*_pattern_ops` operator class. It is only reported back, because collation "C" already has that order.
+    /// An operator class other than the default. It is only reported back, because all have the same order.
     pub(crate) operator_class: Option<String>,
+    /// Only the collation and the statistics target apply.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) annotations: ColumnAnnotations,
 }
 
 /// The value by which an index key sorts. The keys of a primary index are all columns.
@@ -153,6 +174,11 @@ pub(crate) struct Check {
     pub(crate) expr: StoredExpr,
     /// False after `NOT VALID`: new rows are checked, but existing ones were not.
     pub(crate) validated: bool,
+    /// Whether it was declared `NO INHERIT`, which is only reported back.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) no_inherit: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) comment: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -172,6 +198,8 @@ pub(crate) struct ForeignKey {
     pub(crate) deferral: Deferral,
     /// See [`Check::validated`].
     pub(crate) validated: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) comment: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,7 +230,7 @@ impl Table {
 
     /// Returns whether a load has turned `old` into this descriptor, which for users is an insertion of all rows.
     pub(crate) fn is_load_of(&self, old: &Self) -> bool {
-        self.loaded_over.is_some_and(|load| load.storage == old.primary_index().storage)
+        self.loaded_over == Some(old.primary_index().storage)
     }
 
     /// Like [`Self::is_load_of`], if nothing else has changed.
@@ -213,7 +241,7 @@ impl Table {
         }
         let mut rest = self.clone();
         (rest.header.version, rest.header.epochs) = (old.header.version, old.header.epochs);
-        rest.loaded_over = old.loaded_over;
+        (rest.loaded_over, rest.loaded_after) = (old.loaded_over, old.loaded_after);
         rest.indexes.iter_mut().zip(&old.indexes).for_each(|(index, old)| index.storage = old.storage);
         rest == *old
     }

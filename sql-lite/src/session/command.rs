@@ -20,6 +20,7 @@ use crate::ddl::TxnPosition;
 use crate::error::{Result, SqlError, error};
 use crate::exec::write::{TableUse, publish_staged_loads, write_staged_loads};
 use crate::exec::{self, ExecContext, Execution};
+use crate::notify::ChannelChange;
 use crate::plan::{Command, Statement};
 use crate::schema::{Privilege, Snapshot, Table};
 use crate::value::{Datum, Type};
@@ -76,18 +77,20 @@ impl Executor<'_, '_> {
             rows.resume(self.request.limits(), self.session.current_settings());
             rows
         } else {
-            let mut started = self.start().await;
-            while started.is_err() && self.txn.work.as_ref().is_some_and(|work| work.catalog.take_adoption()) {
-                started = Box::pin(self.start()).await;
-            }
-            match started {
-                Ok(Outcome::Done(tag)) => return Ok(Output::CommandComplete(tag)),
-                Ok(Outcome::Rows(rows)) => *rows,
-                Err(error) if error.may_need_schema_change() && self.call.query.parsed.as_of.is_none() => {
-                    let catalog = self.work()?.catalog.clone();
-                    return Err(Box::pin(catalog.confirm_bind_error(error)).await);
+            loop {
+                let mut error = match self.start().await {
+                    Ok(Outcome::Done(tag)) => return Ok(Output::CommandComplete(tag)),
+                    Ok(Outcome::Rows(rows)) => break *rows,
+                    Err(error) => error,
+                };
+                let work = self.txn.work.as_ref().filter(|_| self.call.query.parsed.as_of.is_none());
+                let Some(catalog) = work.map(|work| work.catalog.clone()) else { return Err(error) };
+                if error.may_need_schema_change() {
+                    error = Box::pin(catalog.confirm_bind_error(error)).await;
                 }
-                Err(error) => return Err(error),
+                if !catalog.needs_new_plan(&error) {
+                    return Err(error);
+                }
             }
         };
         let Call { prepared, formats, rows_max, .. } = *self.call;
@@ -102,6 +105,13 @@ impl Executor<'_, '_> {
 
     async fn start(&mut self) -> Result<Outcome> {
         let query = self.call.query;
+        let may_write = |node: &NodeEnum| {
+            has_plan(node)
+                || matches!(node, NodeEnum::CopyStmt(_) | NodeEnum::ExecuteStmt(_) | NodeEnum::ExplainStmt(_))
+        };
+        if !self.portals.bound_queries().is_empty() && query.node().is_some_and(may_write) {
+            Box::pin(cursor::start_bound_queries(self)).await?;
+        }
         let Some(node) = query.node() else { return Box::pin(self.change_schema()).await };
         match node {
             node if has_plan(node) => {
@@ -128,12 +138,25 @@ impl Executor<'_, '_> {
             NodeEnum::FetchStmt(fetch) => Box::pin(cursor::fetch(self, fetch)).await,
             NodeEnum::ClosePortalStmt(close) => cursor::close(self, &close.portalname),
             NodeEnum::CopyStmt(statement) => Box::pin(copy::run(self, statement)).await,
-            NodeEnum::VariableSetStmt(set) => utility::set(self, set),
+            NodeEnum::VariableSetStmt(set) => Box::pin(utility::set(self, set)).await,
             NodeEnum::VariableShowStmt(show) => utility::show(self, &show.name),
             NodeEnum::ConstraintsSetStmt(set) => Box::pin(self.set_constraints(set)).await,
             NodeEnum::DiscardStmt(discard) => self.discard(discard.target()).await,
-            // Connection pools send this to clean up. A session never listens.
-            NodeEnum::UnlistenStmt(_) => Ok(Outcome::done("UNLISTEN")),
+            NodeEnum::ListenStmt(listen) => {
+                self.session.notifications.change(ChannelChange::Listen(listen.conditionname.as_str().into()))?;
+                Ok(Outcome::done("LISTEN"))
+            }
+            NodeEnum::UnlistenStmt(unlisten) => {
+                self.session.notifications.change(match unlisten.conditionname.as_str() {
+                    "" => ChannelChange::UnlistenAll,
+                    channel => ChannelChange::Unlisten(channel.into()),
+                })?;
+                Ok(Outcome::done("UNLISTEN"))
+            }
+            NodeEnum::NotifyStmt(notify) => {
+                self.session.notifications.notify(&notify.conditionname, &notify.payload)?;
+                Ok(Outcome::done("NOTIFY"))
+            }
             _ => Box::pin(self.change_schema()).await,
         }
     }
@@ -157,6 +180,7 @@ impl Executor<'_, '_> {
     /// Like [`Self::begin_statement`], but the caller must call [`write_staged_loads`] for the tables that it may use.
     pub(super) async fn begin_beside_loads(&mut self) -> Result<ExecContext> {
         let (session, limits) = (self.session, self.request.limits());
+        session.current_settings().identity.check(&session.node.roles.current())?;
         let context = if let Some(time) = &self.call.query.parsed.as_of {
             if self.txn.block != Block::Implicit {
                 return Err(SqlError::unsupported("AS OF SYSTEM TIME on a statement in a transaction block")
@@ -167,7 +191,12 @@ impl Executor<'_, '_> {
             if self.txn.work.as_ref().is_some_and(Work::is_read_committed) {
                 self.portals.materialize(session, limits).await?;
             }
-            self.txn.begin_statement(session, limits).await?.context(session)
+            let work = self.txn.begin_statement(session, limits).await?;
+            // As in PostgreSQL, the transaction can lock its tables before it takes its snapshot.
+            if work.has_fixed_snapshot && !matches!(self.call.query.node(), Some(NodeEnum::LockStmt(_))) {
+                work.catalog.keep_snapshot();
+            }
+            work.context(session)
         };
         if context.env.snapshot.get(session.database).is_none() {
             return Err(error!(INVALID_CATALOG_NAME, "the database of this session does not exist"));
@@ -178,6 +207,11 @@ impl Executor<'_, '_> {
     /// Checks that the transaction may write, and shields the open portals from the writes.
     pub(super) async fn begin_writing(&mut self, command: &str, context: &ExecContext) -> Result<()> {
         check_writable(&context.env, command)?;
+        self.begin_writing_temporary(context).await
+    }
+
+    /// Like [`Self::begin_writing`], for the rows of temporary tables, which a read-only transaction may write too.
+    pub(super) async fn begin_writing_temporary(&mut self, context: &ExecContext) -> Result<()> {
         self.work()?.writer_roles.add(&context.env);
         self.portals.materialize(self.session, self.request.limits()).await
     }
@@ -190,7 +224,14 @@ impl Executor<'_, '_> {
             Command::Update => "UPDATE",
             Command::Delete => "DELETE",
         };
-        if statement.writes { self.begin_writing(command, context).await } else { Ok(()) }
+        if !statement.writes {
+            return Ok(());
+        }
+        let written = statement.accesses.iter().filter(|access| access.privilege != Privilege::Select);
+        match written.map(|access| access.relation.is_temporary()).min() {
+            Some(true) => self.begin_writing_temporary(context).await,
+            _ => self.begin_writing(command, context).await,
+        }
     }
 
     /// Returns the KV transaction, after [`Self::begin_statement`].
@@ -230,6 +271,7 @@ impl Executor<'_, '_> {
             let expr = bind::bind_standalone(argument, None, Some(*ty), "EXECUTE parameter", &context.env)?;
             parameters.push(context.evaluate_on_row(&expr, &[]).await?);
         }
+        prepared.check_domains(&mut parameters, &context.env)?;
         let mut scope = scope(self.session, context);
         scope.may_share &= !is_explained;
         // An offset would refer to the text of `PREPARE`.
@@ -285,16 +327,17 @@ impl Executor<'_, '_> {
     async fn prepare(&mut self, prepare: &PrepareStmt) -> Result<Outcome> {
         let node = prepare.query.as_ref().and_then(|query| query.node.as_ref()).filter(|node| has_plan(node));
         let node = node.ok_or_else(|| SqlError::unsupported("PREPARE of this kind of statement"))?;
+        let context = self.begin_statement().await?;
         let resolve = |name: &pg_query::Node| match &name.node {
-            Some(NodeEnum::TypeName(name)) => introspection::resolve_type(name).map(Type::without_modifier),
+            Some(NodeEnum::TypeName(name)) => introspection::resolve_type(name, &context.env),
             _ => Err(SqlError::internal("a parameter type is not a type name")),
         };
-        let types = prepare.argtypes.iter().map(resolve).collect::<Result<Vec<_>>>()?;
-        let context = self.begin_statement().await?;
+        let declared = prepare.argtypes.iter().map(resolve).collect::<Result<Vec<_>>>()?;
+        let types: Vec<Type> = declared.iter().map(|declared| declared.ty.without_modifier()).collect();
         let (query, statement) = Query::of_prepare(self.call.query, node, &types, &scope(self.session, &context))?;
         let registration = Registration {
             _memory: self.session.memory.reserve_bytes(prepare.name.len() + size_of_val(&types[..]))?,
-            statement: Arc::new(Prepared::of_plan(query, &statement)),
+            statement: Arc::new(Prepared::of_plan(query, &statement).with_domains(&declared)),
             time: context.env.statement_time,
             is_from_sql: true,
         };
@@ -334,13 +377,19 @@ impl Executor<'_, '_> {
             self.txn.commits_at_once = true;
             self.portals.close_all();
             session.prepared.remove_named();
-            session.settings.lock().reset_all();
+            session.settings.lock().discard_all();
             session.advisory_locks.lock().await.unlock_all().await;
+            session.notifications.change(ChannelChange::UnlistenAll)?;
         }
         if matches!(mode, DiscardMode::DiscardAll | DiscardMode::DiscardSequences) {
             *session.sequences.lock().await = Sequences::new(session.node.catalog.clone());
         }
-        // Plans follow the statistics by themselves, and there are no temporary tables, so those two discard nothing.
+        if matches!(mode, DiscardMode::DiscardAll | DiscardMode::DiscardTemp)
+            && session.temporary_schema.has_relations()
+        {
+            Box::pin(self.begin_beside_loads()).await?.catalog.temporary()?.drop_relations();
+        }
+        // Plans follow the statistics by themselves, so `DISCARD PLANS` discards nothing.
         Ok(Outcome::done(match mode {
             DiscardMode::DiscardPlans => "DISCARD PLANS",
             DiscardMode::DiscardSequences => "DISCARD SEQUENCES",

@@ -179,8 +179,12 @@ async fn copy_in(
     let positions = column_positions(table, names)?;
     let columns: Vec<_> = positions.iter().map(|at| (table.columns[*at].name.clone(), table.columns[*at].ty)).collect();
     options.check_use(true, &columns)?;
-    env.check_privilege(&env.user, &Descriptor::Table(Arc::clone(table)), Privilege::Insert)?;
-    executor.begin_writing("COPY FROM", &context).await?;
+    let ids = positions.iter().map(|at| table.columns[*at].id).collect();
+    env.check_column_privileges(&env.user, &Descriptor::Table(Arc::clone(table)), Privilege::Insert, &ids)?;
+    match table.header.id.is_temporary() {
+        true => executor.begin_writing_temporary(&context).await?,
+        false => executor.begin_writing("COPY FROM", &context).await?,
+    }
     let mut inserter = RowInserter::new(Arc::clone(table), positions, context.clone()).await?;
     env.begin_progress(Progress::new("COPY FROM", table.header.id));
 

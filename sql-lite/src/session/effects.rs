@@ -14,9 +14,9 @@ use crate::ddl::{reserve_storage, split_and_scatter};
 use crate::error::{Result, SqlError, error};
 use crate::exec::{Effects, ExecContext};
 use crate::functions::Effect;
-use crate::introspection::{VirtualTable, database_size, relation_size};
+use crate::introspection::{VirtualTable, database_size, last_value, relation_size, tablespace_size};
 use crate::schema::{Oid, Privilege, Relation, Sequence, Table};
-use crate::value::Datum;
+use crate::value::{BaseType, Datum, system};
 
 /// Maximum duration of `pg_sleep`, which keeps the arithmetic on deadlines from overflowing.
 const SLEEP_SECONDS_MAX: f64 = 365.0 * 86_400.0;
@@ -45,21 +45,29 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
     // A portal evaluates its expressions as rows are fetched, which can be long after its statement. The statement of
     // an administrator has not read the current privileges, which a referential action of another role needs.
     let is_resumed = context.env.statement_time != session.activity.lock().statement_time;
-    let is_outdated =
-        (is_resumed || context.env.user != context.env.session_user) && !session.node.is_admin(&context.env.user);
+    let is_outdated = (is_resumed || context.env.is_for_other_role()) && !session.node.is_admin(&context.env.user);
     let current = if is_outdated { Some(Box::pin(session.with_current_privileges(&context.env)).await?) } else { None };
     let (env, void) = (current.as_ref().unwrap_or(&context.env), || Datum::text(""));
     match (effect, args) {
-        _ if env.user != env.session_user && changes_session(effect) => {
+        _ if env.is_for_other_role() && changes_session(effect) => {
             Err(error!(INSUFFICIENT_PRIVILEGE, "a referential action cannot change the session of another user"))
         }
-        (Effect::SetConfig, [name, value, is_local]) => set_config(session, name, value, is_local.is_true()),
+        (Effect::SetConfig, [name, value, is_local]) => set_config(session, name, value, is_local.is_true()).await,
+        (Effect::Notify, [channel, payload]) => {
+            // A retry of the current statement would drop this notification, but would not run the portal again.
+            if is_resumed {
+                session.note_side_effect();
+            }
+            let channel = if channel.is_null() { "" } else { channel.as_str()? };
+            let payload = if payload.is_null() { "" } else { payload.as_str()? };
+            session.notifications.notify(channel, payload).map(|()| void())
+        }
         _ if args.iter().any(Datum::is_null) => Ok(Datum::Null),
         (Effect::NextVal | Effect::NextIdentity, [id]) => {
             let needed: &[Privilege] =
                 if effect == Effect::NextVal { &[Privilege::Usage, Privilege::Update] } else { &[] };
             let sequence = find_sequence(id, needed, env)?;
-            check_writable(env, "nextval()")?;
+            check_may_advance(sequence, "nextval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             let (expected, deadline) = (context.listed_rows, context.txn().deadline());
             Ok(session.sequences.lock().await.next_value(sequence, &env.snapshot, expected, deadline).await?.into())
@@ -77,7 +85,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
         }
         (Effect::SetVal, [id, value, rest @ ..]) => {
             let sequence = find_sequence(id, &[Privilege::Update], env)?;
-            check_writable(env, "setval()")?;
+            check_may_advance(sequence, "setval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             let (is_called, deadline) = (rest.first().is_none_or(Datum::is_true), context.txn().deadline());
             session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, deadline).await?;
@@ -109,6 +117,27 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             signal(session, env, process_id.as_int()?, effect == Effect::TerminateBackend).await.map(Datum::Bool)
         }
         (Effect::RelationSize { data, indexes }, [id]) => relation_size(id, data, indexes, env, context.txn()).await,
+        (Effect::ExportSnapshot, []) => super::snapshots::export(context).await.map(Datum::from),
+        (Effect::TransactionId { assigns, is_xid8 }, []) => {
+            let known = session.activity.lock().transaction_id;
+            let id = match known {
+                Some(id) => id,
+                None if !assigns && !context.catalog.has_written_anything() => return Ok(Datum::Null),
+                None => Box::pin(session.node.catalog.allocate_transaction_id(context.txn().deadline())).await?,
+            };
+            session.activity.lock().transaction_id = Some(id);
+            Ok(if is_xid8 { system::from_number(id.cast_unsigned(), BaseType::Xid8) } else { id.into() })
+        }
+        (Effect::RelationSize { data, indexes }, [id, fork]) => match fork.as_str()? {
+            "main" | "fsm" | "vm" | "init" => {
+                relation_size(id, data && *fork == "main".into(), indexes, env, context.txn()).await
+            }
+            _ => Err(error!(INVALID_PARAMETER_VALUE, "invalid fork name")),
+        },
+        (Effect::TablespaceSize, [tablespace]) => Box::pin(tablespace_size(tablespace, env, context.txn())).await,
+        (Effect::SequenceLastValue, [id]) => {
+            last_value(find_sequence(id, &[Privilege::Usage, Privilege::Select], env)?, env, context.txn()).await
+        }
         (Effect::DatabaseSize, [database]) => database_size(database, env, context.txn()).await,
         _ => Err(SqlError::internal(format_args!("{effect:?} was called with {} arguments", args.len()))),
     }
@@ -142,6 +171,11 @@ fn find_sequence<'a>(id: &Datum, privileges: &[Privilege], env: &'a Environment)
     Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied for sequence {}", sequence.header.name))
 }
 
+/// Fails in a read-only transaction, unless the sequence is temporary.
+fn check_may_advance(sequence: &Sequence, function: &str, env: &Environment) -> Result<()> {
+    if sequence.header.id.is_temporary() { Ok(()) } else { check_writable(env, function) }
+}
+
 fn advisory_key(args: &[Datum]) -> Result<AdvisoryKey> {
     let half = |value: &Datum| i32::try_from(value.as_int()?).map_err(SqlError::internal);
     match args {
@@ -151,15 +185,13 @@ fn advisory_key(args: &[Datum]) -> Result<AdvisoryKey> {
     }
 }
 
-fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> Result<Datum> {
+async fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: bool) -> Result<Datum> {
     if name.is_null() {
         return Err(error!(NULL_VALUE_NOT_ALLOWED, "SET requires parameter name"));
     }
     let (name, value) = (name.as_str()?, if value.is_null() { None } else { Some(value.as_str()?) });
-    session.check_role_setting(name, value)?;
-    let mut settings = session.settings.lock();
-    settings.set(name, value, is_local, true, &session.memory)?;
-    Ok(settings.current().get(name).into())
+    session.set(name, value, is_local, true).await?;
+    Ok(session.current_settings().get(name).into())
 }
 
 /// Cancels or terminates a session anywhere in the cluster. Returns whether it exists.

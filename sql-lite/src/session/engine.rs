@@ -16,6 +16,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 
 use super::Session;
+use super::activity::Databases;
 use super::consumers::{self, SqlConsumer};
 use super::plan_cache::{PlanCache, PlanCacheTotals};
 use super::processor::ScanProcessor;
@@ -28,9 +29,10 @@ use crate::catalog::Catalog;
 use crate::context::Login;
 use crate::context::{NodeMemory, ReleaseThread, Scheduler, SpillDisk, SpillSpace};
 use crate::ddl::{self, DdlServices};
-use crate::error::{SqlError, error};
+use crate::error::{SqlError, SqlState, error};
+use crate::notify::Notifier;
 use crate::restore::{RepairJob, RestoreCatalog};
-use crate::schema::{Oid, Privilege};
+use crate::schema::{Oid, Privilege, Snapshot};
 use crate::spill::BacklogSorter;
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
@@ -102,8 +104,14 @@ pub struct ConnectOptions {
     pub database: String,
     /// The other parameters of the startup message, such as `application_name` and `options`.
     pub settings: Vec<(String, String)>,
-    /// The client's address, for `pg_stat_activity`.
-    pub client_address: Option<String>,
+    /// The values of the read-only settings that describe the node, such as `port` and `max_connections`.
+    pub server_settings: Vec<(&'static str, String)>,
+    /// The client's end of the connection, for `pg_stat_activity` and `inet_client_addr()`.
+    pub client_address: Option<std::net::SocketAddr>,
+    /// The server's end of the connection, for `inet_server_addr()`.
+    pub server_address: Option<std::net::SocketAddr>,
+    /// The version of TLS and the cipher suite for `pg_stat_ssl`, or `None` if the connection is not encrypted.
+    pub tls: Option<(String, String)>,
     /// The number that `pg_backend_pid()` returns. It must be positive, and unique among the engine's sessions.
     pub process_id: i32,
     /// The secret key that a cancel request must contain.
@@ -123,8 +131,12 @@ pub(super) struct NodeState {
     pub(super) ddl: DdlServices,
     pub(super) memory: NodeMemory,
     pub(super) plans: Arc<PlanCache>,
+    pub(super) notifier: Arc<Notifier>,
     pub(super) thread_bytes: fn() -> usize,
     pub(super) statistics: Statistics,
+    pub(super) databases: Databases,
+    /// When the engine was created, as a `timestamptz`.
+    pub(super) start_time: i64,
     pub(super) remote_sessions: OnceLock<Box<dyn RemoteSessions>>,
     /// Seeds the generator of each session.
     rng: Mutex<ChaCha12Rng>,
@@ -147,7 +159,9 @@ impl Engine {
         let limited = Arc::clone(&roles);
         let admit_own_change = Arc::new(move |user: &str| limited.admit_own_change(user));
         Self(Arc::new(NodeState {
+            start_time: (router.clock().physical().wall / 1000).cast_signed(),
             catalog: Catalog::new(router.clone(), memory.clone(), Scheduler::new(config.release_thread)),
+            notifier: Arc::new(Notifier::new(router.clone(), memory.budget.clone())),
             router,
             roles,
             locality,
@@ -156,6 +170,7 @@ impl Engine {
             memory,
             thread_bytes: config.thread_bytes,
             statistics: Statistics::default(),
+            databases: Databases::default(),
             remote_sessions: OnceLock::new(),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
             sessions: Mutex::default(),
@@ -272,6 +287,9 @@ impl Engine {
         metrics::gauge!("flotilla_sql_spill_bytes").set(self.spilled_bytes() as f64);
         metrics::gauge!("flotilla_sql_spill_quota_bytes").set(self.0.memory.spill.quota().limit() as f64);
         metrics::gauge!("flotilla_sql_plan_cache_bytes").set(self.0.plans.totals().bytes as f64);
+        let (listeners, queue_usage) = self.0.notifier.usage();
+        metrics::gauge!("flotilla_sql_listeners").set(listeners as f64);
+        metrics::gauge!("flotilla_sql_notification_queue_usage").set(queue_usage);
     }
 
     /// Returns whether no statement can run here, although one might on another node: this process is
@@ -291,7 +309,8 @@ impl Engine {
         let Some(database) = snapshot.lookup(Oid::NONE, &name).and_then(|id| snapshot.get(id)) else {
             return Err(error!(INVALID_CATALOG_NAME, "database \"{name}\" does not exist"));
         };
-        let settings = SessionSettings::new(&options.user, node.is_admin(&options.user), &options.settings)?;
+        let (settings, skipped) = Box::pin(node.initial_settings(&options, database.header().id, &snapshot)).await?;
+        node.databases.remove_dropped(database.header().id, &snapshot);
         let rng = ChaCha12Rng::from_seed(rand::Rng::random(&mut *node.rng.lock()));
         let shared = Arc::new(Shared::new(Arc::clone(node), options, database.header().id, settings, rng));
         if !shared.environment(snapshot.clone()).has_privilege(&shared.user, database.header(), Privilege::Connect) {
@@ -304,11 +323,45 @@ impl Engine {
         }
         node.sessions.lock().insert(shared.process_id, Arc::downgrade(&shared));
         metrics::gauge!("flotilla_sql_sessions").increment(1);
-        Ok(Session::new(shared))
+        // From here on, dropping the session removes it from the list.
+        let mut session = Session::new(Arc::clone(&shared));
+        node.check_connection_limit(&shared.user)?;
+        shared.audit_identity(None);
+        session.skipped_settings = skipped;
+        Ok(session)
     }
 }
 
 impl NodeState {
+    /// Calls [`SessionSettings::new`]. A rejected value may name a new role, so it is tried again with current roles.
+    async fn initial_settings(
+        &self,
+        options: &ConnectOptions,
+        database: Oid,
+        snapshot: &Snapshot,
+    ) -> Result<(SessionSettings, Vec<SqlError>), SqlError> {
+        let attempt = || SessionSettings::new(options, database, snapshot, &self.roles.current());
+        if let Some(complete) = attempt().ok().filter(|(_, skipped)| skipped.is_empty()) {
+            return Ok(complete);
+        }
+        self.roles.refresh(self.deadline()).await;
+        attempt().inspect_err(|error| {
+            if error.state == SqlState::INSUFFICIENT_PRIVILEGE {
+                options.login.auditor.deny(auth::audit::SQL_ACTION, &error.message, None);
+            }
+        })
+    }
+
+    /// Fails if `user` has more sessions on this node than the role's `CONNECTION LIMIT` allows.
+    fn check_connection_limit(&self, user: &str) -> Result<(), SqlError> {
+        let limit = self.roles.current().roles().get(user).and_then(|role| role.connection_limit);
+        let count = || self.sessions().iter().filter(|session| *session.user == *user).count();
+        if limit.is_some_and(|limit| !self.is_admin(user) && count() > limit as usize) {
+            return Err(error!(TOO_MANY_CONNECTIONS, "too many connections for role \"{user}\""));
+        }
+        Ok(())
+    }
+
     /// Returns the time on the monotonic clock.
     pub(super) fn now(&self) -> Duration {
         self.router.clock().mono()

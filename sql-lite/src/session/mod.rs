@@ -15,6 +15,7 @@
 //! - An implicit transaction commits before its last `CommandComplete`, if the session knows that it is the last.
 //! - A retry is invisible to the client, except for gaps in sequences.
 
+mod activity;
 mod authorization;
 mod calls;
 mod command;
@@ -27,6 +28,7 @@ mod engine;
 mod fences;
 mod interrupt;
 mod message;
+mod notifications;
 mod plan_cache;
 mod portal;
 mod prepared;
@@ -40,6 +42,7 @@ mod runner;
 mod settings;
 mod shared;
 mod signal;
+mod snapshots;
 mod starvation;
 mod statistics;
 mod temporaries;
@@ -84,11 +87,13 @@ pub struct Session {
     runner: Runner,
     /// The settings that were last reported to the client.
     reported: Option<Arc<Settings>>,
+    /// The errors of the stored settings that could not be applied at the start.
+    skipped_settings: Vec<SqlError>,
 }
 
 impl Session {
     fn new(shared: Arc<Shared>) -> Self {
-        Self { runner: Runner::new(Arc::clone(&shared)), shared, reported: None }
+        Self { runner: Runner::new(Arc::clone(&shared)), shared, reported: None, skipped_settings: Vec::new() }
     }
 
     /// Lets the sessions of other users go first if this one's user takes much CPU time. Call this before each message.
@@ -138,7 +143,7 @@ impl Session {
             if columns.is_some() {
                 self.check_accepts(&prepared)?;
             }
-            let parameters = prepared.parameters.iter().map(|ty| ty.oid()).collect();
+            let parameters = prepared.parameter_oids();
             Ok(Description { parameters, columns: columns.map(|columns| rows::describe(&columns, &[])) })
         });
         self.end_message(result).await
@@ -192,6 +197,12 @@ impl Session {
     #[must_use]
     pub fn status(&self) -> TransactionStatus {
         self.runner.status()
+    }
+
+    /// Returns the warnings about the start of the session, which precede the first `ReadyForQuery`.
+    pub fn take_startup_warnings(&mut self) -> Vec<Output> {
+        let warning = |content| Output::Notice(crate::Notice { severity: crate::Severity::Warning, content });
+        self.skipped_settings.drain(..).map(warning).collect()
     }
 
     /// Returns the reported settings that have changed since the last call, for `ParameterStatus` messages.
@@ -262,7 +273,8 @@ impl Session {
         if queries.len() > 1 {
             return Err(error!(SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement"));
         }
-        let parameters = type_oids.iter().copied().map(parameter_type).collect::<Result<Vec<_>>>()?;
+        let declared = describe::parameter_types(type_oids, &self.shared, &mut self.runner).await?;
+        let parameters: Vec<Type> = declared.iter().map(|declared| declared.ty).collect();
         // There is only one unnamed statement, and it must be able to hold a `ROLLBACK` when no memory is left.
         let bytes = if name.is_empty() { 0 } else { name.len() + size_of_val(&parameters[..]) };
         let memory = self.shared.memory.reserve_bytes(bytes)?;
@@ -271,9 +283,9 @@ impl Session {
                 self.runner.check_accepts(&query)?;
                 describe::prepare(query, parameters, &self.shared, &mut self.runner).await?
             }
-            None => Prepared { query: None, parameters, columns: None },
+            None => Prepared { query: None, parameters, domains: Vec::new(), columns: None },
         };
-        let (statement, time) = (Arc::new(statement), self.shared.node.wall_time());
+        let (statement, time) = (Arc::new(statement.with_domains(&declared)), self.shared.node.wall_time());
         self.shared.prepared.insert(name, Registration { statement, time, is_from_sql: false, _memory: memory })
     }
 
@@ -286,7 +298,7 @@ impl Session {
     ) -> Result<Portal> {
         let statement = self.shared.prepared.get(name)?;
         self.check_accepts(&statement)?;
-        let env = if statement.parameters.iter().any(|ty| ty.base.is_reg()) {
+        let env = if statement.needs_catalog() {
             Box::pin(describe::current_scope(None, &self.shared, &mut self.runner)).await?.env
         } else {
             self.shared.environment(Snapshot::default())
@@ -362,6 +374,9 @@ impl Session {
     async fn end_message<T>(&mut self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
             statistics::count_error(error);
+            if error.state == crate::error::SqlState::DEADLOCK_DETECTED {
+                self.shared.counters.count_deadlock();
+            }
             self.shared.audit_denial(error);
             self.runner.fail().await;
         }
@@ -388,21 +403,21 @@ impl Session {
     }
 
     fn show_idle(&self) {
-        self.shared.activity.lock().state = match self.status() {
+        let state = match self.status() {
             TransactionStatus::Idle => "idle",
             TransactionStatus::InTransaction => "idle in transaction",
             TransactionStatus::Failed => "idle in transaction (aborted)",
         };
+        let mut activity = self.shared.activity.lock();
+        if std::mem::replace(&mut activity.state, state) != state {
+            activity.idle_since = self.shared.node.wall_time();
+        }
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
+        self.shared.notifications.close();
         self.shared.node.remove_session(self.shared.process_id);
     }
-}
-
-fn parameter_type(oid: u32) -> Result<Type> {
-    let ty = if oid == 0 { Some(Type::UNKNOWN) } else { Type::from_oid(oid) };
-    ty.ok_or_else(|| SqlError::unsupported(format_args!("a parameter of the type with OID {oid}")))
 }

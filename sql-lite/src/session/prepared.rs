@@ -10,10 +10,12 @@ use super::Format;
 use super::plan_cache::Scope;
 use super::query::{Invocation, Query};
 use super::rows::{Columns, format_at, output_columns};
+use crate::bind::bind_domain;
 use crate::context::{Environment, Reservation};
 use crate::error::{Result, error};
 use crate::plan::Statement;
-use crate::value::{Datum, Type, collect_row, decode_utf8, from_binary, from_text};
+use crate::schema::{DeclaredType, DomainUse};
+use crate::value::{Datum, Type, cast, collect_row, decode_utf8, from_binary, from_text};
 
 /// Maximum number of prepared statements in a session.
 const STATEMENTS_MAX: usize = 10_000;
@@ -23,6 +25,8 @@ pub(super) struct Prepared {
     /// `None` for an empty query string.
     pub(super) query: Option<Arc<Query>>,
     pub(super) parameters: Vec<Type>,
+    /// The positions of the parameters that the client has declared with a domain, each with that domain.
+    pub(super) domains: Vec<(usize, DomainUse)>,
     /// `None` if the statement returns no rows.
     pub(super) columns: Option<Columns>,
 }
@@ -46,7 +50,40 @@ impl Prepared {
 
     /// Returns the statement with the types of its plan.
     pub(super) fn of_plan(query: Arc<Query>, statement: &Statement) -> Self {
-        Self { query: Some(query), parameters: statement.parameters.clone(), columns: output_columns(statement) }
+        Self {
+            query: Some(query),
+            parameters: statement.parameters.clone(),
+            domains: Vec::new(),
+            columns: output_columns(statement),
+        }
+    }
+
+    /// Records the domains among the types that the client has declared.
+    pub(super) fn with_domains(self, declared: &[DeclaredType]) -> Self {
+        let domains = declared.iter().enumerate().filter_map(|(position, ty)| Some((position, ty.domain?)));
+        Self { domains: domains.collect(), ..self }
+    }
+
+    pub(super) fn parameter_oids(&self) -> Vec<u32> {
+        let mut oids: Vec<u32> = self.parameters.iter().map(|ty| ty.oid()).collect();
+        self.domains.iter().for_each(|(position, domain)| oids[*position] = domain.oid());
+        oids
+    }
+
+    /// Returns whether [`Self::decode_parameters`] needs an environment with the descriptors.
+    pub(super) fn needs_catalog(&self) -> bool {
+        !self.domains.is_empty() || self.parameters.iter().any(|ty| ty.base.is_reg() || ty.enum_id().is_some())
+    }
+
+    /// Applies the modifiers and the constraints of the parameters' domains to their `values`.
+    pub(super) fn check_domains(&self, values: &mut [Datum], env: &Environment) -> Result<()> {
+        for (position, used) in &self.domains {
+            let (value, from) = (&mut values[*position], self.parameters[*position]);
+            let modifier = env.user_type(used.id)?.declared().ty.modifier;
+            *value = cast(std::mem::take(value), from, Type { modifier, ..from }, false, env)?;
+            bind_domain(*used, env)?.check(value, env)?;
+        }
+        Ok(())
     }
 
     /// Decodes the parameters of a `Bind` message for the statement called `name`.
@@ -73,11 +110,12 @@ impl Prepared {
             let Some(bytes) = value else { return Ok(Datum::Null) };
             let value = match format_at(formats, position) {
                 Format::Text => decode_utf8(bytes).and_then(|text| from_text(text, *ty, env)),
-                Format::Binary => from_binary(bytes, *ty),
+                Format::Binary => from_binary(bytes, *ty, env),
             };
             value.map_err(|error| error.with(|fields| fields.context = Some(format!("parameter ${}", position + 1))))
         };
-        collect_row(values.iter().zip(&self.parameters).enumerate().map(decode))
+        let mut values = collect_row(values.iter().zip(&self.parameters).enumerate().map(decode))?;
+        self.check_domains(&mut values, env).map(|()| values)
     }
 }
 
@@ -133,12 +171,12 @@ impl PreparedStatements {
     /// Returns the rows of `pg_prepared_statements`.
     pub(super) fn rows(&self) -> Vec<Vec<Datum>> {
         let row = |(name, registration): (&String, &Registration)| {
-            let Prepared { query, parameters, .. } = &*registration.statement;
+            let query = &registration.statement.query;
             vec![
                 name.as_str().into(),
                 query.as_ref().map_or("", |query| &query.parsed.text).into(),
                 Datum::Timestamp(registration.time),
-                Datum::array(parameters.iter().map(|ty| ty.oid().into()).collect()),
+                Datum::array(registration.statement.parameter_oids().into_iter().map(Datum::from).collect()),
                 registration.is_from_sql.into(),
             ]
         };

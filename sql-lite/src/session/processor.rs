@@ -51,13 +51,13 @@ impl ScanProcessor {
 }
 
 async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply, RangeError>> {
-    let ProgramHeader { user, statement_memory, extra_float_digits, time_zone, has_iso_intervals, transaction_time } =
+    let ProgramHeader { user, statement_memory, extra_float_digits, time_zone, style, transaction_time } =
         ProgramHeader::decode(scan.program())?;
     let (memory, clock) = (node.memory.begin_job(&user), Arc::clone(node.router.clock()));
     // Each class has its own queue, so that nothing waits behind a thread with a lower priority.
     let turns = node.catalog.scheduler().turns(&format!("{user}\0{:?}", scan.origin().class));
     let (budget, mut settings) = (memory.budget.clone(), Settings::default());
-    (settings.extra_float_digits, settings.has_iso_intervals) = (extra_float_digits, has_iso_intervals);
+    (settings.extra_float_digits, settings.style) = (extra_float_digits, style);
     settings.time_zone = time_zone;
     let (cancel, temporaries) =
         (CancelHandle::new(Arc::clone(&turns)), Temporaries::new(Arc::clone(&node), budget.clone()));

@@ -56,6 +56,8 @@ struct Tree {
 pub(super) struct Summary {
     /// The start of the text without its constants.
     pub(super) normalized: Arc<str>,
+    /// The label of the statement in `metrics`.
+    pub(super) kind: &'static str,
     pub(super) metrics: StatementMetrics,
     start: String,
 }
@@ -240,7 +242,7 @@ impl Query {
         Parameters { types, values: parameters }: Parameters<'_>,
         scope: &Scope,
     ) -> Option<(Arc<CachedPlan>, Vec<Datum>)> {
-        let key = CacheKey { user: &scope.env.user, text: &self.parsed.text, shape };
+        let key = CacheKey { user: scope.env.login_user(), text: &self.parsed.text, shape };
         let is_valid = |variant: &Variant| variant.plan.as_ref().is_some_and(|plan| plan.is_valid(types, scope));
         let value = |&(token, ty): &(usize, Type)| from_text(&shape.literals[token].text(key.text), ty, &scope.env);
         for variant in scope.cache.variants(&key).into_iter().filter(|it| it.matches(&key) && is_valid(it)) {
@@ -290,7 +292,7 @@ impl Query {
         let literals = Literals { text, offset, tokens: &shape.literals, log: Arc::default() };
         let planned = plan_for(node, lists, Some(&literals), parameters, env)?;
         let (uses, values) = literals.log.finish();
-        let key = CacheKey { user: &env.user, text, shape };
+        let key = CacheKey { user: env.login_user(), text, shape };
         let new = CachedPlan::new(planned, reads.finish(), true, types, scope);
         self.keep(scope.cache.insert_plan(&key, self.syntax(), uses, new, scope), values, env)
     }
@@ -329,7 +331,7 @@ impl Query {
         let text = &self.parsed.text;
         let is_short = text.len() <= PUBLIC_TEXT_CHARS_MAX;
         let start = if is_short { text.clone() } else { text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect() };
-        Arc::new(Summary { normalized, metrics: StatementMetrics::new(self.kind()), start })
+        Arc::new(Summary { normalized, kind: self.kind(), metrics: StatementMetrics::new(self.kind()), start })
     }
 
     /// Returns the label of the statement in metrics.

@@ -11,9 +11,9 @@ use crate::context::{Environment, MemoryBudget, Reservation, Settings, TimeLimit
 use crate::error::{Result, error};
 use crate::exec::{ExecContext, Execution};
 use crate::plan::{Command, Statement};
-use crate::schema::Oid;
+use crate::schema::{DomainUse, Oid};
 use crate::spill::{RowReader, RowStore};
-use crate::value::{Datum, Type, row_bytes, write_binary, write_text};
+use crate::value::{Datum, Type, row_bytes, set_binary_element_type, write_binary, write_text};
 
 /// Maximum number of rows that are computed before they are encoded.
 const BATCH_ROWS: usize = 256;
@@ -28,6 +28,8 @@ const SCRATCH_BYTES_MAX: usize = 16 << 10;
 pub(super) struct ResultColumn {
     pub(super) name: String,
     pub(super) ty: Type,
+    /// Set for an array of a domain. A domain itself is reported as its underlying type, as in PostgreSQL.
+    array_of: Option<DomainUse>,
     /// The table and column number, if the column is a plain reference.
     source: Option<(Oid, u16)>,
 }
@@ -39,14 +41,22 @@ pub(super) fn output_columns(statement: &Statement) -> Option<Columns> {
     let columns = statement.output.as_ref()?.iter();
     Some(
         columns
-            .map(|column| ResultColumn { name: column.name.clone(), ty: column.ty, source: column.source })
+            .map(|column| ResultColumn {
+                name: column.name.clone(),
+                ty: column.ty,
+                array_of: column.domain.filter(|domain| domain.is_array),
+                source: column.source,
+            })
             .collect(),
     )
 }
 
 /// Returns the columns of a utility statement.
 pub(super) fn named_columns<'a>(columns: impl IntoIterator<Item = (&'a str, Type)>) -> Columns {
-    columns.into_iter().map(|(name, ty)| ResultColumn { name: name.to_owned(), ty, source: None }).collect()
+    columns
+        .into_iter()
+        .map(|(name, ty)| ResultColumn { name: name.to_owned(), ty, array_of: None, source: None })
+        .collect()
 }
 
 /// Looks up a list of formats that is empty for all text, or has one entry for all, or one for each.
@@ -60,9 +70,9 @@ pub(super) fn describe(columns: &[ResultColumn], formats: &[Format]) -> Vec<Colu
         name: column.name.clone(),
         table_oid: column.source.map_or(0, |(table, _)| table.0),
         column_number: column.source.and_then(|(_, number)| i16::try_from(number).ok()).unwrap_or(0),
-        type_oid: column.ty.oid(),
+        type_oid: column.array_of.map_or(column.ty.oid(), DomainUse::oid),
         type_length: if column.ty.is_array { -1 } else { column.ty.base.info().length },
-        type_modifier: column.ty.modifier,
+        type_modifier: if column.array_of.is_some() { -1 } else { column.ty.modifier },
         format: format_at(formats, position),
     };
     columns.iter().enumerate().map(field).collect()
@@ -197,17 +207,16 @@ impl Rows {
     /// Checks that the user may still read the rows, before a later message or statement continues with them.
     pub(super) async fn authorize_again(&mut self, session: &Shared) -> Result<()> {
         let Some(statement) = self.statement.clone() else { return Ok(()) };
-        if statement
-            .accesses
-            .iter()
-            .all(|access| session.node.is_admin(access.role.as_deref().unwrap_or(&session.user)))
-        {
+        session.check_portal_role(&self.env.user)?;
+        let is_admin = |role: &Option<String>| session.node.is_admin(role.as_deref().unwrap_or(&self.env.user));
+        if statement.accesses.iter().all(|access| is_admin(&access.role)) {
             return Ok(());
         }
         let env = session.with_current_privileges(&self.env).await?;
         for access in &statement.accesses {
             if let Some(relation) = env.snapshot.get(access.relation) {
-                env.check_privilege_again(access.role.as_deref().unwrap_or(&env.user), relation, access.privilege)?;
+                let role = access.role.as_deref().unwrap_or(&env.user);
+                env.check_privilege_again(role, relation, access.privilege, &access.columns)?;
             }
         }
         Ok(())
@@ -288,6 +297,10 @@ impl Rows {
         if let Some(mut source) = self.source.take() {
             batch = source.0.next_of(wanted, BATCH_ROWS).await?;
             self.source = batch.is_some().then_some(source);
+            // The rows are formatted with the settings that their own calls of `set_config` have made.
+            if let Some((settings, _)) = self.env.session.changed_settings() {
+                self.env.settings = settings;
+            }
         }
         if batch.is_none() {
             self.env.statement_memory.release_unused();
@@ -335,7 +348,13 @@ impl Rows {
             binary.clear();
             let bytes = match format_at(formats, position) {
                 Format::Text => write_text(value, column.ty, &self.env, text).map(|()| text.as_bytes())?,
-                Format::Binary => write_binary(value, column.ty, binary).map(|()| &binary[..])?,
+                Format::Binary => {
+                    write_binary(value, column.ty, binary, &self.env)?;
+                    if let Some(domain) = column.array_of {
+                        set_binary_element_type(binary, domain.id.0);
+                    }
+                    &binary[..]
+                }
             };
             let length = i32::try_from(bytes.len()).ok().filter(|_| data.len() + bytes.len() <= ROW_BYTES_MAX);
             let too_large = || error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes");

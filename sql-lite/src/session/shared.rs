@@ -1,6 +1,7 @@
 //! The part of a session that its running statements, and other sessions of the node, can reach.
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,7 +13,9 @@ use futures::future::BoxFuture;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
+use rand_xoshiro::Xoroshiro128StarStar;
 
+use super::activity::DatabaseCounters;
 use super::engine::NodeState;
 use super::portal::CursorList;
 use super::prepared::PreparedStatements;
@@ -21,14 +24,15 @@ use super::query::Summary;
 use super::settings::SessionSettings;
 use super::temporaries::Temporaries;
 use super::{CancelHandle, ConnectOptions};
-use crate::catalog::{AdvisoryLocks, Sequences};
+use crate::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema};
 use crate::context::{
     Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount, WorkMeter,
 };
 use crate::error::Result;
 use crate::introspection;
+use crate::notify::Notifications;
 use crate::schema::{Oid, Snapshot};
-use crate::value::{BaseType, Datum, NAME_BYTES_MAX, truncate};
+use crate::value::{BaseType, Datum};
 
 /// Maximum memory of a session's syntax trees, plans, parameters, settings, savepoints and schema changes, in bytes.
 const SESSION_BYTES_MAX: usize = 128 << 20;
@@ -38,6 +42,7 @@ pub(super) struct Shared {
     pub(super) node: Arc<NodeState>,
     pub(super) process_id: i32,
     pub(super) cancel_secret: i32,
+    /// The user who has logged in, and whose shares the session uses. Privileges are those of [`Self::current_role`].
     pub(super) user: Arc<str>,
     /// When the user was created, which tells it from an earlier user of the same name.
     pub(super) user_created: Timestamp,
@@ -54,10 +59,18 @@ pub(super) struct Shared {
     pub(super) prepared: PreparedStatements,
     pub(super) cursors: CursorList,
     pub(super) sequences: AsyncMutex<Sequences>,
+    pub(super) temporary_schema: TemporarySchema,
     pub(super) advisory_locks: AsyncMutex<AdvisoryLocks>,
-    client_address: Option<String>,
-    start_time: i64,
+    pub(super) notifications: Notifications,
+    client_address: Option<SocketAddr>,
+    server_address: Option<SocketAddr>,
+    /// See [`ConnectOptions::tls`].
+    pub(super) tls: Option<(String, String)>,
+    pub(super) start_time: i64,
+    pub(super) locks: SessionLocks,
+    pub(super) counters: Arc<DatabaseCounters>,
     rng: Arc<Mutex<ChaCha12Rng>>,
+    seeded_rng: Mutex<Option<Xoroshiro128StarStar>>,
     side_effects: AtomicU64,
     /// See [`SessionState::is_repeating`].
     pub(super) is_repeating: AtomicBool,
@@ -73,7 +86,13 @@ pub(super) struct Activity {
     /// The `state` in `pg_stat_activity`.
     pub(super) state: &'static str,
     pub(super) transaction_time: Option<i64>,
+    /// The result of `txid_current()`, once the transaction has called that.
+    pub(super) transaction_id: Option<i64>,
+    /// The number of transactions that the session has ended.
+    pub(super) transactions: u64,
     pub(super) statement_time: i64,
+    /// When `state` last changed to one that is not `active`.
+    pub(super) idle_since: i64,
     /// The running statement, or else the last one.
     pub(super) query: Option<Arc<Summary>>,
     /// The progress of that statement, if it works on a whole table.
@@ -83,6 +102,11 @@ pub(super) struct Activity {
 }
 
 impl Activity {
+    pub(super) const fn end_transaction(&mut self) {
+        (self.transaction_time, self.transaction_id) = (None, None);
+        self.transactions += 1;
+    }
+
     pub(super) fn running_progress(&self) -> Option<Progress> {
         self.progress.filter(|_| self.state == "active")
     }
@@ -108,15 +132,19 @@ impl Shared {
         let total_memory = node.memory.begin_session(&consumer);
         let turns = node.catalog.scheduler().turns(&options.user);
         let memory = total_memory.for_session(SESSION_BYTES_MAX);
-        let router = node.router.for_user(&options.user);
+        let (router, locks) = (node.router.for_user(&options.user), SessionLocks::default());
+        let cancel = CancelHandle::new(Arc::clone(&turns));
+        let (notifier, handle) = (Arc::clone(&node.notifier), cancel.clone());
+        let terminate = Box::new(move |reason| handle.terminate(reason));
         Self {
+            notifications: Notifications::new(notifier, database, options.process_id, memory.clone(), terminate),
             process_id: options.process_id,
             cancel_secret: options.cancel_secret,
             user: options.user.into(),
             user_created,
             login: options.login,
             database,
-            cancel: CancelHandle::new(Arc::clone(&turns)),
+            cancel,
             memory: memory.clone(),
             temporaries: Temporaries::new(Arc::clone(&node), total_memory.clone()),
             total_memory,
@@ -125,18 +153,27 @@ impl Shared {
             activity: Mutex::new(Activity {
                 state: "idle",
                 transaction_time: None,
+                transaction_id: None,
+                transactions: 0,
                 statement_time: now,
+                idle_since: now,
                 query: None,
                 progress: None,
                 is_reporting: false,
             }),
             prepared: PreparedStatements::default(),
             cursors: CursorList::default(),
+            temporary_schema: TemporarySchema::default(),
             sequences: AsyncMutex::new(Sequences::new(node.catalog.clone())),
-            advisory_locks: AsyncMutex::new(AdvisoryLocks::new(router, database, memory)),
+            advisory_locks: AsyncMutex::new(AdvisoryLocks::new(router, database, memory, locks.clone())),
             client_address: options.client_address,
+            server_address: options.server_address,
+            tls: options.tls,
             start_time: now,
+            locks,
+            counters: node.databases.connect(database),
             rng: Arc::new(Mutex::new(rng)),
+            seeded_rng: Mutex::new(None),
             side_effects: AtomicU64::new(0),
             is_repeating: AtomicBool::new(false),
             is_only_statement: AtomicBool::new(false),
@@ -149,7 +186,7 @@ impl Shared {
     /// Updates `is_superuser` and the session's share of the memory, if the user has gained or lost the role `admin`.
     pub(super) fn follow_roles(&self) {
         let is_admin = self.node.is_admin(&self.user);
-        self.settings.lock().set_admin(is_admin);
+        self.settings.lock().follow_roles(&self.node.roles.current());
         if self.total_memory.consumer().is_privileged() != is_admin {
             self.total_memory.move_to(&self.node.memory.budget.share(&Consumer::user(&self.user, is_admin)));
         }
@@ -163,16 +200,21 @@ impl Shared {
     /// Returns the environment of the current statement.
     pub(super) fn environment(self: &Arc<Self>, snapshot: Snapshot) -> Environment {
         let Activity { transaction_time, statement_time, .. } = *self.activity.lock();
+        let settings = self.current_settings();
+        let mut statistics = self.node.catalog.statistics().current();
+        if snapshot.has_temporary_schema() {
+            self.temporary_schema.add_statistics(&mut statistics);
+        }
         Environment {
             snapshot,
-            statistics: self.node.catalog.statistics().current(),
+            statistics,
             database: self.database,
             later: None,
             awaits_repair: false,
-            user: Arc::clone(&self.user),
-            session_user: Arc::clone(&self.user),
+            user: Arc::clone(settings.identity.current_user().unwrap_or(&self.user)),
+            session_user: Arc::clone(settings.identity.session_user().unwrap_or(&self.user)),
             roles: self.node.roles.current(),
-            settings: self.current_settings(),
+            settings,
             transaction_time: transaction_time.unwrap_or(statement_time),
             statement_time,
             clock: Arc::clone(self.node.router.clock()),
@@ -208,9 +250,12 @@ impl Shared {
         self.cancel.race(&**self.node.router.clock(), deadline, measured).await
     }
 
-    /// Fails if the session is interrupted. Ends it if it has lost an advisory lock, on which the client may rely.
+    /// Fails if the session is interrupted. Ends it if it has lost an advisory lock or its temporary tables.
     pub(super) async fn check_interrupts(&self) -> Result<()> {
         if let Err(error) = self.advisory_locks.lock().await.check() {
+            self.cancel.terminate(error);
+        }
+        if let Some(error) = self.temporary_schema.find_loss(&self.node.catalog).await? {
             self.cancel.terminate(error);
         }
         self.cancel.check()
@@ -225,31 +270,33 @@ impl Shared {
     pub(super) fn side_effects(&self) -> u64 {
         self.side_effects.load(Ordering::Relaxed)
     }
-
-    fn activity_row(&self, snapshot: &Snapshot) -> Vec<Datum> {
-        // As in PostgreSQL, the name is truncated. Otherwise other sessions could make this table too large to read.
-        let application = self.current_settings().get("application_name");
-        let application = application.as_deref().map(|name| truncate(name, NAME_BYTES_MAX));
-        let activity = self.activity.lock();
-        vec![
-            self.database.into(),
-            snapshot.get(self.database).map(|database| database.header().name.as_str()).into(),
-            self.process_id.into(),
-            Datum::Text(Arc::clone(&self.user)),
-            application.into(),
-            self.client_address.as_deref().into(),
-            Datum::Timestamp(self.start_time),
-            activity.transaction_time.map_or(Datum::Null, Datum::Timestamp),
-            activity.query.as_ref().map_or(Datum::Null, |_| Datum::Timestamp(activity.statement_time)),
-            activity.state.into(),
-            activity.query.as_ref().map(|query| query.public_text()).unwrap_or_default().into(),
-        ]
-    }
 }
 
 impl SessionState for Shared {
     fn process_id(&self) -> i32 {
         self.process_id
+    }
+
+    fn changed_settings(&self) -> Option<(Arc<Settings>, Arc<str>)> {
+        let settings = self.current_settings();
+        let user = Arc::clone(settings.identity.current_user().unwrap_or(&self.user));
+        Some((settings, user))
+    }
+
+    fn seeded_rng(&self) -> Option<&Mutex<Option<Xoroshiro128StarStar>>> {
+        Some(&self.seeded_rng)
+    }
+
+    fn reset_statement_statistics(&self, matches: &dyn Fn([i64; 3]) -> bool) {
+        self.node.statistics.remove(matches);
+    }
+
+    fn client_address(&self) -> Option<SocketAddr> {
+        self.client_address
+    }
+
+    fn server_address(&self) -> Option<SocketAddr> {
+        self.server_address
     }
 
     fn region(&self) -> Option<&str> {
@@ -263,12 +310,28 @@ impl SessionState for Shared {
         self.cancel.check_running(&**self.node.router.clock())
     }
 
+    fn node_start_time(&self) -> i64 {
+        self.node.start_time
+    }
+
+    fn blocking_sessions(&self, process_id: i32) -> Vec<i32> {
+        self.find_blockers(process_id)
+    }
+
     fn lacks_statistics(&self, table: Oid) {
         self.node.catalog.statistics().changed_rows().request_check(table);
     }
 
     fn changed_rows(&self, table: Oid) -> u64 {
         self.node.catalog.statistics().changed_rows().since_analysis(table)
+    }
+
+    fn listening_channels(&self) -> Vec<Arc<str>> {
+        self.notifications.channels()
+    }
+
+    fn notification_queue_usage(&self) -> f64 {
+        self.node.notifier.usage().1
     }
 
     fn is_repeating(&self) -> bool {
@@ -298,19 +361,19 @@ impl SessionState for Shared {
     }
 
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
-        let only_user = (!self.node.is_admin(&self.user)).then_some(&*self.user);
+        let only_user = (!env.roles.is_admin(&env.user)).then_some(&*env.user);
         match table {
-            SessionTable::Settings => self.settings.lock().catalog_rows(),
+            SessionTable::Settings => self.settings.lock().catalog_rows(&env.roles),
             SessionTable::PreparedStatements => self.prepared.rows(),
             SessionTable::Cursors => self.cursors.rows(),
             SessionTable::StatementStatistics => {
-                self.node.statistics.rows(only_user.map(|user| (user, self.user_created)))
+                let created = |user: &str| env.roles.roles().get(user).map_or(self.user_created, |role| role.created);
+                self.node.statistics.rows(only_user.map(|user| (user, created(user))))
             }
-            SessionTable::Activity => {
-                let sessions = self.node.sessions();
-                let visible = sessions.iter().filter(|session| only_user.is_none_or(|user| *session.user == *user));
-                visible.map(|session| session.activity_row(&env.snapshot)).collect()
-            }
+            SessionTable::Activity => self.visible_sessions().iter().map(|it| it.activity_row(&env.snapshot)).collect(),
+            SessionTable::Encryption => self.visible_sessions().iter().map(|it| it.encryption_row()).collect(),
+            SessionTable::Locks => self.visible_sessions().iter().flat_map(|it| it.lock_rows(&env.snapshot)).collect(),
+            SessionTable::Databases => self.node.databases.rows(&self.node.sessions(), &env.snapshot),
             SessionTable::Progress => {
                 let mut reports = std::mem::take(&mut *self.fetched_progress.lock());
                 reports.extend(self.node.sessions().iter().filter_map(|session| session.progress_report()));
@@ -322,6 +385,10 @@ impl SessionState for Shared {
 
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
         introspection::object_oid(kind, name, env)
+    }
+
+    fn view_definition(&self, view: &Arc<crate::schema::View>, env: &Environment) -> Result<String> {
+        crate::bind::view_definition(view, env)
     }
 
     fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {

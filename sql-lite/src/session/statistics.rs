@@ -106,6 +106,11 @@ impl Statistics {
         totals.usage.round_trips += usage.round_trips;
     }
 
+    /// Removes the entries whose `userid`, `dbid` and `queryid` satisfy `matches`.
+    pub(super) fn remove(&self, matches: &dyn Fn([i64; 3]) -> bool) {
+        self.0.lock().retain(|key, _| !matches([role_oid(&key.user).into(), key.database.0.into(), key.query_id()]));
+    }
+
     /// Returns the `limit` entries with the highest total time.
     pub(super) fn top(&self, limit: usize) -> Vec<StatementTotals> {
         let describe = |(key, totals): (&StatementKey, &Totals)| {
@@ -126,15 +131,20 @@ impl Statistics {
     }
 }
 
+impl StatementKey {
+    fn query_id(&self) -> i64 {
+        Md5::digest(&*self.text).iter().take(8).fold(0, |id, byte| id << 8 | i64::from(*byte))
+    }
+}
+
 impl Totals {
     fn row(&self, key: &StatementKey) -> Vec<Datum> {
         let count = |count: u64| Datum::Int(i64::try_from(count).unwrap_or(i64::MAX));
         let millis = |time: Duration| Datum::Float(time.as_secs_f64() * 1e3);
-        let query_id = Md5::digest(&*key.text).iter().take(8).fold(0_i64, |id, byte| id << 8 | i64::from(*byte));
         vec![
             role_oid(&key.user).into(),
             key.database.into(),
-            query_id.into(),
+            key.query_id().into(),
             Datum::Text(Arc::clone(&key.text)),
             count(self.calls),
             millis(self.time),

@@ -18,6 +18,7 @@ use crate::ddl::SchemaChanges;
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::exec::ExecContext;
 use crate::exec::write::{DeferredChecks, DeferredSavepoint};
+use crate::notify::NotifySavepoint;
 use crate::schema::Snapshot;
 use crate::value::{Type, from_text};
 
@@ -45,6 +46,7 @@ pub(super) struct Work {
     later: Option<LaterCatalog>,
     fences: Fences,
     is_historical: bool,
+    pub(super) has_fixed_snapshot: bool,
     counted_round_trips: u64,
 }
 
@@ -66,7 +68,11 @@ impl Work {
         txn.set_limits(limits);
         txn.charge_to(&session.memory).await?;
         let mut work = Self {
-            catalog: session.node.catalog.attach(txn, as_of),
+            catalog: session.node.catalog.attach_with(
+                txn,
+                as_of,
+                as_of.is_none().then(|| session.temporary_schema.clone()),
+            ),
             deferred: DeferredChecks::default(),
             schema_changes: SchemaChanges::new(session.node.ddl.clone()),
             changed_roles: false,
@@ -74,12 +80,18 @@ impl Work {
             later: None,
             fences: Fences::default(),
             is_historical: as_of.is_some(),
+            has_fixed_snapshot: as_of.is_none() && super::snapshots::is_fixed(session.current_settings().modes()),
             counted_round_trips: 0,
         };
+        work.catalog.show_locks_in(&session.locks);
         if awaits_repair {
             work.catalog.set_awaits_repair();
         }
         work.apply_fence(session).await?;
+        // The descriptors must be those of the final snapshot.
+        if work.has_fixed_snapshot {
+            Box::pin(work.catalog.txn().fix_snapshot()).await?;
+        }
         work.catalog.begin_statement().await?;
         if as_of.is_some() {
             work.later = session.later_catalog(&work.catalog).await?;
@@ -87,9 +99,9 @@ impl Work {
         Ok(work)
     }
 
-    /// Returns whether the next statement is prepared with this transaction's descriptors instead of the current ones.
+    /// Returns whether the next statement is prepared with this transaction's descriptors instead of the node's.
     pub(super) fn keeps_descriptors(&self) -> bool {
-        !self.is_read_committed() || self.catalog.version().is_none()
+        self.is_historical || self.catalog.version().is_none()
     }
 
     /// Applies the setting `flotilla.fence`. Call this before a statement takes its snapshot, and before the commit.
@@ -104,7 +116,7 @@ impl Work {
 
     /// Returns the context of the current statement, with the latest descriptors of the transaction.
     pub(super) fn context(&self, session: &Arc<Shared>) -> ExecContext {
-        let mut env = session.environment(self.catalog.snapshot());
+        let mut env = session.environment(self.catalog.for_planning());
         env.later.clone_from(&self.later);
         self.catalog.add_own_statistics(&mut env.statistics);
         env.awaits_repair = self.catalog.awaits_repair();
@@ -160,6 +172,7 @@ struct NamedSavepoint {
     mark: Option<Mark>,
     lock_scope: LockScope,
     advisory: AdvisorySavepoint,
+    notifications: NotifySavepoint,
     settings: SessionSettings,
     portal_number: u64,
     /// The memory of the savepoint itself. The settings and descriptors that it keeps have their own reservations.
@@ -215,7 +228,7 @@ impl SqlTransaction {
                 work.catalog.txn().set_limits(limits);
                 work.apply_fence(session).await?;
                 work.catalog.begin_statement().await?;
-                work.later = if work.is_read_committed() { None } else { session.later_catalog(&work.catalog).await? };
+                work.later = if work.is_historical { session.later_catalog(&work.catalog).await? } else { None };
                 work
             }
             slot => {
@@ -285,8 +298,17 @@ impl SqlTransaction {
         let advisory = session.advisory_locks.lock().await.savepoint();
         let settings = session.settings.lock().clone();
         let lock_scope = self.work.as_ref().map(|work| work.catalog.begin_lock_scope()).unwrap_or_default();
-        let name = name.to_owned();
-        self.savepoints.push(NamedSavepoint { name, mark, lock_scope, advisory, settings, portal_number, _memory });
+        let (name, notifications) = (name.to_owned(), session.notifications.savepoint());
+        self.savepoints.push(NamedSavepoint {
+            name,
+            mark,
+            lock_scope,
+            advisory,
+            notifications,
+            settings,
+            portal_number,
+            _memory,
+        });
         Ok(())
     }
 
@@ -334,6 +356,7 @@ impl SqlTransaction {
             work.catalog.release_lock_scope(savepoint.lock_scope).await;
         }
         session.advisory_locks.lock().await.rollback_to(savepoint.advisory).await;
+        session.notifications.rollback_to(savepoint.notifications);
         Ok(())
     }
 

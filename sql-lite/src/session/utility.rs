@@ -25,27 +25,34 @@ pub(super) fn definitions(options: &[Node]) -> impl Iterator<Item = &DefElem> {
 }
 
 /// Implements `SET` and `RESET`.
-pub(super) fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) -> Result<Outcome> {
+pub(super) async fn set(executor: &mut Executor<'_, '_>, statement: &VariableSetStmt) -> Result<Outcome> {
     let (session, name, kind) = (executor.session, statement.name.as_str(), statement.kind());
     if executor.position != TxnPosition::InBlock && (statement.is_local || name == "TRANSACTION") {
         executor.request.warn(needs_block(if statement.is_local { "SET LOCAL" } else { "SET TRANSACTION" }));
     }
     let is_started = executor.txn.is_started();
-    let assign = |name: &str, value: Option<&str>| -> Result<()> {
-        session.check_role_setting(name, value)?;
-        session.settings.lock().set(name, value, statement.is_local, is_started, &session.memory)
-    };
+    let is_local = statement.is_local;
     match kind {
-        VariableSetKind::VarSetValue => assign(name, Some(&value_text(name, &statement.args)?))?,
-        VariableSetKind::VarSetDefault | VariableSetKind::VarReset => assign(name, None)?,
-        VariableSetKind::VarSetCurrent => assign(name, session.current_settings().get(name).as_deref())?,
-        VariableSetKind::VarResetAll => session.settings.lock().reset_all(),
+        VariableSetKind::VarSetValue => {
+            session.set(name, Some(&value_text(name, &statement.args)?), is_local, is_started).await?;
+        }
+        VariableSetKind::VarSetDefault | VariableSetKind::VarReset => {
+            session.set(name, None, is_local, is_started).await?
+        }
+        VariableSetKind::VarSetCurrent => {
+            session.set(name, session.current_settings().get(name).as_deref(), is_local, is_started).await?;
+        }
+        VariableSetKind::VarResetAll => session.settings.lock().reset_all(&session.node.roles.current()),
         VariableSetKind::VarSetMulti if name == "TRANSACTION" => {
             set_modes(session, executor.txn, &statement.args, executor.call.query.parsed.as_of.as_deref())?;
         }
+        VariableSetKind::VarSetMulti if name == "TRANSACTION SNAPSHOT" => {
+            super::snapshots::import(session, executor.txn, &value_text(name, &statement.args)?)?;
+        }
         VariableSetKind::VarSetMulti if name == "SESSION CHARACTERISTICS" => {
             for mode in definitions(&statement.args) {
-                assign(&format!("default_{}", mode.defname), mode_value(mode)?.as_deref())?;
+                let (name, value) = (format!("default_{}", mode.defname), mode_value(mode)?);
+                session.set(&name, value.as_deref(), is_local, is_started).await?;
             }
         }
         _ => return Err(SqlError::unsupported(format_args!("SET {name}"))),
@@ -62,8 +69,8 @@ pub(super) fn set_modes(
     as_of: Option<&str>,
 ) -> Result<()> {
     for mode in definitions(modes) {
-        let value = mode_value(mode)?;
-        session.settings.lock().set(&mode.defname, value.as_deref(), true, txn.is_started(), &session.memory)?;
+        let (name, value, roles) = (&mode.defname, mode_value(mode)?, session.node.roles.current());
+        session.settings.lock().set(name, value.as_deref(), true, txn.is_started(), &session.memory, &roles)?;
     }
     if let Some(time) = as_of {
         if txn.is_started() {
@@ -86,10 +93,10 @@ pub(super) fn show_columns(name: &str) -> Columns {
 }
 
 pub(super) fn show(executor: &Executor<'_, '_>, name: &str) -> Result<Outcome> {
-    let settings = executor.session.current_settings();
+    let (settings, roles) = (executor.session.current_settings(), executor.session.node.roles.current());
     let rows = match name {
-        "all" => settings.show_all(),
-        name => vec![vec![settings.get(name).ok_or_else(|| unknown_setting(name))?.into()]],
+        "all" => settings.show_all(&roles),
+        name => vec![vec![settings.show(name, &roles)?.ok_or_else(|| unknown_setting(name))?.into()]],
     };
     executor.result(show_columns(name), Tag::Plain("SHOW".to_owned()), rows)
 }
@@ -117,8 +124,11 @@ fn constraints_named(name: &RangeVar, env: &Environment) -> Result<Vec<(Oid, boo
         return Err(SqlError::unsupported("a reference to another database"));
     }
     let no_schema = || error!(INVALID_SCHEMA_NAME, "schema \"{schemaname}\" does not exist");
-    let schemas =
-        if schemaname.is_empty() { env.search_path() } else { vec![env.schema_id(schemaname).ok_or_else(no_schema)?] };
+    let schemas = if schemaname.is_empty() {
+        env.relation_search_path()
+    } else {
+        vec![env.schema_id(schemaname).ok_or_else(no_schema)?]
+    };
     for schema in schemas {
         // The search path holds only schemas that the user may use.
         if let Some(descriptor) = env.snapshot.get(schema).filter(|_| !schemaname.is_empty()) {

@@ -183,7 +183,7 @@ impl Parser<'_> {
 /// Appends an array or a vector of type `ty`.
 pub(super) fn write(array: &Array, ty: Type, context: &dyn FormatContext, out: &mut String) -> Result<()> {
     let element = ty.element().ok_or_else(|| SqlError::internal(format!("an array has the type {ty}")))?;
-    if !ty.is_array {
+    if !ty.is_array && ty != Type::ANYARRAY {
         return write_elements(array, element, ' ', context, out);
     }
     if array.lower_bound != 1 && !array.elements.is_empty() {

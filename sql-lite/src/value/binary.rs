@@ -5,7 +5,8 @@
 
 use super::array::{ArrayBuilder, multidimensional};
 use super::text::{self, NAME_BYTES_MAX, anonymous_record, char_from_byte, char_to_byte};
-use super::{Array, BaseType, Datum, DefaultFormat, Numeric, Type, datetime};
+use super::types::FIRST_USER_OID;
+use super::{Array, BaseType, Datum, DefaultFormat, FormatContext, Inet, Numeric, Type, datetime};
 use crate::error::{Result, SqlError, error};
 
 /// The byte that precedes the text of a `jsonb` value.
@@ -30,7 +31,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length and a value of that length.
-    fn element(&mut self, ty: Type) -> Result<Datum> {
+    fn element(&mut self, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
         let length = self.int()?;
         if length == -1 {
             return Ok(Datum::Null);
@@ -39,7 +40,7 @@ impl<'a> Reader<'a> {
         let (bytes, rest) =
             split.ok_or_else(|| error!(INVALID_BINARY_REPRESENTATION, "insufficient data left in message"))?;
         self.0 = rest;
-        from_binary(bytes, ty)
+        from_binary(bytes, ty, context)
     }
 }
 
@@ -48,19 +49,19 @@ fn insufficient_data() -> SqlError {
 }
 
 /// Decodes PostgreSQL's binary format. Does not apply the type's modifier.
-pub(crate) fn from_binary(bytes: &[u8], ty: Type) -> Result<Datum> {
+pub(crate) fn from_binary(bytes: &[u8], ty: Type, context: &dyn FormatContext) -> Result<Datum> {
     let mut reader = Reader(bytes);
-    let value = read(&mut reader, ty)?;
+    let value = read(&mut reader, ty, context)?;
     if !reader.0.is_empty() {
         return Err(error!(INVALID_BINARY_REPRESENTATION, "incorrect binary data format"));
     }
     Ok(value)
 }
 
-fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
+fn read(reader: &mut Reader<'_>, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
     use BaseType as B;
     Ok(match ty.base {
-        _ if ty.is_array => read_array(reader, Type::new(ty.base), false)?,
+        _ if ty.is_array => read_array(reader, Type::new(ty.base), false, context)?,
         B::Bool => (reader.array()? != [0]).into(),
         B::Int2 => i16::from_be_bytes(reader.array()?).into(),
         B::Int4 => reader.int()?.into(),
@@ -68,6 +69,13 @@ fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
         B::Oid | B::Regclass | B::Regtype | B::Regproc | B::Regprocedure | B::Regnamespace | B::Regrole => {
             u32::from_be_bytes(reader.array()?).into()
         }
+        B::Regoper | B::Regoperator | B::Regcollation | B::Regconfig | B::Regdictionary | B::Xid | B::Cid => {
+            u32::from_be_bytes(reader.array()?).into()
+        }
+        B::Tid => super::system::from_bytes(&reader.array::<6>()?, ty.base),
+        B::Xid8 | B::PgLsn => super::system::from_bytes(&reader.array::<8>()?, ty.base),
+        B::Aclitem | B::PgNodeTree => text::decode_utf8(reader.rest())?.into(),
+        B::PgNdistinct | B::PgDependencies | B::PgMcvList | B::AnyArray => return Err(text::no_input(ty.base)),
         B::Float4 => f64::from(f32::from_be_bytes(reader.array()?)).into(),
         B::Float8 => f64::from_be_bytes(reader.array()?).into(),
         B::Numeric => Numeric::read_binary(reader)?.into(),
@@ -75,31 +83,34 @@ fn read(reader: &mut Reader<'_>, ty: Type) -> Result<Datum> {
         B::Text | B::Varchar | B::Bpchar | B::Name | B::Unknown | B::Json => {
             text::parse(text::decode_utf8(reader.rest())?, ty, &DefaultFormat)?
         }
-        B::Char => char_from_byte(u8::from_be_bytes(reader.array()?)),
+        B::Char => char_from_byte(u8::from_be_bytes(reader.array()?))?,
         B::Bytea => Datum::Bytes(reader.rest().into()),
-        B::Date | B::Time | B::Timestamp | B::Timestamptz | B::Interval => {
+        B::Date | B::Time | B::Timetz | B::Timestamp | B::Timestamptz | B::Interval => {
             datetime::from_binary(reader.rest(), ty.base)?
         }
         B::Uuid => Datum::Uuid(reader.array()?),
+        B::Inet | B::Cidr => Inet::read_binary(reader, ty.base)?.into(),
+        B::Enum(_) => text::parse(text::decode_utf8(reader.rest())?, ty, context)?,
         B::Jsonb => match reader.array()? {
             [JSONB_VERSION] => text::parse(text::decode_utf8(reader.rest())?, ty, &DefaultFormat)?,
             [version] => {
                 return Err(error!(INVALID_BINARY_REPRESENTATION, "unsupported jsonb version number {version}"));
             }
         },
-        B::Int2Vector => read_array(reader, Type::INT2, true)?,
-        B::OidVector => read_array(reader, Type::OID, true)?,
+        B::Int2Vector => read_array(reader, Type::INT2, true, context)?,
+        B::OidVector => read_array(reader, Type::OID, true, context)?,
         B::Record => return Err(anonymous_record()),
         B::Void => "".into(),
     })
 }
 
-fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool) -> Result<Datum> {
+fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool, context: &dyn FormatContext) -> Result<Datum> {
     let (dimensions, flags, oid) = (reader.int()?, reader.int()?, reader.int()?.cast_unsigned());
     if dimensions < 0 || !matches!(flags, 0 | 1) {
         return Err(error!(INVALID_BINARY_REPRESENTATION, "invalid array header"));
     }
-    if oid != element.oid() {
+    // The OID of a user-defined type differs between clusters, so as in PostgreSQL it is not compared.
+    if oid != element.oid() && oid.max(element.oid()) < FIRST_USER_OID {
         let (actual, expected) = (Type::from_oid(oid).map_or("???".into(), |ty| ty.to_string()), element.oid());
         return Err(error!(
             DATATYPE_MISMATCH,
@@ -116,7 +127,7 @@ fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool) -> Result
     }
     let mut builder = ArrayBuilder::default();
     for _ in 0..length {
-        let value = reader.element(element)?;
+        let value = reader.element(element, context)?;
         if is_vector && (value.is_null() || lower_bound != 0) {
             return Err(error!(INVALID_BINARY_REPRESENTATION, "invalid {}vector data", element.base.info().name));
         }
@@ -126,13 +137,14 @@ fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool) -> Result
 }
 
 /// Appends a value, which must not be NULL, in PostgreSQL's binary format.
-pub(crate) fn write_binary(value: &Datum, ty: Type, out: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn write_binary(value: &Datum, ty: Type, out: &mut Vec<u8>, context: &dyn FormatContext) -> Result<()> {
     match value {
         Datum::Null => return Err(SqlError::internal("NULL has no binary format")),
         Datum::Bool(value) => out.push(u8::from(*value)),
         Datum::Int(value) => match ty.base {
             BaseType::Int2 => out.extend((*value as i16).to_be_bytes()),
             BaseType::Int8 => out.extend(value.to_be_bytes()),
+            base if base.is_system_number() => super::system::write_binary(*value, base, out),
             _ => out.extend((*value as u32).to_be_bytes()),
         },
         Datum::Float(value) if ty.base == BaseType::Float4 => out.extend((*value as f32).to_be_bytes()),
@@ -141,27 +153,29 @@ pub(crate) fn write_binary(value: &Datum, ty: Type, out: &mut Vec<u8>) -> Result
         Datum::Text(value) if ty.base == BaseType::Char => out.push(char_to_byte(value)),
         Datum::Text(value) | Datum::Bpchar(value) => out.extend_from_slice(value.as_bytes()),
         Datum::Bytes(bytes) => out.extend_from_slice(bytes),
-        Datum::Date(_) | Datum::Time(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
+        Datum::Date(_) | Datum::Time(_) | Datum::TimeWithZone(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
             datetime::write_binary(value, out)?;
         }
         Datum::Uuid(bytes) => out.extend(bytes),
+        Datum::Inet(value) => value.write_binary(ty.base, out),
+        Datum::Enum(value) => out.extend_from_slice(context.enum_label(ty.oid(), value)?.as_bytes()),
         Datum::Jsonb(value) => {
             out.push(JSONB_VERSION);
             out.extend_from_slice(value.to_string().as_bytes());
         }
-        Datum::Array(array) => write_array(array, ty, out)?,
+        Datum::Array(array) => write_array(array, ty, out, context)?,
         Datum::Record(fields) => {
             out.extend(encode_length(fields.len())?);
             for field in fields.iter() {
                 out.extend(field.ty.oid().to_be_bytes());
-                write_element(&field.value, field.ty, out)?;
+                write_element(&field.value, field.ty, out, context)?;
             }
         }
     }
     Ok(())
 }
 
-fn write_array(array: &Array, ty: Type, out: &mut Vec<u8>) -> Result<()> {
+fn write_array(array: &Array, ty: Type, out: &mut Vec<u8>, context: &dyn FormatContext) -> Result<()> {
     let element = ty.element().ok_or_else(|| SqlError::internal(format!("an array has the type {ty}")))?;
     // An empty array has no dimensions, but an empty vector has one.
     let has_dimension = !array.elements.is_empty() || !ty.is_array;
@@ -171,15 +185,20 @@ fn write_array(array: &Array, ty: Type, out: &mut Vec<u8>) -> Result<()> {
         out.extend(encode_length(array.elements.len())?);
         out.extend(array.lower_bound.to_be_bytes());
     }
-    array.elements.iter().try_for_each(|value| write_element(value, element, out))
+    array.elements.iter().try_for_each(|value| write_element(value, element, out, context))
 }
 
-fn write_element(value: &Datum, ty: Type, out: &mut Vec<u8>) -> Result<()> {
+/// Replaces the OID of the element type in the binary format of an array.
+pub(crate) fn set_binary_element_type(array: &mut [u8], oid: u32) {
+    array[8..12].copy_from_slice(&oid.to_be_bytes());
+}
+
+fn write_element(value: &Datum, ty: Type, out: &mut Vec<u8>, context: &dyn FormatContext) -> Result<()> {
     let header = out.len();
     out.extend((-1_i32).to_be_bytes());
     if !value.is_null() {
         let start = out.len();
-        write_binary(value, ty, out)?;
+        write_binary(value, ty, out, context)?;
         let length = encode_length(out.len() - start)?;
         out[header..start].copy_from_slice(&length);
     }

@@ -58,11 +58,15 @@ pub(crate) fn listed_context(from: BaseType, to: BaseType) -> Option<CastContext
         (_, Int4 | Int8) if from.is_oid() => Assignment,
         (Int4, Bool | Char) | (Bool | Char, Int4) => Explicit,
         (Text | Varchar | Bpchar, Text | Varchar | Bpchar | Name) | (Name | Char, Text) => Implicit,
-        (Text | Varchar, Regclass) => Implicit,
+        (Text | Varchar, Regclass) | (PgNodeTree, Text) => Implicit,
+        (Xid8, Xid) => Explicit,
+        (Regproc, Regprocedure) | (Regprocedure, Regproc) | (Regoper, Regoperator) | (Regoperator, Regoper) => Implicit,
         (Text | Varchar | Bpchar, Char) => Assignment,
         (Date, Timestamp | Timestamptz) | (Timestamp, Timestamptz) | (Time, Interval) => Implicit,
         (Timestamp | Timestamptz, Date | Time) | (Timestamptz, Timestamp) | (Interval, Time) => Assignment,
         (Json, Jsonb) | (Jsonb, Json) => Assignment,
+        (Time, Timetz) | (Cidr, Inet) => Implicit,
+        (Timestamptz, Timetz) | (Timetz, Time) | (Inet, Cidr) | (Inet | Cidr, Text | Varchar | Bpchar) => Assignment,
         (Jsonb, Bool | Int2 | Int4 | Int8 | Numeric | Float4 | Float8) => Explicit,
         _ => return None,
     })
@@ -95,7 +99,7 @@ fn keeps_datum(from: Type, to: Type) -> bool {
     }
     match (from.base, to.base) {
         _ if from.is_array || to.is_array => false,
-        (Int2, Int4 | Int8) | (Int4, Int8) | (Float4, Float8) => true,
+        (Int2, Int4 | Int8) | (Int4, Int8) | (Float4, Float8) | (Cidr, Inet) => true,
         (Text | Varchar | Name | Char | Json | Unknown, Text | Varchar) => true,
         (from, to) => from == to || (from.is_oid() && (to.is_oid() || to == Int8)),
     }
@@ -106,11 +110,13 @@ pub(crate) fn is_stable_cast(from: Type, to: Type) -> bool {
     if let Some((from, to)) = element_types(from, to) {
         return is_stable_cast(from, to);
     }
-    let has_stable_format = |ty: BaseType| is_datetime(ty) || ty.is_reg() || ty == BaseType::Record;
+    let has_stable_format =
+        |ty: BaseType| is_datetime(ty) || ty.is_reg() || matches!(ty, BaseType::Record | BaseType::Enum(_));
     if is_textual(from) || is_textual(to) {
         return has_stable_format(from.base) || has_stable_format(to.base);
     }
     (from.base == BaseType::Timestamptz) != (to.base == BaseType::Timestamptz)
+        || (from.base, to.base) == (BaseType::Time, BaseType::Timetz)
 }
 
 /// Converts a value and applies the modifier of `to`. NULL stays NULL. Only an explicit cast may truncate a string.
@@ -142,8 +148,12 @@ fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> R
             Ok(Datum::Array(super::Array { elements: array.elements.clone(), lower_bound: 0 }.into()))
         }
         (Datum::Bool(value), B::Text | B::Varchar | B::Bpchar) => text::parse(&value.to_string(), to, context),
+        (Datum::Inet(value), B::Text | B::Varchar | B::Bpchar) => text::parse(&value.to_string(), to, context),
+        (Datum::Inet(value), B::Cidr) => Ok(value.network().into()),
+        // Only a literal is read in the unit of the last field of its type.
+        (Datum::Text(text) | Datum::Bpchar(text), B::Interval) => text::parse(text, to.without_modifier(), context),
         (Datum::Bpchar(text), _) if is_textual(to) => text::parse(text.trim_end_matches(' '), to, context),
-        (Datum::Text(text), B::Int4) if from.base == B::Char => Ok(i64::from(char_to_byte(text).cast_signed()).into()),
+        (Datum::Text(text), B::Int4) if from.base == B::Char => Ok(i64::from(char_to_byte(text)).into()),
         (Datum::Text(text) | Datum::Bpchar(text), _) => text::parse(text, to, context),
         _ if is_textual(to) => text::parse(&to_text(&value, from, context)?, to, context),
         (Datum::Bool(value), B::Int4) => Ok(i64::from(*value).into()),
@@ -166,6 +176,7 @@ fn convert_int(value: i64, from: BaseType, to: BaseType) -> Result<Datum> {
     Ok(match to {
         // Between `integer` and `oid`, the 32 bits are reinterpreted.
         B::Int4 if from.is_oid() => (value as i32).into(),
+        B::Xid => (value as u32).into(),
         _ if to.is_oid() && from != B::Int8 => (value as u32).into(),
         _ if to.is_oid() => u32::try_from(value).map_err(|_| out_of_range("OID"))?.into(),
         B::Int2 | B::Int4 | B::Int8 => to.check_range(Some(value))?.into(),
@@ -173,7 +184,7 @@ fn convert_int(value: i64, from: BaseType, to: BaseType) -> Result<Datum> {
         B::Float8 => (value as f64).into(),
         B::Numeric => Numeric::from(i128::from(value)).into(),
         B::Bool => (value != 0).into(),
-        B::Char => char_from_byte(i8::try_from(value).map_err(|_| out_of_range("\"char\""))?.cast_unsigned()),
+        B::Char => char_from_byte(i8::try_from(value).map_err(|_| out_of_range("\"char\""))?.cast_unsigned())?,
         _ => return Err(no_cast(from, to)),
     })
 }
@@ -214,7 +225,7 @@ fn convert_jsonb(value: &Json, to: BaseType) -> Result<Datum> {
 
 /// Returns the type to which the branches of a `construct` such as `CASE` or `UNION` are converted (PostgreSQL manual,
 /// section 10.5). It is `text` if all are unknown, and keeps a modifier that all share.
-pub(crate) fn common_type(types: &[Type], construct: &str) -> Result<Type> {
+pub(crate) fn common_type(types: &[Type], construct: &str, context: &dyn FormatContext) -> Result<Type> {
     let known = || types.iter().filter(|ty| **ty != Type::UNKNOWN).map(|ty| ty.without_modifier());
     let Some(mut common) = known().next() else { return Ok(Type::TEXT) };
     if types.iter().all(|ty| *ty == types[0]) {
@@ -223,6 +234,7 @@ pub(crate) fn common_type(types: &[Type], construct: &str) -> Result<Type> {
     let is_implicit = |from, to| cast_context(from, to) == Some(CastContext::Implicit);
     for ty in known() {
         if ty.category() != common.category() {
+            let (common, ty) = (common.name(context), ty.name(context));
             return Err(error!(DATATYPE_MISMATCH, "{construct} types {common} and {ty} cannot be matched"));
         }
         if !common.is_preferred() && is_implicit(common, ty) && !is_implicit(ty, common) {
@@ -230,7 +242,10 @@ pub(crate) fn common_type(types: &[Type], construct: &str) -> Result<Type> {
         }
     }
     match known().find(|ty| !is_implicit(*ty, common)) {
-        Some(ty) => Err(error!(CANNOT_COERCE, "{construct} could not convert type {ty} to {common}")),
+        Some(ty) => {
+            let (common, ty) = (common.name(context), ty.name(context));
+            Err(error!(CANNOT_COERCE, "{construct} could not convert type {ty} to {common}"))
+        }
         None => Ok(common),
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use super::{Interval, Json, Numeric, Type};
+use super::{EnumValue, Inet, Interval, Json, Numeric, TimeWithZone, Type};
 use crate::error::{Result, SqlError, error};
 
 /// A value. Cloning is cheap. Several types share a variant, so a value is formatted or cast together with its
@@ -31,11 +31,15 @@ pub(crate) enum Datum {
     Date(i32),
     /// Microseconds since midnight, up to and including 24:00.
     Time(i64),
+    TimeWithZone(TimeWithZone),
     /// `timestamp` and `timestamptz`, in microseconds since 1970-01-01 00:00, which is UTC for the latter. `i64::MIN`
     /// and `i64::MAX` are -infinity and infinity.
     Timestamp(i64),
     Interval(Interval),
     Uuid([u8; 16]),
+    /// `inet` and `cidr`.
+    Inet(Inet),
+    Enum(EnumValue),
     Jsonb(Arc<Json>),
     /// Arrays, `int2vector` and `oidvector`.
     Array(Arc<Array>),
@@ -126,6 +130,10 @@ impl Datum {
         as_time -> i64 { Self::Time(value) => *value }
         as_timestamp -> i64 { Self::Timestamp(value) => *value }
         as_interval -> Interval { Self::Interval(value) => *value }
+        as_time_with_zone -> TimeWithZone { Self::TimeWithZone(value) => *value }
+        as_inet -> Inet { Self::Inet(value) => *value }
+        as_uuid -> [u8; 16] { Self::Uuid(value) => *value }
+        as_enum -> &EnumValue { Self::Enum(value) => value }
         as_jsonb -> &Json { Self::Jsonb(value) => value }
         as_array -> &Array { Self::Array(value) => value }
         as_record -> &[Field] { Self::Record(value) => value }
@@ -150,9 +158,37 @@ impl Datum {
         matches!(self, Self::Null)
     }
 
+    /// Returns whether two values are equal and also print alike, unlike 1.0 and 1.00.
+    pub(crate) fn is_identical_to(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Float(a), Self::Float(b)) => a.to_bits() == b.to_bits(),
+            (Self::Numeric(a), Self::Numeric(b)) => a == b && a.to_string() == b.to_string(),
+            (Self::Bpchar(a), Self::Bpchar(b)) => a == b,
+            (Self::Interval(a), Self::Interval(b)) => (a.months, a.days, a.micros) == (b.months, b.days, b.micros),
+            (Self::Jsonb(a), Self::Jsonb(b)) => Arc::ptr_eq(a, b) || a.to_string() == b.to_string(),
+            (Self::Array(a), Self::Array(b)) => {
+                a == b && a.elements.iter().zip(&b.elements).all(|(a, b)| a.is_identical_to(b))
+            }
+            _ => self == other,
+        }
+    }
+
     /// Returns whether a `WHERE` clause with this result keeps the row.
     pub(crate) const fn is_true(&self) -> bool {
         matches!(self, Self::Bool(true))
+    }
+
+    /// Returns whether two values of one type are equal and also print alike, unlike 1.0 and 1.00.
+    pub(crate) fn is_identical(&self, other: &Self) -> bool {
+        self == other
+            && match (self, other) {
+                (Self::Float(a), Self::Float(b)) => a.is_nan() || a.to_bits() == b.to_bits(),
+                (Self::Numeric(a), Self::Numeric(b)) => a.to_string() == b.to_string(),
+                (Self::Bpchar(a), Self::Bpchar(b)) => a == b,
+                (Self::Interval(a), Self::Interval(b)) => a.parts() == b.parts(),
+                (Self::Array(a), Self::Array(b)) => a.elements.iter().zip(&b.elements).all(|(a, b)| a.is_identical(b)),
+                _ => true,
+            }
     }
 
     /// Returns whether the value has no allocation. Its measures then need no call, which matters for each row.
@@ -160,7 +196,7 @@ impl Datum {
     pub(crate) const fn is_inline(&self) -> bool {
         match self {
             Self::Numeric(value) => !matches!(value, Numeric::Large(_)),
-            Self::Text(_) | Self::Bpchar(_) | Self::Bytes(_) => false,
+            Self::Text(_) | Self::Bpchar(_) | Self::Bytes(_) | Self::Enum(_) => false,
             Self::Jsonb(_) | Self::Array(_) | Self::Record(_) => false,
             _ => true,
         }
@@ -179,6 +215,7 @@ impl Datum {
             Self::Numeric(value) => return size_of::<Self>() + value.heap_bytes(),
             Self::Text(value) | Self::Bpchar(value) => value.len(),
             Self::Bytes(value) => value.len(),
+            Self::Enum(value) => value.as_stored().len(),
             Self::Jsonb(value) => value.size_bytes(),
             Self::Array(_) => size_of::<Array>() + self.sum_parts(Self::size_bytes),
             Self::Record(fields) => fields.len() * size_of::<Field>() + self.sum_parts(Self::size_bytes),
@@ -252,7 +289,10 @@ impl Datum {
             Self::Jsonb(_) => 12,
             Self::Array(_) => 13,
             Self::Record(_) => 14,
-            Self::Null => 15,
+            Self::TimeWithZone(_) => 15,
+            Self::Inet(_) => 16,
+            Self::Enum(_) => 17,
+            Self::Null => 18,
         }
     }
 }
@@ -288,6 +328,9 @@ impl Ord for Datum {
             (Self::Timestamp(a), Self::Timestamp(b)) => a.cmp(b),
             (Self::Interval(a), Self::Interval(b)) => a.total_micros().cmp(&b.total_micros()),
             (Self::Uuid(a), Self::Uuid(b)) => a.cmp(b),
+            (Self::Inet(a), Self::Inet(b)) => a.cmp(b),
+            (Self::TimeWithZone(a), Self::TimeWithZone(b)) => a.cmp(b),
+            (Self::Enum(a), Self::Enum(b)) => a.key().cmp(b.key()),
             (Self::Jsonb(a), Self::Jsonb(b)) => a.cmp(b),
             (Self::Array(a), Self::Array(b)) => a.cmp(b),
             (Self::Record(a), Self::Record(b)) => a.iter().map(|a| &a.value).cmp(b.iter().map(|b| &b.value)),
@@ -324,6 +367,9 @@ impl Hash for Datum {
             Self::Date(value) => value.hash(state),
             Self::Interval(value) => value.total_micros().hash(state),
             Self::Uuid(value) => value.hash(state),
+            Self::Inet(value) => value.hash(state),
+            Self::TimeWithZone(value) => value.hash(state),
+            Self::Enum(value) => value.key().hash(state),
             Self::Jsonb(value) => value.hash(state),
             Self::Array(value) => value.hash(state),
             Self::Record(fields) => fields.iter().for_each(|field| field.value.hash(state)),
@@ -353,6 +399,8 @@ from! {
     Numeric => |value| Self::Numeric(value),
     Json => |value| Self::Jsonb(Arc::new(value)),
     Interval => |value| Self::Interval(value),
+    TimeWithZone => |value| Self::TimeWithZone(value),
+    Inet => |value| Self::Inet(value),
 }
 
 impl<T: Into<Self>> From<Option<T>> for Datum {

@@ -18,7 +18,11 @@ pub fn check(input: &[u8]) -> bool {
     let Some(ty) = types().nth(usize::from(*selector)) else { return false };
     // The protocol rejects other text before it reaches a type.
     let text = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-    let values = text.map(|text| from_text(text, ty, &DefaultFormat)).into_iter().chain([from_binary(bytes, ty)]);
+    let values = text.map(|text| from_text(text, ty, &DefaultFormat)).into_iter().chain([from_binary(
+        bytes,
+        ty,
+        &DefaultFormat,
+    )]);
     values.filter_map(unless_rejected).inspect(|value| check_round_trip(value, ty)).count() > 0
 }
 
@@ -66,7 +70,7 @@ pub(crate) fn boundary_values(ty: Type) -> Vec<Datum> {
 
 pub(super) fn binary(value: &Datum, ty: Type) -> Vec<u8> {
     let mut bytes = Vec::new();
-    assert_eq!(write_binary(value, ty, &mut bytes), Ok(()));
+    assert_eq!(write_binary(value, ty, &mut bytes, &DefaultFormat), Ok(()));
     bytes
 }
 
@@ -74,7 +78,7 @@ pub(super) fn binary(value: &Datum, ty: Type) -> Vec<u8> {
 /// for a value that is outside the range of its type.
 pub(crate) fn check_round_trip(value: &Datum, ty: Type) {
     let Some(text) = unless_rejected(to_text(value, ty, &DefaultFormat)) else { return };
-    for copy in [from_text(&text, ty, &DefaultFormat), from_binary(&binary(value, ty), ty)] {
+    for copy in [from_text(&text, ty, &DefaultFormat), from_binary(&binary(value, ty), ty, &DefaultFormat)] {
         assert_eq!(copy.as_ref(), Ok(value), "{ty} {text:?}");
         assert_eq!(copy.and_then(|copy| to_text(&copy, ty, &DefaultFormat)).as_ref(), Ok(&text), "{ty}");
     }

@@ -5,28 +5,35 @@ mod binary;
 mod cast;
 pub(crate) mod datetime;
 mod datum;
+mod enums;
 pub(crate) mod float;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod inet;
 mod json;
 mod modifier;
 mod numeric;
+mod style;
+pub(crate) mod system;
 #[cfg(test)]
 mod tests;
 mod text;
 mod types;
 
-pub(crate) use self::binary::{from_binary, write_binary};
+pub(crate) use self::binary::{from_binary, set_binary_element_type, write_binary};
 pub(crate) use self::cast::{
     CastContext, cast, cast_context, common_type, is_noop_cast, is_stable_cast, listed_context,
 };
-pub(crate) use self::datetime::{Interval, TimeZone};
+pub(crate) use self::datetime::{Interval, TimeWithZone, TimeZone};
 pub(crate) use self::datum::{
     Array, Datum, Field, ROW_BYTES_MAX, canonical_float, check_row_size, check_value_size, collect_row, row_bytes,
 };
+pub(crate) use self::enums::{EnumValue, enum_key_between, initial_enum_keys};
+pub(crate) use self::inet::Inet;
 pub(crate) use self::json::Json;
 pub(crate) use self::modifier::with_modifiers;
 pub(crate) use self::numeric::{Numeric, NumericSum, Rounding};
+pub(crate) use self::style::{DateFormat, DateOrder, IntervalStyle, TextStyle};
 pub(crate) use self::text::{
     NAME_BYTES_MAX, decode_utf8, from_text, hex_digits, parse_bool, to_text, truncate, write_text,
 };
@@ -38,14 +45,21 @@ pub(crate) trait FormatContext {
     fn time_zone(&self) -> &TimeZone;
     /// Returns the setting `extra_float_digits`. Above zero, floats are written in their shortest exact form.
     fn extra_float_digits(&self) -> i32;
-    /// Returns whether the setting `IntervalStyle` is `iso_8601`.
-    fn has_iso_intervals(&self) -> bool;
+    fn style(&self) -> TextStyle;
     /// Returns the start of the transaction as a `timestamptz`, for inputs such as `'now'` and `'today'`.
     fn transaction_time(&self) -> i64;
     /// Returns the name of an object for output as the `reg` type `kind`, or `None` if there is no such object.
     fn object_name(&self, kind: BaseType, oid: u32) -> Option<String>;
     /// Returns the OID of the object that `name`, an input of the `reg` type `kind`, refers to.
     fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32>;
+    /// Returns the text of a value of the enum with the OID `id`. Without a catalog, that is its stored form.
+    fn enum_label<'a>(&'a self, _id: u32, value: &'a EnumValue) -> Result<&'a str> {
+        Ok(value.as_stored())
+    }
+    /// Undoes [`Self::enum_label`].
+    fn enum_value(&self, _id: u32, text: &str) -> Result<EnumValue> {
+        EnumValue::from_stored(text.into())
+    }
 }
 
 /// A context with the default settings and no objects, for stored values, which must not depend on the session.
@@ -56,8 +70,8 @@ impl FormatContext for DefaultFormat {
         TimeZone::utc()
     }
 
-    fn has_iso_intervals(&self) -> bool {
-        false
+    fn style(&self) -> TextStyle {
+        TextStyle::default()
     }
 
     fn extra_float_digits(&self) -> i32 {

@@ -61,12 +61,12 @@ pub(crate) fn with_modifiers(ty: Type, modifiers: &[i32]) -> Result<Type> {
         (B::Numeric, &[precision]) => numeric_modifier(precision, 0)?,
         (B::Numeric, &[precision, scale]) => numeric_modifier(precision, scale)?,
         (B::Numeric, _) => return Err(error!(INVALID_PARAMETER_VALUE, "invalid NUMERIC type modifier")),
-        (B::Time, &[precision]) => time_precision("TIME", precision)?,
+        (B::Time | B::Timetz, &[precision]) => time_precision("TIME", precision)?,
         (B::Timestamp | B::Timestamptz, &[precision]) => time_precision("TIMESTAMP", precision)?,
         (B::Interval, &[ALL_FIELDS]) => -1,
         (B::Interval, &[fields]) => interval_modifier(fields, NO_PRECISION)?,
         (B::Interval, &[fields, precision]) => interval_modifier(fields, time_precision("INTERVAL", precision)?)?,
-        (B::Varchar | B::Bpchar | B::Time | B::Timestamp | B::Timestamptz | B::Interval, _) => {
+        (B::Varchar | B::Bpchar | B::Time | B::Timetz | B::Timestamp | B::Timestamptz | B::Interval, _) => {
             return Err(error!(INVALID_PARAMETER_VALUE, "invalid type modifier"));
         }
         _ => return Err(error!(SYNTAX_ERROR, "type modifier is not allowed for type \"{}\"", ty.base.info().name)),
@@ -129,12 +129,38 @@ impl Type {
             .then(|| precision_and_scale(self.modifier))
     }
 
+    /// Returns the maximum size of a string in bytes, as `information_schema` reports it.
+    pub(crate) fn octet_length(self) -> Option<i32> {
+        const CHARACTER_BYTES_MAX: i32 = 4;
+        let unlimited = matches!(self.without_modifier(), Self::TEXT | Self::VARCHAR | Self::BPCHAR).then_some(1 << 30);
+        self.declared_length().map(|length| length.saturating_mul(CHARACTER_BYTES_MAX)).or(unlimited)
+    }
+
+    /// Returns the precision of a number type, the radix in which that counts, and the scale.
+    pub(crate) fn numeric_format(self) -> Option<(Option<i32>, i32, Option<i32>)> {
+        Some(match self.without_modifier() {
+            Self::INT2 | Self::INT4 | Self::INT8 => (Some(i32::from(self.base.info().length) * 8), 2, Some(0)),
+            Self::FLOAT4 => (Some(24), 2, None),
+            Self::FLOAT8 => (Some(53), 2, None),
+            Self::NUMERIC => {
+                let (precision, scale) = self.declared_digits().unzip();
+                (precision, 10, scale)
+            }
+            _ => return None,
+        })
+    }
+
+    /// Returns the fields to which an interval is restricted, such as `DAY TO SECOND(3)`.
+    pub(crate) fn interval_fields(self) -> Option<String> {
+        self.to_string().strip_prefix("interval ").filter(|_| !self.is_array).map(str::to_ascii_uppercase)
+    }
+
     /// Returns the number of fractional digits of the seconds, for a date, time or interval type.
     pub(crate) fn seconds_precision(self) -> Option<i32> {
         match self.base {
             _ if self.is_array => None,
             BaseType::Date => Some(0),
-            BaseType::Time | BaseType::Timestamp | BaseType::Timestamptz | BaseType::Interval => {
+            BaseType::Time | BaseType::Timetz | BaseType::Timestamp | BaseType::Timestamptz | BaseType::Interval => {
                 Some((self.modifier & NO_PRECISION).min(TIME_PRECISION_MAX))
             }
             _ => None,
@@ -145,6 +171,7 @@ impl Type {
 pub(super) fn write_name(ty: Type, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let (name, modifier) = (ty.base.info().sql_name, ty.modifier);
     match ty.base {
+        BaseType::Enum(id) => write!(f, "{id}")?,
         _ if modifier < 0 => f.write_str(name)?,
         BaseType::Varchar | BaseType::Bpchar if modifier > OFFSET => write!(f, "{name}({})", modifier - OFFSET)?,
         BaseType::Numeric if modifier >= OFFSET => {
@@ -152,6 +179,7 @@ pub(super) fn write_name(ty: Type, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             write!(f, "{name}({precision},{scale})")?;
         }
         BaseType::Time => write!(f, "time({modifier}) without time zone")?,
+        BaseType::Timetz => write!(f, "time({modifier}) with time zone")?,
         BaseType::Timestamp => write!(f, "timestamp({modifier}) without time zone")?,
         BaseType::Timestamptz => write!(f, "timestamp({modifier}) with time zone")?,
         BaseType::Interval => {
@@ -180,7 +208,9 @@ pub(super) fn apply(value: Datum, ty: Type, explicit: bool) -> Result<Datum> {
             let (precision, scale) = precision_and_scale(ty.modifier);
             number.constrain(precision.into(), scale.into()).map(Datum::from)
         }
-        Datum::Time(_) | Datum::Timestamp(_) | Datum::Interval(_) => datetime::apply_modifier(value, ty),
+        Datum::Time(_) | Datum::TimeWithZone(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
+            datetime::apply_modifier(value, ty)
+        }
         _ => Ok(value),
     }
 }

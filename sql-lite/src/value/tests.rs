@@ -61,7 +61,10 @@ fn arrays_that_could_not_be_read_back_are_rejected() {
     assert_eq!(empty.unwrap_err().state, SqlState::ARRAY_SUBSCRIPT_ERROR);
     for text in ["{1}", "[0:0]={NULL}"] {
         let bytes = binary(&from_text(text, Type::INT2.array(), &DefaultFormat).unwrap(), Type::INT2.array());
-        assert_eq!(from_binary(&bytes, Type::INT2VECTOR).unwrap_err().state, SqlState::INVALID_BINARY_REPRESENTATION);
+        assert_eq!(
+            from_binary(&bytes, Type::INT2VECTOR, &DefaultFormat).unwrap_err().state,
+            SqlState::INVALID_BINARY_REPRESENTATION
+        );
     }
 }
 
@@ -86,7 +89,7 @@ proptest! {
         bytes in prop::collection::vec(any::<u8>(), 0..20),
     ) {
         for ty in types() {
-            let values = [from_text(&text, ty, &DefaultFormat), from_binary(&bytes, ty)];
+            let values = [from_text(&text, ty, &DefaultFormat), from_binary(&bytes, ty, &DefaultFormat)];
             for value in values.iter().flatten() {
                 to_text(value, ty, &DefaultFormat).unwrap();
             }

@@ -6,7 +6,8 @@ use std::fmt::{Display, Write};
 use std::num::IntErrorKind;
 
 use super::{
-    BaseType, Datum, Field, FormatContext, Json, Numeric, Type, array, check_value_size, datetime, float, modifier,
+    BaseType, Datum, Field, FormatContext, Inet, Json, Numeric, Type, array, check_value_size, datetime, float,
+    modifier,
 };
 use crate::error::{Result, SqlError, error};
 
@@ -30,18 +31,26 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Text | B::Varchar | B::Unknown => text.into(),
         B::Bpchar => Datum::Bpchar(text.into()),
         B::Name => truncate(text, NAME_BYTES_MAX).into(),
-        B::Char => char_from_byte(char_to_byte(text)),
+        B::Char => char_from_byte(char_to_byte(text))?,
         B::Bytea => Datum::Bytes(parse_bytea(text)?.into()),
-        B::Date | B::Time | B::Timestamp | B::Timestamptz | B::Interval => datetime::from_text(text, ty, context)?,
+        B::Date | B::Time | B::Timetz | B::Timestamp | B::Timestamptz | B::Interval => {
+            datetime::from_text(text, ty, context)?
+        }
+        B::Inet | B::Cidr => Inet::parse(text, ty.base)?.into(),
         B::Uuid => Datum::Uuid(parse_uuid(text).ok_or_else(|| invalid_syntax(B::Uuid, text))?),
+        B::Enum(id) => Datum::Enum(context.enum_value(id, text)?),
         B::Json => Json::validate(text).map(|()| text.into())?,
         B::Jsonb => Json::parse(text)?.into(),
         B::Oid => parse_oid(text)?.into(),
-        B::Regclass | B::Regtype | B::Regproc | B::Regprocedure | B::Regnamespace | B::Regrole => match text {
-            "-" => Datum::Int(0),
-            _ if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) => parse_oid(text)?.into(),
-            _ => context.object_oid(ty.base, text)?.into(),
-        },
+        B::Regclass | B::Regtype | B::Regproc | B::Regprocedure | B::Regnamespace | B::Regrole => {
+            parse_reg(text, ty.base, context)?.into()
+        }
+        B::Regoper | B::Regoperator | B::Regcollation | B::Regconfig | B::Regdictionary => {
+            parse_reg(text, ty.base, context)?.into()
+        }
+        B::Xid | B::Xid8 | B::Cid | B::Tid | B::PgLsn => super::system::parse(text, ty.base)?,
+        B::Aclitem | B::PgNodeTree => text.into(),
+        B::PgNdistinct | B::PgDependencies | B::PgMcvList | B::AnyArray => return Err(no_input(ty.base)),
         B::Int2Vector => array::parse_vector(text, Type::INT2, context)?,
         B::OidVector => array::parse_vector(text, Type::OID, context)?,
         B::Record => return Err(anonymous_record()),
@@ -54,7 +63,8 @@ pub(crate) fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, o
     match value {
         Datum::Null => return Err(SqlError::internal("NULL has no text format")),
         Datum::Bool(value) => out.push(if *value { 't' } else { 'f' }),
-        Datum::Int(0) if ty.base.is_reg() => out.push('-'),
+        Datum::Int(0) if ty.base.is_reg() => out.push_str(null_reference(ty.base)),
+        Datum::Int(value) if ty.base.is_system_number() => out.push_str(&super::system::to_text(*value, ty.base)),
         Datum::Int(oid) if ty.base.is_reg() => match context.object_name(ty.base, *oid as u32) {
             Some(name) => out.push_str(&name),
             None => append(oid, out),
@@ -63,11 +73,14 @@ pub(crate) fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, o
         Datum::Float(value) => float::write(*value, ty.base, context.extra_float_digits(), out),
         Datum::Numeric(value) => append(value, out),
         Datum::Text(value) | Datum::Bpchar(value) => out.push_str(value),
+        Datum::Bytes(bytes) if context.style().is_bytea_escaped => write_escaped_bytea(bytes, out),
         Datum::Bytes(bytes) => write_bytea(bytes, out),
-        Datum::Date(_) | Datum::Time(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
+        Datum::Date(_) | Datum::Time(_) | Datum::TimeWithZone(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
             datetime::write_text(value, ty.base, context, out)?;
         }
         Datum::Uuid(bytes) => append(uuid::Uuid::from_bytes(*bytes), out),
+        Datum::Inet(value) => out.push_str(&value.to_text(ty.base)),
+        Datum::Enum(value) => out.push_str(context.enum_label(ty.oid(), value)?),
         Datum::Jsonb(value) => append(value, out),
         Datum::Array(value) => array::write(value, ty, context, out)?,
         Datum::Record(fields) => write_record(fields, context, out)?,
@@ -89,6 +102,25 @@ fn append(value: impl Display, out: &mut String) {
 
 pub(super) fn invalid_syntax(ty: BaseType, text: &str) -> SqlError {
     error!(INVALID_TEXT_REPRESENTATION, "invalid input syntax for type {}: \"{text}\"", ty.info().sql_name)
+}
+
+/// Returns the error for a type whose values only the catalogs can have.
+pub(super) fn no_input(ty: BaseType) -> SqlError {
+    error!(FEATURE_NOT_SUPPORTED, "cannot accept a value of type {}", ty.info().name)
+}
+
+/// Returns how a `reg` type shows the OID 0. For operators, `-` would be a name.
+const fn null_reference(ty: BaseType) -> &'static str {
+    if matches!(ty, BaseType::Regoper | BaseType::Regoperator) { "0" } else { "-" }
+}
+
+/// Parses the name or the OID of an object.
+fn parse_reg(text: &str, ty: BaseType, context: &dyn FormatContext) -> Result<u32> {
+    match text {
+        _ if text == null_reference(ty) => Ok(0),
+        _ if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) => parse_oid(text),
+        _ => context.object_oid(ty, text),
+    }
 }
 
 pub(super) fn anonymous_record() -> SqlError {
@@ -130,9 +162,17 @@ fn parse_int(text: &str, ty: BaseType) -> Result<i64> {
     let value = match trim_space(text).parse::<i64>() {
         Ok(value) => Some(value),
         Err(error) if matches!(error.kind(), IntErrorKind::PosOverflow | IntErrorKind::NegOverflow) => None,
+        // As in PostgreSQL, an overflow in the leading digits is noticed before what follows them.
+        Err(_) if ty.check_range(Some(-leading_digits(text))).is_err() => None,
         Err(_) => return Err(invalid_syntax(ty, text)),
     };
     ty.check_range(value).map_err(|_| out_of_range(ty, text))
+}
+
+fn leading_digits(text: &str) -> i64 {
+    let text = trim_space(text);
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    unsigned[..unsigned.bytes().take_while(u8::is_ascii_digit).count()].parse().unwrap_or(0)
 }
 
 /// Accepts signed and unsigned 32-bit numbers. Negative ones wrap around.
@@ -147,12 +187,12 @@ fn out_of_range(ty: BaseType, text: &str) -> SqlError {
     error!(NUMERIC_VALUE_OUT_OF_RANGE, "value \"{text}\" is out of range for type {}", ty.info().sql_name)
 }
 
-/// Returns the `"char"` for a byte. Zero is empty, and a byte beyond ASCII is an octal escape.
-pub(super) fn char_from_byte(byte: u8) -> Datum {
+/// Returns the `"char"` for a byte. Zero is empty. A byte beyond ASCII is no valid text, and fails with SQLSTATE 0A000.
+pub(super) fn char_from_byte(byte: u8) -> Result<Datum> {
     match byte {
-        0 => "".into(),
-        1..=127 => char::from(byte).to_string().into(),
-        _ => format!("\\{byte:03o}").into(),
+        0 => Ok("".into()),
+        1..=127 => Ok(char::from(byte).to_string().into()),
+        _ => Err(SqlError::unsupported("a \"char\" value beyond ASCII")),
     }
 }
 
@@ -203,6 +243,16 @@ fn parse_hex(text: &str) -> Result<Vec<u8>> {
 fn write_bytea(bytes: &[u8], out: &mut String) {
     out.push_str("\\x");
     out.extend(hex_digits(bytes));
+}
+
+fn write_escaped_bytea(bytes: &[u8], out: &mut String) {
+    for byte in bytes {
+        match byte {
+            b'\\' => out.push_str("\\\\"),
+            b' '..=b'~' => out.push(char::from(*byte)),
+            _ => append(format_args!("\\{byte:03o}"), out),
+        }
+    }
 }
 
 /// Returns two lowercase hexadecimal digits for each byte.

@@ -3,10 +3,11 @@
 use flotilla_kv::WatchEvent;
 use flotilla_types::Key;
 
+use super::target::Enums;
 use crate::codec::{IndexCodec, RowDecoder, region_of};
 use crate::error::{Result, error};
 use crate::functions::{write_json, write_json_string};
-use crate::schema::{Column, ColumnId, Table};
+use crate::schema::{Column, ColumnId, Oid, Table};
 use crate::value::{BaseType, Datum, DefaultFormat, Type};
 
 /// Maximum size of the text in one batch, in bytes. A longer line is divided into parts.
@@ -97,19 +98,20 @@ pub(super) struct LineFormat<'a> {
     codec: IndexCodec<'a>,
     key_columns: Vec<&'a Column>,
     columns: Vec<&'a Column>,
+    enums: &'a Enums,
     decoder: RowDecoder,
     previous_values: bool,
 }
 
 impl<'a> LineFormat<'a> {
-    pub(super) fn new(name: &'a str, table: &'a Table, previous_values: bool) -> Result<Self> {
+    pub(super) fn new(name: &'a str, table: &'a Table, enums: &'a Enums, previous_values: bool) -> Result<Self> {
         let codec = IndexCodec::new(table, table.primary_index());
         // A row that moves is deleted and inserted at one timestamp, in either order, so the two need different keys.
         let region = table.homing.as_ref().filter(|homing| homing.key_position(table.primary_index()).is_none());
         let key_columns = table.primary_index().key_columns().chain(region.map(|homing| homing.column));
         let key_columns = key_columns.map(|id| table.column(id)).collect::<Result<_>>()?;
         let (positions, columns): (Vec<_>, Vec<_>) = table.visible_columns().unzip();
-        Ok(Self { name, decoder: codec.decoder(&positions)?, codec, key_columns, columns, previous_values })
+        Ok(Self { name, decoder: codec.decoder(&positions)?, codec, key_columns, columns, enums, previous_values })
     }
 
     /// Returns the part of the line for `event` that follows its first `offset` bytes. Fails with SQLSTATE 54000 once
@@ -131,7 +133,7 @@ impl<'a> LineFormat<'a> {
         // A deletion has only its key. Using the key for all changes gives 1.0 and 1.00, which are one row, one form.
         let mut key = self.codec.key_values(&change.key)?;
         key.extend(region_of(&change.key).map(Datum::from));
-        write_object(&self.key_columns, &key, &mut line)?;
+        write_object(&self.key_columns, &key, self.enums, &mut line)?;
         if self.previous_values {
             line.push(r#","before":"#);
             self.write_row(&change.key, previous.as_deref(), &mut line)?;
@@ -151,17 +153,20 @@ impl<'a> LineFormat<'a> {
         };
         let mut row = vec![Datum::Null; self.columns.len()];
         self.decoder.decode(key, value, |position, datum| row[position] = datum)?;
-        write_object(&self.columns, &row, out)
+        write_object(&self.columns, &row, self.enums, out)
     }
 }
 
-fn write_object(columns: &[&Column], values: &[Datum], out: &mut LinePart) -> Result<()> {
+fn write_object(columns: &[&Column], values: &[Datum], enums: &Enums, out: &mut LinePart) -> Result<()> {
     out.push("{");
     for (position, (column, value)) in columns.iter().zip(values).enumerate() {
         out.push(if position == 0 { "" } else { "," });
         out.push_string(if column.id == ColumnId::ROW_ID { "rowid" } else { &column.name })?;
         out.push(":");
-        out.push_value(value, column.ty)?;
+        match column.ty.enum_id().and_then(|id| enums.get(&Oid(id))) {
+            Some(labels) => out.push_value(&labels.labelled(value), Type { base: BaseType::Text, ..column.ty })?,
+            None => out.push_value(value, column.ty)?,
+        }
     }
     out.push("}");
     Ok(())

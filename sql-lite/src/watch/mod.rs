@@ -223,6 +223,12 @@ impl TableWatch {
             if let Some(end) = self.end.as_ref().filter(|end| end.cursor <= self.cursor) {
                 return Err(end.error.clone().into());
             }
+            if let Some(at) = self.target.lacks_enums_at() {
+                let deadline = self.catalog.router().clock().mono() + CATALOG_TIMEOUT;
+                let snapshot = self.catalog.snapshot_at(at, deadline).await?;
+                self.history = self.catalog.history(&self.target.ids(), at, deadline).await?;
+                self.target.load_enums(&snapshot)?;
+            }
             if self.cursor >= self.received {
                 assert!(self.pending.is_empty(), "{} events before {:?} were skipped", self.pending.len(), self.cursor);
                 self.receive().await?;
@@ -289,7 +295,8 @@ impl TableWatch {
     /// Decodes the changes for which [`Self::ready`] has waited, or about 1 MiB of them. Fails if the first row is
     /// corrupt or too large for a line.
     pub fn take_batch(&mut self) -> Result<TableBatch, TableWatchError> {
-        let format = LineFormat::new(self.target.name(), self.target.table(), self.previous_values)?;
+        let format =
+            LineFormat::new(self.target.name(), self.target.table(), self.target.enums(), self.previous_values)?;
         let (mut changes, mut batch_bytes, mut timestamp_bytes) = (Vec::new(), 0, 0);
         let line_offset = self.line_offset;
         loop {

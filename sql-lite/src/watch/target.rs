@@ -12,8 +12,10 @@ use crate::codec::storage_span;
 use crate::context::Subject;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{
-    DEFAULT_DATABASE, Descriptor, Oid, Privilege, Snapshot, Table, quote_identifier, split_qualified_name,
+    DEFAULT_DATABASE, Descriptor, Oid, Privilege, Snapshot, Table, UserType, quote_identifier, split_qualified_name,
 };
+
+pub(super) type Enums = BTreeMap<Oid, Arc<UserType>>;
 
 /// The last position of a watch, and the error that follows it.
 pub(super) struct End {
@@ -29,6 +31,8 @@ pub(super) struct Target {
     database: Descriptor,
     schema: Descriptor,
     table: Arc<Table>,
+    /// The enums of the table's columns, for their labels.
+    enums: Enums,
     /// A timestamp at which these descriptors were current.
     as_of: Timestamp,
 }
@@ -43,7 +47,6 @@ impl Target {
         as_of: Timestamp,
         roles: &auth::Catalog,
     ) -> Result<Self> {
-        let subject = Subject { roles, user: &request.user, as_of: Some(as_of) };
         let database = if request.database.is_empty() { DEFAULT_DATABASE } else { &request.database };
         let parts = split_qualified_name(&request.table)?;
         let (schema, table) = match &parts[..] {
@@ -60,13 +63,16 @@ impl Target {
 
         // Each check precedes the next lookup, so that an error does not reveal which names exist.
         let database = find(Oid::NONE, database).ok_or_else(no_database)?;
+        let database_owner = Some(database.header().owner.as_str());
+        let subject = Subject { roles, user: &request.user, as_of: Some(as_of), database_owner };
         subject.check(&database, Privilege::Connect)?;
         let schema = find(database.header().id, schema).ok_or_else(no_table)?;
         subject.check(&schema, Privilege::Usage)?;
         let Descriptor::Table(table) = find(schema.header().id, table).ok_or_else(no_table)? else {
             return Err(error!(WRONG_OBJECT_TYPE, "{name} cannot be watched, because it is not a table"));
         };
-        let target = Self { user: request.user.clone(), name, database, schema, table, as_of };
+        let enums = enums_of(&table, snapshot);
+        let target = Self { user: request.user.clone(), name, database, schema, table, enums, as_of };
         target.check_privileges(roles).map(|()| target)
     }
 
@@ -83,8 +89,25 @@ impl Target {
         storage_span(self.table.header.id, self.table.primary_index().storage)
     }
 
-    pub(super) fn ids(&self) -> [Oid; 3] {
-        self.required_privileges().map(|(object, _)| object.header().id)
+    pub(super) const fn enums(&self) -> &Enums {
+        &self.enums
+    }
+
+    /// Returns the descriptors that the watch must follow.
+    pub(super) fn ids(&self) -> Vec<Oid> {
+        let objects = self.required_privileges().map(|(object, _)| object.header().id);
+        objects.into_iter().chain(enum_ids(&self.table)).collect()
+    }
+
+    /// Returns the timestamp of the descriptors, if a column has got an enum that the target does not have.
+    pub(super) fn lacks_enums_at(&self) -> Option<Timestamp> {
+        enum_ids(&self.table).any(|id| !self.enums.contains_key(&id)).then_some(self.as_of)
+    }
+
+    /// Takes the enums from `snapshot`, which is from [`Self::lacks_enums_at`].
+    pub(super) fn load_enums(&mut self, snapshot: &Snapshot) -> Result<()> {
+        self.enums = enums_of(&self.table, snapshot);
+        self.lacks_enums_at().map_or(Ok(()), |at| Err(SqlError::internal(format!("an enum is missing at {at}"))))
     }
 
     fn required_privileges(&self) -> [(Descriptor, Privilege); 3] {
@@ -102,14 +125,17 @@ impl Target {
     }
 
     fn subject<'a>(&'a self, roles: &'a auth::Catalog) -> Subject<'a> {
-        Subject { roles, user: &self.user, as_of: Some(self.as_of) }
+        let database_owner = Some(self.database.header().owner.as_str());
+        Subject { roles, user: &self.user, as_of: Some(self.as_of), database_owner }
     }
 
     /// Checks the privileges in `current`. Skips dropped objects, so that an open watch delivers their last changes.
     pub(super) fn check_current_privileges(&self, current: &Snapshot, roles: &auth::Catalog) -> Result<()> {
+        let database_owner = current.get(self.database.header().id).map(|database| database.header().owner.as_str());
+        let subject = Subject { roles, user: &self.user, as_of: None, database_owner };
         for (object, privilege) in self.required_privileges() {
             if let Some(object) = current.get(object.header().id) {
-                Subject { as_of: None, ..self.subject(roles) }.check(object, privilege)?;
+                subject.check(object, privilege)?;
             }
         }
         Ok(())
@@ -150,6 +176,11 @@ impl Target {
                 *object = new;
             }
         }
+        for (id, known) in &mut self.enums {
+            if let Some(Some(Descriptor::Type(new))) = changed.remove(id) {
+                *known = new;
+            }
+        }
         self.as_of = at;
         is_renamed.then(|| {
             let after_rows = WatchCursor { timestamp: at, key: self.span().end };
@@ -162,6 +193,14 @@ impl Target {
         let error = error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "table {} {cause} at {at}", self.name);
         End { cursor, error: error.with_hint(hint) }
     }
+}
+
+fn enum_ids(table: &Table) -> impl Iterator<Item = Oid> {
+    table.columns.iter().filter_map(|column| column.ty.enum_id()).map(Oid)
+}
+
+fn enums_of(table: &Table, snapshot: &Snapshot) -> Enums {
+    enum_ids(table).filter_map(|id| Some((id, Arc::clone(snapshot.user_type(id)?)))).collect()
 }
 
 /// Returns the advice for a client whose watch cannot deliver the changes at `at`.

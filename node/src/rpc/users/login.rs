@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
@@ -77,14 +77,17 @@ impl Logins {
         let source = Source::new(remote.ip(), user);
         // Attempts that were sent concurrently may have failed while this one was queued.
         self.check_throttle(&source)?;
-        let has_expired = catalog.has_expired_password(user, SystemTime::now());
-        if let Some(token) = catalog.log_in(user, password, SystemTime::now() + TOKEN_LIFETIME).filter(|_| !has_expired) {
+        let now = SystemTime::now();
+        let has_expired = catalog.has_expired_password(user, now);
+        // A token does not outlive the password.
+        let lifetime = catalog.roles().get(user).and_then(|role| role.valid_until).map_or(TOKEN_LIFETIME, |micros| {
+            let end = Duration::from_micros(u64::try_from(micros).unwrap_or(0));
+            end.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default()).min(TOKEN_LIFETIME)
+        });
+        if let Some(token) = catalog.log_in(user, password, now + lifetime).filter(|_| !has_expired) {
             self.throttle.lock().record_success(&source);
             audit::password_login(user, remote, Ok(()));
-            return Ok(v1::LoginResponse {
-                token: token.expose().to_owned(),
-                lifetime_ms: milliseconds(TOKEN_LIFETIME),
-            });
+            return Ok(v1::LoginResponse { token: token.expose().to_owned(), lifetime_ms: milliseconds(lifetime) });
         }
         self.throttle.lock().record_failure(source, Instant::now());
         let cause = match catalog.roles().get(user) {

@@ -109,7 +109,7 @@ impl Catalog {
             return None;
         };
         let key = self.record.tokens.signing_key()?;
-        stored.verifier.verify(password).then(|| key.sign(user, stored.generation, expires))
+        stored.verifier.verify_padded(password).then(|| key.sign(user, stored.generation, expires))
     }
 
     /// Returns whether `now` is after the [`Role::valid_until`] of `user`. Each login with a password must check this.

@@ -6,6 +6,7 @@
 use crate::bind::Binder;
 use crate::error::{Result, error};
 use crate::plan::{Expr, ExprKind};
+use crate::schema::Oid;
 use crate::value::{BaseType, CastContext, Datum, DefaultFormat, Type, cast_context, common_type, from_text, to_text};
 
 impl Binder<'_> {
@@ -28,7 +29,12 @@ impl Binder<'_> {
     pub(crate) fn coerce(&mut self, expr: Expr, to: Type, context: CastContext) -> Result<Expr> {
         let from = expr.ty.without_modifier();
         self.try_coerce(expr, to, context)?
-            .ok_or_else(|| error!(CANNOT_COERCE, "cannot cast type {from} to {}", to.without_modifier()))
+            .ok_or_else(|| error!(CANNOT_COERCE, "cannot cast type {} to {}", self.name_of(from), self.name_of(to)))
+    }
+
+    /// Returns the name of a type without its modifier, for a message.
+    pub(crate) fn name_of(&self, ty: Type) -> String {
+        ty.without_modifier().name(self.env)
     }
 
     pub(super) fn coerce_all(&mut self, exprs: Vec<Expr>, to: Type, context: CastContext) -> Result<Vec<Expr>> {
@@ -39,7 +45,7 @@ impl Binder<'_> {
         // The modifier is left to a cast, which knows whether it may truncate. Only an interval's modifier affects how
         // the text is read, as in `INTERVAL '1' DAY`.
         let plain = to.without_modifier();
-        let ty = if to.base == BaseType::Interval { to } else { plain };
+        let ty = if to.base == BaseType::Interval && !to.is_array { to } else { plain };
         match expr.kind {
             ExprKind::Parameter(index) => self.parameters.infer(index, plain),
             ExprKind::Constant(Datum::Null) => Ok(Expr::constant(Datum::Null, to)),
@@ -52,14 +58,23 @@ impl Binder<'_> {
         }
     }
 
-    pub(super) fn parse_constant(&mut self, text: &str, ty: Type) -> Result<Datum> {
+    pub(crate) fn parse_constant(&mut self, text: &str, ty: Type) -> Result<Datum> {
+        if let Some(id) = ty.enum_id() {
+            let value = self.enum_constant(text, ty, Oid(id))?;
+            return self.limits.add_constant(&value).map(|()| value);
+        }
+        if ty == Type::REGCLASS
+            && let Some(id) = self.relation_constant(text)?
+        {
+            return Ok(id.into());
+        }
         let (view, key) = (self.relations.current_view(), || format!("{ty} {text}"));
         let value = match view.and_then(|view| view.literals.get(&key())) {
             Some(stored) => from_text(stored, ty, &DefaultFormat)?,
             None => from_text(text, ty, self.env)?,
         };
         if let (None, Some(literals)) = (view, &mut self.view_literals)
-            && matches!(ty.base, BaseType::Date | BaseType::Time | BaseType::Timestamp | BaseType::Timestamptz)
+            && ty.base.info().category == crate::value::Category::DateTime
         {
             literals.insert(key(), to_text(&value, ty, &DefaultFormat)?);
         }
@@ -75,13 +90,14 @@ impl Binder<'_> {
     /// Converts the argument of a construct that needs one particular type, such as `WHERE` or `LIMIT`.
     pub(crate) fn argument(&mut self, expr: Expr, to: Type, construct: &str) -> Result<Expr> {
         let from = expr.ty.without_modifier();
-        self.try_coerce(expr, to, CastContext::Assignment)?
-            .ok_or_else(|| error!(DATATYPE_MISMATCH, "argument of {construct} must be type {to}, not type {from}"))
+        self.try_coerce(expr, to, CastContext::Assignment)?.ok_or_else(|| {
+            error!(DATATYPE_MISMATCH, "argument of {construct} must be type {to}, not type {}", self.name_of(from))
+        })
     }
 
     /// Converts the alternatives of a construct such as `CASE` to their common type.
     pub(crate) fn unify(&mut self, exprs: Vec<Expr>, construct: &str) -> Result<(Vec<Expr>, Type)> {
-        let ty = common_type(&exprs.iter().map(|expr| expr.ty).collect::<Vec<_>>(), construct)?;
+        let ty = common_type(&exprs.iter().map(|expr| expr.ty).collect::<Vec<_>>(), construct, self.env)?;
         let exprs = exprs.into_iter().map(|expr| self.alternative(expr, ty, construct));
         Ok((exprs.collect::<Result<_>>()?, ty))
     }
@@ -89,8 +105,9 @@ impl Binder<'_> {
     /// Converts one alternative of a construct to the common type of all.
     pub(crate) fn alternative(&mut self, expr: Expr, to: Type, construct: &str) -> Result<Expr> {
         let from = expr.ty.without_modifier();
-        self.try_coerce(expr, to.without_modifier(), CastContext::Implicit)?
-            .ok_or_else(|| error!(CANNOT_COERCE, "{construct} could not convert type {from} to {to}"))
+        self.try_coerce(expr, to.without_modifier(), CastContext::Implicit)?.ok_or_else(|| {
+            error!(CANNOT_COERCE, "{construct} could not convert type {} to {}", self.name_of(from), to.name(self.env))
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use super::{Lets, all, any, is_distinct, is_repeatable};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
 use crate::plan::{Comparison, Expr, Node};
-use crate::value::{CastContext, Category, Type};
+use crate::value::{CastContext, Category, FormatContext, Type};
 
 /// Maximum length of the rows in `<` and similar comparisons, whose expansion is nested once for each field.
 const ORDERED_ROW_MAX: usize = 100;
@@ -65,7 +65,7 @@ impl Binder<'_> {
     /// Converts two operands to the types in which they are compared.
     pub(super) fn comparable(&mut self, op: Comparison, left: Expr, right: Expr) -> Result<(Expr, Expr)> {
         let (left, right) = (self.parameters.refresh(left), self.parameters.refresh(right));
-        let (left_type, right_type) = operand_types(op, left.ty, right.ty)?;
+        let (left_type, right_type) = operand_types(op, left.ty, right.ty, self.env)?;
         Ok((
             self.coerce(left, left_type, CastContext::Implicit)?,
             self.coerce(right, right_type, CastContext::Implicit)?,
@@ -125,41 +125,49 @@ impl Binder<'_> {
     }
 }
 
-pub(super) fn comparison(symbol: &str) -> Option<Comparison> {
+pub(crate) fn comparison(symbol: &str) -> Option<Comparison> {
     use Comparison::{Equal, Greater, GreaterOrEqual, Less, LessOrEqual, NotEqual};
     [Equal, NotEqual, Less, LessOrEqual, Greater, GreaterOrEqual].into_iter().find(|op| op.symbol() == symbol)
 }
 
 /// Returns the types to which the operands of a comparison are converted.
-pub(super) fn operand_types(op: Comparison, left: Type, right: Type) -> Result<(Type, Type)> {
+pub(crate) fn operand_types(
+    op: Comparison,
+    left: Type,
+    right: Type,
+    context: &dyn FormatContext,
+) -> Result<(Type, Type)> {
     let (left, right) = (left.without_modifier(), right.without_modifier());
     let has_same_elements = left.element().is_some() && left.element() == right.element() && left.is_comparable();
-    if (left.is_integer() && right.is_integer()) || has_same_elements {
+    let is_xid_test = matches!(op, Comparison::Equal | Comparison::NotEqual)
+        && matches!((left, right), (Type::XID, Type::INT4) | (Type::INT4, Type::XID));
+    if (left.is_integer() && right.is_integer()) || has_same_elements || is_xid_test {
         return Ok((left, right));
     }
     let common = shared_type(left, right).or_else(|| shared_type(right, left)).filter(|ty| ty.is_comparable());
-    common.map(|ty| (ty, ty)).ok_or_else(|| no_operator(op, left, right))
+    common.map(|ty| (ty, ty)).ok_or_else(|| no_operator(op, &left.name(context), &right.name(context)))
 }
 
 /// Returns the type in which two types are compared. Each pair is listed in only one of its two orders.
 fn shared_type(first: Type, second: Type) -> Option<Type> {
-    let is_string = |ty: Type| ty.category() == Category::String || ty == Type::CHAR;
+    let is_string = |ty: Type| ty.category() == Category::String || matches!(ty, Type::CHAR | Type::PG_NODE_TREE);
     let is_exact = |ty: Type| ty.is_integer() || ty == Type::NUMERIC;
     Some(match (first, second) {
         (Type::UNKNOWN | Type::VARCHAR, Type::UNKNOWN | Type::VARCHAR) => Type::TEXT,
         _ if first.is_oid() && (second.is_oid() || second.is_integer() || second == Type::UNKNOWN) => Type::OID,
+        (Type::CIDR, Type::UNKNOWN | Type::CIDR) => Type::INET,
         _ if first == second || second == Type::UNKNOWN => first,
         (Type::BPCHAR, Type::VARCHAR) | (Type::VARCHAR, Type::BPCHAR) => Type::BPCHAR,
         _ if is_string(first) && is_string(second) => Type::TEXT,
         (Type::NUMERIC, _) if second.is_integer() => Type::NUMERIC,
         (Type::FLOAT4 | Type::FLOAT8, _) if is_exact(second) || second == Type::FLOAT4 => Type::FLOAT8,
         (Type::TIMESTAMPTZ, Type::DATE | Type::TIMESTAMP) | (Type::TIMESTAMP, Type::DATE) => first,
-        (Type::INTERVAL, Type::TIME) => first,
+        (Type::INTERVAL | Type::TIMETZ, Type::TIME) | (Type::INET, Type::CIDR) => first,
         _ => return None,
     })
 }
 
-fn no_operator(op: Comparison, left: Type, right: Type) -> SqlError {
+fn no_operator(op: Comparison, left: &str, right: &str) -> SqlError {
     error!(UNDEFINED_FUNCTION, "operator does not exist: {left} {} {right}", op.symbol())
         .with_hint("No operator matches the given name and argument types. You might need to add explicit type casts.")
 }
@@ -167,14 +175,15 @@ fn no_operator(op: Comparison, left: Type, right: Type) -> SqlError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::BaseType;
+    use crate::value::{BaseType, DefaultFormat};
 
     #[test]
     fn operand_types_do_not_depend_on_the_order_of_the_operands() {
         let types = || BaseType::ALL.iter().flat_map(|base| [Type::new(*base), Type::new(*base).array()]);
         for (left, right) in types().flat_map(|left| types().map(move |right| (left, right))) {
-            let forward = operand_types(Comparison::Equal, left, right).ok();
-            let backward = operand_types(Comparison::Equal, right, left).ok().map(|(right, left)| (left, right));
+            let forward = operand_types(Comparison::Equal, left, right, &DefaultFormat).ok();
+            let backward =
+                operand_types(Comparison::Equal, right, left, &DefaultFormat).ok().map(|(right, left)| (left, right));
             assert_eq!(forward, backward, "{left} = {right}");
         }
     }

@@ -17,6 +17,8 @@ use pg_query::protobuf::{
     NullTest, NullTestType, TypeCast, a_const,
 };
 
+pub(super) use self::call::INTERVAL_PARTS;
+pub(super) use self::compare::{comparison, operand_types};
 pub(super) use self::reference::{field, is_star};
 use super::Binder;
 use super::ast::{self, expect_node};
@@ -24,7 +26,7 @@ use super::columns::is_same;
 use super::scope::Clause;
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
-use crate::introspection::{check_collation, resolve_type};
+use crate::introspection::check_collation;
 use crate::plan::{self, Expr, ExprKind, Var};
 use crate::value::{CastContext, Category, Datum, Type};
 
@@ -62,7 +64,12 @@ impl Binder<'_> {
     }
 
     pub(super) fn expr(&mut self, node: &NodeEnum) -> Result<Expr> {
-        self.nested(|binder| binder.dispatch(node)).map_err(|error| error.at(ast::location(node)))
+        let start = self.trace_position();
+        let expr = self
+            .nested(|binder| binder.collated(node, |binder| binder.dispatch(node)))
+            .map_err(|error| error.at(ast::location(node)))?;
+        self.trace_expr(node, &expr, start);
+        Ok(expr)
     }
 
     fn exprs(&mut self, nodes: &[Node]) -> Result<Vec<Expr>> {
@@ -94,7 +101,7 @@ impl Binder<'_> {
             }
             NodeEnum::SetToDefault(_) => Err(error!(SYNTAX_ERROR, "DEFAULT is not allowed in this context")),
             NodeEnum::CurrentOfExpr(_) => Err(SqlError::unsupported("WHERE CURRENT OF")),
-            NodeEnum::GroupingFunc(_) => Err(SqlError::unsupported("GROUPING")),
+            NodeEnum::GroupingFunc(call) => self.grouping_call(call),
             NodeEnum::NamedArgExpr(_) => Err(SqlError::unsupported("a named argument")),
             NodeEnum::XmlExpr(_) | NodeEnum::XmlSerialize(_) => Err(SqlError::unsupported("XML")),
             _ => Err(SqlError::unsupported("this kind of expression")),
@@ -133,22 +140,24 @@ impl Binder<'_> {
 
     fn type_cast(&mut self, cast: &TypeCast) -> Result<Expr> {
         let name = cast.type_name.as_ref().ok_or_else(ast::malformed)?;
-        let ty = resolve_type(name).map_err(|error| error.at(name.location))?;
+        let declared = self.type_name(name).map_err(|error| error.at(name.location))?;
+        let ty = declared.ty;
         let node = ast::child(&cast.arg)?;
         if let (NodeEnum::AArrayExpr(array), true, Some(element)) = (node, ty.is_array, ty.element()) {
             let elements = self.array_elements(array)?;
-            return Ok(Expr::new(ExprKind::Array(self.coerce_all(elements, element, CastContext::Explicit)?), ty));
+            let array = Expr::new(ExprKind::Array(self.coerce_all(elements, element, CastContext::Explicit)?), ty);
+            return self.with_domain(array, declared.domain);
         }
         let input = self.expr(node)?;
         let location = if input.ty == Type::UNKNOWN { ast::location(node) } else { cast.location };
-        self.coerce(input, ty, CastContext::Explicit).map_err(|error| error.at(location))
+        self.cast_to(input, declared).map_err(|error| error.at(location))
     }
 
-    /// All text is ordered by its bytes, so the collations that mean this change nothing.
+    /// All text is ordered by its bytes, so a collation changes no value.
     fn collate(&mut self, collate: &CollateClause) -> Result<Expr> {
         let expr = self.expr(ast::child(&collate.arg)?)?;
         if !matches!(expr.ty.element().unwrap_or(expr.ty).category(), Category::String | Category::Unknown) {
-            return Err(error!(DATATYPE_MISMATCH, "collations are not supported by type {}", expr.ty));
+            return Err(error!(DATATYPE_MISMATCH, "collations are not supported by type {}", expr.ty.name(self.env)));
         }
         check_collation(&collate.collname, self.env).map(|()| expr)
     }

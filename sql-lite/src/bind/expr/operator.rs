@@ -12,7 +12,7 @@ use crate::bind::{Binder, ast};
 use crate::error::{Result, error};
 use crate::functions::{CallKind, resolve};
 use crate::plan::{self, Comparison, Expr, ExprKind, QuantifiedOp};
-use crate::value::{CastContext, Datum, Type, common_type};
+use crate::value::{CastContext, Datum, DefaultFormat, Type, common_type};
 
 impl Binder<'_> {
     pub(super) fn operator_expr(&mut self, expr: &AExpr) -> Result<Expr> {
@@ -72,7 +72,7 @@ impl Binder<'_> {
 
     /// The result has the type to which the comparison converts the first argument.
     fn nullif(&mut self, left: Expr, right: Expr) -> Result<Expr> {
-        let (left_type, right_type) = operand_types(Comparison::Equal, left.ty, right.ty)?;
+        let (left_type, right_type) = operand_types(Comparison::Equal, left.ty, right.ty, self.env)?;
         // PostgreSQL compares these types with wider ones without converting them.
         let keeps_type = matches!(left.ty.without_modifier(), Type::FLOAT4 | Type::DATE | Type::TIMESTAMP | Type::NAME);
         let left = if keeps_type { left } else { self.coerce(left, left_type, CastContext::Implicit)? };
@@ -114,7 +114,7 @@ impl Binder<'_> {
         }
         if let Some(common) = common_list_type(&left, &items) {
             let left = self.operand_value(left)?;
-            let (left_type, item_type) = operand_types(op, left.ty, common)?;
+            let (left_type, item_type) = operand_types(op, left.ty, common, self.env)?;
             let items = items.into_iter().map(|item| self.operand_value(item)).collect::<Result<_>>()?;
             let items = self.coerce_all(items, common, CastContext::Implicit)?;
             let items = self.coerce_all(items, item_type, CastContext::Implicit)?;
@@ -137,13 +137,13 @@ impl Binder<'_> {
         let element =
             element.ok_or_else(|| error!(WRONG_OBJECT_TYPE, "op ANY/ALL (array) requires array on right side"))?;
         let (op, (left_type, element_type)) = match comparison(name) {
-            Some(op) => (QuantifiedOp::Compare(op), operand_types(op, left.ty, element)?),
+            Some(op) => (QuantifiedOp::Compare(op), operand_types(op, left.ty, element, self.env)?),
             None => {
-                let resolved = resolve(name, &[left.ty, element], CallKind::Operator)?;
+                let resolved = resolve(name, &[left.ty, element], CallKind::Operator, self.env)?;
                 let (Type::BOOL, &[left_type, element_type]) = (resolved.result, &resolved.arguments[..]) else {
                     return Err(error!(WRONG_OBJECT_TYPE, "op ANY/ALL (array) requires operator to yield boolean"));
                 };
-                (QuantifiedOp::Call(resolved.function), (left_type, element_type))
+                (QuantifiedOp::Call(self.for_collation(resolved.function)), (left_type, element_type))
             }
         };
         let left = self.coerce(left, left_type, CastContext::Implicit)?;
@@ -181,7 +181,7 @@ fn common_list_type(left: &Operand, items: &[Operand]) -> Option<Type> {
             _ => return None,
         }
     }
-    let common = common_type(&types, "IN").ok()?.without_modifier();
+    let common = common_type(&types, "IN", &DefaultFormat).ok()?.without_modifier();
     let is_usable = common != Type::RECORD
         && array_of(common).is_ok()
         && types.iter().all(|ty| can_coerce(*ty, common, CastContext::Implicit));

@@ -3,13 +3,14 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AIndices, ColumnRef, Node, RowExpr};
 
-use super::{all, is_null, is_repeatable, null_if};
+use super::{is_null, is_repeatable, null_if};
 use crate::bind::columns::Column;
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::{Item, unique_column, unqualified_columns};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
-use crate::plan::{Expr, ExprKind, Var};
+use crate::functions::NAME_SUBSCRIPT;
+use crate::plan::{Call, Expr, ExprKind, Var};
 use crate::value::{CastContext, Category, Type};
 
 /// Returns whether a list entry stands for several columns, as `t.*` and `(f(x)).*` do.
@@ -36,7 +37,7 @@ impl Binder<'_> {
             self.scope.find_column(name)?
         } else {
             let (level, item) = self.item(qualifier)?;
-            unique_column(&item.columns, name)?.map(|var| (level, var))
+            unique_column(item.columns.iter().chain(&item.system_columns), name)?.map(|var| (level, var))
         };
         match (found, qualifier.last()) {
             (Some((level, var)), _) => Ok(self.reference(var, level, node.location)),
@@ -52,6 +53,7 @@ impl Binder<'_> {
     /// Returns the expression for a use of `var`, which belongs to the query at `level`.
     pub(crate) fn reference(&mut self, var: Var, level: usize, location: i32) -> Expr {
         self.scope.add_reference(var, level, location);
+        self.trace_reference(var);
         self.vars.expr(var)
     }
 
@@ -81,22 +83,17 @@ impl Binder<'_> {
         if item.is_scalar {
             return Ok(self.reference(item.columns[0].var, level, location));
         }
-        let (is_nullable, key) = (item.is_nullable, item.key.first().copied());
-        let fields = self.references(item.columns.clone(), level, location)?;
-        if !is_nullable {
-            return Ok(Expr::new(ExprKind::Record(fields), Type::RECORD));
-        }
-        // The row is NULL if an outer join found no match. Without a key, that is assumed if all its columns are NULL.
-        let is_missing = match key {
-            Some(key) => is_null(self.reference(key, level, location)),
-            None => all(fields.iter().map(|(_, value)| is_null(value.clone())).collect()),
-        };
+        let marker = item.marker.or(item.key.first().copied()).filter(|_| item.is_nullable);
+        let fields = self.references(item.whole_row.as_ref().unwrap_or(&item.columns).clone(), level, location)?;
+        let Some(marker) = marker else { return Ok(Expr::new(ExprKind::Record(fields), Type::RECORD)) };
+        // The row is NULL if an outer join found no match, but not if it found one whose columns are all NULL.
+        let is_missing = is_null(self.reference(marker, level, location));
         Ok(null_if(is_missing, Expr::new(ExprKind::Record(fields), Type::RECORD)))
     }
 
     /// Returns the names and values that a node for which [`is_star`] holds stands for.
     pub(crate) fn expand_star(&mut self, node: &NodeEnum) -> Result<Vec<(String, Expr)>> {
-        match node {
+        let entries = match node {
             NodeEnum::ColumnRef(column) => self.star_columns(column).map_err(|error| error.at(column.location)),
             NodeEnum::AIndirection(path) => {
                 let steps = &path.indirection[..path.indirection.len() - 1];
@@ -104,7 +101,9 @@ impl Binder<'_> {
                 self.expand_record(record)
             }
             _ => Err(ast::malformed()),
-        }
+        }?;
+        self.trace_star(node, &entries);
+        Ok(entries)
     }
 
     fn star_columns(&mut self, node: &ColumnRef) -> Result<Vec<(String, Expr)>> {
@@ -201,8 +200,12 @@ impl Binder<'_> {
     }
 
     fn array_subscript(&mut self, array: Expr, indices: &AIndices) -> Result<Expr> {
+        if array.ty == Type::NAME && !indices.is_slice {
+            let index = self.array_index(&indices.uidx)?.ok_or_else(ast::malformed)?;
+            return Ok(Expr::new(ExprKind::Call(Call::new(NAME_SUBSCRIPT, vec![array, *index])), Type::CHAR));
+        }
         let Some(element) = array.ty.element() else {
-            let ty = array.ty.without_modifier();
+            let ty = self.name_of(array.ty);
             return Err(error!(
                 DATATYPE_MISMATCH,
                 "cannot subscript type {ty} because it does not support subscripting"

@@ -108,9 +108,10 @@ impl Binder<'_> {
     /// Converts a value to the type of the column at `position`.
     pub(super) fn stored_value(&mut self, target: &TargetTable<'_>, position: usize, value: Value) -> Result<Expr> {
         let Some(expr) = value.expr else { return self.default_value(target, position) };
-        let Column { name, ty, .. } = &target.table().columns[position];
-        let (from, to) = (expr.ty.without_modifier(), ty.without_modifier());
+        let column @ Column { name, ty, .. } = &target.table().columns[position];
+        let (from, env) = (self.vars.declared(&expr), self.env);
         let mismatch = || {
+            let [from, to] = [from, column.declared()].map(|ty| ty.without_modifier().name(env));
             error!(DATATYPE_MISMATCH, "column \"{name}\" is of type {to} but expression is of type {from}")
                 .with_hint("You will need to rewrite or cast the expression.")
         };

@@ -36,17 +36,27 @@ impl Binder<'_> {
             }
             None => unique_indexes(table).collect(),
             Some(infer) => {
+                let arbiters = if infer.conname.is_empty() {
+                    self.infer(target, infer)?
+                } else {
+                    constraint(table, &infer.conname)?
+                };
                 // Whether a row was inserted reveals the values of the index.
-                self.relations.require(table.header.id, Privilege::Select);
-                if infer.conname.is_empty() { self.infer(target, infer)? } else { constraint(table, &infer.conname)? }
+                for index in arbiters.iter().map(|position| &table.indexes[*position]) {
+                    let is_plain = index.predicate.is_none() && index.key_columns().count() == index.keys.len();
+                    let revealed = table.visible_columns().map(|(_, column)| column.id);
+                    let revealed = revealed.filter(|id| !is_plain || index.key_columns().any(|key| key == *id));
+                    self.relations.require_on(table.header.id, Privilege::Select, revealed.collect());
+                }
+                arbiters
             }
         };
         if !updates {
             return Ok(OnConflict { arbiters, update: None });
         }
-        self.relations.require(table.header.id, Privilege::Update);
         self.scope.current().items.push(table_item(table, Some("excluded"), new)?);
         let set = self.set_clause(target, &clause.target_list)?;
+        self.require_on_positions(target, Privilege::Update, set.assignments.iter().map(|(position, _)| *position));
         if !set.subqueries.is_empty() {
             return Err(SqlError::unsupported("a multiple-column subquery in ON CONFLICT DO UPDATE"));
         }

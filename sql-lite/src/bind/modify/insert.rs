@@ -67,6 +67,7 @@ impl Binder<'_> {
         let query = ast::optional(&node.select_stmt);
         let is_values = matches!(query, Some(NodeEnum::SelectStmt(select)) if is_plain_values(select));
         let random_columns = destination.random_columns(is_values.then_some(&source), given.len());
+        self.require_on_positions(&target, Privilege::Insert, destination.positions.iter().copied().take(given.len()));
         let (input, new) = self.add_defaults(&destination, source, &given)?;
         if let Some(bound) = Arc::get_mut(&mut target.bound) {
             bound.random_columns = random_columns;
@@ -105,10 +106,10 @@ impl Binder<'_> {
 
     fn inserted_query(&mut self, destination: &Destination<'_>, node: &NodeEnum) -> Result<(Plan, Vec<Var>)> {
         let mut query = self.statement(node)?;
-        let split = |Target { name, expr }| (name, Value { expr: Some(expr), location: -1 });
+        let split = |Target { name, expr, .. }| (name, Value { expr: Some(expr), location: -1 });
         let (names, values): (Vec<_>, Vec<_>) = query.targets.into_iter().map(split).unzip();
         let row = self.inserted_row(destination, values)?;
-        query.targets = names.into_iter().zip(row).map(|(name, expr)| Target { name, expr }).collect();
+        query.targets = names.into_iter().zip(row).map(|(name, expr)| self.target(name, expr)).collect();
         let (plan, columns) = self.finish(query)?;
         Ok((plan, vars_of(&columns)))
     }

@@ -81,6 +81,7 @@ impl Binder<'_> {
         let target = self.target_table(&node.relation, Privilege::Update)?;
         let (input, old) = self.matching_rows(&target, &node.from_clause, &node.where_clause)?;
         let set = self.set_clause(&target, &node.target_list)?;
+        self.require_on_positions(&target, Privilege::Update, set.assignments.iter().map(|(position, _)| *position));
         let (strength, changes_key) = update_lock(target.table(), &old, &set);
         let input = target.lock(input, &old, strength, changes_key)?;
         let action = Action::Update { old, assignments: set.assignments };
@@ -111,6 +112,17 @@ impl Binder<'_> {
         self.writes = true;
         let alias = name.alias.as_ref().map(|alias| alias.aliasname.as_str());
         Ok(TargetTable { bound: Arc::new(bind_table(table, self.env)?), alias })
+    }
+
+    /// Requires a privilege on the target, or on its columns at `positions`.
+    fn require_on_positions(
+        &mut self,
+        target: &TargetTable<'_>,
+        privilege: Privilege,
+        positions: impl Iterator<Item = usize>,
+    ) {
+        let table = target.table();
+        self.relations.require_on(table.header.id, privilege, positions.map(|at| table.columns[at].id).collect());
     }
 
     /// Enters a level whose first item is the target. Returns the plan that finds its rows, and their variables.
@@ -155,8 +167,11 @@ impl Binder<'_> {
             return Err(error!(SYNTAX_ERROR, "RETURNING must have at least one column"));
         }
         self.scope.leave();
-        if before.columns.iter().map(|column| &column.var).chain(&result).any(|var| self.scope.is_referenced(*var)) {
-            self.relations.require(target.table().header.id, Privilege::Select);
+        let old = target.table().visible_columns().map(|(position, _)| position).zip(&before.columns);
+        let vars = old.map(|(position, column)| (position, column.var)).chain(result.iter().copied().enumerate());
+        let read: Vec<_> = vars.filter(|(_, var)| self.scope.is_referenced(*var)).map(|(at, _)| at).collect();
+        if !read.is_empty() {
+            self.require_on_positions(&target, Privilege::Select, read.into_iter());
         }
         Ok(Query::new(Plan::Modify(Box::new(Modify { target: target.bound, input, action, result })), targets))
     }

@@ -8,10 +8,14 @@ use pg_query::{Node, NodeEnum};
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::{Column, compute, free_vars};
+use crate::bind::limits::check_list_length;
 use crate::bind::scope::{Clause, Item};
 use crate::error::{Result, SqlError, error};
+use crate::functions::{ARRAY_MEMBER, SCALAR_MEMBER, needs_column_definitions};
+use crate::introspection::VirtualTable;
+use crate::introspection::check_collation;
 use crate::plan::{Call, Expr, ExprKind, Plan, Var};
-use crate::value::Type;
+use crate::value::{BaseType, Type};
 
 /// The functions of one `FROM` item, and the columns that they yield.
 #[derive(Default)]
@@ -29,6 +33,8 @@ struct FromCall<'n> {
     node: &'n NodeEnum,
     /// The one argument that this call takes, if `node` is `unnest` with several.
     unnested: Option<&'n Node>,
+    /// The column definition list, or none.
+    definitions: &'n [Node],
 }
 
 impl Binder<'_> {
@@ -36,6 +42,9 @@ impl Binder<'_> {
         let calls = function_nodes(node)?;
         let first = calls.first().ok_or_else(ast::malformed)?.node;
         let alias = node.alias.as_ref().map(|alias| alias.aliasname.as_str());
+        if let Some(item) = self.system_view_function(first, alias).filter(|_| calls.len() == 1 && !node.ordinality) {
+            return Ok(item);
+        }
         let mut functions = Functions::default();
         for call in &calls {
             let name = alias.filter(|_| calls.len() == 1).unwrap_or_else(|| ast::column_name(call.node));
@@ -56,6 +65,19 @@ impl Binder<'_> {
         Ok((compute(plan, fields), Item { is_scalar, ..Item::new(ast::column_name(first), columns) }))
     }
 
+    /// Binds a call of a function such as `pg_show_all_settings()` as a scan of the system view that PostgreSQL defines
+    /// with it. A view cannot contain such a call, because the definition of a view is written from its bound calls.
+    fn system_view_function(&mut self, node: &NodeEnum, alias: Option<&str>) -> Option<(Plan, Item)> {
+        let NodeEnum::FuncCall(call) = node else { return None };
+        let (["pg_catalog" | "public", name] | [name]) = ast::strings(&call.funcname)[..] else { return None };
+        let has_constants = call.args.iter().all(|argument| matches!(argument.node, Some(NodeEnum::AConst(_))));
+        let (view, omitted) = VirtualTable::of_function(name, call.args.len())
+            .filter(|_| has_constants && self.view_literals.is_none())?;
+        let (plan, mut item) = self.virtual_item(view.id, view.schema, alias.unwrap_or(name), view.columns);
+        item.columns.retain(|column| column.name != omitted);
+        Some((plan, Item::new(name, item.columns)))
+    }
+
     /// `name` is the name of the function's column, unless the function names its columns itself.
     fn add_function(&mut self, call: FromCall<'_>, mut name: &str, functions: &mut Functions) -> Result<()> {
         let outer = std::mem::replace(&mut self.scope.current().clause, Clause::FromFunction);
@@ -65,6 +87,9 @@ impl Binder<'_> {
         };
         self.scope.current().clause = outer;
         let mut sets = std::mem::take(&mut self.scope.current().deferred.sets);
+        let own_call =
+            if let ExprKind::Call(call) = &expr.kind { Some(call) } else { sets.last().map(|(_, call)| call) };
+        let takes_definitions = own_call.is_some_and(|call| needs_column_definitions(call.function));
         let var = match sets.pop() {
             None => {
                 let expr = self.known(expr)?;
@@ -82,6 +107,19 @@ impl Binder<'_> {
             }
         };
         let result = self.vars.expr(var);
+        match (call.definitions, result.ty == Type::RECORD) {
+            ([], _) => {}
+            (definitions, _) if takes_definitions => return self.add_defined_columns(&result, definitions, functions),
+            (_, true) if self.vars.fields_of(&result).is_some() => {
+                let message = "a column definition list is redundant for a function with OUT parameters";
+                return Err(error!(SYNTAX_ERROR, "{message}"));
+            }
+            (_, true) => return Err(SqlError::unsupported("a column definition list for this function")),
+            (_, false) => {
+                let message = "a column definition list is only allowed for functions returning \"record\"";
+                return Err(error!(SYNTAX_ERROR, "{message}"));
+            }
+        }
         if result.ty != Type::RECORD {
             functions.columns.push(Column { name: name.to_owned(), var });
             return Ok(());
@@ -99,6 +137,37 @@ impl Binder<'_> {
         }
         Ok(())
     }
+
+    /// Adds the columns that `definitions` declare for `object`, a result of `json_to_record` or one of its relatives.
+    fn add_defined_columns(&mut self, object: &Expr, definitions: &[Node], functions: &mut Functions) -> Result<()> {
+        check_list_length(definitions.len(), "column definition lists")?;
+        let mut names = BTreeSet::new();
+        for definition in definitions {
+            let definition = expect_node!(definition, ColumnDef)?;
+            let name = definition.colname.as_str();
+            if !names.insert(name) {
+                return Err(error!(DUPLICATE_COLUMN, "column name \"{name}\" specified more than once"));
+            }
+            let declared = self.type_name(definition.type_name.as_ref().ok_or_else(ast::malformed)?)?;
+            let ty = declared.ty;
+            if matches!(ty.base, BaseType::Record | BaseType::Void | BaseType::Unknown | BaseType::AnyArray) {
+                return Err(error!(INVALID_TABLE_DEFINITION, "column \"{name}\" has pseudo-type {ty}"));
+            }
+            let keeps_quotes = Expr::constant(matches!(ty.base, BaseType::Json | BaseType::Jsonb), Type::BOOL);
+            let args = vec![object.clone(), Expr::constant(name, Type::TEXT), keeps_quotes];
+            let (member, text) =
+                if ty.is_array { (ARRAY_MEMBER, Type::TEXT.array()) } else { (SCALAR_MEMBER, Type::TEXT) };
+            let input = Box::new(Expr::new(ExprKind::Call(Call::new(member, args)), text));
+            let value = self.with_domain(Expr::new(ExprKind::Cast { input, explicit: false }, ty), declared.domain)?;
+            let var = self.vars.add_for(name, &value);
+            let collation = definition.coll_clause.as_ref().map_or(&[][..], |clause| &clause.collname);
+            check_collation(collation, self.env)?;
+            self.vars.set_case_rules(var, self.declared_case_rules(ast::strings(collation).pop(), declared.domain));
+            functions.fields.push((var, value));
+            functions.columns.push(Column { name: name.to_owned(), var });
+        }
+        Ok(())
+    }
 }
 
 /// Returns the calls of a `FROM` item. `unnest(a, b)` stands for `ROWS FROM (unnest(a), unnest(b))`.
@@ -106,22 +175,31 @@ fn function_nodes(node: &RangeFunction) -> Result<Vec<FromCall<'_>>> {
     let mut calls = Vec::new();
     for entry in &node.functions {
         let [call, definitions] = &expect_node!(entry, List)?.items[..] else { return Err(ast::malformed()) };
-        if definitions.node.is_some() || !node.coldeflist.is_empty() {
-            return Err(SqlError::unsupported("a column definition list"));
-        }
+        let definitions = match (&definitions.node, &node.coldeflist[..]) {
+            (Some(NodeEnum::List(own)), []) => &own.items[..],
+            (None, shared) if shared.is_empty() || (node.functions.len() == 1 && !node.ordinality) => shared,
+            _ => {
+                return Err(error!(SYNTAX_ERROR, "a column definition list must follow its function here")
+                    .with_hint("Put the column definition list inside ROWS FROM()."));
+            }
+        };
         let call = ast::content(call)?;
         match call {
             NodeEnum::FuncCall(unnest) if is_multiple_unnest(unnest) => {
-                calls.extend(unnest.args.iter().map(|argument| FromCall { node: call, unnested: Some(argument) }));
+                calls.extend(unnest.args.iter().map(|argument| FromCall {
+                    node: call,
+                    unnested: Some(argument),
+                    definitions,
+                }));
             }
-            _ => calls.push(FromCall { node: call, unnested: None }),
+            _ => calls.push(FromCall { node: call, unnested: None, definitions }),
         }
     }
     Ok(calls)
 }
 
 /// As in PostgreSQL, a call with any further syntax is an ordinary one.
-fn is_multiple_unnest(call: &FuncCall) -> bool {
+pub(crate) fn is_multiple_unnest(call: &FuncCall) -> bool {
     let is_plain = call.agg_order.is_empty() && !call.agg_distinct && !call.func_variadic;
     call.args.len() > 1 && is_plain && ast::strings(&call.funcname) == ["unnest"]
 }

@@ -8,11 +8,14 @@
 //! ```
 //!
 //! The select list comes last so that a volatile function in it runs only for the rows of the result, in their order.
+//! As in PostgreSQL, set-returning functions come after `DISTINCT ON` and `ORDER BY` if the query has the latter, and no
+//! key of any clause uses one. One that is a key of `GROUP BY` or of a window comes before that clause.
 
 mod cte;
 mod from;
 mod function;
 mod grouping;
+mod grouping_sets;
 mod locking;
 mod ordering;
 mod relation;
@@ -26,18 +29,23 @@ use pg_query::protobuf::{Node, SelectStmt};
 
 pub(super) use self::cte::Ctes;
 pub(super) use self::from::cross_join;
+pub(super) use self::function::is_multiple_unnest;
 use self::grouping::Aggregate;
+use self::grouping_sets::GroupingCall;
 pub(super) use self::locking::Lockable;
 pub(super) use self::relation::{Relations, full_scan, table_item};
 use self::window::WindowGroup;
+pub(super) use self::window::option as frame_option;
 use super::Binder;
 use super::ast::{self, expect_node};
 use super::columns::{Column, Projection};
+use super::deparse::Columns;
 use super::expr::is_star;
 use super::limits::check_list_length;
 use super::scope::{Clause, Item};
 use crate::error::{Result, SqlError};
 use crate::plan::{Call, Cte, Expr, ExprKind, Plan, SubqueryKind, Var};
+use crate::schema::CaseRules;
 
 /// A bound query or modification whose output columns have not been computed yet. Their types may still be unknown, so
 /// that a `UNION` or an `INSERT` can decide them.
@@ -59,12 +67,15 @@ impl Query {
 pub(crate) struct Target {
     pub(super) name: String,
     pub(super) expr: Expr,
+    /// The rules of its collation.
+    pub(super) case_rules: CaseRules,
 }
 
 /// The calls in a query's expressions that need plan nodes of their own. The expressions use variables in their place.
 #[derive(Default)]
 pub(crate) struct Deferred {
     aggregates: Vec<(Var, Aggregate)>,
+    groupings: Vec<(Var, GroupingCall)>,
     windows: Vec<WindowGroup>,
     /// A call comes after those in its arguments.
     pub(super) sets: Vec<(Var, Call)>,
@@ -73,6 +84,7 @@ pub(crate) struct Deferred {
 impl Deferred {
     fn has_aggregate(&self, vars: &BTreeSet<Var>) -> bool {
         self.aggregates.iter().any(|(var, _)| vars.contains(var))
+            || self.groupings.iter().any(|(var, _)| vars.contains(var))
     }
 
     fn has_window(&self, vars: &BTreeSet<Var>) -> bool {
@@ -99,16 +111,25 @@ impl Binder<'_> {
 
     pub(super) fn subquery(&mut self, node: &NodeEnum) -> Result<(Plan, Vec<Column>)> {
         let query = self.statement(node)?;
-        self.finish(query)
+        let (plan, columns) = self.finish(query)?;
+        self.trace_columns(node, Columns::Subquery, &columns);
+        Ok((plan, columns))
     }
 
     /// Computes the output columns, each in a variable of its own. Those that are still unknown become `text`.
     pub(super) fn finish(&mut self, query: Query) -> Result<(Plan, Vec<Column>)> {
         let mut projection = Projection::new(query.plan);
         let mut columns = Vec::with_capacity(query.targets.len());
-        for Target { name, expr } in query.targets {
+        for Target { name, expr, case_rules } in query.targets {
             let expr = self.known(expr)?;
-            columns.push(Column { var: projection.distinct_var_for(&name, expr, &mut self.vars), name });
+            if let ExprKind::Var(var) = expr.kind
+                && self.vars.case_rules(var) != case_rules
+            {
+                projection.withhold(var);
+            }
+            let var = projection.distinct_var_for(&name, expr, &mut self.vars);
+            self.vars.set_case_rules(var, case_rules);
+            columns.push(Column { name, var });
         }
         let plan = projection.into_plan();
         Ok((if query.ctes.is_empty() { plan } else { Plan::With { ctes: query.ctes, input: Box::new(plan) } }, columns))
@@ -138,6 +159,7 @@ impl Binder<'_> {
 
     /// Applies `ORDER BY` and `LIMIT` to the result of `VALUES` or of a set operation.
     fn select_all(&mut self, select: &SelectStmt, input: Plan, item: Item) -> Result<Query> {
+        self.trace_columns(select, Columns::Result, &item.columns);
         let targets = self.targets_for(&item.columns);
         self.scope.enter();
         self.scope.current().items.push(item);
@@ -145,7 +167,12 @@ impl Binder<'_> {
     }
 
     fn targets_for(&self, columns: &[Column]) -> Vec<Target> {
-        columns.iter().map(|column| Target { name: column.name.clone(), expr: self.vars.expr(column.var) }).collect()
+        columns.iter().map(|column| self.target(column.name.clone(), self.vars.expr(column.var))).collect()
+    }
+
+    /// Returns a target that has no syntax of its own.
+    pub(super) fn target(&self, name: String, expr: Expr) -> Target {
+        Target { name, case_rules: self.vars.inherited_case_rules(&expr), expr }
     }
 
     /// Binds the clauses after the select list, leaves the query's level, and builds its plan.
@@ -154,19 +181,29 @@ impl Binder<'_> {
         let mut plan = input.filter(self.condition(Clause::Scalar("WHERE"), &select.where_clause)?);
         let having = self.condition(Clause::Having, &select.having_clause)?;
         let ordering = self.ordering(select, &mut targets, width)?;
-        let group_by = self.group_by(&select.group_clause, &mut targets, width)?;
+        let group_by = self.group_by(select, &mut targets, width)?;
         let limit = self.limit(select)?;
         let mut level = self.scope.leave();
+        let markers = level.items.iter().filter_map(|item| item.marker);
+        from::remove_markers(&mut plan, &mut markers.filter(|marker| !self.scope.is_referenced(*marker)).collect());
         let lockable = locking::lockable(select, &level);
         let locks = self.locks(select, &level)?;
-        if !group_by.is_empty() || having.is_some() || !level.deferred.aggregates.is_empty() {
-            plan = self.plan_grouping(plan, group_by, having, &mut targets, &mut level)?;
+        let set_count = level.deferred.sets.len();
+        let has_aggregates = !level.deferred.aggregates.is_empty() || !level.deferred.groupings.is_empty();
+        if !select.group_clause.is_empty() || having.is_some() || has_aggregates {
+            plan = self.plan_grouping(plan, &group_by, having, &mut targets, &mut level)?;
         }
-        plan = self.plan_windows(plan, level.deferred.windows)?;
-        plan = function::plan_sets(plan, level.deferred.sets);
+        plan = self.plan_windows(plan, std::mem::take(&mut level.deferred.windows), &mut level.deferred.sets)?;
+        let are_sets_late = set_count > 0
+            && level.deferred.sets.len() == set_count
+            && ordering.is_independent_of_sets(&targets, &level.deferred);
+        if !are_sets_late {
+            plan = function::plan_sets(plan, std::mem::take(&mut level.deferred.sets));
+        }
         let (plan, keys) = self.plan_ordering(plan, &ordering, &mut targets);
+        let plan = function::plan_sets(plan, level.deferred.sets);
         targets.truncate(width);
-        let plan = limit.apply(locking::lock(plan, locks), &keys);
+        let plan = self.plan_limit(locking::lock(plan, locks), limit, &keys, &mut targets);
         Ok(Query { plan, targets, ctes: Vec::new(), lockable })
     }
 
@@ -178,11 +215,12 @@ impl Binder<'_> {
             let target = expect_node!(node, ResTarget)?;
             let value = ast::child(&target.val)?;
             if is_star(value) {
-                targets.extend(self.expand_star(value)?.into_iter().map(|(name, expr)| Target { name, expr }));
+                let expanded = self.expand_star(value)?;
+                targets.extend(expanded.into_iter().map(|(name, expr)| self.target(name, expr)));
             } else {
                 let expr = self.expr(value)?;
                 let name = if target.name.is_empty() { self.target_name(value, &expr) } else { &target.name };
-                targets.push(Target { name: name.to_owned(), expr });
+                targets.push(Target { name: name.to_owned(), expr, case_rules: self.collations.last });
             }
             check_list_length(targets.len(), "target lists")?;
         }

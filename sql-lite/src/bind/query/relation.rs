@@ -13,13 +13,13 @@ use super::Lockable;
 use super::locking::LockableTable;
 use crate::bind::Binder;
 use crate::bind::columns::Column;
-use crate::bind::scope::Item;
+use crate::bind::scope::{Item, Scope};
 use crate::error::{Result, SqlError, error};
 use crate::introspection::{VirtualTable, resolve_relation};
 use crate::parse::{Ast, Parsed, parse, reserve_memory};
 use crate::plan::{Access, Plan, Scan, Var};
 use crate::schema::{ColumnId, Index, Oid, Privilege, Relation, Table, View, ViewSource};
-use crate::value::Type;
+use crate::value::{Type, from_text};
 
 const SEQUENCE_COLUMNS: &[(&str, Type)] =
     &[("last_value", Type::INT8), ("log_cnt", Type::INT8), ("is_called", Type::BOOL)];
@@ -28,10 +28,14 @@ const SEQUENCE_COLUMNS: &[(&str, Type)] =
 #[derive(Default)]
 pub(crate) struct Relations {
     accesses: Vec<Access>,
+    /// The relations in `FROM` clauses with their columns, until it is known which of those the statement reads.
+    reads: Vec<(Access, Vec<(ColumnId, Var)>)>,
     /// The relations that the statement's own text names.
     named: Vec<Named>,
     /// The views that are being expanded. The innermost comes last.
     views: Vec<Arc<View>>,
+    /// The columns that a grouped query uses only because it groups by their table's primary key.
+    pub(super) functionally_dependent: BTreeSet<Var>,
 }
 
 struct Named {
@@ -44,7 +48,7 @@ impl Relations {
     /// Returns the access to a relation by the query that is being bound.
     fn access(&self, relation: Oid, privilege: Privilege) -> Access {
         let view = self.views.last().filter(|view| view.options.security_invoker != Some(true));
-        Access { relation, privilege, role: view.map(|view| view.header.owner.clone()) }
+        Access { relation, privilege, role: view.map(|view| view.header.owner.clone()), columns: BTreeSet::new() }
     }
 
     /// Returns the view whose query is being bound, or `None` within the statement's own text.
@@ -52,13 +56,35 @@ impl Relations {
         self.views.last()
     }
 
+    /// Makes the statement that is bound next the query of `view`.
+    pub(crate) fn enter_view(&mut self, view: &Arc<View>) {
+        self.views.push(Arc::clone(view));
+    }
+
     pub(crate) fn require(&mut self, relation: Oid, privilege: Privilege) {
         self.add(self.access(relation, privilege));
     }
 
-    pub(super) fn add(&mut self, access: Access) {
-        if !self.accesses.contains(&access) {
-            self.accesses.push(access);
+    /// Like [`Self::require`], but privileges on `columns` suffice.
+    pub(crate) fn require_on(&mut self, relation: Oid, privilege: Privilege, columns: BTreeSet<ColumnId>) {
+        self.add(Access { columns, ..self.access(relation, privilege) });
+    }
+
+    pub(super) fn add(&mut self, mut access: Access) {
+        let is_same = |known: &&mut Access| {
+            (known.relation, known.privilege, &known.role) == (access.relation, access.privilege, &access.role)
+        };
+        match self.accesses.iter_mut().find(is_same) {
+            Some(known) => known.columns.append(&mut access.columns),
+            None => self.accesses.push(access),
+        }
+    }
+
+    /// Adds the columns that the text has referred to, for the entries of `reads` from the position `first` on.
+    fn settle_reads(&mut self, first: usize, scope: &Scope) {
+        for (access, columns) in self.reads.split_off(first) {
+            let columns = columns.into_iter().filter(|(_, var)| scope.is_referenced(*var)).map(|(id, _)| id).collect();
+            self.add(Access { columns, ..access });
         }
     }
 
@@ -67,7 +93,8 @@ impl Relations {
         self.accesses.iter().map(|access| access.relation.0).collect()
     }
 
-    pub(crate) fn into_accesses(self) -> Vec<Access> {
+    pub(crate) fn into_accesses(mut self, scope: &Scope) -> Vec<Access> {
+        self.settle_reads(0, scope);
         self.accesses
     }
 
@@ -76,13 +103,18 @@ impl Relations {
         let mut sources: Vec<ViewSource> = Vec::new();
         for Named { name, relation, columns } in &self.named {
             let used = columns.iter().filter(|(_, column)| used.contains(&column.var)).map(|(id, _)| *id);
+            let needs_primary_key = columns.iter().any(|(_, it)| self.functionally_dependent.contains(&it.var));
             match sources.iter_mut().find(|source| source.name == *name) {
-                Some(source) => source.used.extend(used),
+                Some(source) => {
+                    source.used.extend(used);
+                    source.needs_primary_key |= needs_primary_key;
+                }
                 None => sources.push(ViewSource {
                     name: name.clone(),
                     relation: *relation,
                     columns: columns.iter().map(|(id, column)| (*id, column.name.clone())).collect(),
                     used: used.collect(),
+                    needs_primary_key,
                 }),
             }
         }
@@ -103,9 +135,16 @@ impl Binder<'_> {
         let source = view.as_ref().and_then(|view| view.sources.iter().find(|source| source.name == name));
         let id = source.map_or_else(|| resolve_relation(node, self.env), |source| Ok(source.relation))?;
         let (plan, mut item) = self.relation_item(id, node)?;
+        self.trace_relation(node, id);
         item.name = Some(node.relname.clone());
         let number = |column: &Column| ColumnId(self.vars.source(column.var).map_or(0, |(_, number)| number));
         let columns: Vec<_> = item.columns.iter().map(|column| (number(column), column.clone())).collect();
+        let vars = columns.iter().map(|(id, column)| (*id, column.var)).collect();
+        if self.env.snapshot.relation(id).is_some() {
+            self.relations.reads.push((self.relations.access(id, Privilege::Select), vars));
+        }
+        let is_renamed = source.is_some() || node.alias.as_ref().is_some_and(|alias| !alias.colnames.is_empty());
+        item.whole_row = is_renamed.then(|| item.columns.clone());
         match source {
             Some(source) => {
                 item.columns = self.columns_at_creation(source, &columns);
@@ -115,6 +154,22 @@ impl Binder<'_> {
             None => self.relations.named.push(Named { name, relation: id, columns }),
         }
         Ok((plan, item))
+    }
+
+    /// Resolves a `regclass` constant in the query of a view, which keeps referring to the relation that it named when
+    /// the view was created. Returns `None` outside a view, and for a constant that names no descriptor.
+    pub(crate) fn relation_constant(&mut self, text: &str) -> Result<Option<Oid>> {
+        let name = vec![String::new(), text.to_owned()];
+        if let Some(view) = self.relations.current_view() {
+            return Ok(view.sources.iter().find(|source| source.name == name).map(|source| source.relation));
+        }
+        if self.view_literals.is_none() {
+            return Ok(None);
+        }
+        let id = u32::try_from(from_text(text, Type::REGCLASS, self.env)?.as_int()?).ok().map(Oid);
+        let id = id.filter(|id| self.env.relation(*id).is_some_and(|relation| relation.header().id == *id));
+        self.relations.named.extend(id.map(|relation| Named { name, relation, columns: Vec::new() }));
+        Ok(id)
     }
 
     /// Returns the columns of a relation as a view saw them. The view does not use those that have been dropped since,
@@ -132,7 +187,10 @@ impl Binder<'_> {
         let Some(relation) = self.env.snapshot.relation(id) else {
             let missing = || error!(UNDEFINED_TABLE, "relation \"{}\" does not exist", node.relname);
             let table = VirtualTable::by_id(id).ok_or_else(missing)?;
-            return Ok(self.virtual_item(id, table.schema, alias, table.columns));
+            let columns = [table.columns, table.system_columns()].concat();
+            let (plan, mut item) = self.virtual_item(id, table.schema, alias, &columns);
+            item.system_columns = item.columns.split_off(table.columns.len());
+            return Ok((plan, item));
         };
         self.relations.require(id, Privilege::Select);
         let update = self.relations.access(id, Privilege::Update);
@@ -159,13 +217,18 @@ impl Binder<'_> {
     pub(crate) fn row_vars(&mut self, table: &Table) -> Vec<Var> {
         let add = |column: &crate::schema::Column| {
             let var = self.vars.add(&column.name, column.ty);
+            if column.annotations.collation.is_some() || column.domain.is_some() {
+                let rules = self.declared_case_rules(column.annotations.collation.as_deref(), column.domain);
+                self.vars.set_case_rules(var, rules);
+            }
             self.vars.set_source(var, (table.header.id, column.id.0));
+            self.vars.set_domain(var, column.domain);
             var
         };
         table.columns.iter().map(add).collect()
     }
 
-    fn virtual_item(&mut self, id: Oid, schema: Oid, alias: &str, columns: &[(&str, Type)]) -> (Plan, Item) {
+    pub(super) fn virtual_item(&mut self, id: Oid, schema: Oid, alias: &str, columns: &[(&str, Type)]) -> (Plan, Item) {
         let columns: Vec<_> = columns.iter().map(|(name, ty)| self.vars.add_column(name, *ty)).collect();
         self.number_columns(id, &columns);
         let positions = columns.iter().map(|column| column.var).enumerate().collect();
@@ -198,7 +261,8 @@ impl Binder<'_> {
             return Err(SqlError::internal(format!("view {name} has no query")));
         };
         let (levels, ctes) = (std::mem::take(&mut self.scope.levels), self.ctes.hide());
-        self.relations.views.push(Arc::clone(view));
+        let first_read = self.relations.reads.len();
+        self.relations.enter_view(view);
         let mut query = self.statement(&node)?;
         self.relations.views.pop();
         self.scope.levels = levels;
@@ -213,6 +277,9 @@ impl Binder<'_> {
             column.name.clone_from(&declared.name);
         }
         self.number_columns(view.header.id, &columns);
+        // A column of the view can have the variable of a table's column. From here on, a reference means the former.
+        self.relations.settle_reads(first_read, &self.scope);
+        columns.iter().for_each(|column| self.scope.forget_reference(column.var));
         Ok((plan, Item { schema: Some(view.header.parent), columns, lockable, ..Item::default() }))
     }
 }

@@ -8,6 +8,7 @@ use super::{Query, Target};
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::{Column, vars_of};
+use crate::bind::deparse::Columns;
 use crate::bind::expr::check_comparable;
 use crate::bind::scope::Clause;
 use crate::error::{Result, error};
@@ -83,19 +84,23 @@ impl Binder<'_> {
         }
         let mut columns = Vec::new();
         for (left, right) in left.targets.iter().zip(&right.targets) {
-            let ty = common_type(&[left.expr.ty, right.expr.ty], keyword)?;
+            let ty = common_type(&[left.expr.ty, right.expr.ty], keyword, self.env)?;
             if !(op == SetOperator::Union && select.all) {
                 check_comparable(ty, "equality")?;
             }
-            columns.push(self.vars.add_column(&left.name, ty));
+            let column = self.vars.add_column(&left.name, ty);
+            self.vars.set_domain(column.var, self.vars.common_domain([&left.expr, &right.expr]));
+            self.vars.set_case_rules(column.var, left.case_rules.max(right.case_rules));
+            columns.push(column);
         }
         let (left, right) = (self.branch(left, &columns, keyword)?, self.branch(right, &columns, keyword)?);
+        self.trace_columns(select, Columns::Result, &columns);
         Ok(Operands { left, right, columns })
     }
 
     fn branch(&mut self, mut query: Query, columns: &[Column], keyword: &str) -> Result<Branch> {
-        let convert = |(Target { name, expr }, column): (Target, &Column)| {
-            Ok(Target { name, expr: self.alternative(expr, self.vars.ty(column.var), keyword)? })
+        let convert = |(Target { name, expr, case_rules }, column): (Target, &Column)| {
+            Ok(Target { name, expr: self.alternative(expr, self.vars.ty(column.var), keyword)?, case_rules })
         };
         query.targets = query.targets.into_iter().zip(columns).map(convert).collect::<Result<_>>()?;
         let (plan, columns) = self.finish(query)?;
@@ -104,11 +109,18 @@ impl Binder<'_> {
 
     pub(super) fn values(&mut self, lists: &[Node]) -> Result<(Plan, Vec<Column>)> {
         self.scope.current().clause = Clause::Scalar("VALUES");
-        let mut untyped = ValueRows::default();
+        let (mut untyped, mut domains) = (ValueRows::default(), None);
         self.for_each_row(lists, &mut |binder, list| {
-            binder.add_row(&mut untyped, |binder| binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists"))
+            binder.add_row(&mut untyped, |binder| {
+                let row = binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists")?;
+                // A column has a domain if all of its values have it.
+                let of_row = || row.iter().map(|value| binder.vars.domain_of(value));
+                let common: &mut Vec<_> = domains.get_or_insert_with(|| of_row().collect());
+                common.iter_mut().zip(of_row()).for_each(|(common, own)| *common = own.filter(|_| own == *common));
+                Ok(row)
+            })
         })?;
-        let column_type = |position: usize| common_type(&untyped.types(position), "VALUES");
+        let column_type = |position: usize| common_type(&untyped.types(position), "VALUES", self.env);
         let types: Vec<Type> = (0..untyped.width()).map(column_type).collect::<Result<_>>()?;
         let mut rows = ValueRows::default();
         for row in untyped.into_rows() {
@@ -119,6 +131,9 @@ impl Binder<'_> {
         rows.shrink_to_fit();
         let columns: Vec<_> =
             types.iter().zip(1..).map(|(ty, n)| self.vars.add_column(&format!("column{n}"), *ty)).collect();
+        for (column, domain) in columns.iter().zip(domains.unwrap_or_default()) {
+            self.vars.set_domain(column.var, domain);
+        }
         Ok((Plan::Values { vars: vars_of(&columns), rows }, columns))
     }
 

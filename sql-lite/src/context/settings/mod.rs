@@ -204,10 +204,26 @@ impl Settings {
 
     /// Like [`Self::get`], for `SHOW` and `current_setting`. Fails with SQLSTATE 42501 if the setting is confidential.
     pub(crate) fn show(&self, name: &str, roles: &auth::Catalog) -> Result<Option<String>> {
-        if CONFIDENTIAL.contains(&Self::canonical_name(name)) && !self.identity.is_admin(roles) {
+        Self::check_readable(name, || self.identity.is_admin(roles))?;
+        Ok(self.get(name))
+    }
+
+    /// Fails with SQLSTATE 42501 if the setting is confidential and the reader is not an administrator.
+    pub(crate) fn check_readable(name: &str, is_admin: impl Fn() -> bool) -> Result<()> {
+        if CONFIDENTIAL.contains(&Self::canonical_name(name)) && !is_admin() {
             return Err(error!(INSUFFICIENT_PRIVILEGE, "must be superuser to examine \"{name}\""));
         }
-        Ok(self.get(name))
+        Ok(())
+    }
+
+    /// Fails with SQLSTATE 42501 if the client has set `session_replication_role`, and has lost the right to do so.
+    pub(crate) fn check_replication_role(&self, roles: &auth::Catalog) -> Result<()> {
+        let is_from_client = matches!(self.source("session_replication_role"), Source::Client | Source::Session);
+        if is_from_client && self.identity.login().is_some_and(|login| !roles.may_assume(login, auth::ADMIN)) {
+            let message = "permission denied to write with session_replication_role set to replica";
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "{message}"));
+        }
+        Ok(())
     }
 
     fn value(&self, definition: &Definition) -> &str {

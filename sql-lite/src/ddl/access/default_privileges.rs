@@ -31,7 +31,12 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterDefa
         if option.defname == "roles" {
             owners.clear();
             for role in nodes!(list.items, RoleSpec)? {
-                owners.push(roles::new_owner(editor, role).await?);
+                let owner = roles::new_owner(editor, role).await?;
+                // The commit checks only the inherited roles and that of `SET ROLE` for a revocation.
+                if !editor.is_member(&owner) {
+                    editor.check_admin("change default privileges")?;
+                }
+                owners.push(owner);
             }
         } else if kind == AclKind::Schema {
             let message = "cannot use IN SCHEMA clause when using GRANT/REVOKE ON SCHEMAS";

@@ -47,6 +47,7 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &VacuumStmt) -> 
         let columns = listed_columns(&table, &names)?;
         if analyzes {
             let may_read = editor.env().has_privilege(&editor.env().user, &table.header, Privilege::Select);
+            editor.env().begin_progress(crate::context::Progress::new("ANALYZE", id));
             let result = Box::pin(analyze(editor, &table, &columns)).await;
             result.map_err(|error| if may_read || error.is_retryable() { error } else { error.without_values() })?;
         }
@@ -119,7 +120,7 @@ fn listed_columns(table: &Table, names: &[&str]) -> Result<Vec<ColumnId>> {
 async fn analyze(editor: &Editor<'_>, table: &Arc<Table>, columns: &[ColumnId]) -> Result<()> {
     let (id, catalog) = (table.header.id, &editor.context.catalog);
     catalog.use_relation(id, false).await?;
-    let source = if catalog.has_written(id) {
+    let source = if id.is_temporary() || catalog.has_written(id) {
         Source::Transaction(editor.txn().clone())
     } else {
         Source::Committed(editor.txn().router().clone(), WorkClass::Foreground)
@@ -145,7 +146,7 @@ async fn analyze(editor: &Editor<'_>, table: &Arc<Table>, columns: &[ColumnId]) 
 
 async fn store(editor: &Editor<'_>, table: Oid, statistics: TableStatistics) -> Result<()> {
     let (catalog, txn) = (&editor.context.catalog, editor.txn());
-    if editor.position == TxnPosition::InBlock {
+    if editor.position == TxnPosition::InBlock || table.is_temporary() {
         return catalog.set_statistics(table, statistics, &editor.env().memory);
     }
     let node = catalog.catalog().statistics();

@@ -6,49 +6,76 @@ pub(super) mod show;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DropdbStmt};
+use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DefElem, DropdbStmt};
 
 use super::editor::Editor;
 use super::{roles, tree};
 use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::{Database, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
+use crate::schema::{CaseRules, Database, Descriptor, Header, Locale, Oid, Privilege, Schema};
 
 /// The time for which `DROP DATABASE` waits for the users of the database, as in PostgreSQL.
 const DROP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The options for the locale. The later ones override the first.
+const LOCALE_OPTIONS: [&str; 3] = ["locale", "lc_collate", "lc_ctype"];
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) -> Result<()> {
     editor.require_own_transaction("CREATE DATABASE")?;
-    editor.check_admin("create database")?;
+    roles::check_creates_databases(editor, "create database").await?;
     let mut owner = editor.env().user.to_string();
     let options: Vec<_> = tree::options(&statement.options)?.into_iter().filter(|it| it.arg.is_some()).collect();
     let regions = regions::parse(None, &options)?;
+    let locale = locale(&options)?;
     for option in options {
         let value = tree::option_text(option)?;
         match (option.defname.as_str(), value.to_lowercase().as_str()) {
             ("owner", _) => owner = roles::existing(editor, &value).await?,
             ("encoding", "utf8" | "utf-8" | "unicode")
             | ("template", "template0" | "template1")
-            | ("locale" | "lc_collate" | "lc_ctype", "c" | "posix" | "c.utf-8" | "c.utf8")
+            | ("locale_provider", "libc")
+            | ("strategy", "wal_log" | "file_copy")
+            | ("allow_connections", "true" | "on")
+            | ("is_template", "false" | "off")
             | ("tablespace", "pg_default")
             | ("connection_limit", "-1") => {}
-            (name, _) if regions::OPTIONS.contains(&name) => {}
+            (name, _) if regions::OPTIONS.contains(&name) || LOCALE_OPTIONS.contains(&name) => {}
             (name, _) => return Err(SqlError::unsupported(format!("CREATE DATABASE with {name} = {value}"))),
         }
     }
+    roles::check_may_assume(editor, &owner)?;
     check_database_name(editor, &statement.dbname)?;
     if let Some(regions) = &regions {
+        editor.check_admin("set the regions of a database")?;
         regions::check(editor, regions, &[]).await?;
     }
     let (id, schema) = (editor.allocate_oid().await?, editor.allocate_oid().await?);
-    let header = |id, parent, name: &str, privilege: Privilege| {
-        let mut header = Header::new(id, parent, name, &owner);
-        header.grants.insert(PUBLIC_ROLE.to_owned(), [privilege].into());
-        header
-    };
-    let database = Database { header: header(id, Oid::NONE, &statement.dbname, Privilege::Connect), regions };
+    let database = Database { header: Header::new(id, Oid::NONE, &statement.dbname, owner), regions, locale };
     editor.put(Descriptor::Database(Arc::new(database)));
-    editor.put(Descriptor::Schema(Arc::new(Schema { header: header(schema, id, "public", Privilege::Usage) })));
+    editor.put(Descriptor::Schema(Arc::new(Schema { header: Header::of_public_schema(schema, id) })));
     Ok(())
+}
+
+/// Returns the locale that the options of `CREATE DATABASE` ask for. Fails for one that orders text by other rules than
+/// code points, because queries would then return other results than in PostgreSQL.
+fn locale(options: &[&DefElem]) -> Result<Locale> {
+    let mut locale = Locale::default();
+    for name in LOCALE_OPTIONS {
+        let Some(option) = options.iter().find(|option| option.defname == name) else { continue };
+        let value = tree::option_text(option)?;
+        let value = match CaseRules::of_locale(&value) {
+            Some(CaseRules::Ascii) => "C".to_owned(),
+            Some(_) => value,
+            None => {
+                let hint = "Use 'C.UTF-8' or 'C', or omit the option. Text is then ordered by code points.";
+                return Err(SqlError::unsupported(format_args!("the locale \"{value}\"")).with_hint(hint));
+            }
+        };
+        match name {
+            "lc_collate" => locale.collate = value,
+            "lc_ctype" => locale.ctype = value,
+            _ => locale = Locale { collate: value.clone(), ctype: value },
+        }
+    }
+    Ok(locale)
 }
 
 pub(super) fn check_database_name(editor: &Editor<'_>, name: &str) -> Result<()> {
@@ -70,7 +97,11 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Res
     // Nothing outside a database depends on its contents.
     let snapshot = editor.snapshot();
     let contents = snapshot.children(id).flat_map(|schema| snapshot.children(schema).chain([schema]));
-    let descriptors: Vec<Oid> = contents.chain([id]).filter(|id| snapshot.get(*id).is_some()).collect();
+    let descriptors: Vec<Oid> = contents
+        .chain(snapshot.extensions(id).map(|it| it.header.id))
+        .chain([id])
+        .filter(|id| snapshot.get(*id).is_some())
+        .collect();
     for descriptor in descriptors {
         editor.remove(descriptor);
         editor.env().work.yield_after_batch().await;

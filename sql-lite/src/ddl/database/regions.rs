@@ -151,8 +151,8 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterData
             place_new_regions(editor, new, &gaining).await?;
         }
     }
-    let header = editor.descriptor(id)?.header().clone();
-    editor.put(Descriptor::Database(Arc::new(Database { header, regions: new.clone() })));
+    let Descriptor::Database(database) = editor.descriptor(id)? else { return Err(tree::malformed()) };
+    editor.put(Descriptor::Database(Arc::new(Database { regions: new.clone(), ..Database::clone(&database) })));
     // One request locks all tables, where each of the following checks would make its own.
     editor.context.catalog.lock_changes().await?;
     for table in tables.iter().filter(|table| table.homing.is_some()) {

@@ -9,8 +9,9 @@ use flotilla_types::Isolation;
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
 use pg_query::{Node, NodeEnum};
 
-use super::{column, constraint, homing, index, locality, rewrite};
-use crate::bind::{bind_standalone, bind_table, parse_stored};
+use super::parameters::{self, Owner};
+use super::{annotations, column, constraint, homing, index, locality, rewrite};
+use crate::bind::{bind_domain, bind_standalone, bind_table, parse_stored, to_stored};
 use crate::catalog::LockMode;
 use crate::ddl::drop::{self, Object};
 use crate::ddl::editor::Editor;
@@ -18,11 +19,12 @@ use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{names, privileges, sequence, view};
 use crate::error::{Result, SqlError, error};
 use crate::functions::Volatility;
-use crate::introspection::{check_collation, resolve_type};
+use crate::introspection::resolve_type;
 use crate::parse::parse_expr;
-use crate::plan::{Expr, ExprKind, Var, to_stored};
+use crate::plan::{Expr, ExprKind, Var};
 use crate::schema::{
-    Column, ColumnDefault, ColumnId, Descriptor, Index, KeyPart, Oid, StoredExpr, Table, quote_identifier,
+    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Index, KeyPart, Oid, Relation,
+    StoredExpr, Table, quote_identifier,
 };
 use crate::value::{DefaultFormat, Type, is_noop_cast, to_text};
 
@@ -40,7 +42,11 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
         match command.subtype() {
             AlterTableType::AtAlterColumnType => change_types(editor, &*editor.named_table(name)?, group).await?,
             AlterTableType::AtChangeOwner => privileges::set_owner(editor, id, required(&command.newowner)?).await?,
+            AlterTableType::AtAttachPartition | AlterTableType::AtDetachPartition => {
+                return Err(SqlError::unsupported("table partitioning"));
+            }
             _ if sets_options(command) => Box::pin(change_options(editor, id, group)).await?,
+            kind if annotations::handles(kind) => annotations::apply(editor, id, command)?,
             _ => apply(editor, &editor.named_table(name)?, command).await?,
         }
         editor.env().work.yield_after_batch().await;
@@ -58,13 +64,22 @@ async fn change_options(editor: &mut Editor<'_>, id: Oid, commands: &[&AlterTabl
     for command in commands {
         let NodeEnum::List(list) = tree::child(&command.def)? else { return Err(tree::malformed()) };
         let resets = command.subtype() == AlterTableType::AtResetRelOptions;
-        match editor.snapshot().get(id).cloned() {
-            Some(Descriptor::View(old)) => view::alter_options(editor, &old, &list.items, resets)?,
-            Some(Descriptor::Table(_)) => {
-                locality::check_parameters(&list.items)?;
+        match editor.snapshot().clone().relation(id).ok_or_else(tree::malformed)? {
+            Relation::View(old) => view::alter_options(editor, old, &list.items, resets)?,
+            Relation::Table(old) => {
+                let new = parameters::change(Owner::Table, &old.annotations.parameters, &list.items, resets)?;
+                if new != old.annotations.parameters {
+                    editor.edit_table(id, |table| table.annotations.parameters = new)?;
+                }
                 of_table.push((&list.items[..], resets));
             }
-            _ => tree::check_storage_parameters(&list.items)?,
+            Relation::Index(table, old) => {
+                let new = parameters::change(Owner::Index, &old.annotations.parameters, &list.items, resets)?;
+                editor.edit_index(table.header.id, id, |index| index.annotations.parameters = new)?;
+            }
+            Relation::Sequence(sequence) => {
+                return Err(error!(WRONG_OBJECT_TYPE, "cannot set options for relation \"{}\"", sequence.header.name));
+            }
         }
     }
     locality::apply(editor, id, &of_table).await
@@ -80,6 +95,8 @@ fn lock_mode(command: &AlterTableCmd, isolation: Isolation) -> LockMode {
             LockMode::AccessExclusive
         }
         (Kind::AtChangeOwner | Kind::AtSetRelOptions | Kind::AtResetRelOptions, _) => LockMode::ShareUpdateExclusive,
+        (Kind::AtSetStatistics | Kind::AtSetOptions | Kind::AtResetOptions, _)
+        | (Kind::AtClusterOn | Kind::AtDropCluster, _) => LockMode::ShareUpdateExclusive,
         (Kind::AtValidateConstraint, _) if isolation == Isolation::ReadCommitted => LockMode::ShareUpdateExclusive,
         (Kind::AtValidateConstraint, _) => LockMode::ShareRowExclusive,
         (Kind::AtAddConstraint, Some(NodeEnum::Constraint(added))) if added.pktable.is_some() => {
@@ -102,6 +119,7 @@ fn phase(command: &AlterTableCmd) -> u8 {
         (_, Some(NodeEnum::Constraint(constraint))) if constraint.pktable.is_some() => 5,
         (Kind::AtValidateConstraint, _) => 6,
         (Kind::AtSetRelOptions | Kind::AtResetRelOptions, _) => 7,
+        (kind, _) if annotations::handles(kind) => 8,
         _ => 4,
     }
 }
@@ -194,6 +212,12 @@ async fn add_column(editor: &mut Editor<'_>, old: &Table, definition: &ColumnDef
         } else if column.not_null {
             rewrite::validate_rows(editor, &table).await?;
         }
+        // The new value is an error only if there is a row to get it.
+        if let Some(used) = column.domain
+            && bind_domain(used, editor.env())?.check(&value, editor.env()).is_err()
+        {
+            rewrite::validate_domains(editor, &editor.table(id)?, &BTreeSet::from([column.id])).await?;
+        }
     }
     constraint::add_all(editor, id, constraint::of_column(definition)?).await
 }
@@ -242,6 +266,13 @@ fn drop_not_null(editor: &mut Editor<'_>, table: &Table, position: usize) -> Res
     if table.primary_index().key_columns().any(|key| key == column.id) {
         return Err(error!(INVALID_TABLE_DEFINITION, "column \"{}\" is in a primary key", column.name));
     }
+    let identities = table.indexes.iter().filter(|index| index.annotations.is_replica_identity);
+    if identities.flat_map(Index::key_columns).any(|key| key == column.id) {
+        return Err(error!(
+            INVALID_TABLE_DEFINITION,
+            "column \"{}\" is in index used as replica identity", column.name
+        ));
+    }
     homing::check_is_not_region_column(table, column.id, "allow NULL in")?;
     editor.edit_table(table.header.id, |table| table.columns[position].not_null = false).map(|_| ())
 }
@@ -278,11 +309,12 @@ async fn set_identity(editor: &mut Editor<'_>, table: &Table, position: usize, o
 /// Changes the types of columns. The rows are rewritten unless the stored values and index entries stay valid.
 async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTableCmd]) -> Result<()> {
     let (mut typed, mut conversions, mut changed, mut rewrites) = (old.clone(), Vec::new(), BTreeSet::new(), false);
+    let mut gains_domain = false;
     for command in commands {
         let NodeEnum::ColumnDef(definition) = tree::child(&command.def)? else { return Err(tree::malformed()) };
         let position = column::position(old, &command.name)?;
-        definition.coll_clause.iter().try_for_each(|clause| check_collation(&clause.collname, editor.env()))?;
-        let (column, ty) = (&old.columns[position], resolve_type(required(&definition.type_name)?)?);
+        let declared = resolve_type(required(&definition.type_name)?, editor.env())?;
+        let (column, ty) = (&old.columns[position], declared.ty);
         if !changed.insert(column.id) {
             return Err(error!(FEATURE_NOT_SUPPORTED, "cannot alter type of column \"{}\" twice", column.name));
         }
@@ -290,16 +322,20 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         if old.region_column() == Some(column.id) {
             homing::check_type(&column.name, ty)?;
         }
-        let conversion = bind_conversion(editor, old, column, ty, definition)?;
+        let conversion = bind_conversion(editor, old, column, declared, definition)?;
         check_type_is_free(editor, old, column)?;
         if let Some(ColumnDefault::Identity { sequence, .. }) = column.default {
-            column::check_identity_type(ty)?;
+            column::check_identity_type(declared)?;
             sequence::change(editor, sequence, Some(ty), &[]).await?;
         }
         // The value for older rows is stored as text, which another type may read differently.
         let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
         rewrites |= changes_missing_value || !preserves(&conversion, Var(position));
-        typed.columns[position].ty = ty;
+        (typed.columns[position].ty, typed.columns[position].domain) = (ty, declared.domain);
+        gains_domain |= declared.domain.is_some() && declared.domain != column.domain;
+        let collation = column::collation(editor, definition, ty)?;
+        typed.columns[position].annotations =
+            ColumnAnnotations { collation, storage: None, compression: None, ..column.annotations.clone() };
         conversions.push((column.id, conversion));
     }
     let new = rebind_expressions(editor, &typed, &changed)?;
@@ -309,8 +345,13 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         rewrite::rewrite(editor, old, new, &conversions).await?;
     } else {
         let new = editor.put_table(new);
-        if new.checks != old.checks {
+        let collations =
+            |table: &Table| table.columns.iter().map(|it| it.annotations.collation.clone()).collect::<Vec<_>>();
+        if new.checks != old.checks || (!new.checks.is_empty() && collations(&new) != collations(old)) {
             rewrite::validate_rows(editor, &new).await?;
+        }
+        if gains_domain {
+            rewrite::validate_domains(editor, &new, &changed).await?;
         }
     }
 
@@ -321,7 +362,7 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
     let keys: Vec<_> = outgoing.chain(incoming.filter(|(_, key)| has_changed(&key.referenced_columns))).collect();
     for (child, key) in keys {
         constraint::check_no_pending(editor, old, key)?;
-        constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key)?;
+        constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key, editor.env())?;
         if rewrites && key.validated {
             rewrite::validate_foreign_key(editor, child, key).await?;
         }
@@ -334,15 +375,15 @@ fn bind_conversion(
     editor: &Editor<'_>,
     table: &Table,
     column: &Column,
-    ty: Type,
+    declared: DeclaredType,
     definition: &ColumnDef,
 ) -> Result<Expr> {
-    let (name, plain) = (&column.name, ty.without_modifier());
+    let (name, ty, plain) = (&column.name, declared.name(editor.env()), declared.without_modifier().name(editor.env()));
     let (ast, subject, hint) = match tree::child(&definition.raw_default) {
         Ok(using) => (using.clone(), "result of USING clause for column", "add an explicit cast".to_owned()),
         Err(_) => (parse_expr(&quote_identifier(name))?, "column", format!("specify \"USING {name}::{ty}\"")),
     };
-    column::bind_assignment(editor, table, &ast, ty, "transform expressions", |_| {
+    column::bind_assignment(editor, table, &ast, declared.ty, "transform expressions", |_| {
         error!(DATATYPE_MISMATCH, "{subject} \"{name}\" cannot be cast automatically to type {plain}")
             .with_hint(format!("You might need to {hint}."))
     })
@@ -377,27 +418,35 @@ fn rebind_expressions(editor: &Editor<'_>, typed: &Table, changed: &BTreeSet<Col
     let (mut new, env) = (typed.clone(), editor.env());
     let parse = |expr: &StoredExpr| parse_stored(expr, typed, env);
     let depends = |expr: &StoredExpr| expr.columns().any(|used| changed.contains(&used));
-    for Column { name, ty, default, .. } in new.columns.iter_mut().filter(|column| changed.contains(&column.id)) {
+    for Column { name, ty, domain, default, .. } in new.columns.iter_mut().filter(|column| changed.contains(&column.id))
+    {
         let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = default else { continue };
-        let bound = column::bind_assignment(editor, typed, &parse(expr)?.0, *ty, "DEFAULT expressions", |_| {
-            let ty = ty.without_modifier();
+        let (ast, _memory) = parse(expr)?;
+        column::bind_assignment(editor, typed, &ast, *ty, "DEFAULT expressions", |_| {
+            let ty = DeclaredType { ty: ty.without_modifier(), domain: *domain }.name(env);
             error!(DATATYPE_MISMATCH, "default for column \"{name}\" cannot be cast automatically to type {ty}")
         })?;
-        *expr = to_stored(&bound, typed)?;
+        *expr = to_stored(&ast, typed, *ty, env)?;
     }
     for check in new.checks.iter_mut().filter(|check| depends(&check.expr)) {
-        let bound = bind_standalone(&parse(&check.expr)?.0, Some(typed), Some(Type::BOOL), "check constraints", env)?;
-        check.expr = to_stored(&bound, typed)?;
+        let (ast, _memory) = parse(&check.expr)?;
+        bind_standalone(&ast, Some(typed), Some(Type::BOOL), "check constraints", env)?;
+        check.expr = to_stored(&ast, typed, Type::BOOL, env)?;
     }
     for index in &mut new.indexes {
         for key in &mut index.keys {
-            if let KeyPart::Expression(expr, _) = &key.part {
-                let bound = index::bind_immutable(&parse(expr)?.0, typed, false, env)?;
-                key.part = KeyPart::Expression(to_stored(&bound, typed)?, bound.ty);
+            if let KeyPart::Expression(expr, _) = &key.part
+                && depends(expr)
+            {
+                let (ast, _memory) = parse(expr)?;
+                let ty = index::bind_immutable(&ast, typed, false, env)?.ty;
+                key.part = KeyPart::Expression(to_stored(&ast, typed, ty, env)?, ty);
             }
         }
-        if let Some(predicate) = &mut index.predicate {
-            *predicate = to_stored(&index::bind_immutable(&parse(predicate)?.0, typed, true, env)?, typed)?;
+        if let Some(predicate) = index.predicate.as_mut().filter(|predicate| depends(predicate)) {
+            let (ast, _memory) = parse(predicate)?;
+            index::bind_immutable(&ast, typed, true, env)?;
+            *predicate = to_stored(&ast, typed, Type::BOOL, env)?;
         }
         index::check_keys(typed, index)?;
     }

@@ -3,27 +3,26 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{ColumnDef, ConstrType, Constraint, TypeName};
 
-use crate::bind::bind_standalone;
+use super::annotations;
+use crate::bind::{bind_standalone, to_stored};
 use crate::ddl::editor::Editor;
 use crate::ddl::sequence;
 use crate::ddl::tree::{self, nodes, required};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::functions::Volatility;
-use crate::introspection::{check_collation, resolve_type};
-use crate::plan::{self, Expr, ExprKind, to_stored};
-use crate::schema::{Column, ColumnDefault, ColumnId, Fragment, Oid, StoredExpr, Table};
+use crate::introspection::resolve_type;
+use crate::plan::{self, Expr, ExprKind};
+use crate::schema::{
+    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Fragment, Oid, StoredExpr, Table,
+};
 use crate::value::{BaseType, Datum, Type};
 
 /// Maximum number of columns that a table has ever had, as in PostgreSQL.
 const COLUMNS_MAX: u16 = 1600;
 const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "ctid", "xmin", "xmax", "cmin", "cmax"];
 
-fn new_column(id: ColumnId, name: &str, ty: Type) -> Column {
-    Column { id, name: name.to_owned(), ty, not_null: false, default: None, missing_value: None, comment: None }
-}
-
 pub(super) fn row_id_column() -> Column {
-    Column { not_null: true, ..new_column(ColumnId::ROW_ID, "rowid", Type::INT8) }
+    Column { not_null: true, ..Column::new(ColumnId::ROW_ID, "rowid", Type::INT8.into()) }
 }
 
 /// Returns the position of the column that a statement names.
@@ -44,25 +43,28 @@ pub(in crate::ddl) fn check_column_name(table: &Table, name: &str) -> Result<()>
 }
 
 pub(super) fn check_type(name: &str, ty: Type) -> Result<()> {
-    if matches!(ty.base, BaseType::Record | BaseType::Void | BaseType::Unknown) {
+    if matches!(ty.base, BaseType::Record | BaseType::Void | BaseType::Unknown | BaseType::AnyArray) {
         return Err(error!(INVALID_TABLE_DEFINITION, "column \"{name}\" has pseudo-type {ty}"));
+    }
+    if matches!(Type::new(ty.base), Type::REGCONFIG | Type::REGDICTIONARY) {
+        return Err(SqlError::unsupported(format_args!("a column of the type {ty}")));
     }
     Ok(())
 }
 
 /// Adds a nullable column without a default, and returns its position.
-pub(super) fn append(editor: &mut Editor<'_>, id: Oid, name: &str, ty: Type) -> Result<usize> {
+pub(super) fn append(editor: &mut Editor<'_>, id: Oid, name: &str, ty: DeclaredType) -> Result<usize> {
     let table = editor.table(id)?;
     if editor.new_table == Some(id) && table.position_by_name(name).is_some() {
         return Err(error!(DUPLICATE_COLUMN, "column \"{name}\" specified more than once"));
     }
     check_column_name(&table, name)?;
-    check_type(name, ty)?;
+    check_type(name, ty.ty)?;
     if table.next_column_id.0 > COLUMNS_MAX {
         return Err(error!(TOO_MANY_COLUMNS, "tables can have at most {COLUMNS_MAX} columns"));
     }
     editor.edit_table(id, |table| {
-        table.columns.push(new_column(table.next_column_id, name, ty));
+        table.columns.push(Column::new(table.next_column_id, name, ty));
         table.next_column_id.0 += 1;
     })?;
     Ok(table.columns.len())
@@ -71,13 +73,26 @@ pub(super) fn append(editor: &mut Editor<'_>, id: Oid, name: &str, ty: Type) -> 
 /// Adds the column of `definition` with its name and type, and returns its position.
 pub(super) fn declare(editor: &mut Editor<'_>, table: Oid, definition: &ColumnDef) -> Result<usize> {
     tree::reject(&[
-        (!definition.compression.is_empty() || !definition.storage_name.is_empty(), "a column storage option"),
+        (!definition.storage_name.is_empty(), "STORAGE in the definition of a column"),
         (!definition.fdwoptions.is_empty(), "a foreign column option"),
     ])?;
-    definition.coll_clause.iter().try_for_each(|clause| check_collation(&clause.collname, editor.env()))?;
     let name = required(&definition.type_name)?;
-    let ty = serial_type(name)?.map_or_else(|| resolve_type(name), Ok)?;
-    append(editor, table, &definition.colname, ty)
+    let ty = serial_type(name)?.map_or_else(|| resolve_type(name, editor.env()), |ty| Ok(ty.into()))?;
+    let position = append(editor, table, &definition.colname, ty)?;
+    let ty = editor.table(table)?.columns[position].ty;
+    let (collation, compression) =
+        (collation(editor, definition, ty)?, annotations::compression(&definition.compression, ty)?);
+    let annotations = ColumnAnnotations { collation, compression, ..ColumnAnnotations::default() };
+    if annotations != ColumnAnnotations::default() {
+        editor.edit_table(table, |table| table.columns[position].annotations = annotations)?;
+    }
+    Ok(position)
+}
+
+/// Returns the name in the `COLLATE` clause of a column that gets the type `ty`.
+pub(super) fn collation(editor: &Editor<'_>, definition: &ColumnDef, ty: Type) -> Result<Option<String>> {
+    let name = definition.coll_clause.as_ref().map_or(&[][..], |clause| &clause.collname);
+    annotations::collation(name, ty, editor.env())
 }
 
 /// Returns the integer type for which `serial` or one of its variants stands.
@@ -142,22 +157,26 @@ pub(super) fn bind_default(
     ast: &NodeEnum,
 ) -> Result<Option<ColumnDefault>> {
     let column = &table.columns[position];
-    let mismatch = |found| {
-        let (name, ty) = (&column.name, column.ty.without_modifier());
+    let mismatch = |found: Type| {
+        let (name, ty) = (&column.name, column.declared().without_modifier().name(editor.env()));
+        let found = found.name(editor.env());
         error!(DATATYPE_MISMATCH, "column \"{name}\" is of type {ty} but default expression is of type {found}")
             .with_hint("You will need to rewrite or cast the expression.")
     };
     let expr = bind_assignment(editor, table, ast, column.ty, "DEFAULT expressions", mismatch)?;
-    let stored = to_stored(&expr, table)?;
+    let stored = to_stored(ast, table, column.declared(), editor.env())?;
     if stored.columns().next().is_some() {
         return Err(error!(FEATURE_NOT_SUPPORTED, "cannot use column reference in DEFAULT expression"));
     }
-    Ok((!matches!(expr.kind, ExprKind::Constant(Datum::Null))).then_some(ColumnDefault::Expression(stored)))
+    // `DEFAULT NULL` overrides the default of a domain. PostgreSQL also keeps it if a length has to be applied to it.
+    let has_length = column.ty.modifier >= 0 && column.ty.base != BaseType::Interval;
+    let is_needed = column.domain.is_some() || has_length || !matches!(expr.kind, ExprKind::Constant(Datum::Null));
+    Ok(is_needed.then_some(ColumnDefault::Expression(stored)))
 }
 
 /// Binds an expression whose value is assigned to a column of type `ty`. If there is no such cast, fails with the
 /// result of `mismatch` for the type of the expression.
-pub(super) fn bind_assignment(
+pub(in crate::ddl) fn bind_assignment(
     editor: &Editor<'_>,
     table: &Table,
     ast: &NodeEnum,
@@ -181,13 +200,13 @@ pub(super) async fn identity(
     position: usize,
     constraint: &Constraint,
 ) -> Result<ColumnDefault> {
-    check_identity_type(table.columns[position].ty)?;
+    check_identity_type(table.columns[position].declared())?;
     let sequence = sequence::create_for_column(editor, table, position, &constraint.options).await?;
     Ok(ColumnDefault::Identity { sequence, always: constraint.generated_when == "a" })
 }
 
-pub(super) fn check_identity_type(ty: Type) -> Result<()> {
-    if ty.is_integer() {
+pub(super) fn check_identity_type(declared: DeclaredType) -> Result<()> {
+    if declared.ty.is_integer() && declared.domain.is_none() {
         return Ok(());
     }
     Err(error!(INVALID_PARAMETER_VALUE, "identity column type must be smallint, integer, or bigint"))
@@ -204,7 +223,7 @@ fn generated(editor: &Editor<'_>, table: &Table, position: usize, constraint: &C
     if volatility(&expr) != Volatility::Immutable {
         return Err(error!(INVALID_OBJECT_DEFINITION, "generation expression is not immutable"));
     }
-    to_stored(&expr, table).map(ColumnDefault::Generated)
+    to_stored(ast, table, ty, editor.env()).map(ColumnDefault::Generated)
 }
 
 /// Returns each generated column with each column that it is computed from.

@@ -7,16 +7,17 @@ use flotilla_types::Isolation;
 use pg_query::protobuf::{self, AtAlterConstraint, ColumnDef, ConstrType, Constraint};
 use pg_query::{Node, NodeEnum};
 
+use super::parameters::{self, Owner};
 use super::{column, index, rewrite};
-use crate::bind::bind_standalone;
+use crate::bind::{bind_standalone, to_stored};
+use crate::context::Environment;
 use crate::ddl::editor::Editor;
 use crate::ddl::names;
 use crate::ddl::tree::{self, nodes, required};
 use crate::error::{Result, SqlError, SqlState, error};
-use crate::plan::to_stored;
 use crate::schema::{
-    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexState, Oid, Privilege, ReferentialAction,
-    Relation, Table,
+    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexAnnotations, IndexState, Oid, Privilege,
+    ReferentialAction, Relation, Table,
 };
 use crate::value::{CastContext, Type, cast_context};
 
@@ -85,7 +86,7 @@ pub(super) async fn add(editor: &mut Editor<'_>, id: Oid, constraint: &Constrain
     }
     tree::reject(&[(!constraint.is_enforced, "NOT ENFORCED")])?;
     names::check_constraint_unused(&table, &constraint.conname)?;
-    let oid = editor.allocate_oid().await?;
+    let oid = editor.allocate_oid_in(id).await?;
     if constraint.contype() == ConstrType::ConstrCheck {
         let check = define_check(editor, &table, oid, constraint)?;
         editor.edit_table(id, |table| table.checks.push(check))?;
@@ -117,12 +118,12 @@ fn name(editor: &Editor<'_>, table: &Table, constraint: &Constraint, columns: &[
 
 fn define_check(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &Constraint) -> Result<Check> {
     let ast = tree::child(&constraint.raw_expr)?;
-    let expr =
-        to_stored(&bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", editor.env())?, table)?;
+    bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", editor.env())?;
+    let expr = to_stored(ast, table, Type::BOOL, editor.env())?;
     let used: BTreeSet<ColumnId> = expr.columns().collect();
     let only = used.first().filter(|_| used.len() == 1).map(|id| table.column(*id)).transpose()?;
     let name = name(editor, table, constraint, only.map(|column| &*column.name).as_slice(), "check");
-    Ok(Check { id, name, expr, validated: false })
+    Ok(Check { id, name, expr, validated: false, no_inherit: constraint.is_no_inherit, comment: None })
 }
 
 /// Resolves a list of columns. `place` says in an error where they were named.
@@ -134,17 +135,24 @@ fn column_ids(table: &Table, names: &[&str], place: &str) -> Result<Vec<ColumnId
     names.iter().map(resolve).collect()
 }
 
+pub(super) fn check_has_no_primary_key(table: &Table) -> Result<()> {
+    if table.has_primary_key() {
+        let name = &table.header.name;
+        return Err(error!(INVALID_TABLE_DEFINITION, "multiple primary keys for table \"{name}\" are not allowed"));
+    }
+    Ok(())
+}
+
 async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Constraint) -> Result<()> {
     tree::reject(&[
         (constraint.deferrable, "a deferrable unique constraint"),
         (constraint.without_overlaps, "WITHOUT OVERLAPS"),
-        (!constraint.indexspace.is_empty(), "a tablespace"),
+        (!["", "pg_default"].contains(&&*constraint.indexspace), "a tablespace"),
     ])?;
-    tree::check_storage_parameters(&constraint.options)?;
+    let parameters = parameters::define(Owner::Index, &constraint.options)?;
     let is_primary = constraint.contype() == ConstrType::ConstrPrimary;
-    if is_primary && table.has_primary_key() {
-        let name = &table.header.name;
-        return Err(error!(INVALID_TABLE_DEFINITION, "multiple primary keys for table \"{name}\" are not allowed"));
+    if is_primary {
+        check_has_no_primary_key(table)?;
     }
     if !constraint.indexname.is_empty() {
         return adopt_index(editor, table, constraint, is_primary).await;
@@ -167,14 +175,18 @@ async fn add_key(editor: &mut Editor<'_>, table: &Arc<Table>, constraint: &Const
     // A rewrite replaces the storage of the primary index, unless the table is new.
     let storage =
         if is_primary { table.primary_index().storage } else { editor.allocate_storage(table.header.id).await? };
-    let index =
-        index::new_index(editor.allocate_oid().await?, storage, columns.into_iter().map(index::ascending).collect());
+    let index = index::new_index(
+        editor.allocate_oid_in(table.header.id).await?,
+        storage,
+        columns.into_iter().map(index::ascending).collect(),
+    );
     let index = Index {
         name,
         include: column_ids(table, &include, "named in key")?,
         unique: true,
         nulls_not_distinct: constraint.nulls_not_distinct,
-        constraint: Some(editor.allocate_oid().await?),
+        constraint: Some(editor.allocate_oid_in(table.header.id).await?),
+        annotations: IndexAnnotations { parameters, ..IndexAnnotations::default() },
         ..index
     };
     index::check_keys(table, &index)?;
@@ -194,7 +206,7 @@ async fn adopt_index(editor: &mut Editor<'_>, table: &Table, constraint: &Constr
         index.name.clone_from(&constraint.conname);
     }
     names::check_constraint_unused(table, &index.name)?;
-    index.constraint = Some(editor.allocate_oid().await?);
+    index.constraint = Some(editor.allocate_oid_in(table.header.id).await?);
     if is_primary {
         set_primary_key(editor, table, index).await
     } else {
@@ -227,7 +239,7 @@ fn adoptable_index(editor: &Editor<'_>, table: &Table, name: &str) -> Result<Ind
 }
 
 /// Rewrites a table that has no primary key, with `index` as its primary index.
-async fn set_primary_key(editor: &mut Editor<'_>, table: &Table, index: Index) -> Result<()> {
+pub(super) async fn set_primary_key(editor: &mut Editor<'_>, table: &Table, index: Index) -> Result<()> {
     let mut new = table.clone();
     new.indexes.retain(|other| other.id != index.id);
     new.columns.retain(|column| column.id != ColumnId::ROW_ID);
@@ -240,7 +252,7 @@ async fn set_primary_key(editor: &mut Editor<'_>, table: &Table, index: Index) -
 pub(in crate::ddl) async fn drop_primary_key(editor: &mut Editor<'_>, table: &Arc<Table>) -> Result<()> {
     let mut new = Table::clone(table);
     new.columns.insert(0, column::row_id_column());
-    new.indexes[0] = index::row_id_index(editor.allocate_oid().await?, table.primary_index().storage);
+    new.indexes[0] = index::row_id_index(editor.allocate_oid_in(table.header.id).await?, table.primary_index().storage);
     rewrite::rewrite(editor, table, new, &[]).await
 }
 
@@ -251,11 +263,17 @@ fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &
         (!constraint.fk_del_set_cols.is_empty(), "a column list in ON DELETE"),
     ])?;
     let parent = editor.named_table(required(&constraint.pktable)?)?;
-    editor.check_privilege(parent.header.id, Privilege::References)?;
+    let (env, descriptor) = (editor.env(), editor.descriptor(parent.header.id)?);
+    let check_privilege =
+        |columns| env.check_column_privileges(&env.user, &descriptor, Privilege::References, &columns);
+    // A denial precedes the errors that describe the table.
+    check_privilege(BTreeSet::new())?;
+    check_persistence(table, &parent)?;
     let names = tree::strings(&constraint.fk_attrs);
     let columns = column_ids(table, &names, PLACE)?;
     let (index, referenced_columns) =
         referenced_key(&parent, column_ids(&parent, &tree::strings(&constraint.pk_attrs), PLACE)?)?;
+    check_privilege(referenced_columns.iter().copied().collect())?;
     if columns.len() != referenced_columns.len() {
         return Err(error!(
             INVALID_FOREIGN_KEY,
@@ -274,9 +292,22 @@ fn define_foreign_key(editor: &Editor<'_>, table: &Table, id: Oid, constraint: &
         on_update: action(&constraint.fk_upd_action),
         deferral: deferral(constraint.deferrable, constraint.initdeferred),
         validated: false,
+        comment: None,
     };
     check_actions(table, &key)?;
-    check_key_types(table, &parent, &key).map(|()| key)
+    check_key_types(table, &parent, &key, editor.env()).map(|()| key)
+}
+
+/// Checks that the rows of `parent` last as long as those of `child`, and that the same sessions see both.
+fn check_persistence(child: &Table, parent: &Table) -> Result<()> {
+    let [child_is_temporary, parent_is_temporary] = [child, parent].map(|table| table.header.id.is_temporary());
+    let (kind, allowed) = match (child_is_temporary, child.annotations.is_unlogged) {
+        (true, _) if !parent_is_temporary => ("temporary", "temporary"),
+        (false, true) if parent_is_temporary => ("unlogged", "permanent or unlogged"),
+        (false, false) if parent_is_temporary || parent.annotations.is_unlogged => ("permanent", "permanent"),
+        _ => return Ok(()),
+    };
+    Err(error!(INVALID_TABLE_DEFINITION, "constraints on {kind} tables may reference only {allowed} tables"))
 }
 
 const fn deferral(is_deferrable: bool, is_initially_deferred: bool) -> Deferral {
@@ -364,13 +395,13 @@ fn check_actions(table: &Table, key: &ForeignKey) -> Result<()> {
 }
 
 /// Checks that the columns of a foreign key can be compared with those that they refer to.
-pub(super) fn check_key_types(table: &Table, parent: &Table, key: &ForeignKey) -> Result<()> {
+pub(super) fn check_key_types(table: &Table, parent: &Table, key: &ForeignKey, env: &Environment) -> Result<()> {
     for (column, referenced) in key.columns.iter().zip(&key.referenced_columns) {
         let (column, referenced) = (table.column(*column)?, parent.column(*referenced)?);
         let (from, to) = (column.ty.without_modifier(), referenced.ty.without_modifier());
         let are_integers = from.is_integer() && to.is_integer();
         if from != to && !are_integers && cast_context(from, to) != Some(CastContext::Implicit) {
-            let (left, right) = (&column.name, &referenced.name);
+            let (left, right, from, to) = (&column.name, &referenced.name, from.name(env), to.name(env));
             return Err(error!(DATATYPE_MISMATCH, "foreign key constraint \"{}\" cannot be implemented", key.name)
                 .with_detail(format!(
                     "Key columns \"{left}\" and \"{right}\" are of incompatible types: {from} and {to}."

@@ -3,20 +3,23 @@
 use std::sync::Arc;
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{CreateStmt, CreateTableAsStmt, IntoClause, ObjectType, OnCommitAction, SelectStmt};
+use pg_query::protobuf::{CreateStmt, CreateTableAsStmt, IntoClause, Node, ObjectType, RangeVar, SelectStmt};
 
+use super::like::Like;
+use super::parameters::{self, Owner};
 use super::{column, constraint, index, locality};
 use crate::bind::bind_statement;
-use crate::context::Progress;
+use crate::context::{Environment, Progress};
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::placement::place_new_storage;
+use crate::ddl::temporary;
 use crate::ddl::tree::{self, required};
-use crate::error::{Result, SqlError, error};
+use crate::error::{Result, error};
 use crate::exec::Execution;
 use crate::exec::write::RowInserter;
 use crate::optimize::optimize;
 use crate::plan::{OutputColumn, Statement};
-use crate::schema::{ColumnId, Header, Oid, Table, TableLocality};
+use crate::schema::{ColumnId, DeclaredType, Header, Oid, Table, TableAnnotations, TableLocality};
 
 /// Number of rows that are taken from a query at a time.
 const BATCH_ROWS: usize = 1024;
@@ -27,13 +30,21 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateSt
         (!statement.inh_relations.is_empty(), "table inheritance"),
         (statement.of_typename.is_some(), "a typed table"),
     ])?;
-    check_storage(statement.oncommit(), &statement.tablespacename, &statement.access_method)?;
-    locality::check_parameters(&statement.options)?;
+    check_storage(&statement.tablespacename, &statement.access_method)?;
+    let annotations = annotations(required(&statement.relation)?, &statement.options)?;
     let Some(header) = editor.new_relation(required(&statement.relation)?, statement.if_not_exists).await? else {
         return Ok(());
     };
-    let id = begin_table(editor, header).await?;
+    temporary::set_on_commit(editor, header.id, statement.oncommit())?;
+    let mut likes = Vec::new();
+    for element in &statement.table_elts {
+        if let Some(NodeEnum::TableLikeClause(clause)) = &element.node {
+            likes.push(Like::resolve(editor, clause).await?);
+        }
+    }
+    let id = begin_table(editor, header, annotations).await?;
     let (mut definitions, mut constraints) = (Vec::new(), Vec::new());
+    let mut undeclared = likes.iter_mut();
     for element in &statement.table_elts {
         match required(&element.node)? {
             NodeEnum::ColumnDef(definition) => {
@@ -41,31 +52,36 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateSt
                 definitions.push((column::declare(editor, id, definition)?, definition));
             }
             NodeEnum::Constraint(constraint) => constraints.push((**constraint).clone()),
-            _ => return Err(SqlError::unsupported("CREATE TABLE with LIKE")),
+            _ => undeclared.next().ok_or_else(tree::malformed)?.declare_columns(editor, id)?,
         }
     }
     // A generated column may refer to later columns, so all must have been declared.
     for (column, definition) in definitions {
         column::define(editor, id, column, definition).await?;
     }
+    for like in &likes {
+        Box::pin(like.define(editor, id)).await?;
+    }
     constraint::add_all(editor, id, constraints).await?;
     locality::apply(editor, id, &[(&statement.options[..], false)]).await
 }
 
-fn check_storage(on_commit: OnCommitAction, tablespace: &str, method: &str) -> Result<()> {
-    if !matches!(on_commit, OnCommitAction::Undefined | OnCommitAction::OncommitNoop) {
-        return Err(SqlError::unsupported("ON COMMIT"));
-    }
+fn check_storage(tablespace: &str, method: &str) -> Result<()> {
     tree::reject(&[
         (!["", "pg_default"].contains(&tablespace), "a tablespace"),
         (!["", "heap"].contains(&method), "a table access method"),
     ])
 }
 
+fn annotations(name: &RangeVar, options: &[Node]) -> Result<TableAnnotations> {
+    let parameters = parameters::define(Owner::Table, options)?;
+    Ok(TableAnnotations { is_unlogged: name.relpersistence == "u", parameters, ..TableAnnotations::default() })
+}
+
 /// Creates a table that has only the hidden key column.
-async fn begin_table(editor: &mut Editor<'_>, header: Header) -> Result<Oid> {
+async fn begin_table(editor: &mut Editor<'_>, header: Header, annotations: TableAnnotations) -> Result<Oid> {
     let id = header.id;
-    let indexes = vec![index::row_id_index(editor.allocate_oid().await?, editor.allocate_storage(id).await?)];
+    let indexes = vec![index::row_id_index(editor.allocate_oid_in(id).await?, editor.allocate_storage(id).await?)];
     let (columns, next_column_id) = (vec![column::row_id_column()], ColumnId(1));
     let (checks, foreign_keys) = (Vec::new(), Vec::new());
     let (row_id_offset, loaded_over) = (0, None);
@@ -80,6 +96,8 @@ async fn begin_table(editor: &mut Editor<'_>, header: Header) -> Result<Oid> {
         foreign_keys,
         row_id_offset,
         loaded_over,
+        loaded_after: None,
+        annotations,
     };
     editor.put_table(table);
     editor.new_table = Some(id);
@@ -102,7 +120,8 @@ pub(in crate::ddl) async fn select_into(editor: &mut Editor<'_>, statement: &Sel
 
 /// Plans a query without parameters, and returns it with its result columns.
 pub(in crate::ddl) fn bind_query(editor: &Editor<'_>, query: &NodeEnum) -> Result<(Arc<Statement>, Vec<OutputColumn>)> {
-    let statement = optimize(bind_statement(query, None, editor.env())?, editor.env())?;
+    let env = Environment { snapshot: editor.context.catalog.for_planning(), ..editor.env().clone() };
+    let statement = optimize(bind_statement(query, None, &env)?, &env)?;
     let columns = required(&statement.output)?.clone();
     Ok((Arc::new(statement), columns))
 }
@@ -114,19 +133,33 @@ async fn create_from_query(
     if_not_exists: bool,
 ) -> Result<String> {
     const TAG_WITHOUT_DATA: &str = "CREATE TABLE AS";
-    check_storage(into.on_commit(), &into.table_space_name, &into.access_method)?;
-    locality::check_parameters(&into.options)?;
+    check_storage(&into.table_space_name, &into.access_method)?;
+    let annotations = annotations(required(&into.rel)?, &into.options)?;
     let (query, columns) = bind_query(editor, query)?;
     let names = tree::strings(&into.col_names);
     if names.len() > columns.len() {
         return Err(error!(SYNTAX_ERROR, "too many column names were specified"));
     }
-    let Some(header) = editor.new_relation(required(&into.rel)?, if_not_exists).await? else {
-        return Ok(TAG_WITHOUT_DATA.to_owned());
-    };
-    let id = begin_table(editor, header).await?;
+    let name = required(&into.rel)?;
+    if !into.skip_data && editor.snapshot().lookup(editor.creation_schema(name)?, &name.relname).is_none() {
+        // The statement can be planned again only until it changes a descriptor.
+        editor.context.authorize(&query).await?;
+    }
+    let Some(header) = editor.new_relation(name, if_not_exists).await? else { return Ok(TAG_WITHOUT_DATA.to_owned()) };
+    temporary::set_on_commit(editor, header.id, into.on_commit())?;
+    let id = begin_table(editor, header, annotations).await?;
     for (number, output) in columns.iter().enumerate() {
-        column::append(editor, id, names.get(number).copied().unwrap_or(&output.name), output.ty)?;
+        let position = column::append(
+            editor,
+            id,
+            names.get(number).copied().unwrap_or(&output.name),
+            DeclaredType { ty: output.ty, domain: output.domain },
+        )?;
+        let source =
+            output.source.and_then(|(table, column)| editor.snapshot().table(table)?.column(ColumnId(column)).ok());
+        if let Some(collation) = source.and_then(|source| source.annotations.collation.clone()) {
+            editor.edit_table(id, |table| table.columns[position].annotations.collation = Some(collation))?;
+        }
     }
     locality::apply(editor, id, &[(&into.options[..], false)]).await?;
     if into.skip_data {

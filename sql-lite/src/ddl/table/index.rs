@@ -4,8 +4,9 @@ use flotilla_kv::TxnOptions;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{IndexElem, IndexStmt, SortByDir, SortByNulls};
 
-use super::{column, rewrite};
-use crate::bind::bind_standalone;
+use super::parameters::{self, Owner};
+use super::{annotations, column, rewrite};
+use crate::bind::{bind_standalone, column_name, to_stored};
 use crate::catalog::LockMode;
 use crate::codec::check_key_type;
 use crate::context::{Environment, Transaction};
@@ -15,10 +16,11 @@ use crate::ddl::{TxnPosition, names};
 use crate::error::{Result, SqlError, error};
 use crate::exec::write::is_empty;
 use crate::functions::Volatility;
-use crate::introspection::check_collation;
-use crate::plan::{Expr, ExprKind, to_stored};
+use crate::introspection::operator_class;
+use crate::plan::{Expr, ExprKind};
 use crate::schema::{
-    Column, ColumnId, Index, IndexKey, IndexState, KeyPart, Oid, Privilege, StorageId, StoredExpr, Table,
+    Column, ColumnAnnotations, ColumnId, Index, IndexAnnotations, IndexKey, IndexState, KeyPart, Oid, Privilege,
+    StorageId, StoredExpr, Table,
 };
 use crate::value::{Category, Type};
 
@@ -26,7 +28,7 @@ use crate::value::{Category, Type};
 const INDEX_COLUMNS_MAX: usize = 32;
 
 /// Returns an index without a name that is not unique.
-pub(super) const fn new_index(id: Oid, storage: StorageId, keys: Vec<IndexKey>) -> Index {
+pub(super) fn new_index(id: Oid, storage: StorageId, keys: Vec<IndexKey>) -> Index {
     Index {
         id,
         storage,
@@ -39,11 +41,13 @@ pub(super) const fn new_index(id: Oid, storage: StorageId, keys: Vec<IndexKey>) 
         constraint: None,
         state: IndexState::Public,
         comment: None,
+        annotations: IndexAnnotations::default(),
     }
 }
 
-pub(super) const fn ascending(column: ColumnId) -> IndexKey {
-    IndexKey { part: KeyPart::Column(column), descending: false, nulls_first: false, operator_class: None }
+pub(super) fn ascending(column: ColumnId) -> IndexKey {
+    let (part, annotations) = (KeyPart::Column(column), ColumnAnnotations::default());
+    IndexKey { part, descending: false, nulls_first: false, operator_class: None, annotations }
 }
 
 /// Returns the primary index of a table without a primary key.
@@ -67,7 +71,11 @@ pub(super) fn check_keys(table: &Table, index: &Index) -> Result<()> {
             KeyPart::Expression(_, ty) => ty,
         };
         check_key_type(ty)?;
-        if let Some(class) = key.operator_class.as_ref().filter(|_| ty.category() != Category::String) {
+        let accepts = |class: &str| match ty.category() {
+            Category::String => class.ends_with("_pattern_ops") || ["text_ops", "varchar_ops"].contains(&class),
+            category => category == Category::Network && class == "cidr_ops",
+        };
+        if let Some(class) = key.operator_class.as_deref().filter(|class| !accepts(class)) {
             return Err(error!(DATATYPE_MISMATCH, "operator class \"{class}\" does not accept data type {ty}"));
         }
     }
@@ -82,17 +90,18 @@ pub(in crate::ddl) async fn create_index(editor: &mut Editor<'_>, statement: &In
         (statement.access_method != "btree", &format!("index access method \"{}\"", statement.access_method)),
         (!["", "pg_default"].contains(&&*statement.table_space), "a tablespace"),
     ])?;
-    tree::check_storage_parameters(&statement.options)?;
     let table = editor.named_table(required(&statement.relation)?)?;
     editor.check_owner(table.header.id)?;
     editor.check_privilege(table.header.parent, Privilege::Create)?;
-    let is_online = editor.position == TxnPosition::Only && (statement.concurrent || needs_job(editor, &table).await?);
+    let may_be_online = editor.position == TxnPosition::Only && !table.header.id.is_temporary();
+    let is_online = may_be_online && (statement.concurrent || needs_job(editor, &table).await?);
     let mode = if is_online { LockMode::ShareUpdateExclusive } else { LockMode::Share };
     editor.lock(table.header.id, mode).await?;
     if let Err(error) = names::check_relation_unused(editor.snapshot(), table.header.parent, &statement.idxname) {
         return editor.skip_or_fail(statement.if_not_exists, error);
     }
-    let (id, storage) = (editor.allocate_oid().await?, editor.allocate_storage(table.header.id).await?);
+    let (id, storage) =
+        (editor.allocate_oid_in(table.header.id).await?, editor.allocate_storage(table.header.id).await?);
     let index = define(statement, &table, new_index(id, storage, Vec::new()), editor.env())?;
     if is_online {
         // The commit creates the job that builds the index. Open writers go on in their epoch.
@@ -123,10 +132,11 @@ async fn may_have_rows(editor: &Editor<'_>, table: &Table) -> Result<bool> {
 /// Completes `index` from the statement.
 fn define(statement: &IndexStmt, table: &Table, mut index: Index, env: &Environment) -> Result<Index> {
     let mut labels = Vec::new();
+    index.annotations.parameters = parameters::define(Owner::Index, &statement.options)?;
     for element in nodes!(statement.index_params, IndexElem)? {
+        let element = &without_inner_collation(element)?;
         let (part, label) = key_part(element, table, env)?;
-        check_collation(&element.collation, env)?;
-        index.keys.push(key(element, part)?);
+        index.keys.push(key(element, part, table, env)?);
         labels.push(label);
     }
     for element in nodes!(statement.index_including_params, IndexElem)? {
@@ -140,8 +150,9 @@ fn define(statement: &IndexStmt, table: &Table, mut index: Index, env: &Environm
         labels.push(element.name.clone());
     }
     if statement.where_clause.is_some() {
-        let predicate = bind_immutable(tree::child(&statement.where_clause)?, table, true, env)?;
-        index.predicate = Some(to_stored(&predicate, table)?);
+        let predicate = tree::child(&statement.where_clause)?;
+        bind_immutable(predicate, table, true, env)?;
+        index.predicate = Some(to_stored(predicate, table, Type::BOOL, env)?);
     }
     check_keys(table, &index)?;
     let name = match statement.idxname.as_str() {
@@ -155,7 +166,7 @@ fn define(statement: &IndexStmt, table: &Table, mut index: Index, env: &Environm
 }
 
 /// Appends a number to each label that occurred before.
-fn numbered(labels: &[String]) -> Vec<String> {
+pub(super) fn numbered(labels: &[String]) -> Vec<String> {
     let number = |(at, label): (usize, &String)| match labels[..at].iter().filter(|other| *other == label).count() {
         0 => label.clone(),
         earlier => format!("{label}{earlier}"),
@@ -168,6 +179,18 @@ fn named_column<'a>(table: &'a Table, name: &str) -> Result<&'a Column> {
     position.map(|at| &table.columns[at]).ok_or_else(|| error!(UNDEFINED_COLUMN, "column \"{name}\" does not exist"))
 }
 
+/// Turns `(x COLLATE name)` into `(x) COLLATE name`, as PostgreSQL does.
+fn without_inner_collation(element: &IndexElem) -> Result<IndexElem> {
+    let mut element = element.clone();
+    while let Ok(NodeEnum::CollateClause(clause)) = tree::child(&element.expr).cloned() {
+        if element.collation.is_empty() {
+            element.collation = clause.collname;
+        }
+        element.expr = Some(clause.arg.ok_or_else(tree::malformed)?);
+    }
+    Ok(element)
+}
+
 /// Returns the value of a key, and the word that stands for it in a generated name.
 fn key_part(element: &IndexElem, table: &Table, env: &Environment) -> Result<(KeyPart, String)> {
     if element.expr.is_none() {
@@ -177,21 +200,14 @@ fn key_part(element: &IndexElem, table: &Table, env: &Environment) -> Result<(Ke
     let expr = bind_immutable(ast, table, false, env)?;
     let part = match expr.kind {
         ExprKind::Var(var) => KeyPart::Column(table.columns[var.0].id),
-        _ => KeyPart::Expression(to_stored(&expr, table)?, expr.ty),
+        _ => KeyPart::Expression(to_stored(ast, table, expr.ty, env)?, expr.ty),
     };
-    Ok((part, label(ast).unwrap_or("expr").to_owned()))
+    Ok((part, label(ast).to_owned()))
 }
 
-fn label(ast: &NodeEnum) -> Option<&str> {
-    match ast {
-        NodeEnum::FuncCall(call) => tree::strings(&call.funcname).pop(),
-        NodeEnum::ColumnRef(column) => tree::strings(&column.fields).pop(),
-        NodeEnum::CoalesceExpr(_) => Some("coalesce"),
-        NodeEnum::TypeCast(cast) => {
-            label(tree::child(&cast.arg).ok()?).or_else(|| tree::strings(&cast.type_name.as_ref()?.names).pop())
-        }
-        _ => None,
-    }
+/// Returns the word that stands for an expression in the generated name of an index.
+pub(super) fn label(ast: &NodeEnum) -> &str {
+    Some(column_name(ast)).filter(|name| *name != "?column?").unwrap_or("expr")
 }
 
 /// Binds a key expression or the predicate of an index.
@@ -207,18 +223,29 @@ pub(super) fn bind_immutable(ast: &NodeEnum, table: &Table, is_predicate: bool, 
     Ok(expr)
 }
 
-fn key(element: &IndexElem, part: KeyPart) -> Result<IndexKey> {
+fn key(element: &IndexElem, part: KeyPart, table: &Table, env: &Environment) -> Result<IndexKey> {
     tree::reject(&[(!element.opclassopts.is_empty(), "an operator class parameter")])?;
-    let operator_class = match tree::strings(&element.opclass).pop() {
-        None => None,
-        Some(class @ ("text_pattern_ops" | "varchar_pattern_ops" | "bpchar_pattern_ops")) => Some(class.to_owned()),
-        Some(class) => return Err(SqlError::unsupported(format!("operator class \"{class}\""))),
-    };
     let descending = element.ordering() == SortByDir::SortbyDesc;
     let nulls_first = match element.nulls_ordering() {
         SortByNulls::SortbyNullsFirst => true,
         SortByNulls::SortbyNullsLast => false,
         _ => descending,
     };
-    Ok(IndexKey { part, descending, nulls_first, operator_class })
+    let (ty, inherited) = match &part {
+        KeyPart::Column(id) => table.column(*id).map(|column| (column.ty, column.annotations.collation.as_deref()))?,
+        KeyPart::Expression(expr, ty) => {
+            let columns = expr.columns().filter_map(|id| table.column(id).ok());
+            (*ty, columns.filter_map(|column| column.annotations.collation.as_deref()).next())
+        }
+    };
+    let operator_class = match tree::strings(&element.opclass).pop().map(|name| (name, operator_class(ty, Some(name))))
+    {
+        Some((name, 0)) => return Err(SqlError::unsupported(format!("operator class \"{name}\""))),
+        Some((name, class)) if class != operator_class(ty, None) => Some(name.to_owned()),
+        _ => None,
+    };
+    let collation = annotations::collation(&element.collation, ty, env)?;
+    let collation = collation.filter(|name| name != inherited.unwrap_or("default"));
+    let annotations = ColumnAnnotations { collation, ..ColumnAnnotations::default() };
+    Ok(IndexKey { part, descending, nulls_first, operator_class, annotations })
 }

@@ -1,6 +1,5 @@
 //! The storage parameters that set the locality of a table: `locality`, `home_region` and `region_column`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use pg_query::protobuf::DefElem;
@@ -13,7 +12,7 @@ use crate::ddl::tree;
 use crate::error::{Result, error};
 use crate::schema::{ColumnId, Oid, Regions, RowHoming, Table, TableLocality, quote_identifier};
 
-const NAMES: [&str; 3] = ["locality", "home_region", "region_column"];
+pub(super) const NAMES: [&str; 3] = ["locality", "home_region", "region_column"];
 
 fn as_locality(node: &Node) -> Option<&DefElem> {
     let Some(NodeEnum::DefElem(option)) = &node.node else { return None };
@@ -23,16 +22,6 @@ fn as_locality(node: &Node) -> Option<&DefElem> {
 /// Returns whether a list of parameters can change more than the home of a table, and so needs an exclusive lock.
 pub(super) fn needs_exclusive_lock(list: &[Node]) -> bool {
     list.iter().filter_map(as_locality).any(|option| option.defname != "home_region")
-}
-
-/// Checks the names of the storage parameters of a table.
-pub(super) fn check_parameters(list: &[Node]) -> Result<()> {
-    let mut names = BTreeSet::new();
-    if let Some(DefElem { defname, .. }) = list.iter().filter_map(as_locality).find(|it| !names.insert(&it.defname)) {
-        return Err(error!(INVALID_PARAMETER_VALUE, "parameter \"{defname}\" specified more than once"));
-    }
-    let others: Vec<_> = list.iter().filter(|node| as_locality(node).is_none()).cloned().collect();
-    tree::check_storage_parameters(&others)
 }
 
 /// Changes the locality of the table `id`. Each list of parameters comes with whether it resets them. They take effect
@@ -46,6 +35,7 @@ pub(super) async fn apply(editor: &mut Editor<'_>, id: Oid, lists: &[(&[Node], b
     if options.is_empty() {
         return Ok(());
     }
+    tree::reject(&[(id.is_temporary(), "a locality for a temporary table")])?;
     let old = editor.table(id)?;
     let mut locality = old.locality.clone();
     let mut column = old.region_column().map(|id| old.column(id).map(|column| column.name.clone())).transpose()?;

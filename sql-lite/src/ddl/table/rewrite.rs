@@ -6,6 +6,7 @@
 //! The *storage* of an index is the key span under its storage id, which is like PostgreSQL's `relfilenode`. New
 //! storage is filled by [`BulkLoader`] outside the transaction, and becomes visible when the descriptor commits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::bind::bind_table;
@@ -45,6 +46,34 @@ pub(super) async fn validate_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Re
         return Ok(());
     }
     check_rows(editor, table).await
+}
+
+/// Checks the values of `columns` against the domains that those have.
+pub(super) async fn validate_domains(
+    editor: &Editor<'_>,
+    table: &Arc<Table>,
+    columns: &BTreeSet<ColumnId>,
+) -> Result<()> {
+    let mut domains = bind_table(table, editor.env())?.domains;
+    domains.retain(|(position, _)| columns.contains(&table.columns[*position].id));
+    let check = |row: &[Datum]| domains.iter().try_for_each(|(at, domain)| domain.check(&row[*at], editor.env()));
+    validate_columns(editor, table, columns, &check).await
+}
+
+/// Locks a table against writers, and calls `check` for each row, in which only `columns` are decoded.
+pub(in crate::ddl) async fn validate_columns(
+    editor: &Editor<'_>,
+    table: &Table,
+    columns: &BTreeSet<ColumnId>,
+    check: &(dyn Fn(&[Datum]) -> Result<()> + Sync),
+) -> Result<()> {
+    if lock_for_scan(editor, table, LockMode::ShareRowExclusive).await? {
+        let mut scan = scan_columns(editor, table, &|column| columns.contains(&column.id))?;
+        while let Some((_, row)) = scan.next().await? {
+            check(row)?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks the rows against the check or foreign key `id`.
@@ -137,7 +166,7 @@ pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) ->
 }
 
 /// Gives every index of `table` new, empty storage, and records the descriptor as an uncommitted change.
-pub(super) async fn replace_storage(editor: &mut Editor<'_>, mut table: Table) -> Result<Arc<Table>> {
+pub(in crate::ddl) async fn replace_storage(editor: &mut Editor<'_>, mut table: Table) -> Result<Arc<Table>> {
     for index in &mut table.indexes {
         index.storage = editor.allocate_storage(table.header.id).await?;
         // An index that was being built online needs no more backfill, because the table is now empty.
@@ -179,6 +208,11 @@ pub(super) async fn rewrite(
         }
         for (position, expr) in &target.generated {
             row[*position] = expr.evaluate_on_row(&row, &context.env)?;
+        }
+        for (position, domain) in &target.domains {
+            if matches!(sources[*position], Source::Compute(_)) {
+                domain.check(&row[*position], &context.env)?;
+            }
         }
         validate_row(&target, &row, context)?;
         loader.add(&row).await.map_err(as_build_error)?;

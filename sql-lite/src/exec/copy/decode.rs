@@ -228,7 +228,7 @@ impl CopyDecoder {
         self.line += 1;
         self.consumed = self.buffer.len() - rest.len();
         let parse = |(field, (_, ty)): (Option<&[u8]>, &(String, Type))| match field {
-            Some(bytes) => cast(from_binary(bytes, *ty)?, ty.without_modifier(), *ty, false, env),
+            Some(bytes) => cast(from_binary(bytes, *ty, env)?, ty.without_modifier(), *ty, false, env),
             None => Ok(Datum::Null),
         };
         collect_row(fields?.into_iter().zip(&self.columns).map(parse)).map(Some)

@@ -36,7 +36,7 @@ impl CopyEncoder {
 
     pub(crate) fn row(&self, row: &[Datum], env: &Environment) -> Result<Bytes> {
         if self.options.is_binary() {
-            return self.binary_row(row);
+            return self.binary_row(row, env);
         }
         let (mut line, mut text) = (Vec::new(), String::new());
         for (position, (value, (_, ty))) in row.iter().zip(&self.columns).enumerate() {
@@ -58,14 +58,14 @@ impl CopyEncoder {
         self.options.is_binary().then_some(Bytes::from_static(&[0xff, 0xff]))
     }
 
-    fn binary_row(&self, row: &[Datum]) -> Result<Bytes> {
+    fn binary_row(&self, row: &[Datum], env: &Environment) -> Result<Bytes> {
         let too_large = |_| error!(PROGRAM_LIMIT_EXCEEDED, "row is too large for COPY");
         let mut out = i16::try_from(self.columns.len()).map_err(too_large)?.to_be_bytes().to_vec();
         for (value, (_, ty)) in row.iter().zip(&self.columns) {
             out.extend((-1_i32).to_be_bytes());
             if !value.is_null() {
                 let start = out.len();
-                write_binary(value, *ty, &mut out)?;
+                write_binary(value, *ty, &mut out, env)?;
                 check_row_size(out.len())?;
                 let length = i32::try_from(out.len() - start).map_err(too_large)?;
                 out[start - 4..start].copy_from_slice(&length.to_be_bytes());

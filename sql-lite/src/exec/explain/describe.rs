@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::ExplainOptions;
 use crate::context::Environment;
 use crate::exec::operators::{Profile, Statistics};
+use crate::functions::definitions;
 use crate::introspection::VirtualTable;
 use crate::optimize::{Estimate, Estimates};
 use crate::plan::{
@@ -154,6 +155,13 @@ impl<'a> Describer<'a> {
                 Item::new("ProjectSet").with("Functions", list(calls, |(_, call)| self.call(call, false)))
             }
             Plan::Join(join) => self.join(join),
+            Plan::Expand(expand) => {
+                let set = |set: &Vec<usize>| {
+                    let keys: Vec<_> = expand.sources_of(set).iter().map(|var| self.var(var)).collect();
+                    format!("({})", keys.join(", "))
+                };
+                Item::new("Expand").with("Grouping Sets", list(&expand.sets, set))
+            }
             Plan::Aggregate { group_by, aggregates, .. } => {
                 Item::new(if group_by.is_empty() { "Aggregate" } else { "HashAggregate" })
                     .with("Group Key", vars(group_by))
@@ -234,7 +242,10 @@ impl<'a> Describer<'a> {
         let key = |position: usize| {
             let name = index.keys.get(position).and_then(|key| match &key.part {
                 KeyPart::Column(id) => Some(quote_identifier(&table.column(*id).ok()?.name).into_owned()),
-                KeyPart::Expression(expr, _) => expr.to_sql(table, |oid| oid.to_string()).ok(),
+                KeyPart::Expression(expr, _) => {
+                    let sql = definitions::expression(expr, table, self.env).ok()?;
+                    Some(sql.trim_start().lines().map(str::trim_start).collect::<Vec<_>>().join(" "))
+                }
             });
             name.unwrap_or_else(|| format!("key{}", position + 1))
         };

@@ -14,6 +14,7 @@ mod cte;
 mod delivery;
 mod distinct;
 mod encoder;
+mod expand;
 mod gather;
 mod join;
 mod liveness;
@@ -156,6 +157,7 @@ impl<'p> Node<'p> {
                 Box::new(simple::ProjectSet::new(node(input)?, calls, *ordinality, runtime))
             }
             Plan::Join(join) => join::build(plan, join, runtime)?,
+            Plan::Expand(it) => Box::new(expand::Expand::new(node(&it.input)?, it)),
             Plan::Aggregate { input, group_by, aggregates } => {
                 let aggregate = aggregate::Aggregate::new(input, group_by, aggregates, runtime)?;
                 if aggregate.is_grouped() {

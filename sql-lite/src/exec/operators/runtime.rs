@@ -17,7 +17,9 @@ use crate::error::{Result, SqlError, SqlState};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
 use crate::functions::Effect;
-use crate::plan::{Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Scan, Statement, Var, Work};
+use crate::plan::{
+    Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Scan, Statement, Var, Vars, Work,
+};
 use crate::schema::{Oid, Table};
 use crate::value::{Datum, check_row_size};
 
@@ -31,6 +33,9 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) context: &'p ExecContext,
     /// The plan of the whole statement.
     pub(super) root: &'p Plan,
+    pub(super) vars: &'p Vars,
+    /// Replaces the context's environment in expressions once the statement has called `set_config`.
+    changed_env: Option<Box<Environment>>,
     parameters: &'p [Datum],
     slots: Vec<Datum>,
     /// The error for a value that was written to a slot although it exceeds the budget.
@@ -102,6 +107,8 @@ impl<'p> Runtime<'p> {
         Self {
             context,
             root: &statement.plan,
+            vars: &statement.vars,
+            changed_env: None,
             parameters,
             slots: vec![Datum::Null; statement.vars.count()],
             overflow: None,
@@ -273,7 +280,8 @@ impl<'p> Runtime<'p> {
 
     #[inline]
     fn inputs(&self) -> Inputs<'_> {
-        Inputs { slots: &self.slots, parameters: self.parameters, env: self.env(), in_lists: Some(&self.in_lists) }
+        let env = self.changed_env.as_deref().unwrap_or(self.env());
+        Inputs { slots: &self.slots, parameters: self.parameters, env, in_lists: Some(&self.in_lists) }
     }
 
     /// Like [`Self::eval`], for an expression that [`Expr::is_immediate`].
@@ -354,7 +362,11 @@ impl<'p> Runtime<'p> {
         if effect.prevents_retry() {
             self.before_lasting_effect().await?;
         }
-        self.context.effects.call(effect, args, self.context).await
+        let result = self.context.effects.call(effect, args, self.context).await?;
+        if effect == Effect::SetConfig {
+            self.changed_env.get_or_insert_with(|| Box::new(self.context.env.clone())).adopt_current_settings();
+        }
+        Ok(result)
     }
 
     /// Updates the statistics of `plan`, if they are collected.

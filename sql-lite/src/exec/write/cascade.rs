@@ -247,7 +247,7 @@ impl Action<'_> {
                 _ => Datum::Null,
             };
         }
-        complete_row(target, &mut row, context)?;
+        complete_row(target, Some(child), &mut row, context)?;
         Ok(Some(row))
     }
 }

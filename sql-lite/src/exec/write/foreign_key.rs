@@ -44,7 +44,7 @@ impl KeyChanges {
     pub(super) fn add(&mut self, Change { target, old, new }: Change<'_>, context: &ExecContext) -> Result<()> {
         let (table, env) = (&target.table, &context.env);
         if env.settings.skips_foreign_keys {
-            return Ok(());
+            return env.settings.check_replication_role(&env.roles);
         }
         let position = self.position_of(table, old.is_some(), context)?;
         let TableKeys { to_parents, from_children, .. } = &self.tables[position];

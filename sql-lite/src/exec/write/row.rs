@@ -10,6 +10,7 @@ use crate::codec::{IndexCodec, storage_span};
 use crate::context::{Environment, check_entry_size};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
+use crate::functions::definitions;
 use crate::plan::BoundTable;
 use crate::schema::{ColumnId, KeyPart, Privilege, Table, quote_identifier};
 use crate::spill::Sorter;
@@ -20,10 +21,21 @@ const SHOWN_BYTES_MAX: usize = 64;
 /// The size up to which an [`EntryBuffer`] keeps the allocation of a value, in bytes.
 const KEPT_BYTES_MAX: usize = 16 << 10;
 
-/// Computes the generated columns of `row`, and then checks it.
-pub(super) fn complete_row(target: &BoundTable, row: &mut [Datum], context: &ExecContext) -> Result<()> {
+/// Computes the generated columns of `row`, and then checks it. `old` is the row that it replaces, if any.
+pub(super) fn complete_row(
+    target: &BoundTable,
+    old: Option<&[Datum]>,
+    row: &mut [Datum],
+    context: &ExecContext,
+) -> Result<()> {
     for (position, expr) in &target.generated {
         row[*position] = expr.evaluate_on_row(row, &context.env)?;
+    }
+    for (position, domain) in &target.domains {
+        // A value that stays may violate a constraint that is `NOT VALID`, or that depends on the time.
+        if old.is_none_or(|old| !old[*position].is_identical_to(&row[*position])) {
+            domain.check(&row[*position], &context.env)?;
+        }
     }
     check_row(target, row, context)
 }
@@ -229,7 +241,7 @@ fn describe_key(table: &Table, position: usize, values: &[Datum], env: &Environm
     for (key, value) in table.indexes[position].keys.iter().zip(values) {
         let (name, ty) = match &key.part {
             KeyPart::Column(id) => table.column(*id).map(|column| (quote_identifier(&column.name), column.ty))?,
-            KeyPart::Expression(stored, ty) => (Cow::Owned(stored.to_sql(table, |oid| oid.to_string())?), *ty),
+            KeyPart::Expression(stored, ty) => (Cow::Owned(definitions::expression(stored, table, env)?), *ty),
         };
         names.push(name);
         shown.push(show(value, ty, env));
@@ -258,7 +270,7 @@ pub(super) fn with_table(error: SqlError, table: &Table, env: &Environment) -> S
 
 /// Returns whether an error may show values of `table` to the client, whichever role the statement runs as.
 pub(super) fn may_read(table: &Table, env: &Environment) -> bool {
-    env.has_privilege(&env.session_user, &table.header, Privilege::Select)
+    env.has_privilege(env.client_role(), &table.header, Privilege::Select)
 }
 
 /// Formats a value for the detail of an error.

@@ -127,7 +127,7 @@ impl StatementWrites {
         if has_row_id(&target.table) {
             row[0] = Datum::Null;
         }
-        complete_row(target, &mut row, &self.context)?;
+        complete_row(target, None, &mut row, &self.context)?;
         arbiter_keys(target, arbiters, &row, &self.context.env)
     }
 
@@ -143,7 +143,7 @@ impl StatementWrites {
         if may_repeat && !self.mark_changed(target, old).await? {
             return Ok(None);
         }
-        complete_row(target, &mut new, &self.context)?;
+        complete_row(target, Some(old), &mut new, &self.context)?;
         self.add(Change { target, old: Some(old), new: Some(&new) })?;
         Ok(Some(new))
     }
@@ -237,6 +237,6 @@ impl RowIds {
             let allocated = self.unused.next().ok_or_else(|| SqlError::internal("no row id was allocated"))?;
             row[0] = target.table.row_id(allocated).into();
         }
-        complete_row(target, row, context)
+        complete_row(target, None, row, context)
     }
 }

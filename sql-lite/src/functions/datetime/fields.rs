@@ -85,6 +85,8 @@ fn field(name: &str, value: &Datum, ty: BaseType, zone: &TimeZone) -> Result<Opt
         Datum::Timestamp(at) if !is_finite_timestamp(at) => return infinite(at < 0),
         Datum::Date(days) => date_field(field, Local { days: days.into(), time: 0 }),
         Datum::Time(time) => time_field(field, time),
+        Datum::TimeWithZone(time) if field == Field::Epoch => Some(decimal(time.utc_micros(), 6)),
+        Datum::TimeWithZone(time) => offset_field(field, time.offset.into()).or_else(|| time_field(field, time.micros)),
         Datum::Timestamp(at) => timestamp_field(field, at, (ty == BaseType::Timestamptz).then(|| zone.offset(at)))?,
         _ => interval_field(field, value.as_interval()?),
     };
@@ -123,6 +125,15 @@ fn time_field(field: Field, micros: i64) -> Option<Numeric> {
     })
 }
 
+fn offset_field(field: Field, seconds: i64) -> Option<Numeric> {
+    match field {
+        Field::Offset => Some(decimal(seconds, 0)),
+        Field::OffsetHour => Some(decimal(seconds / 3600, 0)),
+        Field::OffsetMinute => Some(decimal(seconds / 60 % 60, 0)),
+        _ => None,
+    }
+}
+
 fn timestamp_field(field: Field, at: i64, offset: Option<i64>) -> Result<Option<Numeric>> {
     let local = Local::at(at, offset.unwrap_or(0));
     Ok(match field {
@@ -131,9 +142,7 @@ fn timestamp_field(field: Field, at: i64, offset: Option<i64>) -> Result<Option<
             let fraction = decimal(local.time, 0).div(&decimal(DAY, 0))?;
             Some(decimal(local.days + JULIAN_DAY_OF_EPOCH, 0).add(&fraction)?)
         }
-        Field::Offset => offset.map(|seconds| decimal(seconds, 0)),
-        Field::OffsetHour => offset.map(|seconds| decimal(seconds / 3600, 0)),
-        Field::OffsetMinute => offset.map(|seconds| decimal(seconds / 60 % 60, 0)),
+        Field::Offset | Field::OffsetHour | Field::OffsetMinute => offset.and_then(|it| offset_field(field, it)),
         _ => time_field(field, local.time).or_else(|| date_field(field, local)),
     })
 }
@@ -153,20 +162,21 @@ fn interval_field(field: Field, interval: Interval) -> Option<Numeric> {
 
 pub(super) fn date_trunc(args: Args<'_>) -> Result<Datum> {
     let (name, ty) = (args[0].as_str()?, args.types[1].base);
+    let zone_name = args.values.get(2).map(Datum::as_str).transpose()?;
+    if matches!(args[1], Datum::Timestamp(at) if !is_finite_timestamp(at)) {
+        return Ok(args[1].clone());
+    }
     let unit = Unit::parse(&name.to_ascii_lowercase()).ok_or_else(|| unrecognized(name, ty))?;
-    match (&args[1], args.values.get(2)) {
+    match (&args[1], zone_name) {
         (Datum::Interval(interval), _) => interval.truncate(unit).map(Datum::from).ok_or_else(|| unsupported(name, ty)),
         (at, Some(zone)) => {
-            truncate(at.as_timestamp()?, unit, &TimeZone::lookup(zone.as_str()?)?).map(Datum::Timestamp)
+            truncate(at.as_timestamp()?, unit, &TimeZone::lookup(zone)?.with_full_rules()).map(Datum::Timestamp)
         }
         (at, None) => truncate(at.as_timestamp()?, unit, zone(args, 1)).map(Datum::Timestamp),
     }
 }
 
 fn truncate(at: i64, unit: Unit, zone: &TimeZone) -> Result<i64> {
-    if !is_finite_timestamp(at) {
-        return Ok(at);
-    }
     let local = zone.local(at);
     let date @ Date { year, month, .. } = local.date();
     let days = match unit {

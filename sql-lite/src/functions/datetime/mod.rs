@@ -6,6 +6,7 @@ mod arithmetic;
 mod construct;
 mod fields;
 mod format;
+pub(super) mod time_with_zone;
 
 use self::arithmetic::{
     add_days, add_interval, add_time, add_to_time, age, age_today, date_bin, date_difference, justify_days,
@@ -17,7 +18,7 @@ use super::declared::{BOOL, DATE, FLOAT8, INT4, INTERVAL, NUMERIC, TEXT, TIME, T
 use super::{Args, Declared, Function};
 use crate::error::{Result, error};
 use crate::value::datetime::{self, SECOND, is_finite_date, is_finite_timestamp};
-use crate::value::{BaseType, Datum, Interval, TimeZone};
+use crate::value::{BaseType, Datum, Interval, TimeZone, Type};
 
 #[rustfmt::skip]
 pub(super) const FUNCTIONS: &[Function] = &[
@@ -53,6 +54,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("transaction_timestamp", &[], TIMESTAMPTZ, now).stable(),
     Function::scalar("statement_timestamp", &[], TIMESTAMPTZ, |a| Ok(Datum::Timestamp(a.env.statement_time))).stable(),
     Function::scalar("clock_timestamp", &[], TIMESTAMPTZ, clock_timestamp).volatile(),
+    Function::scalar("timeofday", &[], TEXT, time_of_day).volatile(),
 
     Function::scalar("extract", &[TEXT, DATE], NUMERIC, extract),
     Function::scalar("extract", &[TEXT, TIME], NUMERIC, extract),
@@ -144,6 +146,11 @@ fn clock_timestamp(args: Args<'_>) -> Result<Datum> {
     Ok(Datum::Timestamp((args.env.clock.physical().wall / 1000) as i64))
 }
 
+fn time_of_day(args: Args<'_>) -> Result<Datum> {
+    let values = [clock_timestamp(args)?, "Dy Mon DD HH24:MI:SS.US YYYY TZ".into()];
+    format::to_char(Args { values: &values, types: &[Type::TIMESTAMPTZ, Type::TEXT], ..args })
+}
+
 fn combine(args: Args<'_>, operation: fn(Interval, Interval) -> Result<Interval>) -> Result<Datum> {
     operation(args[0].as_interval()?, args[1].as_interval()?).map(Datum::Interval)
 }
@@ -152,9 +159,9 @@ fn time_difference(args: Args<'_>) -> Result<Datum> {
     Ok(Interval::from_micros(args[0].as_time()? - args[1].as_time()?).into())
 }
 
-/// Computes `args[1] AT TIME ZONE args[0]`.
-fn at_time_zone(args: Args<'_>) -> Result<Datum> {
-    let zone = match &args[0] {
+/// Returns the zone that the first argument names, or gives as an interval.
+fn zone_argument(args: Args<'_>) -> Result<TimeZone> {
+    Ok(match &args[0] {
         Datum::Interval(Interval { months: 0, days: 0, micros }) => {
             let seconds = i32::try_from(micros / SECOND);
             TimeZone::fixed(seconds.map_err(|_| error!(DATETIME_FIELD_OVERFLOW, "timestamp out of range"))?.into())
@@ -168,8 +175,15 @@ fn at_time_zone(args: Args<'_>) -> Result<Datum> {
             ));
         }
         name => TimeZone::lookup(name.as_str()?)?,
-    };
-    let utc = TimeZone::utc();
+    })
+}
+
+/// Computes `args[1] AT TIME ZONE args[0]`.
+fn at_time_zone(args: Args<'_>) -> Result<Datum> {
+    if !is_finite_timestamp(args[1].as_timestamp()?) {
+        return Ok(args[1].clone());
+    }
+    let (zone, utc) = (zone_argument(args)?, TimeZone::utc());
     let (from, to) = if args.types[1].base == BaseType::Timestamptz { (&zone, utc) } else { (utc, &zone) };
     from.reinterpret(args[1].as_timestamp()?, to).map(Datum::Timestamp)
 }

@@ -40,7 +40,7 @@ macro_rules! builders {
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = builders!("json" JSON "jsonb" JSONB);
 
-fn finish(text: &str, ty: Type) -> Result<Datum> {
+pub(super) fn finish(text: &str, ty: Type) -> Result<Datum> {
     let value = from_text(text, ty)?;
     match &value {
         Datum::Jsonb(json) => json.check_size()?,

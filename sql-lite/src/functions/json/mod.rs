@@ -3,6 +3,7 @@
 
 pub(super) mod build;
 pub(super) mod modify;
+pub(super) mod record;
 mod view;
 
 use std::collections::HashSet;
@@ -78,7 +79,7 @@ fn element(args: Args<'_>) -> Result<Option<View<'_>>> {
 
 /// Follows a path, which is either one array or all remaining arguments.
 fn follow(args: Args<'_>) -> Result<Option<View<'_>>> {
-    let path = if let Datum::Array(path) = &args[1] { &path.elements } else { &args.values[1..] };
+    let path = if let Some(Datum::Array(path)) = args.values.get(1) { &path.elements } else { &args.values[1..] };
     let mut view = View::of(&args.values[0])?;
     let mut limit = WorkLimit::new("the path into a json value", args.env);
     for step in path {

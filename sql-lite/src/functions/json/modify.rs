@@ -159,6 +159,11 @@ fn edit(args: Args<'_>, edit: Edit<'_>) -> Result<Datum> {
         let action = if matches!(edit, Edit::Delete) { "delete" } else { "set" };
         return Err(error!(INVALID_PARAMETER_VALUE, "cannot {action} path in scalar"));
     }
+    let is_empty =
+        matches!(&json, Json::Array(it) if it.is_empty()) || matches!(&json, Json::Object(it) if it.is_empty());
+    if is_empty && matches!(edit, Edit::Delete | Edit::Set { creates: false, .. }) {
+        return Ok(args[0].clone());
+    }
     edit.apply(&mut json, &args[1].as_array()?.elements, 0)?;
     checked(json)
 }

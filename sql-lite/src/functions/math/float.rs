@@ -4,7 +4,7 @@
 
 use std::f64::consts::LN_2;
 
-use rand::RngCore;
+use rand::{RngCore, SeedableRng};
 
 use crate::error::{Result, SqlError, error};
 use crate::functions::Args;
@@ -109,9 +109,25 @@ pub(super) fn atan2(args: Args<'_>) -> Result<Datum> {
     operands(args).map(|(y, x)| y.atan2(x).into())
 }
 
+/// The number of random bits in a result of [`random`].
+const RANDOM_BITS: u32 = 52;
+
 /// Returns a uniformly distributed number from 0 up to but excluding 1.
 pub(super) fn random(args: Args<'_>) -> Result<Datum> {
-    const BITS: u32 = f64::MANTISSA_DIGITS;
-    let bits = args.env.rng.lock().next_u64() >> (u64::BITS - BITS);
-    Ok((bits as f64 / (1_u64 << BITS) as f64).into())
+    let seeded = args.env.session.seeded_rng().and_then(|rng| rng.lock().as_mut().map(RngCore::next_u64));
+    let bits = seeded.unwrap_or_else(|| args.env.rng.lock().next_u64()) >> (u64::BITS - RANDOM_BITS);
+    Ok((bits as f64 / (1_u64 << RANDOM_BITS) as f64).into())
+}
+
+/// Makes the session's later calls of [`random`] return the numbers that PostgreSQL returns for this seed.
+pub(super) fn set_seed(args: Args<'_>) -> Result<Datum> {
+    let seed = args[0].as_float()?;
+    if !(-1.0..=1.0).contains(&seed) {
+        return Err(error!(INVALID_PARAMETER_VALUE, "setseed parameter {seed} is out of allowed range [-1,1]"));
+    }
+    if let Some(rng) = args.env.session.seeded_rng() {
+        let seed = (seed * ((1_u64 << RANDOM_BITS) - 1) as f64) as i64;
+        *rng.lock() = Some(SeedableRng::seed_from_u64(seed.cast_unsigned()));
+    }
+    Ok("".into())
 }

@@ -1,8 +1,11 @@
 //! Integer arithmetic. It is done in 64 bits, and the result is checked against the range of its type.
 
-use crate::error::{Result, SqlError};
+use bigdecimal::BigDecimal;
+use bigdecimal::num_bigint::BigInt;
+
+use crate::error::{Result, SqlError, error};
 use crate::functions::Args;
-use crate::value::{BaseType, Datum};
+use crate::value::{BaseType, Datum, Numeric};
 
 /// Returns a result of the integer type with `BITS` bits. `None` stands for an overflow of 64 bits.
 fn result<const BITS: u32>(value: Option<i64>) -> Result<Datum> {
@@ -98,4 +101,21 @@ pub(super) fn lcm<const BITS: u32>(args: Args<'_>) -> Result<Datum> {
     let (a, b) = operands(args)?;
     let multiple = a.unsigned_abs().checked_div(euclid(a, b)).unwrap_or(0).checked_mul(b.unsigned_abs());
     result::<BITS>(multiple.and_then(|multiple| multiple.try_into().ok()))
+}
+
+pub(super) fn factorial(args: Args<'_>) -> Result<Datum> {
+    /// The largest number whose factorial a `numeric` can hold.
+    const ARGUMENT_MAX: i64 = 32_177;
+    match args[0].as_int()? {
+        ..0 => Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "factorial of a negative number is undefined")),
+        last @ 0..=ARGUMENT_MAX => {
+            let mut product = BigInt::from(1);
+            for factor in 2..=last {
+                args.env.add_work(product.bits() as usize / 64)?;
+                product *= factor;
+            }
+            Ok(Numeric::from(BigDecimal::from(product)).into())
+        }
+        _ => Err(error!(NUMERIC_VALUE_OUT_OF_RANGE, "value overflows numeric format")),
+    }
 }

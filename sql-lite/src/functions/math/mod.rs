@@ -7,10 +7,11 @@ mod bucket;
 mod float;
 mod format;
 mod integer;
+mod parse;
 
 use std::f64::consts::PI;
 
-use super::declared::{FLOAT4, FLOAT8, INT2, INT4, INT8, NUMERIC, TEXT};
+use super::declared::{FLOAT4, FLOAT8, INT2, INT4, INT8, NUMERIC, TEXT, VOID};
 use super::{Args, Function};
 use crate::error::Result;
 use crate::value::{Datum, Numeric, Rounding};
@@ -90,6 +91,7 @@ pub(super) const FUNCTIONS: &[Function] = overloads! {
     "%" | "mod": [INT8, INT8] -> INT8 = integer::rem;
     "%" | "mod": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, Numeric::rem);
     "div": [NUMERIC, NUMERIC] -> NUMERIC = |args| binary(args, Numeric::div_trunc);
+    "factorial": [INT8] -> NUMERIC = integer::factorial;
     "gcd": [INT4, INT4] -> INT4 = integer::gcd::<32>;
     "gcd": [INT8, INT8] -> INT8 = integer::gcd::<64>;
     "gcd": [NUMERIC, NUMERIC] -> NUMERIC = |args| iterated(args, binary(args, Numeric::gcd)?);
@@ -185,6 +187,8 @@ pub(super) const FUNCTIONS: &[Function] = overloads! {
     "atanh": [FLOAT8] -> FLOAT8 = |args| float::partial(args, f64::atanh);
 
     + Function::scalar("random", &[], FLOAT8, float::random).volatile(),
+    Function::scalar("setseed", &[FLOAT8], VOID, float::set_seed).volatile(),
+    Function::scalar("to_number", &[TEXT, TEXT], NUMERIC, parse::to_number).stable(),
     Function::scalar("to_char", &[INT4, TEXT], TEXT, format::to_char).stable(),
     Function::scalar("to_char", &[INT8, TEXT], TEXT, format::to_char).stable(),
     Function::scalar("to_char", &[FLOAT4, TEXT], TEXT, format::to_char).stable(),

@@ -2,13 +2,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
-use md5::{Digest, Md5};
-use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 
 use super::{Side, bit_length, octet_length, overlay_bounds, substring_range};
 use crate::error::{Result, SqlError, error};
 use crate::functions::aggregate::content;
 use crate::functions::declared::*;
+use crate::functions::digest::Hash;
 use crate::functions::limit::WorkLimit;
 use crate::functions::{Args, Function};
 use crate::value::{Datum, Type, check_value_size, decode_utf8, from_text, hex_digits};
@@ -32,9 +31,10 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("set_byte", &[BYTEA, INT4, INT4], BYTEA, set_byte),
     Function::scalar("md5", &[TEXT], TEXT, md5),
     Function::scalar("md5", &[BYTEA], TEXT, md5),
-    Function::scalar("sha256", &[BYTEA], BYTEA, |args| sha(args, &SHA256)),
-    Function::scalar("sha384", &[BYTEA], BYTEA, |args| sha(args, &SHA384)),
-    Function::scalar("sha512", &[BYTEA], BYTEA, |args| sha(args, &SHA512)),
+    Function::scalar("sha224", &[BYTEA], BYTEA, |args| sha(args, Hash::Sha224)),
+    Function::scalar("sha256", &[BYTEA], BYTEA, |args| sha(args, Hash::Sha256)),
+    Function::scalar("sha384", &[BYTEA], BYTEA, |args| sha(args, Hash::Sha384)),
+    Function::scalar("sha512", &[BYTEA], BYTEA, |args| sha(args, Hash::Sha512)),
     Function::scalar("encode", &[BYTEA, TEXT], TEXT, encode),
     Function::scalar("decode", &[TEXT, TEXT], BYTEA, decode),
     Function::scalar("convert_to", &[TEXT, NAME], BYTEA, convert_to).stable(),
@@ -99,11 +99,11 @@ fn set_byte(args: Args<'_>) -> Result<Datum> {
 }
 
 fn md5(args: Args<'_>) -> Result<Datum> {
-    Ok(hex_digits(&Md5::digest(content(&args[0])?)).collect::<String>().into())
+    Ok(hex_digits(&Hash::Md5.of(content(&args[0])?)).collect::<String>().into())
 }
 
-fn sha(args: Args<'_>, algorithm: &'static Algorithm) -> Result<Datum> {
-    Ok(Datum::Bytes(digest(algorithm, args[0].as_bytes()?).as_ref().into()))
+fn sha(args: Args<'_>, hash: Hash) -> Result<Datum> {
+    Ok(Datum::Bytes(hash.of(args[0].as_bytes()?).into()))
 }
 
 fn encode(args: Args<'_>) -> Result<Datum> {

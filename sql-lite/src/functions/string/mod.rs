@@ -1,13 +1,15 @@
 //! String functions (PostgreSQL manual, section 9.4).
 //!
-//! Positions and lengths count characters, starting at 1. As in the collation "C", only ASCII letters have a case.
+//! Positions and lengths count characters, starting at 1.
 
 pub(super) mod binary;
+pub(super) mod case;
 pub(super) mod format;
+pub(super) mod hash;
 pub(super) mod like;
-pub(super) mod pattern;
-mod regex_syntax;
+pub(super) mod regex;
 pub(super) mod regexp;
+mod unicode;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -17,7 +19,7 @@ use super::declared::*;
 use super::limit::{append, collect_values};
 use super::{Args, Function, RowSet};
 use crate::error::{Result, error};
-use crate::value::{Datum, Type, cast, check_value_size};
+use crate::value::{BaseType, Datum, Type, cast, check_value_size};
 
 pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("||", &[TEXT, TEXT], TEXT, |args| join(&[args[0].as_str()?, args[1].as_str()?])),
@@ -32,9 +34,6 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("octet_length", &[TEXT], INT4, octet_length),
     Function::scalar("octet_length", &[BPCHAR], INT4, octet_length),
     Function::scalar("bit_length", &[TEXT], INT4, bit_length),
-    Function::scalar("lower", &[TEXT], TEXT, |args| Ok(args[0].as_str()?.to_ascii_lowercase().into())),
-    Function::scalar("upper", &[TEXT], TEXT, |args| Ok(args[0].as_str()?.to_ascii_uppercase().into())),
-    Function::scalar("initcap", &[TEXT], TEXT, initcap),
     Function::scalar("substr", &[TEXT, INT4], TEXT, substring),
     Function::scalar("substr", &[TEXT, INT4, INT4], TEXT, substring),
     Function::scalar("substring", &[TEXT, INT4], TEXT, substring),
@@ -123,15 +122,6 @@ fn bit_length(args: Args<'_>) -> Result<Datum> {
     Ok(Datum::Int(8 * content(&args[0])?.len() as i64))
 }
 
-fn initcap(args: Args<'_>) -> Result<Datum> {
-    let mut is_in_word = false;
-    let convert = |c: char| {
-        let was_in_word = std::mem::replace(&mut is_in_word, c.is_ascii_alphanumeric());
-        if was_in_word { c.to_ascii_lowercase() } else { c.to_ascii_uppercase() }
-    };
-    Ok(args[0].as_str()?.chars().map(convert).collect::<String>().into())
-}
-
 /// Returns the positions, from 0, that `substring(_, start [, count])` selects. They may extend beyond the string.
 fn substring_range(args: Args<'_>) -> Result<Range<usize>> {
     let start = args[1].as_int()? - 1;
@@ -159,7 +149,9 @@ fn overlay_bounds(args: Args<'_>, default_count: i64) -> Result<(usize, usize)> 
     if start < 0 {
         return Err(error!(SUBSTRING_ERROR, "negative substring length not allowed"));
     }
-    Ok((clamp(start), clamp(start + args.values.get(3).map_or(Ok(default_count), Datum::as_int)?)))
+    let end = start + args.values.get(3).map_or(Ok(default_count), Datum::as_int)?;
+    BaseType::Int4.check_range(Some(end + 1))?;
+    Ok((clamp(start), clamp(end)))
 }
 
 fn overlay(args: Args<'_>) -> Result<Datum> {

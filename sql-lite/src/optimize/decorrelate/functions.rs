@@ -16,6 +16,9 @@ pub(super) static FIRST: Function = Function {
     volatility: Volatility::Immutable,
     body: Body::Aggregate(|| states(|| First(None))),
     stages: None,
+    extension: None,
+    is_for_ascii: false,
+    is_ordered_set: false,
 };
 
 /// Fails as a scalar subquery with several rows does.
@@ -31,6 +34,9 @@ pub(super) static TOO_MANY_ROWS: Function = Function {
         Err(error!(CARDINALITY_VIOLATION, "more than one row returned by a subquery used as an expression"))
     }),
     stages: None,
+    extension: None,
+    is_for_ascii: false,
+    is_ordered_set: false,
 };
 
 /// The value and its size in bytes.

@@ -16,7 +16,7 @@ use crate::optimize::physical::Planner;
 use crate::optimize::rewrite::{existence_test, is_safe, pull_up};
 use crate::optimize::{VarSet, as_integer, equated, has_subquery, outputs, plans_in, uses_any};
 use crate::plan::{AggregateCall, Call, Comparison, Expr, ExprKind, Node, Plan, Subquery, SubqueryKind, Var};
-use crate::value::{Datum, Type};
+use crate::value::{Datum, DefaultFormat, Type};
 
 /// Maximum number of expressions above the rows of a scalar subquery. Each makes the result one level deeper.
 const EXPRS_MAX: usize = 32;
@@ -164,7 +164,7 @@ impl Planner<'_> {
             Plan::Sort { input, keys } => (&**input, keys.clone()),
             source => (source, Vec::new()),
         };
-        let resolved = resolve("array_agg", &[element.ty], CallKind::Function).ok()?;
+        let resolved = resolve("array_agg", &[element.ty], CallKind::Function, &DefaultFormat).ok()?;
         let (ty, call) = (resolved.result, Call::new(resolved.function, vec![element]));
         let elements = self.vars.borrow_mut().add("array_agg", ty);
         let args = vec![Expr::var(elements, ty), Expr::constant(Datum::array(Vec::new()), ty)];
@@ -178,7 +178,7 @@ impl Planner<'_> {
 
     /// Returns a call of the function `name`, which has no arguments and returns a `bigint`, with a variable for it.
     pub(super) fn counter(&self, name: &str, filter: Option<Expr>) -> Result<(Var, AggregateCall)> {
-        let call = Call::new(resolve(name, &[], CallKind::Function)?.function, Vec::new());
+        let call = Call::new(resolve(name, &[], CallKind::Function, &DefaultFormat)?.function, Vec::new());
         let var = self.vars.borrow_mut().add(name, Type::INT8);
         Ok((var, AggregateCall { call, distinct: false, order_by: Vec::new(), filter }))
     }

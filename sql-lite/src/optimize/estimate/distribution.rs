@@ -311,6 +311,8 @@ pub(super) fn as_number(value: &Datum) -> Option<f64> {
         Datum::Numeric(value) => value.to_f64().ok()?,
         Datum::Date(days) => f64::from(*days),
         Datum::Interval(interval) => interval.total_micros() as f64,
+        Datum::TimeWithZone(time) => time.utc_micros() as f64,
+        Datum::Inet(value) => value.network().bits() as f64 + f64::from(value.width()).exp2(),
         _ => return None,
     };
     // The difference of two such numbers is finite too.

@@ -237,6 +237,7 @@ impl Selectivity<'_> {
                 "~~" | "~~*" => self.like(call).unwrap_or(MATCH),
                 "!~~" | "!~~*" => self.like(call).unwrap_or(1.0 - MATCH),
                 "~" | "~*" | "^@" | "starts_with" | "@>" | "<@" | "&&" | "?" => MATCH,
+                "<<" | "<<=" | ">>" | ">>=" => MATCH,
                 _ => UNKNOWN,
             },
             _ => UNKNOWN,

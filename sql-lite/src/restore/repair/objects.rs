@@ -28,8 +28,9 @@ impl SqlRepair<'_> {
         let (roles, snapshot) = (read_roles(&catalog).await?, catalog.snapshot());
         for descriptor in snapshot.descriptors() {
             let (mut descriptor, before) = (descriptor.clone(), notes.len());
-            remove_missing_roles(&mut descriptor, &roles, None, &mut notes);
-            if notes.len() > before {
+            if !remove_missing_roles(&mut descriptor, &roles, None, &mut notes) {
+                catalog.remove(descriptor.header().id);
+            } else if notes.len() > before {
                 catalog.put(descriptor);
             }
             if notes.len() >= CHANGES_MAX {
@@ -66,7 +67,7 @@ impl SqlRepair<'_> {
 
     /// Checks that the first storage from `from` on belongs to a descriptor or to a job. Returns where to continue.
     pub(super) async fn find_lost_storage(&self, from: Option<Key>) -> Result<(Option<Key>, Option<Finding>)> {
-        let (start, end) = (from.unwrap_or_else(|| relation_span(Oid::NONE).end), keys::SQL.prefix_end());
+        let (start, end) = (from.unwrap_or_else(|| relation_span(Oid::NONE).end), keys::SQL_TEMPORARY);
         let Some(key) = self.first_key(KeySpan { start, end }).await? else { return Ok((None, None)) };
         let Some((relation, storage)) = storage_of(&key) else { return Ok((Some(key.next()), None)) };
         let span = storage_span(relation, storage);

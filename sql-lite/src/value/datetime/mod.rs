@@ -1,15 +1,19 @@
-//! The types `date`, `time`, `timestamp`, `timestamptz` and `interval` (PostgreSQL manual, section 8.5).
+//! The types `date`, `time`, `timetz`, `timestamp`, `timestamptz` and `interval` (PostgreSQL manual, section 8.5).
 //!
 //! The formats are those of `DateStyle = 'ISO, MDY'` and `IntervalStyle = 'postgres'`. Computations use [`Local`] and
 //! `i128` microseconds, which cannot overflow, and [`checked_timestamp`] and [`checked_date`] check the results.
 //!
-//! The functions here that take a `Datum` expect one of the five types, and not NULL.
+//! The functions here that take a `Datum` expect one of these types, and not NULL.
 
 mod calendar;
 mod input;
 mod interval;
 mod interval_input;
+mod other_styles;
 mod output;
+mod parts;
+mod time_with_zone;
+mod tokens;
 mod unit;
 mod zone;
 
@@ -20,6 +24,7 @@ pub(crate) use self::calendar::{
 pub(crate) use self::input::from_text;
 pub(crate) use self::interval::Interval;
 pub(crate) use self::output::{write_iso, write_offset, write_text};
+pub(crate) use self::time_with_zone::TimeWithZone;
 pub(crate) use self::unit::Unit;
 pub(crate) use self::zone::TimeZone;
 use super::{BaseType, Datum, FormatContext, Type};
@@ -27,7 +32,7 @@ use crate::error::{Result, SqlError, error};
 
 /// 2000-01-01, from which the binary formats count, in days since 1970-01-01.
 const BINARY_EPOCH_DAYS: i64 = 10_957;
-const BINARY_EPOCH_MICROS: i64 = BINARY_EPOCH_DAYS * DAY;
+pub(crate) const BINARY_EPOCH_MICROS: i64 = BINARY_EPOCH_DAYS * DAY;
 
 fn not_temporal() -> SqlError {
     SqlError::internal("a date, time or interval was expected")
@@ -46,6 +51,11 @@ pub(crate) fn from_binary(bytes: &[u8], ty: BaseType) -> Result<Datum> {
             time @ 0..=DAY => Datum::Time(time),
             _ => return Err(error!(DATETIME_FIELD_OVERFLOW, "time out of range")),
         },
+        BaseType::Timetz => {
+            let bytes: [u8; 12] = exactly(bytes)?;
+            let time = from_binary(&bytes[..8], BaseType::Time)?.as_time()?;
+            with_offset(time, -i64::from(i32::from_be_bytes(exactly(&bytes[8..])?)))?
+        }
         BaseType::Timestamp | BaseType::Timestamptz => Datum::Timestamp(match i64::from_be_bytes(exactly(bytes)?) {
             micros if is_finite_timestamp(micros) => {
                 checked_timestamp(i128::from(micros) + i128::from(BINARY_EPOCH_MICROS))?
@@ -64,12 +74,25 @@ pub(crate) fn from_binary(bytes: &[u8], ty: BaseType) -> Result<Datum> {
     })
 }
 
+/// Returns the `timetz` for a valid time and an offset in seconds east of UTC. Fails if the offset is too large.
+pub(crate) fn with_offset(time: i64, offset: i64) -> Result<Datum> {
+    TimeWithZone::checked(time, offset).map(Datum::from).ok_or_else(offset_out_of_range)
+}
+
+fn offset_out_of_range() -> SqlError {
+    error!(INVALID_TIME_ZONE_DISPLACEMENT_VALUE, "time zone displacement out of range")
+}
+
 pub(crate) fn write_binary(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
     match *value {
         Datum::Date(days) if is_finite_date(days) => out.extend((days - BINARY_EPOCH_DAYS as i32).to_be_bytes()),
         Datum::Date(infinite) => out.extend(infinite.to_be_bytes()),
         Datum::Timestamp(at) if is_finite_timestamp(at) => out.extend((at - BINARY_EPOCH_MICROS).to_be_bytes()),
         Datum::Timestamp(micros) | Datum::Time(micros) => out.extend(micros.to_be_bytes()),
+        Datum::TimeWithZone(time) => {
+            out.extend(time.micros.to_be_bytes());
+            out.extend((-time.offset).to_be_bytes());
+        }
         Datum::Interval(interval) => {
             out.extend(interval.micros.to_be_bytes());
             out.extend(interval.days.to_be_bytes());
@@ -97,8 +120,14 @@ pub(crate) fn cast(value: &Datum, from: BaseType, to: BaseType, context: &dyn Fo
         (Datum::Timestamp(i64::MIN), BaseType::Date) => Datum::Date(i32::MIN),
         (Datum::Timestamp(i64::MAX), BaseType::Date) => Datum::Date(i32::MAX),
         (&Datum::Timestamp(at), BaseType::Date) => Datum::Date(checked_date(source.local(at).days)?),
-        (Datum::Timestamp(i64::MIN | i64::MAX), BaseType::Time) => Datum::Null,
+        (Datum::Timestamp(i64::MIN | i64::MAX), BaseType::Time | BaseType::Timetz) => Datum::Null,
         (&Datum::Timestamp(at), BaseType::Time) => Datum::Time(source.local(at).time),
+        (&Datum::Timestamp(at), BaseType::Timetz) => with_offset(source.local(at).time, source.offset(at))?,
+        (&Datum::Time(micros), BaseType::Timetz) => {
+            let today = context.time_zone().local(context.transaction_time()).days;
+            TimeWithZone::in_zone(micros, today, context.time_zone()).ok_or_else(offset_out_of_range)?.into()
+        }
+        (Datum::TimeWithZone(time), BaseType::Time) => Datum::Time(time.micros),
         (&Datum::Time(micros), BaseType::Interval) => Datum::Interval(Interval::from_micros(micros)),
         (Datum::Interval(interval), BaseType::Time) => Datum::Time(interval.micros.rem_euclid(DAY)),
         _ => return Err(not_temporal()),
@@ -124,6 +153,9 @@ pub(crate) fn apply_modifier(value: Datum, ty: Type) -> Result<Datum> {
     let precision = ty.modifier & 0xFFFF;
     Ok(match value {
         Datum::Time(time) => Datum::Time(round(time.into(), precision) as i64),
+        Datum::TimeWithZone(time) => {
+            TimeWithZone { micros: round(time.micros.into(), precision) as i64, ..time }.into()
+        }
         Datum::Timestamp(at) if is_finite_timestamp(at) => {
             // PostgreSQL rounds halves away from its own epoch.
             let epoch = i128::from(BINARY_EPOCH_MICROS);

@@ -2,9 +2,9 @@
 
 use std::fmt::Write;
 
-use super::{Date, HOUR, Interval, Local, MINUTE, SECOND, not_temporal};
+use super::{Date, HOUR, Interval, Local, MINUTE, SECOND, not_temporal, other_styles};
 use crate::error::Result;
-use crate::value::{BaseType, Datum, FormatContext};
+use crate::value::{BaseType, DateFormat, Datum, FormatContext, IntervalStyle};
 
 pub(crate) fn write_text(value: &Datum, ty: BaseType, context: &dyn FormatContext, out: &mut String) -> Result<()> {
     write_value(value, ty, context, false, out)
@@ -16,11 +16,21 @@ pub(crate) fn write_iso(value: &Datum, ty: BaseType, context: &dyn FormatContext
 }
 
 fn write_value(value: &Datum, ty: BaseType, context: &dyn FormatContext, iso: bool, out: &mut String) -> Result<()> {
+    let style = context.style();
+    let has_other_format = !iso && style.date_format != DateFormat::Iso;
     match *value {
         Datum::Date(i32::MIN) | Datum::Timestamp(i64::MIN) => out.push_str("-infinity"),
         Datum::Date(i32::MAX) | Datum::Timestamp(i64::MAX) => out.push_str("infinity"),
+        Datum::Date(days) if has_other_format => other_styles::write_date(Date::from_days(days.into()), style, out),
+        Datum::Timestamp(at) if has_other_format => {
+            other_styles::write_timestamp(at, (ty == BaseType::Timestamptz).then(|| context.time_zone()), style, out);
+        }
         Datum::Date(days) => write_date(Date::from_days(days.into()), out, |_| {}),
         Datum::Time(time) => write_time(time, out),
+        Datum::TimeWithZone(time) => {
+            write_time(time.micros, out);
+            write_offset(time.offset.into(), false, out);
+        }
         Datum::Timestamp(at) => {
             let offset = (ty == BaseType::Timestamptz).then(|| context.time_zone().offset(at));
             let local = Local::at(at, offset.unwrap_or(0));
@@ -32,8 +42,12 @@ fn write_value(value: &Datum, ty: BaseType, context: &dyn FormatContext, iso: bo
                 }
             });
         }
-        Datum::Interval(interval) if context.has_iso_intervals() => write_iso_interval(interval, out),
-        Datum::Interval(interval) => write_interval(interval, out),
+        Datum::Interval(interval) => match style.interval {
+            IntervalStyle::Postgres => write_interval(interval, out),
+            IntervalStyle::PostgresVerbose => other_styles::write_verbose_interval(interval, out),
+            IntervalStyle::SqlStandard => other_styles::write_standard_interval(interval, out),
+            IntervalStyle::Iso8601 => write_iso_interval(interval, out),
+        },
         _ => return Err(not_temporal()),
     }
     Ok(())
@@ -49,7 +63,7 @@ fn write_date(date: Date, out: &mut String, time: impl FnOnce(&mut String)) {
 }
 
 /// Appends a time without its sign.
-fn write_time(micros: i64, out: &mut String) {
+pub(super) fn write_time(micros: i64, out: &mut String) {
     let [hours, minutes, seconds, fraction] =
         [micros / HOUR, micros / MINUTE % 60, micros / SECOND % 60, micros % SECOND].map(i64::abs);
     let _ = write!(out, "{hours:02}:{minutes:02}:{seconds:02}");

@@ -123,6 +123,14 @@ fn backups_of_all_cluster_versions_stay_readable() {
 }
 
 #[test]
+fn backup_of_a_development_build_is_not_restored() {
+    let (sim, collection) = (&mut BackupCluster::new(1), Path::new("tests/backup/unsupported"));
+    sim.storage.set_files(read_files(collection, collection));
+    let started = sim.start_restore(RestoreTarget::Cluster, None);
+    assert_contains(sim.failure(started), "cluster version 14, which only development builds wrote");
+}
+
+#[test]
 fn backup_of_a_newer_cluster_version_is_not_restored() {
     let (source, newer) = (&mut BackupCluster::new(1), ClusterVersion(VersionRange::BINARY.max.0 + 1));
     for store in 1..=OTHER_GATEWAY {

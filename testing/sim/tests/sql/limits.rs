@@ -89,7 +89,7 @@ fn work_that_cannot_yield_is_limited() {
             ("54000", "SELECT repeat('ab', 100000) ~ '[ab]*a[ab]{250}[ab]{250}c'".into()),
             ("54000", "SELECT regexp_count(repeat('A', 20000), '.*[^A-Z]|[A-Z]|z{200}')".into()),
             ("00000", "SELECT regexp_replace(repeat('a ', 10000), '\\s+', '', 'g')".into()),
-            ("2201B", "SELECT regexp_match('a', repeat('(a)', 1000))".into()),
+            ("2201B", "SELECT regexp_match('a', '(a{255}){255}')".into()),
             ("54000", "SELECT format(repeat('%2$*1$s', 100), repeat('0', 1000000), '')".into()),
             ("54000", format!("SELECT {deep}::jsonb")),
             ("54000", "SELECT to_regtype('int' || repeat(' ', 10000))".into()),

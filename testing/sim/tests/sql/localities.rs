@@ -159,10 +159,11 @@ fn policies_follow_the_descriptors_and_end_with_their_rows() {
                               coalesce(reloptions, '{}')
                           FROM flotilla_localities JOIN pg_class ON oid = relid ORDER BY 1";
         let expected = [
-            "homed regional eu {home_region=eu}",
+            // A dump repeats the `reloptions`, and PostgreSQL would reject those of a locality.
+            "homed regional eu {fillfactor=70}",
             "plain regional us {}",
-            "shared global us {locality=global}",
-            "split by row r {region_column=r}",
+            "shared global us {}",
+            "split by row r {}",
         ];
         assert_eq!(sql.run(&session, localities), expected);
         let regions = sql.run(&admin, "TABLE flotilla_regions");

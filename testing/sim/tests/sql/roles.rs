@@ -87,6 +87,36 @@ fn a_session_that_loses_its_role_can_neither_read_nor_commit() {
 }
 
 #[test]
+fn default_privileges_of_a_role_cannot_be_committed_after_it_is_revoked() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "ALTER USER ann NOINHERIT");
+        sql.run(&root, "CREATE ROLE staff ROLE ann");
+        let alter = "ALTER DEFAULT PRIVILEGES FOR ROLE staff GRANT ALL ON TABLES TO ann";
+        assert_eq!(sql.error(&ann, alter), "42501");
+        sql.run(&ann, &format!("BEGIN; SET LOCAL ROLE staff; {alter}; RESET ROLE"));
+        sql.run(&root, "REVOKE staff FROM ann");
+        assert_eq!(sql.error(&ann, "COMMIT"), "40001");
+    });
+}
+
+#[test]
+fn a_former_administrator_cannot_skip_foreign_keys() {
+    with_stack(|| {
+        let (mut sql, root, _) = with_user();
+        sql.run(&root, "CREATE TABLE c (k int REFERENCES t); GRANT ALL ON c TO ann");
+        sql.run(&root, "GRANT admin TO ann");
+        let ann = connect_ann(&mut sql, 1, "").unwrap();
+        sql.run(&ann, "SET session_replication_role = replica");
+        sql.run(&ann, "INSERT INTO c VALUES (1)");
+        sql.run(&root, "REVOKE admin FROM ann");
+        assert_eq!(sql.error(&ann, "INSERT INTO c VALUES (2)"), "42501");
+        sql.run(&ann, "RESET ALL");
+        assert_eq!(sql.error(&ann, "INSERT INTO c VALUES (2)"), "23503");
+    });
+}
+
+#[test]
 fn an_administrator_has_only_the_privileges_of_the_assumed_role() {
     with_stack(|| {
         let (mut sql, root, _) = with_user();

@@ -114,6 +114,33 @@ fn a_row_that_changes_its_region_is_deleted_and_inserted_under_different_keys() 
 }
 
 #[test]
+fn enums_have_the_labels_of_the_timestamp_of_each_change() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let root = sql.connect(1);
+        sql.run(&root, "CREATE TYPE a AS ENUM ('x'); CREATE TYPE b AS ENUM ('y'); CREATE TABLE t (k a PRIMARY KEY)");
+        let mut watcher = Watcher::open(&mut sql, 2, request("t", None)).unwrap();
+        for statement in [
+            "INSERT INTO t VALUES ('x')",
+            "ALTER TABLE t ADD v b[]",
+            "UPDATE t SET v = '{y}'",
+            "ALTER TYPE a RENAME VALUE 'x' TO 'x2'; ALTER TYPE b RENAME VALUE 'y' TO 'y2'",
+            "DELETE FROM t",
+        ] {
+            sql.run(&root, statement);
+        }
+        assert_eq!(
+            contents(&watcher.lines(&mut sql, 3)),
+            [
+                "insert,key:{k:x},before:null,after:{k:x}",
+                "update,key:{k:x},before:{k:x,v:null},after:{k:x,v:[y]}",
+                "delete,key:{k:x2},before:{k:x2,v:[y2]},after:null"
+            ]
+        );
+    });
+}
+
+#[test]
 fn each_change_has_the_schema_of_its_timestamp_also_after_a_resume() {
     with_stack(|| {
         let (mut sql, root) = with_table("k int PRIMARY KEY, a text");

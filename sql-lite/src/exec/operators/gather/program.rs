@@ -17,7 +17,7 @@ use crate::context::Reservation;
 use crate::error::{Result, SqlError};
 use crate::functions::{Function, function_by_id, function_id};
 use crate::plan::{Call, Comparison, Expr, ExprKind, Plan, QuantifiedOp, SortKey, Var};
-use crate::value::{BaseType, Datum, TimeZone, Type};
+use crate::value::{BaseType, Datum, TextStyle, TimeZone, Type};
 
 /// Change this with the format of programs, of their output, or of the states of aggregates.
 const VERSION: usize = 1;
@@ -73,7 +73,7 @@ pub(crate) struct ProgramHeader {
     /// Casts of floats to text count as immutable, as in PostgreSQL, but depend on this.
     pub(crate) extra_float_digits: i32,
     pub(crate) time_zone: TimeZone,
-    pub(crate) has_iso_intervals: bool,
+    pub(crate) style: TextStyle,
     /// The value of `now()`, which conversions such as `'today'::date` use.
     pub(crate) transaction_time: i64,
 }
@@ -129,7 +129,7 @@ pub(super) fn encode(pipeline: &Pipeline<'_>, runtime: &Runtime<'_>) -> Option<B
     writer.number(env.settings.statement_memory);
     writer.value(&env.settings.extra_float_digits.into());
     writer.value(&env.settings.time_zone.name().into());
-    writer.flag(env.settings.has_iso_intervals);
+    writer.number(env.settings.style.to_number());
     writer.value(&Datum::Int(env.transaction_time));
 
     // Slots are numbered by their first use, so the first step's variables are those below this number.
@@ -191,7 +191,7 @@ impl Writer<'_, '_> {
     }
 
     fn ty(&mut self, ty: Type) {
-        self.number(ty.base.info().oid as usize);
+        self.number(ty.base.id() as usize);
         self.flag(ty.is_array);
         self.value(&ty.modifier.into());
     }
@@ -354,7 +354,7 @@ impl Writer<'_, '_> {
                 })
             }
             ExprKind::Field { record, position } => self.node(&[tag::FIELD, *position], &[record], depth),
-            ExprKind::Subquery(_) | ExprKind::Decorrelated { .. } => None,
+            ExprKind::Subquery(_) | ExprKind::Decorrelated { .. } | ExprKind::Domain { .. } => None,
         }
     }
 }
@@ -428,8 +428,7 @@ impl<'a> Reader<'a> {
     }
 
     fn ty(&mut self) -> Result<Type> {
-        let oid = self.number()?;
-        let base = *BaseType::ALL.iter().find(|base| base.info().oid as usize == oid).ok_or_else(invalid)?;
+        let base = u32::try_from(self.number()?).ok().and_then(BaseType::from_id).ok_or_else(invalid)?;
         Ok(Type { base, is_array: self.flag()?, modifier: self.int32()? })
     }
 
@@ -448,8 +447,9 @@ impl<'a> Reader<'a> {
         let user = self.value()?.as_str()?.into();
         let (statement_memory, extra_float_digits) = (self.number()?, self.int32()?);
         let time_zone = TimeZone::parse(self.value()?.as_str()?)?;
-        let (has_iso_intervals, transaction_time) = (self.flag()?, self.value()?.as_int()?);
-        Ok(ProgramHeader { user, statement_memory, extra_float_digits, time_zone, has_iso_intervals, transaction_time })
+        let style = TextStyle::from_number(self.number()?).ok_or_else(invalid)?;
+        let transaction_time = self.value()?.as_int()?;
+        Ok(ProgramHeader { user, statement_memory, extra_float_digits, time_zone, style, transaction_time })
     }
 
     fn columns(&mut self) -> Result<Columns> {

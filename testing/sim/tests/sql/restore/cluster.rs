@@ -76,7 +76,10 @@ fn a_new_cluster_gets_every_kind_of_object() {
         assert_eq!(target.error("INSERT INTO customers (name) VALUES ('a')"), "23505");
         assert_eq!(target.error("INSERT INTO shop.orders (customer) VALUES (9)"), "23503");
         assert_eq!(target.error("DROP SEQUENCE shop.numbers"), "2BP01");
-        assert_eq!(target.run("CREATE TABLE shop.new (); SELECT has_table_privilege('ann', 'shop.new', 'SELECT')"), ["t"]);
+        assert_eq!(
+            target.run("CREATE TABLE shop.new (); SELECT has_table_privilege('ann', 'shop.new', 'SELECT')"),
+            ["t"]
+        );
         assert_eq!(target.run("DELETE FROM customers WHERE id < 3; SELECT id FROM shop.orders"), ["3"]);
         target.run("TRUNCATE customers RESTART IDENTITY CASCADE");
         assert_eq!(target.run("INSERT INTO shop.orders DEFAULT VALUES; SELECT id FROM shop.orders"), ["1"]);

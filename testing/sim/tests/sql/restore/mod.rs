@@ -1,7 +1,9 @@
 //! Backups and restores of SQL objects.
 
 mod cluster;
+mod extensions;
 mod harness;
 mod localities;
 mod publishing;
 mod table;
+mod user_types;
