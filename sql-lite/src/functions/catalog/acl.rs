@@ -54,7 +54,7 @@ fn default_list(args: Args<'_>) -> Result<Datum> {
                 "L" => "rw",
                 "t" => "C",
                 "p" => "sA",
-                _ => return Err(error!(INTERNAL_ERROR, "unrecognized object type abbreviation: {code}")),
+                _ => return Err(error!(INVALID_PARAMETER_VALUE, "unrecognized object type abbreviation: {code}")),
             };
             let item = AclItem::new(&owner, &owner, Privileges::NONE).to_string();
             return Ok(Datum::array(vec![item.replacen("=/", &format!("={letters}/"), 1).into()]));
