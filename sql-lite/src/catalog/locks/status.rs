@@ -1,5 +1,6 @@
 //! The table locks and advisory locks of a session, in a form that other sessions can read for `pg_locks`.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use flotilla_types::Timestamp;
@@ -28,12 +29,12 @@ pub(crate) struct LockStatus {
     pub(crate) waits_since: Option<Timestamp>,
 }
 
-/// The locks of one session. Clones share the state.
+/// The locks of one session, for monitoring only: no lock decision depends on them. Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct SessionLocks(Arc<Mutex<Shown>>);
+pub(crate) struct SessionLocks(Arc<Mutex<State>>);
 
 #[derive(Default)]
-struct Shown {
+struct State {
     /// The table locks of the current transaction.
     tables: Weak<Locks>,
     advisory: Vec<LockStatus>,
@@ -41,9 +42,9 @@ struct Shown {
 }
 
 /// Shows a lock as awaited, until it is dropped.
-pub(in crate::catalog) struct ShownWait(SessionLocks);
+pub(in crate::catalog) struct WaitGuard(SessionLocks);
 
-impl Drop for ShownWait {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         self.0.0.lock().awaited = None;
     }
@@ -53,8 +54,8 @@ impl SessionLocks {
     /// Returns the locks that are held, with only the strongest mode on each relation, and the one that is awaited.
     pub(crate) fn list(&self) -> Vec<LockStatus> {
         let (tables, mut others) = {
-            let shown = self.0.lock();
-            (shown.tables.upgrade(), shown.advisory.iter().copied().chain(shown.awaited).collect())
+            let state = self.0.lock();
+            (state.tables.upgrade(), state.advisory.iter().copied().chain(state.awaited).collect())
         };
         let modes = tables.into_iter().flat_map(|tables| tables.strongest_modes());
         let mut all: Vec<_> =
@@ -75,23 +76,34 @@ impl SessionLocks {
         self.0.lock().advisory = held;
     }
 
-    pub(in crate::catalog) fn show_wait(&self, target: LockTarget, mode: LockMode, now: Timestamp) -> ShownWait {
+    pub(in crate::catalog) fn show_wait(&self, target: LockTarget, mode: LockMode, now: Timestamp) -> WaitGuard {
         self.0.lock().awaited = Some(LockStatus { target, mode, waits_since: Some(now) });
-        ShownWait(self.clone())
+        WaitGuard(self.clone())
     }
 }
 
 impl LockStatus {
     /// Returns whether `request` has to wait for this lock, or for this earlier request.
     pub(crate) fn blocks(self, request: Self) -> bool {
+        // A held lock has `None`, which is less than any time.
         self.target == request.target
             && self.waits_since < request.waits_since
             && self.mode.conflicts_with(request.mode)
     }
 }
 
+/// Returns the strongest of `modes` for each object.
+pub(super) fn strongest(modes: impl Iterator<Item = (Oid, LockMode)>) -> BTreeMap<Oid, LockMode> {
+    let mut by_object: BTreeMap<Oid, LockMode> = BTreeMap::new();
+    for (object, mode) in modes {
+        by_object.entry(object).and_modify(|known| *known = mode.max(*known)).or_insert(mode);
+    }
+    by_object
+}
+
 impl LockMode {
-    /// Returns the object and the mode whose first lock is `id`, if that is a part of a table lock.
+    /// Returns the object and the mode for which [`Self::locks`] yields this lock first, or `None` if `id` is not part
+    /// of a table lock.
     pub(super) const fn of(id: &LockId, access: Access) -> Option<(Oid, Self)> {
         let LockId::Object(object, level) = id else { return None };
         let mode = match (level, access) {
@@ -112,7 +124,7 @@ impl LockMode {
         format!("{self:?}Lock")
     }
 
-    /// Follows table 13.2 of the PostgreSQL manual.
+    /// Returns whether the modes conflict according to table 13.2 of the PostgreSQL manual.
     fn conflicts_with(self, other: Self) -> bool {
         match (self.min(other), self.max(other)) {
             (Self::Share, Self::Share) => false,

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 
 use super::holder::{Holder, report_waits};
 use super::request::Request;
+use super::status::strongest;
 use super::{Access, Level, LockId, LockMode, LockTarget, SessionLocks, node};
 use crate::catalog::{Catalog, window};
 use crate::context::{Reservation, TimeLimits, Transaction, lock_timed_out};
@@ -201,6 +202,8 @@ impl TxnLocks {
         locks: BTreeMap<LockId, Access>,
         timeout: Option<Duration>,
     ) -> Result<bool> {
+        // `pg_locks` shows a wait for any part of a table lock as a wait for the mode that was requested.
+        let modes = strongest(locks.iter().filter_map(|(id, access)| LockMode::of(id, *access)));
         let mut locks = self.0.state.lock().missing(locks);
         let request = self.request(&locks).await?;
         let limits = TimeLimits { lock_timeout: timeout, ..self.0.txn.limits() };
@@ -210,7 +213,8 @@ impl TxnLocks {
             if access == Access::Shared && id.has_fast_path() && self.share_unless_requested(&id).await? {
                 continue;
             }
-            let _wait = session.as_ref().zip(LockMode::of(&id, access)).map(|(session, (object, mode))| {
+            let _wait = session.as_ref().zip(LockMode::of(&id, access)).map(|(session, (object, part))| {
+                let mode = modes.get(&object).copied().unwrap_or(part);
                 session.show_wait(LockTarget::Object(object), mode, self.0.txn.router().clock().physical())
             });
             let holder = Box::pin(self.lock(&id, access, limits)).await?;
@@ -579,16 +583,14 @@ impl Locks {
         }
     }
 
-    /// Returns the strongest mode in which the transaction has locked each object.
+    /// Returns the strongest mode in which the transaction has locked each object. A mode does not count while the
+    /// transaction has only some of its parts, and waits for the others.
     pub(super) fn strongest_modes(&self) -> BTreeMap<Oid, LockMode> {
-        let mut modes: BTreeMap<Oid, LockMode> = BTreeMap::new();
-        for (id, held) in &self.state.lock().held {
-            let access = if held.exclusive_scope.is_some() { Access::Exclusive } else { Access::Shared };
-            if let Some((object, mode)) = LockMode::of(id, access) {
-                modes.entry(object).and_modify(|strongest| *strongest = mode.max(*strongest)).or_insert(mode);
-            }
-        }
-        modes
+        let state = self.state.lock();
+        let modes = state.held.iter().filter_map(|(id, held)| {
+            LockMode::of(id, if held.exclusive_scope.is_some() { Access::Exclusive } else { Access::Shared })
+        });
+        strongest(modes.filter(|(object, mode)| mode.locks(*object).all(|(id, access)| state.covers(&id, access))))
     }
 
     /// Returns what [`maintain`] has to do, or `None` if it must end.

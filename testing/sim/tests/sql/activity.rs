@@ -38,6 +38,33 @@ fn waits_for_locks_are_shown_with_their_blockers() {
 }
 
 #[test]
+fn a_writer_in_the_queue_of_a_table_lock_waits_for_its_own_mode_and_blocks_nobody_ahead() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let [reader, locker, writer, monitor] = [1; 4].map(|node| sql.connect(node));
+        sql.run(&monitor, "CREATE TABLE t (k int PRIMARY KEY)");
+        let [reader_pid, locker_pid] = [&reader, &locker].map(|it| sql.run(it, "SELECT pg_backend_pid()").remove(0));
+        sql.run(&reader, "BEGIN; TABLE t");
+        let locking = sql.start_and_pause(&locker, "BEGIN; LOCK TABLE t");
+        sql.cluster.run_for(std::time::Duration::from_secs(2));
+        let writing = sql.start_and_pause(&writer, "INSERT INTO t VALUES (1)");
+        sql.cluster.run_for(std::time::Duration::from_secs(1));
+        let expected = [
+            format!("relation AccessExclusiveLock relation {{{reader_pid}}}"),
+            format!("relation RowExclusiveLock relation {{{locker_pid}}}"),
+        ];
+        assert_eq!(sql.run(&monitor, WAITS), expected);
+        let granted = "SELECT mode FROM pg_locks WHERE granted AND pid <> pg_backend_pid()";
+        assert_eq!(sql.run(&monitor, granted), ["AccessShareLock"]);
+
+        sql.run(&reader, "COMMIT");
+        sql.wait(&locking).unwrap();
+        sql.run(&locker, "COMMIT");
+        sql.wait(&writing).unwrap();
+    });
+}
+
+#[test]
 fn transaction_ids_increase_across_nodes_and_transactions_are_counted() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
