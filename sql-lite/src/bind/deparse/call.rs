@@ -18,7 +18,7 @@ use crate::value::Type;
 type Argument<'a> = (Term<'a>, Option<Type>);
 
 /// Returns the SQL syntax of a call with these argument types. Each entry is a text, and the position of the argument
-/// that follows it.
+/// that follows it. The second result closes the call. Returns `None` if the function has no such syntax.
 fn sql_syntax(name: &str, types: &[Type]) -> Option<(&'static [(&'static str, usize)], &'static str)> {
     let parts: &[_] = match (name, types) {
         ("timezone", [_, _]) => &[("(", 1), (" AT TIME ZONE ", 0)],
@@ -58,6 +58,7 @@ impl<'a> Deparser<'a, '_> {
     pub(super) fn call(&mut self, node: &'a FuncCall, result: DeclaredType, casts: Casts) -> Result<()> {
         let (args, path) = (terms(&node.args)?, ast::strings(&node.funcname));
         let name = *path.last().ok_or_else(ast::malformed)?;
+        // Without an overload, the call is `pg_typeof` or a cast in function syntax, such as `int4(x)`.
         let Some((function, types)) = self.trace.call(node) else {
             let input = *args.first().ok_or_else(ast::malformed)?;
             let from = self.type_of(input)?.ty;
@@ -88,10 +89,10 @@ impl<'a> Deparser<'a, '_> {
                 let target = if node.agg_within_group {
                     this.target_type(function, types, args.len() + position, term)?
                 } else {
-                    this.type_as_argument(term, &args)?
+                    this.type_of_equal_argument(term, &args)?
                 };
                 this.aggregated_key(term, target)?;
-                this.direction(key)
+                this.sort_options(key)
             })?;
         }
         self.text(")")?;
@@ -123,19 +124,26 @@ impl<'a> Deparser<'a, '_> {
 
     /// Returns the type to which an aggregate converts the argument that equals its sort key `key`, if there is one.
     /// PostgreSQL then sorts by that argument.
-    fn type_as_argument(&mut self, key: Term<'a>, args: &[Argument<'a>]) -> Result<Option<Type>> {
+    fn type_of_equal_argument(&mut self, key: Term<'a>, args: &[Argument<'a>]) -> Result<Option<Type>> {
+        // Comparisons within comparisons would take exponential time for nested aggregates. Both texts omit them.
+        if self.is_comparing {
+            return Ok(None);
+        }
         let ty = self.type_of(key)?;
         for (term, target) in args {
-            if self.type_of(*term)? == ty && self.text_of(*term)? == self.text_of(key)? {
+            if self.type_of(*term)? == ty && self.text_for_comparison(*term)? == self.text_for_comparison(key)? {
                 return Ok(*target);
             }
         }
         Ok(None)
     }
 
-    fn text_of(&mut self, term: Term<'a>) -> Result<String> {
+    /// Returns a text that is equal for equal expressions, without adding it to the output.
+    fn text_for_comparison(&mut self, term: Term<'a>) -> Result<String> {
         let outer = std::mem::replace(&mut self.out, Text::new(VIEW_BYTES_MAX, self.binder.env));
+        self.is_comparing = true;
         let written = self.term(term, Casts::Shown);
+        self.is_comparing = false;
         let text = std::mem::replace(&mut self.out, outer).into_string();
         written.map(|()| text)
     }
@@ -147,7 +155,7 @@ impl<'a> Deparser<'a, '_> {
             Some(to) => {
                 self.parenthesized_if(is_function_cast(from.ty, to), |this| this.converted(key, to, Casts::Shown))
             }
-            None => self.key(key),
+            None => self.key_expr(key),
         }
     }
 
@@ -223,8 +231,8 @@ impl<'a> Deparser<'a, '_> {
 
     /// Writes an expression by which rows are sorted or grouped. A call gets parentheses, because `cube(a)` and
     /// `rollup(a)` would otherwise be grouping sets.
-    pub(super) fn key(&mut self, term: Term<'a>) -> Result<()> {
-        self.parenthesized_if(self.is_call(term)?, |this| this.known(term, Casts::Shown))?;
+    pub(super) fn key_expr(&mut self, term: Term<'a>) -> Result<()> {
+        self.parenthesized_if(self.is_call(term)?, |this| this.literal_as_text(term, Casts::Shown))?;
         // A bare number would be the position of an output column.
         let is_constant = matches!(term, Term::Node(NodeEnum::AConst(_) | NodeEnum::TypeCast(_)));
         if is_constant && self.out.ends_with_bare_constant() {
@@ -249,7 +257,7 @@ impl<'a> Deparser<'a, '_> {
     }
 
     /// Writes the options of a sort key that differ from the default.
-    pub(super) fn direction(&mut self, key: &SortBy) -> Result<()> {
+    pub(super) fn sort_options(&mut self, key: &SortBy) -> Result<()> {
         let descends = key.sortby_dir() == SortByDir::SortbyDesc || ast::strings(&key.use_op).last() == Some(&">");
         self.text(match (descends, key.sortby_nulls()) {
             (false, SortByNulls::SortbyNullsFirst) => " NULLS FIRST",
@@ -268,14 +276,14 @@ impl<'a> Deparser<'a, '_> {
         }
         if !window.partition_clause.is_empty() {
             self.text(&format!("{}PARTITION BY ", std::mem::replace(&mut space, " ")))?;
-            self.separated(terms(&window.partition_clause)?, ", ", Self::key)?;
+            self.separated(terms(&window.partition_clause)?, ", ", Self::key_expr)?;
         }
         if !window.order_clause.is_empty() {
             self.text(&format!("{}ORDER BY ", std::mem::replace(&mut space, " ")))?;
             self.separated(&window.order_clause, ", ", |this, key| {
                 let key = expect_node!(key, SortBy)?;
-                this.key(child(&key.node)?)?;
-                this.direction(key)
+                this.key_expr(child(&key.node)?)?;
+                this.sort_options(key)
             })?;
         }
         if window.frame_options & option::NON_DEFAULT != 0 {
@@ -293,6 +301,7 @@ impl<'a> Deparser<'a, '_> {
         self.frame_bound(window.frame_options, &window.start_offset, offset_type, "UNBOUNDED PRECEDING")?;
         if has(option::BETWEEN) {
             self.text(" AND ")?;
+            // Each option bit of the end lies directly above the corresponding bit of the start.
             self.frame_bound(window.frame_options >> 1, &window.end_offset, offset_type, "UNBOUNDED FOLLOWING")?;
         }
         if has(option::EXCLUDE) { Err(SqlError::unsupported("EXCLUDE in a window frame of a view")) } else { Ok(()) }

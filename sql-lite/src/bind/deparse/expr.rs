@@ -7,7 +7,7 @@ use pg_query::protobuf::{
 };
 
 use super::text::ENTRY_INDENT;
-use super::trace::Value;
+use super::trace::TracedExpr;
 use super::{Casts, Deparser, Purpose};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::expr::is_star;
@@ -76,7 +76,7 @@ impl<'a> Deparser<'a, '_> {
 
     /// Returns the names and values that `*` stands for.
     pub(super) fn star(&self, node: &'a NodeEnum) -> Result<Vec<(&'a str, Term<'a>)>> {
-        let entry = |(name, value): &'a (String, Value)| match (value.var, node) {
+        let entry = |(name, value): &'a (String, TracedExpr)| match (value.var, node) {
             (Some(var), _) => Ok((name.as_str(), Term::Column(var, value.ty))),
             (None, NodeEnum::AIndirection(path)) => Ok((name.as_str(), Term::Field(path, name, value.ty))),
             _ => Err(ast::malformed()),
@@ -127,8 +127,8 @@ impl<'a> Deparser<'a, '_> {
         }
     }
 
-    /// Writes an expression for a context that takes any type, and makes a literal `text`.
-    pub(super) fn known(&mut self, term: Term<'a>, casts: Casts) -> Result<()> {
+    /// Writes an expression for a context that takes any type. An untyped literal gets the type `text`.
+    pub(super) fn literal_as_text(&mut self, term: Term<'a>, casts: Casts) -> Result<()> {
         if self.type_of(term)?.ty == Type::UNKNOWN {
             self.converted(term, Type::TEXT, casts)
         } else {
@@ -173,13 +173,15 @@ impl<'a> Deparser<'a, '_> {
             }
             NodeEnum::SubLink(link) => self.sublink(link),
             NodeEnum::CaseExpr(case) => self.case(case, self.type_of(node.into())?),
-            NodeEnum::CoalesceExpr(expr) => self.alternatives("COALESCE(", &expr.args, ")", self.type_of(node.into())?),
+            NodeEnum::CoalesceExpr(expr) => {
+                self.converted_list("COALESCE(", &expr.args, ")", self.type_of(node.into())?)
+            }
             NodeEnum::MinMaxExpr(expr) => {
                 let open = if expr.op() == MinMaxOp::IsGreatest { "GREATEST(" } else { "LEAST(" };
-                self.alternatives(open, &expr.args, ")", self.type_of(node.into())?)
+                self.converted_list(open, &expr.args, ")", self.type_of(node.into())?)
             }
             NodeEnum::AArrayExpr(array) => {
-                self.alternatives("ARRAY[", &array.elements, "]", element_of(self.type_of(node.into())?))
+                self.converted_list("ARRAY[", &array.elements, "]", element_of(self.type_of(node.into())?))
             }
             NodeEnum::RowExpr(row) => self.list("ROW(", self.expanded(&row.args)?),
             NodeEnum::GroupingFunc(grouping) => self.list("GROUPING(", terms(&grouping.args)?),
@@ -219,7 +221,8 @@ impl<'a> Deparser<'a, '_> {
         }
     }
 
-    /// Writes field selections and subscripts. The grammar takes `a.b` for a column, and `f(x)[1]` for nothing.
+    /// Writes field selections and subscripts. `base` gets parentheses where the grammar needs them: `a.b` would be a
+    /// qualified column, and `f(x)[1]` is a syntax error.
     fn indirection(&mut self, base: Term<'a>, steps: &'a [Node]) -> Result<()> {
         let Some((last, earlier)) = steps.split_last() else { return self.term(base, Casts::Shown) };
         let indices = match ast::content(last)? {
@@ -250,7 +253,8 @@ impl<'a> Deparser<'a, '_> {
         self.enclosed("(", &format!(" COLLATE {})", quote_identifier(name)), |this| write(this, child(&clause.arg)?))
     }
 
-    fn alternatives(&mut self, open: &str, nodes: &'a [Node], close: &str, ty: DeclaredType) -> Result<()> {
+    /// Writes expressions that are all converted to `ty`, such as the arguments of `COALESCE`.
+    fn converted_list(&mut self, open: &str, nodes: &'a [Node], close: &str, ty: DeclaredType) -> Result<()> {
         self.enclosed(open, close, |this| {
             this.separated(terms(nodes)?, ", ", |this, term| this.converted(term, ty, Casts::Shown))
         })
@@ -267,7 +271,7 @@ impl<'a> Deparser<'a, '_> {
         self.out.line("CASE")?;
         self.out.indent += ENTRY_INDENT;
         if let Some(operand) = operand {
-            self.enclosed(" ", "", |this| this.known(operand, Casts::Shown))?;
+            self.enclosed(" ", "", |this| this.literal_as_text(operand, Casts::Shown))?;
         }
         for (when, then) in branches {
             self.out.line("WHEN ")?;
@@ -325,7 +329,7 @@ impl<'a> Deparser<'a, '_> {
         }
     }
 
-    /// The cast of an array constructor applies to each element.
+    /// Writes the cast of an array constructor, which PostgreSQL applies to each element.
     fn array_cast(&mut self, elements: &'a [Node], to: DeclaredType) -> Result<()> {
         if to.domain.is_some_and(|domain| !domain.is_array) {
             return self.cast_syntax(to, |this| this.array_cast(elements, to.ty.into()));

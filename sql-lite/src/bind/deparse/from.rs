@@ -1,10 +1,10 @@
-//! The `FROM` clause. Its ranges have been named in the order in which they are written here (`ranges`).
+//! Writes the `FROM` clause. It visits the entries in the order in which `range_table` has added and named them.
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::{JoinExpr, JoinType, Node, RangeFunction, RangeVar};
 
-use super::query::Names;
-use super::ranges::{Range, alias_of};
+use super::query::OutputNames;
+use super::range_table::{RangeEntry, alias_of};
 use super::{Casts, Deparser};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::query::is_multiple_unnest;
@@ -19,7 +19,7 @@ fn range_count(node: &NodeEnum) -> Result<usize> {
 }
 
 impl<'a> Deparser<'a, '_> {
-    pub(super) fn entries(&mut self, entries: &'a [Node]) -> Result<()> {
+    pub(super) fn write_from_clause(&mut self, entries: &'a [Node]) -> Result<()> {
         for (position, entry) in entries.iter().enumerate() {
             if position == 0 {
                 self.out.clause("   FROM ")?;
@@ -33,7 +33,7 @@ impl<'a> Deparser<'a, '_> {
     }
 
     /// Returns the range of the entry that has just been written.
-    fn take_range(&mut self) -> Result<&Range> {
+    fn take_range(&mut self) -> Result<&RangeEntry> {
         let level = self.level();
         level.next += 1;
         level.ranges.get(level.next - 1).ok_or_else(ast::malformed)
@@ -45,7 +45,7 @@ impl<'a> Deparser<'a, '_> {
             NodeEnum::RangeVar(name) => Some(self.relation(name)?),
             NodeEnum::RangeSubselect(subquery) => {
                 self.enclosed(if subquery.lateral { "LATERAL (" } else { "(" }, ")", |this| {
-                    this.nested_query(&subquery.subquery, Names { of_view: &[], are_visible: true })
+                    this.nested_query(&subquery.subquery, OutputNames { of_view: &[], are_visible: true })
                 })?;
                 None
             }
@@ -54,7 +54,7 @@ impl<'a> Deparser<'a, '_> {
                 let is_lateral = function.lateral || used.iter().any(|var| self.level().has_var(*var));
                 self.enclosed(if is_lateral { "LATERAL " } else { "" }, "", |this| this.functions(function))?;
                 if !function.coldeflist.is_empty() {
-                    return self.column_definitions();
+                    return self.alias_with_types();
                 }
                 None
             }
@@ -105,7 +105,7 @@ impl<'a> Deparser<'a, '_> {
             _ => self.enclosed("ROWS FROM(", ")", |this| {
                 this.separated(&calls, ", ", |this, (call, definitions)| {
                     this.function(call)?;
-                    this.own_definitions(definitions)
+                    this.definition_list(definitions)
                 })
             })?,
         }
@@ -121,7 +121,7 @@ impl<'a> Deparser<'a, '_> {
             NodeEnum::CoalesceExpr(_) | NodeEnum::MinMaxExpr(_) | NodeEnum::SqlvalueFunction(_) => {
                 self.term(node.into(), Casts::Shown)
             }
-            // The grammar allows only what looks like a call.
+            // The grammar allows only function syntax in `FROM`, which includes `CAST` but not `::`.
             _ => {
                 self.enclosed("CAST(", " AS ", |this| this.term(node.into(), Casts::Hidden))?;
                 self.type_name(self.type_of(node.into())?)?;
@@ -131,7 +131,7 @@ impl<'a> Deparser<'a, '_> {
     }
 
     /// Writes the column definition list of one function in `ROWS FROM`, if it has one.
-    fn own_definitions(&mut self, definitions: &Node) -> Result<()> {
+    fn definition_list(&mut self, definitions: &Node) -> Result<()> {
         let Some(NodeEnum::List(list)) = &definitions.node else { return Ok(()) };
         self.enclosed(" AS (", ")", |this| {
             this.separated(&list.items, ", ", |this, definition| {
@@ -144,7 +144,7 @@ impl<'a> Deparser<'a, '_> {
     }
 
     /// Writes the alias of a function whose columns are listed with their types.
-    fn column_definitions(&mut self) -> Result<()> {
+    fn alias_with_types(&mut self) -> Result<()> {
         let range = self.take_range()?;
         let (name, columns) = (range.name.clone().unwrap_or_default(), range.columns.clone());
         self.enclosed(&format!(" {}(", quote_identifier(&name)), ")", |this| {
@@ -165,7 +165,7 @@ impl<'a> Deparser<'a, '_> {
     /// Writes a join whose inputs have `inputs` ranges.
     fn join(&mut self, join: &'a JoinExpr, inputs: usize) -> Result<()> {
         let start = self.level().next;
-        let hidden_before = self.reveal(join, start);
+        let hidden_before = self.unhide_inputs(join, start);
         self.text("(")?;
         self.entry(ast::child(&join.larg)?)?;
         let using = self.level().ranges.get(start + inputs).ok_or_else(ast::malformed)?.using.clone();
@@ -197,8 +197,8 @@ impl<'a> Deparser<'a, '_> {
         self.text(&rest)
     }
 
-    /// Makes the inputs of a join visible, except those that an inner join hides. Returns their positions.
-    fn reveal(&mut self, join: &JoinExpr, start: usize) -> Vec<usize> {
+    /// Makes the inputs of a join visible, except those that a nested join's alias hides. Returns their positions.
+    fn unhide_inputs(&mut self, join: &JoinExpr, start: usize) -> Vec<usize> {
         let mut positions = Vec::new();
         if join.alias.is_some() {
             visible_inputs(join, &mut { start }, &mut positions, true);
@@ -221,7 +221,7 @@ fn visible_inputs(join: &JoinExpr, next: &mut usize, positions: &mut Vec<usize>,
 }
 
 /// Returns the alias of a range with a space before it, and with the names of its columns if they are needed.
-fn alias_text(range: &Range) -> String {
+fn alias_text(range: &RangeEntry) -> String {
     let name = quote_identifier(range.name.as_deref().unwrap_or_default());
     if !range.lists_columns || range.columns.is_empty() {
         return format!(" {name}");

@@ -1,8 +1,8 @@
 //! Writes expressions and queries as SQL, in the form of PostgreSQL 15's `pg_get_expr` and `pg_get_viewdef`.
 //!
-//! That form depends on no search path or setting, and means the same in both systems: names are qualified, `*` is
-//! expanded, constants have their types, and operands have the casts that choose the same operator again. Dumps consist
-//! of it, so it matches PostgreSQL's text down to the parentheses and line breaks.
+//! That form means the same in Flotilla and PostgreSQL: names are qualified, `*` is expanded, constants have their
+//! types, and operands have the casts that choose the same operator again. `pg_dump` copies the text into dumps, so it
+//! matches PostgreSQL's including the parentheses and line breaks.
 //!
 //! A plan has lost too much of the syntax for that, such as `CURRENT_DATE`, `COLLATE` and the order of joins. The
 //! deparser therefore walks the syntax tree, and looks up in a [`Trace`] what the binder has resolved each node to.
@@ -16,13 +16,24 @@
 //!
 //! An expression of a table is deparsed once, and the result is what its descriptor stores. A view keeps its original
 //! text, and is bound and deparsed whenever its definition is asked for, because a rename can require new aliases.
+//!
+//! A method of [`Deparser`] that is named after a piece of syntax, such as `join` or `window`, appends that syntax to
+//! the output.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `trace` | what the binder records for the deparser |
+//! | `text` | the output, with its indentation and size limit |
+//! | `range_table` | the aliases of the entries of `FROM` and of their columns |
+//! | `query`, `from` | queries and their clauses |
+//! | `expr`, `operator`, `call` | expressions |
 
 mod call;
 mod expr;
 mod from;
 mod operator;
 mod query;
-mod ranges;
+mod range_table;
 mod text;
 mod trace;
 
@@ -30,8 +41,8 @@ use std::sync::Arc;
 
 use pg_query::NodeEnum;
 
-use self::query::Names;
-use self::ranges::Level;
+use self::query::OutputNames;
+use self::range_table::QueryLevel;
 use self::text::Text;
 pub(super) use self::trace::{Columns, Trace};
 use super::{Binder, ast};
@@ -61,14 +72,17 @@ enum Casts {
     Hidden,
 }
 
+/// Writes one expression or view.
 struct Deparser<'a, 'b> {
     /// The binder that has made the trace. It knows the variables, and the values of a view's literals.
     binder: &'a mut Binder<'b>,
     trace: &'a Trace,
     purpose: Purpose<'a>,
     /// The `FROM` clauses of the enclosing queries. The innermost comes last.
-    levels: Vec<Level>,
+    levels: Vec<QueryLevel>,
     out: Text,
+    /// Whether `out` is only going to be compared with another text.
+    is_comparing: bool,
 }
 
 /// Returns the stored form of an expression that [`bind_standalone`](super::bind_standalone) has accepted for `table`
@@ -85,7 +99,8 @@ pub(crate) fn to_stored(
     binder.standalone(node, Some(ty), "stored expressions")?;
     let (trace, out) = (binder.trace.take().unwrap_or_default(), Text::new(EXPRESSION_BYTES_MAX, env));
     let purpose = Purpose::Stored(table);
-    let mut deparser = Deparser { binder: &mut binder, trace: &trace, purpose, levels: Vec::new(), out };
+    let mut deparser =
+        Deparser { binder: &mut binder, trace: &trace, purpose, levels: Vec::new(), out, is_comparing: false };
     if domain.is_some_and(|domain| domain.is_array) && matches!(node, NodeEnum::AConst(_)) {
         deparser.cast(node.into(), declared, Casts::Hidden)?;
     } else {
@@ -104,8 +119,15 @@ pub(crate) fn view_definition(view: &Arc<View>, env: &Environment) -> Result<Str
     binder.subquery(&node).map_err(|error| error.with(|fields| fields.offset = None))?;
 
     let (trace, out) = (binder.trace.take().unwrap_or_default(), Text::new(VIEW_BYTES_MAX, env));
-    let mut deparser = Deparser { binder: &mut binder, trace: &trace, purpose: Purpose::View, levels: Vec::new(), out };
-    deparser.query(select, Names { of_view: &view.columns, are_visible: true }, &[])?;
+    let mut deparser = Deparser {
+        binder: &mut binder,
+        trace: &trace,
+        purpose: Purpose::View,
+        levels: Vec::new(),
+        out,
+        is_comparing: false,
+    };
+    deparser.query(select, OutputNames { of_view: &view.columns, are_visible: true }, &[])?;
     deparser.text(";")?;
     Ok(deparser.out.into_string())
 }

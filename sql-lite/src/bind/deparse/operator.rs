@@ -4,7 +4,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{AConst, AExpr, AExprKind, Node, SubLink, SubLinkType};
 
 use super::expr::{Term, child, element_of, terms};
-use super::query::Names;
+use super::query::OutputNames;
 use super::{Casts, Columns, Deparser};
 use crate::bind::ast;
 use crate::bind::expr::{comparison, operand_types};
@@ -183,6 +183,7 @@ impl<'a> Deparser<'a, '_> {
         })
     }
 
+    /// Returns whether an expression refers to a column of the innermost query.
     fn uses_own_column(&self, term: Term<'a>) -> bool {
         let Term::Node(node) = term else { return true };
         self.trace.used_by(node).any(|var| self.levels.last().is_none_or(|level| level.has_var(var)))
@@ -250,7 +251,7 @@ impl<'a> Deparser<'a, '_> {
     }
 
     fn subquery(&mut self, link: &'a SubLink) -> Result<()> {
-        self.nested_query(&link.subselect, Names { of_view: &[], are_visible: false })
+        self.nested_query(&link.subselect, OutputNames { of_view: &[], are_visible: false })
     }
 
     /// Writes `(left keywords (SELECT ...))`, in which the operator `name` compares `left` with the subquery's rows.

@@ -19,7 +19,7 @@ use crate::value::Type;
 
 /// How the output columns of a query are named.
 #[derive(Clone, Copy)]
-pub(super) struct Names<'a> {
+pub(super) struct OutputNames<'a> {
     /// The columns of the view, if the query yields them. Their names replace those of the select list.
     pub(super) of_view: &'a [ViewColumn],
     /// Whether anything can refer to the names. If not, `?column?` is left out.
@@ -52,13 +52,13 @@ fn flattened(nodes: &[Node]) -> Result<Vec<&NodeEnum>> {
 }
 
 impl<'a> Deparser<'a, '_> {
-    pub(super) fn nested_query(&mut self, node: &'a Option<Box<Node>>, names: Names<'a>) -> Result<()> {
+    pub(super) fn nested_query(&mut self, node: &'a Option<Box<Node>>, names: OutputNames<'a>) -> Result<()> {
         let NodeEnum::SelectStmt(select) = ast::child(node)? else { return Err(ast::malformed()) };
         self.query(select, names, &[])
     }
 
     /// Writes a query. If it is the input of a set operation, `result` has the columns whose types its literals take.
-    pub(super) fn query(&mut self, select: &'a SelectStmt, names: Names<'a>, result: &[Column]) -> Result<()> {
+    pub(super) fn query(&mut self, select: &'a SelectStmt, names: OutputNames<'a>, result: &[Column]) -> Result<()> {
         let indent = self.out.indent;
         self.enter_level(select)?;
         select.with_clause.iter().try_for_each(|clause| self.with_clause(clause))?;
@@ -75,7 +75,7 @@ impl<'a> Deparser<'a, '_> {
             self.separated(&select.sort_clause, ", ", |this, key| this.sort_key(key, select, &targets))?;
         }
         self.limit(select)?;
-        self.locks(select)?;
+        self.locking_clauses(select)?;
         self.levels.pop();
         self.out.indent = indent;
         Ok(())
@@ -96,7 +96,7 @@ impl<'a> Deparser<'a, '_> {
                 _ => " AS (",
             })?;
             this.out.line("")?;
-            this.nested_query(&cte.ctequery, Names { of_view: &[], are_visible: true })?;
+            this.nested_query(&cte.ctequery, OutputNames { of_view: &[], are_visible: true })?;
             this.out.line(")")
         })?;
         self.out.indent -= QUERY_INDENT;
@@ -107,6 +107,7 @@ impl<'a> Deparser<'a, '_> {
         self.enclosed("(", ")", |this| this.separated(names, ", ", |this, name| this.text(&quote_identifier(name))))
     }
 
+    /// Returns the output columns of a query, with `*` expanded.
     fn targets(&self, select: &'a SelectStmt) -> Result<Vec<Target<'a>>> {
         if select.larg.is_some() || !select.values_lists.is_empty() {
             let target = |column: &'a Column| {
@@ -126,6 +127,7 @@ impl<'a> Deparser<'a, '_> {
         Ok(targets)
     }
 
+    /// Returns the name of an output column that has no `AS`.
     fn implicit_name(&self, value: &'a NodeEnum) -> Result<&'a str> {
         match (ast::column_name(value), value) {
             (UNNAMED, NodeEnum::SubLink(link)) if link.testexpr.is_none() => {
@@ -140,7 +142,7 @@ impl<'a> Deparser<'a, '_> {
         &mut self,
         select: &'a SelectStmt,
         targets: &[Target<'a>],
-        names: Names<'a>,
+        names: OutputNames<'a>,
         result: &[Column],
     ) -> Result<()> {
         let is_values = !select.values_lists.is_empty();
@@ -169,7 +171,7 @@ impl<'a> Deparser<'a, '_> {
             self.values(select, targets)?;
             return self.enclosed(") ", "", Self::values_name);
         }
-        self.entries(&select.from_clause)?;
+        self.write_from_clause(&select.from_clause)?;
         self.filter("  WHERE ", &select.where_clause)?;
         if !select.group_clause.is_empty() {
             self.out.clause(if select.group_distinct { "  GROUP BY DISTINCT " } else { "  GROUP BY " })?;
@@ -186,6 +188,7 @@ impl<'a> Deparser<'a, '_> {
         })
     }
 
+    /// Writes an output column, with `AS` unless `name` is implied. An untyped literal gets `literal_type`.
     fn target(&mut self, term: Term<'a>, name: &str, is_visible: bool, literal_type: Type) -> Result<()> {
         if self.type_of(term)?.ty == Type::UNKNOWN {
             self.converted(term, literal_type, Casts::Shown)?;
@@ -247,7 +250,7 @@ impl<'a> Deparser<'a, '_> {
 
     fn output_key(&mut self, key: &'a NodeEnum, targets: &[Target<'a>]) -> Result<()> {
         let target = self.output_position(key, targets).and_then(|position| targets.get(position));
-        self.key(target.map_or(key.into(), |(_, term)| *term))
+        self.key_expr(target.map_or(key.into(), |(_, term)| *term))
     }
 
     fn sort_key(&mut self, key: &'a Node, select: &SelectStmt, targets: &[Target<'a>]) -> Result<()> {
@@ -262,7 +265,7 @@ impl<'a> Deparser<'a, '_> {
         } else {
             self.output_key(node, targets)?;
         }
-        self.direction(key)
+        self.sort_options(key)
     }
 
     /// Writes an entry of `GROUP BY`. Directly within `GROUPING SETS`, a single key has parentheses too.
@@ -291,17 +294,18 @@ impl<'a> Deparser<'a, '_> {
         })
     }
 
-    fn set_operation(&mut self, select: &'a SelectStmt, names: Names<'a>) -> Result<()> {
+    fn set_operation(&mut self, select: &'a SelectStmt, names: OutputNames<'a>) -> Result<()> {
         let (Some(left), Some(right)) = (&select.larg, &select.rarg) else { return Err(ast::malformed()) };
         let result = self.trace.columns(select, Columns::Result)?;
-        let is_step = |input: &SelectStmt| input.larg.is_some() && !has_own_clauses(input);
-        let input = |this: &mut Self, input: &'a SelectStmt, names| match is_step(input) {
+        // An input that is a set operation without clauses of its own belongs to the same query level.
+        let is_bare_operation = |input: &SelectStmt| input.larg.is_some() && !has_own_clauses(input);
+        let input = |this: &mut Self, input: &'a SelectStmt, names| match is_bare_operation(input) {
             true => this.set_operation(input, names),
             false => this.parenthesized_if(has_own_clauses(input), |this| this.query(input, names, result)),
         };
 
         // A chain of one operator needs no parentheses.
-        if is_step(left) && (left.op, left.all) != (select.op, select.all) {
+        if is_bare_operation(left) && (left.op, left.all) != (select.op, select.all) {
             self.indented_input(|this| input(this, left, names))?;
             self.out.line(") ")?;
         } else {
@@ -314,8 +318,8 @@ impl<'a> Deparser<'a, '_> {
             _ => "UNION ",
         })?;
         self.text(if select.all { "ALL " } else { "" })?;
-        let names = Names { are_visible: false, ..names };
-        if is_step(right) {
+        let names = OutputNames { are_visible: false, ..names };
+        if is_bare_operation(right) {
             self.indented_input(|this| input(this, right, names))?;
             self.out.line(")")
         } else {
@@ -351,7 +355,7 @@ impl<'a> Deparser<'a, '_> {
     }
 
     /// Writes a locking clause for each entry of `FROM` that is locked.
-    fn locks(&mut self, select: &SelectStmt) -> Result<()> {
+    fn locking_clauses(&mut self, select: &SelectStmt) -> Result<()> {
         for clause in &select.locking_clause {
             let clause = expect_node!(clause, LockingClause)?;
             let strength = match clause.strength() {

@@ -8,9 +8,10 @@ use crate::schema::{Fragment, StoredExpr};
 pub(super) const QUERY_INDENT: usize = 8;
 /// The indentation of the branches of `CASE`, and of list entries and joins within their clause.
 pub(super) const ENTRY_INDENT: usize = 4;
-/// Beyond this indentation, each level adds only a quarter, and the margin wraps around.
+/// As in PostgreSQL, indentation beyond this counts only a quarter and wraps around, which bounds the size of the text.
 const INDENT_MAX: usize = 40;
 
+/// The output of the deparser. Appending fails with SQLSTATE 54000 once it exceeds `bytes_max`.
 pub(super) struct Text {
     fragments: Vec<Fragment>,
     /// The indentation of the current nesting level, in spaces.

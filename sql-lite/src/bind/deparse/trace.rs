@@ -17,14 +17,15 @@ use crate::plan::{self, Call, Expr, ExprKind, Plan, Var};
 use crate::schema::{DeclaredType, Oid};
 use crate::value::Type;
 
+/// The results of binding one syntax tree. The `usize` keys are the addresses of nodes.
 #[derive(Default)]
 pub(in crate::bind) struct Trace {
-    exprs: BTreeMap<usize, Value>,
+    exprs: BTreeMap<usize, TracedExpr>,
     /// The variables that are referred to, in the order of binding.
     references: Vec<Var>,
     /// The part of `references` that lies within each expression.
     reference_ranges: BTreeMap<usize, Range<usize>>,
-    stars: BTreeMap<usize, Vec<(String, Value)>>,
+    stars: BTreeMap<usize, Vec<(String, TracedExpr)>>,
     calls: BTreeMap<usize, (&'static Function, Vec<Type>)>,
     items: BTreeMap<usize, TracedItem>,
     relations: BTreeMap<usize, Oid>,
@@ -33,9 +34,9 @@ pub(in crate::bind) struct Trace {
 
 /// A bound expression, before its context has converted it.
 #[derive(Clone, Copy)]
-pub(super) struct Value {
+pub(super) struct TracedExpr {
     pub(super) ty: DeclaredType,
-    /// The variable, if the expression is nothing else.
+    /// The variable, if the expression is a plain column reference.
     pub(super) var: Option<Var>,
 }
 
@@ -73,11 +74,11 @@ fn untraced() -> SqlError {
 
 impl Trace {
     /// Returns `None` for a node that was not bound as an expression, such as the number of an output column.
-    pub(super) fn find(&self, node: &NodeEnum) -> Option<Value> {
+    pub(super) fn find(&self, node: &NodeEnum) -> Option<TracedExpr> {
         self.exprs.get(&address(node)).copied()
     }
 
-    pub(super) fn value(&self, node: &NodeEnum) -> Result<Value> {
+    pub(super) fn value(&self, node: &NodeEnum) -> Result<TracedExpr> {
         self.find(node).ok_or_else(untraced)
     }
 
@@ -87,7 +88,7 @@ impl Trace {
         self.references[range].iter().copied()
     }
 
-    pub(super) fn star(&self, node: &NodeEnum) -> Result<&[(String, Value)]> {
+    pub(super) fn star(&self, node: &NodeEnum) -> Result<&[(String, TracedExpr)]> {
         self.stars.get(&address(node)).map(Vec::as_slice).ok_or_else(untraced)
     }
 
@@ -110,11 +111,11 @@ impl Trace {
     }
 }
 
-/// These do nothing unless the binder has a trace.
+/// The methods with which the binder fills its trace. They do nothing if it has none, as for ordinary statements.
 impl Binder<'_> {
-    fn traced_value(&self, expr: &Expr) -> Value {
+    fn traced_value(&self, expr: &Expr) -> TracedExpr {
         let var = if let ExprKind::Var(var) = expr.kind { Some(var) } else { None };
-        Value { ty: self.vars.declared(expr), var }
+        TracedExpr { ty: self.vars.declared(expr), var }
     }
 
     /// Returns the position from which [`Self::trace_expr`] attributes references to an expression.
