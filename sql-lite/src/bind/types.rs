@@ -94,7 +94,8 @@ impl Binder<'_> {
         self.with_domain(expr, to.domain)
     }
 
-    /// Gives an expression that has the underlying type of `domain` that domain, or none.
+    /// Makes `domain` the domain of `expr`, which must have its underlying type, and adds the check of its constraints.
+    /// With `None`, removes the domain that `expr` has.
     pub(super) fn with_domain(&mut self, expr: Expr, domain: Option<DomainUse>) -> Result<Expr> {
         let ty = expr.ty;
         Ok(match domain {
@@ -114,9 +115,9 @@ impl Binder<'_> {
         // The checks see no names of this statement, but count towards its limits. One that casts to its own domain
         // thus fails instead of exhausting the stack.
         let mut inner = Binder::new(None, self.env);
-        self.exchange_with(&mut inner);
+        self.swap_shared_state(&mut inner);
         let bound = inner.nested(|inner| inner.constraints(used, domain));
-        self.exchange_with(&mut inner);
+        self.swap_shared_state(&mut inner);
         // An offset would point into the stored text, which the client has not sent.
         let bound = Arc::new(bound.map_err(|error| error.with(|fields| fields.offset = None))?);
         self.limits.resize(self.limits.bytes() + bound.size_bytes())?;
@@ -124,7 +125,8 @@ impl Binder<'_> {
         Ok(bound)
     }
 
-    fn exchange_with(&mut self, other: &mut Binder<'_>) {
+    /// Swaps the state that a statement shares with the binders of its domains: the limits and the bound domains.
+    fn swap_shared_state(&mut self, other: &mut Binder<'_>) {
         std::mem::swap(&mut self.limits, &mut other.limits);
         std::mem::swap(&mut self.types.domains, &mut other.types.domains);
     }

@@ -9,7 +9,7 @@
 //! | `cache` | a node's copy of all descriptors |
 //! | `cut_off` | the period for which that copy stays valid on a node that is cut off |
 //! | `transaction` | one transaction's view of the descriptors |
-//! | `adoption` | its use of the tables whose descriptors are newer than its snapshot |
+//! | `newer_tables` | a transaction's use of the tables whose descriptors are newer than its snapshot |
 //! | `temporary` | the temporary objects of a session, which are not stored with the others |
 //! | `locks` | the table locks that make schema changes and the users of a table wait for each other |
 //! | `guards` | the checks that abort a transaction whose descriptors have become invalid all the same |
@@ -26,7 +26,6 @@
 //! | `statistics` | the statistics of tables, and the counts of changed rows |
 //! | `advisory` | advisory locks |
 
-mod adoption;
 mod advisory;
 mod cache;
 mod changes;
@@ -39,6 +38,7 @@ mod history;
 pub(crate) mod keys;
 mod locks;
 mod lost_ids;
+mod newer_tables;
 pub(crate) mod placement;
 mod sequences;
 mod size;
@@ -48,7 +48,6 @@ mod temporary;
 mod transaction;
 mod window;
 
-pub(crate) use self::adoption::RowUse;
 pub(crate) use self::advisory::{AdvisoryKey, AdvisoryLocks, AdvisorySavepoint};
 pub(crate) use self::cache::Catalog;
 pub use self::cache::CatalogTotals;
@@ -56,6 +55,7 @@ pub(crate) use self::dependencies::depends_on_temporary;
 pub use self::dependents::role_dependents;
 pub(crate) use self::history::DescriptorHistory;
 pub(crate) use self::locks::{LockMode, LockStatus, LockTarget, SessionLocks};
+pub(crate) use self::newer_tables::RowUse;
 pub(crate) use self::sequences::{Sequences, advance_sequence, sequence_state};
 pub(crate) use self::staged::StagedLoad;
 pub(crate) use self::statistics::{Claim, ClaimOutcome, TableChanges};

@@ -1,8 +1,8 @@
 //! The catalog as one transaction sees it.
 //!
 //! There are no descriptor leases. Each statement takes the current catalog version from the node's cache, even if the
-//! transaction's snapshot is older (see [`super::adoption`]). For each relation that the transaction uses, it takes a
-//! table lock, which makes incompatible schema changes wait for it (see [`super::locks`]), and adds a *guard*, which
+//! transaction's snapshot is older (see [`super::newer_tables`]). For each relation that the transaction uses, it takes
+//! a table lock, which makes incompatible schema changes wait for it (see [`super::locks`]), and adds a *guard*, which
 //! keeps it correct even if it loses that lock. A guard is a key span with a timestamp up to which the span is known to
 //! be unchanged. To read or commit above that timestamp, the transaction must check that no other has written to the
 //! span since, and fails with a retryable error otherwise. Neither normally costs a request.
@@ -21,11 +21,11 @@ use flotilla_types::{Isolation, KeySpan, Purpose, Strength, Timestamp, Wait};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::adoption::{Adoption, OwnChange, Request, RowUse};
 use super::cache::{Catalog, Version};
 use super::changes::Changes;
 use super::guards::{CachedGuards, Guard};
 use super::locks::{Access, LockId, LockMode, TxnLocks};
+use super::newer_tables::{NewerTables, OwnChange, RowUse, TableUse};
 use super::temporary::{OnCommit, TemporaryObjects, TemporarySchema};
 use super::{StagedLoad, commit, size, window};
 use crate::codec::storage_span;
@@ -75,7 +75,7 @@ struct View {
     first_written: Option<Oid>,
     staged: Vec<StagedLoad>,
     /// Exists once `base` has become newer than the version with which a transaction that keeps its snapshot began.
-    adoption: Option<Arc<Adoption>>,
+    newer_tables: Option<Arc<NewerTables>>,
     /// See [`TxnCatalog::listed`].
     listed: Option<Snapshot>,
     /// Whether the current statement has changed a descriptor or a staged load, and so cannot be planned again.
@@ -94,7 +94,7 @@ struct View {
 enum Replan {
     /// A relation has changed since the statement took its catalog version.
     Outdated,
-    /// [`Adoption`] has a new substitute for a table.
+    /// [`NewerTables`] has a new substitute for a table.
     Substituted,
     /// The session has been told of that, and its next attempt keeps the catalog version and the substitutes.
     Substituting,
@@ -149,7 +149,7 @@ impl View {
     }
 
     fn substitutes(&self) -> Vec<Arc<Table>> {
-        self.adoption.as_ref().map(|adoption| adoption.substitutes()).unwrap_or_default()
+        self.newer_tables.as_ref().map(|newer_tables| newer_tables.substitutes()).unwrap_or_default()
     }
 
     /// Returns whether the current statement can start again with newer descriptors.
@@ -228,16 +228,16 @@ impl TxnCatalog {
     }
 
     fn set_version(&self, version: Version) -> Result<()> {
-        let View { base, changes, adoption, .. } = &mut *self.0.view.lock();
+        let View { base, changes, newer_tables, .. } = &mut *self.0.view.lock();
         if let Some(changes) = changes.as_mut().filter(|changes| changes.base.number != version.number) {
             *changes = changes.rebased(version.clone())?;
         }
         let number = version.number;
         let earlier = base.replace(version).filter(|old| old.number != number && !self.is_read_committed());
-        match (&*adoption, earlier) {
-            (Some(adoption), _) => adoption.clear_substitutes(),
+        match (&*newer_tables, earlier) {
+            (Some(newer_tables), _) => newer_tables.clear_substitutes(),
             (None, Some(first)) => {
-                *adoption = Some(Arc::new(Adoption::new(self.0.catalog.clone(), self.0.txn.clone(), first)));
+                *newer_tables = Some(Arc::new(NewerTables::new(self.0.catalog.clone(), self.0.txn.clone(), first)));
             }
             (None, None) => {}
         }
@@ -281,9 +281,9 @@ impl TxnCatalog {
     /// Returns the descriptors with which the current statement is planned. Unlike [`Self::snapshot`], they may have
     /// substitutes, which no constraint check and no schema change may use.
     pub(crate) fn for_planning(&self) -> Snapshot {
-        let (mut snapshot, adoption) = (self.snapshot(), self.0.view.lock().adoption.clone());
-        if let Some(adoption) = adoption {
-            adoption.apply_substitutes(&mut snapshot);
+        let (mut snapshot, newer_tables) = (self.snapshot(), self.0.view.lock().newer_tables.clone());
+        if let Some(newer_tables) = newer_tables {
+            newer_tables.apply_substitutes(&mut snapshot);
         }
         snapshot
     }
@@ -291,19 +291,19 @@ impl TxnCatalog {
     /// Returns the descriptors that virtual tables list, if they may differ from those of [`Self::snapshot`]. As in
     /// PostgreSQL, they are those of the transaction's snapshot. Its own changes can only be shown on the current ones.
     pub(crate) async fn listed(&self) -> Result<Option<Snapshot>> {
-        let (base, adoption, listed, has_changes) = {
+        let (base, newer_tables, listed, has_changes) = {
             let view = self.0.view.lock();
-            (view.base.clone(), view.adoption.clone(), view.listed.clone(), view.changes.is_some())
+            (view.base.clone(), view.newer_tables.clone(), view.listed.clone(), view.changes.is_some())
         };
         let Some(base) = base.filter(|_| !self.is_read_committed() && !has_changes) else { return Ok(None) };
         // The first result stays, even if the snapshot moves later.
-        let listed = match (listed, &adoption) {
+        let listed = match (listed, &newer_tables) {
             (Some(listed), _) => listed,
-            (None, Some(adoption)) => Box::pin(adoption.visible(&base)).await?.1.snapshot,
+            (None, Some(newer_tables)) => Box::pin(newer_tables.catalog_at_snapshot(&base)).await?.1.snapshot,
             (None, None) => base.snapshot,
         };
         self.0.view.lock().listed = Some(listed.clone());
-        Ok(adoption.map(|_| match &self.0.temporary {
+        Ok(newer_tables.map(|_| match &self.0.temporary {
             Some(temporary) => temporary.merged_into_earlier(listed),
             None => listed,
         }))
@@ -385,29 +385,30 @@ impl TxnCatalog {
     /// the other table of a foreign key. See [`Self::use_in_mode`].
     pub(crate) async fn use_relation(&self, id: Oid, writes: bool) -> Result<()> {
         self.use_in_mode(id, if writes { LockMode::RowExclusive } else { LockMode::AccessShare }, false).await?;
-        self.adopt(id, RowUse::Constraint).await.map(drop)
+        self.prepare_use(id, RowUse::Constraint).await.map(drop)
     }
 
-    /// Like [`Self::use_relation`], for a statement that has not begun to run. It must also call [`Self::adopt`]. After
-    /// an error, it can start again if [`Self::needs_new_plan`] says so.
+    /// Like [`Self::use_relation`], for a statement that has not begun to run. It must also call [`Self::prepare_use`].
+    /// After an error, it can start again if [`Self::needs_new_plan`] says so.
     pub(crate) fn use_for_statement(&self, id: Oid, mode: LockMode) -> impl Future<Output = Result<()>> {
         self.use_in_mode(id, mode, true)
     }
 
-    /// Returns whether the catalog version may be newer than the snapshot. [`Self::adopt`] does nothing otherwise.
+    /// Returns whether the catalog version may be newer than the snapshot. [`Self::prepare_use`] does nothing
+    /// otherwise.
     pub(crate) fn is_newer_than_snapshot(&self) -> bool {
-        self.0.view.lock().adoption.is_some()
+        self.0.view.lock().newer_tables.is_some()
     }
 
     /// Prepares the use of a table whose descriptor may be newer than the snapshot. Returns a new substitute if the
     /// statement must use that instead, for which it may call [`Self::plan_again`].
-    pub(crate) async fn adopt(&self, id: Oid, row_use: RowUse) -> Result<Option<Arc<Table>>> {
-        let (adoption, request) = {
+    pub(crate) async fn prepare_use(&self, id: Oid, row_use: RowUse) -> Result<Option<Arc<Table>>> {
+        let (newer_tables, request) = {
             let view = self.0.view.lock();
-            let (Some(adoption), Some(current)) = (&view.adoption, &view.base) else { return Ok(None) };
+            let (Some(newer_tables), Some(current)) = (&view.newer_tables, &view.base) else { return Ok(None) };
             let Some(table) = view.with_changes().table(id).cloned() else { return Ok(None) };
             if view.keeps_snapshot {
-                adoption.fix_snapshot();
+                newer_tables.fix_snapshot();
             }
             let change = if view.changed_rows.iter().any(|(written, _)| *written == id) {
                 OwnChange::Rows
@@ -419,13 +420,14 @@ impl TxnCatalog {
                 OwnChange::OtherTables
             };
             let request =
-                Request { table, current: current.clone(), row_use, change, may_substitute: !view.has_effects };
-            (Arc::clone(adoption), Box::new(request))
+                TableUse { table, current: current.clone(), row_use, change, may_substitute: !view.has_effects };
+            (Arc::clone(newer_tables), Box::new(request))
         };
-        Box::pin(adoption.adopt(&request)).await
+        Box::pin(newer_tables.prepare_use(&request)).await
     }
 
-    /// Returns the error that makes the session plan the statement again, after [`Self::adopt`] has returned `table`.
+    /// Returns the error that makes the session plan the statement again, after [`Self::prepare_use`] has returned
+    /// `table`.
     pub(crate) fn plan_again(&self, table: Arc<Table>) -> SqlError {
         self.0.view.lock().replan = Some(Replan::Substituted);
         Descriptor::Table(table).conflict()
@@ -836,12 +838,12 @@ impl TxnCatalog {
     /// error if the changes conflict with a concurrent schema change. Every transaction commits through this.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         self.renew_guards().await?;
-        let (used, adoption) = {
+        let (used, newer_tables) = {
             let view = self.0.view.lock();
-            (view.used.iter().any(|guard| guard.writes).then(|| view.used.clone()), view.adoption.clone())
+            (view.used.iter().any(|guard| guard.writes).then(|| view.used.clone()), view.newer_tables.clone())
         };
-        if let Some(adoption) = adoption {
-            Box::pin(adoption.end_reads()).await?;
+        if let Some(newer_tables) = newer_tables {
+            Box::pin(newer_tables.end_reads()).await?;
         }
         if let Some(used) = used {
             self.0.txn.set_guard_cache(Box::new(CachedGuards { catalog: self.0.catalog.clone(), used })).await?;

@@ -317,7 +317,7 @@ async fn check_table(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
     let (id, catalog) = (table.header.id, &editor.context.catalog);
     catalog.use_for_statement(id, LockMode::AccessShare).await?;
     // Only the indexes that the snapshot has can be compared.
-    let table = catalog.adopt(id, RowUse::Read).await?.unwrap_or(table);
+    let table = catalog.prepare_use(id, RowUse::Read).await?.unwrap_or(table);
     let target = bind_table(&table, editor.env())?;
     let is_checked = |at: &usize| table.indexes[*at].state == IndexState::Public && !table.indexes[*at].name.is_empty();
     let positions: Vec<usize> = (0..table.indexes.len()).filter(is_checked).collect();

@@ -2,6 +2,7 @@
 //!
 //! `catalog::temporary` keeps their descriptors. All other code of schema changes treats them like permanent ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_system::auth::ADMIN;
@@ -45,7 +46,8 @@ pub(super) fn is_requested(editor: &Editor<'_>, name: &RangeVar) -> Result<bool>
     Ok(true)
 }
 
-/// Creates the session's temporary schema, unless it exists. The privilege on the database decides who creates in it.
+/// Creates the session's temporary schema, unless it exists. Its ACL allows everything, because the database's
+/// `TEMPORARY` privilege controls who may create temporary relations.
 pub(super) fn create_schema(editor: &mut Editor<'_>) {
     if editor.snapshot().has_temporary_schema() {
         return;
@@ -106,9 +108,10 @@ pub(super) fn check_separation(editor: &Editor<'_>) -> Result<()> {
 pub(super) async fn before_commit(mut editor: Editor<'_>, actions: &[(Oid, OnCommit)]) -> Result<()> {
     let editor = &mut editor;
     let tables = |wanted: OnCommit| actions.iter().filter(move |(_, action)| *action == wanted).map(|(id, _)| *id);
-    for id in tables(OnCommit::DeleteRows) {
+    let emptied: BTreeSet<Oid> = tables(OnCommit::DeleteRows).collect();
+    for &id in &emptied {
         let table = editor.table(id)?;
-        let is_kept = |child: Oid| tables(OnCommit::DeleteRows).all(|emptied| emptied != child);
+        let is_kept = |child: Oid| !emptied.contains(&child);
         if let Some((child, _)) = editor.snapshot().foreign_keys_to(id).find(|(child, _)| is_kept(child.header.id)) {
             let (child, parent) = (&child.header.name, &table.header.name);
             return Err(error!(FEATURE_NOT_SUPPORTED, "unsupported ON COMMIT and foreign key combination")

@@ -4,8 +4,9 @@
 //! layer in batches. The changes of a statement go to `write`, which keeps them from its reads.
 //!
 //! The operators borrow the plan, so both live in one future that the `Execution` owns. That future only runs while a
-//! batch of rows is requested, and it pauses only at the points that `output` describes. A suspended portal is therefore
-//! in no step of the transaction, which other statements can use. At most, its scans have requested rows ahead.
+//! batch of rows is requested, and it pauses only at the points that `output` describes. A suspended portal is
+//! therefore in no step of the transaction, which other statements can use. At most, its scans have requested rows
+//! ahead.
 
 pub(crate) mod copy;
 mod explain;
@@ -102,11 +103,15 @@ impl ExecContext {
             };
             self.catalog.use_for_statement(access.relation, mode).await?;
         }
-        if self.catalog.is_newer_than_snapshot() { Box::pin(self.adopt_tables(statement)).await } else { Ok(()) }
+        if self.catalog.is_newer_than_snapshot() {
+            Box::pin(self.prepare_newer_tables(statement)).await
+        } else {
+            Ok(())
+        }
     }
 
-    /// Calls `TxnCatalog::adopt` for each relation of `statement`. Fails if that needs a new plan.
-    async fn adopt_tables(&self, statement: &Statement) -> Result<()> {
+    /// Calls `TxnCatalog::prepare_use` for each relation of `statement`. Fails if that needs a new plan.
+    async fn prepare_newer_tables(&self, statement: &Statement) -> Result<()> {
         let (mut uses, mut substitute) = (BTreeMap::new(), None);
         for access in &statement.accesses {
             let new = match access.privilege {
@@ -120,7 +125,7 @@ impl ExecContext {
         // The uses that may move the snapshot come first, because a substitute keeps it from moving.
         let (reads, writes): (Vec<_>, Vec<_>) = uses.into_iter().partition(|(_, row_use)| *row_use == RowUse::Read);
         for (id, row_use) in writes.into_iter().chain(reads) {
-            substitute = self.catalog.adopt(id, row_use).await?.or(substitute);
+            substitute = self.catalog.prepare_use(id, row_use).await?.or(substitute);
         }
         substitute.map_or(Ok(()), |table| Err(self.catalog.plan_again(table)))
     }

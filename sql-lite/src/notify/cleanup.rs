@@ -2,7 +2,7 @@
 //!
 //! A watch returns every version, also of a key that has been deleted since. A record can therefore be deleted as soon
 //! as it has committed, whether or not the listeners have received it. A node deletes records in batches, some seconds
-//! after it has written any. It deletes those of other nodes too, which covers the nodes that have failed.
+//! after it has written any. It also deletes the records of other nodes, so those of a failed node do not remain.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,12 +17,13 @@ use crate::schema::Oid;
 
 /// The duration of a round. A record is deleted at the end of the round after the one in which it was written.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// The number of rounds without records after which the task ends. A new task has to scan all deleted records again.
+/// The number of rounds without records after which the task ends. It is high because a new task scans all tombstones.
 const IDLE_ROUNDS_MAX: u32 = 60;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const SCAN_BYTES: u64 = 256 << 10;
 const BATCH_KEYS: usize = 256;
 
+/// Starts the node's deletion task when there are records to delete.
 pub(super) struct Cleanup {
     router: Router,
     schedule: Arc<Mutex<Schedule>>,
@@ -59,9 +60,9 @@ impl Cleanup {
 
 /// Deletes records until none has been written for a long time, or the engine is dropped.
 async fn run(router: Router, schedule: Weak<Mutex<Schedule>>) {
-    // Deleted keys slow a scan down until they are garbage-collected, so each scan starts where the last one ended.
-    // Only the first covers everything, including databases that have been dropped.
-    let (mut first_end, mut ends, mut idle_rounds) = (None, BTreeMap::<Oid, Timestamp>::new(), 0);
+    // Tombstones slow a scan down until they are garbage-collected, so each scan starts at the time where the last one
+    // of its database ended. Only the first scan covers all records, including those of dropped databases.
+    let (mut all_deleted_until, mut deleted_until, mut idle_rounds) = (None, BTreeMap::<Oid, Timestamp>::new(), 0);
     while let Some(written) = begin_round(&schedule, idle_rounds < IDLE_ROUNDS_MAX) {
         let end = router.clock().physical();
         idle_rounds = if written.is_empty() { idle_rounds + 1 } else { 0 };
@@ -69,22 +70,22 @@ async fn run(router: Router, schedule: Weak<Mutex<Schedule>>) {
         for (database, earliest) in written {
             // A key has the time of the hybrid logical clock, which may have been ahead of the physical one.
             let limit = record::key_at(database, end.plus(router.clock().max_offset()));
-            let span = match ends.get(&database).copied().or(first_end) {
-                Some(last_end) => KeySpan { start: record::key_at(database, earliest.min(last_end)), end: limit },
+            let span = match deleted_until.get(&database).copied().or(all_deleted_until) {
+                Some(previous) => KeySpan { start: record::key_at(database, earliest.min(previous)), end: limit },
                 None => record::all_records(),
             };
             if let Err(error) = delete_all(&router, span).await {
                 tracing::debug!(%error, "cannot delete stored notifications; retrying");
                 schedule.upgrade().into_iter().for_each(|schedule| schedule.lock().add(database, earliest));
             } else {
-                first_end.get_or_insert(end);
-                ends.insert(database, end);
+                all_deleted_until.get_or_insert(end);
+                deleted_until.insert(database, end);
             }
         }
     }
 }
 
-/// Returns what has been written since the last call, or `None` if the task must end.
+/// Takes [`Schedule::written`]. Returns `None` if the task must end, which it does when idle unless `may_idle` is set.
 fn begin_round(schedule: &Weak<Mutex<Schedule>>, may_idle: bool) -> Option<BTreeMap<Oid, Timestamp>> {
     let schedule = schedule.upgrade()?;
     let mut schedule = schedule.lock();
@@ -93,7 +94,7 @@ fn begin_round(schedule: &Weak<Mutex<Schedule>>, may_idle: bool) -> Option<BTree
     schedule.is_running.then_some(written)
 }
 
-/// Deletes the keys in `span` one by one. A `DeleteRange` would pass the deleted keys on the raftstore thread.
+/// Scans `span` and deletes the keys found. A `DeleteRange` would iterate over the tombstones on the raftstore thread.
 async fn delete_all(router: &Router, mut span: KeySpan) -> Result<(), KvError> {
     let (deadline, mut at) = (|| router.clock().mono() + REQUEST_TIMEOUT, None);
     while span.start < span.end {

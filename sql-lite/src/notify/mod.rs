@@ -5,25 +5,27 @@
 //! delivery.
 //!
 //! ```text
-//!  Notifications ── commit ──► records ── one KV watch ──► feed ──► Queue ──► Notifications ──► client
-//!  (the sender's)                 │       per node and              (one for   (the listener's)
-//!                              cleanup    database                  each session)
+//!  Notifications ── commit ──► records ── KV watch ──► Dispatcher ──► Queue ──► Notifications ──► client
+//!  (the sender's)                 │                    (per node      (per      (the listener's)
+//!                              cleanup                 and database)  session)
 //! ```
+//!
+//! Mutexes are locked in this order: the session's state, the node's dispatchers, a dispatcher's listeners, a queue.
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `state` | a session's channels, and what its transaction has yet to commit |
+//! | `state` | a session's channels, and the uncommitted commands of its transaction |
 //! | `record` | the stored keys and values |
-//! | `feed` | passes the committed records to the sessions of this node |
+//! | `dispatcher` | passes the committed records to the sessions of this node |
 //! | `queue` | the records that one session has yet to send to its client |
 //! | `cleanup` | deletes the records |
 
 mod cleanup;
-mod feed;
+mod dispatcher;
 mod queue;
 mod record;
 mod state;
 
-pub(crate) use self::feed::Notifier;
+pub(crate) use self::dispatcher::Notifier;
 pub use self::record::Notification;
 pub(crate) use self::state::{ChannelChange, Notifications, NotifySavepoint};

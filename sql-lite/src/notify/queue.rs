@@ -1,5 +1,6 @@
-//! The records that a listening session has yet to send to its client. The feed never waits for a session, so one whose
-//! queue is full is ended.
+//! The records that a listening session has yet to send to its client.
+//!
+//! The dispatcher serves many sessions and must not wait for a slow one. A session whose queue is full is terminated.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -16,8 +17,8 @@ use crate::error::{SqlError, error};
 
 /// Maximum size of a queue, in bytes.
 pub(super) const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// The size up to which a queue may exceed its user's share of the memory, in bytes. A listener that keeps up thus
-/// survives the large statements and the slow listeners of its user.
+/// The size that a queue may reach even if its user's share of the memory is exhausted, in bytes. Otherwise the user's
+/// large statements or slow listeners would terminate a listener that reads its notifications promptly.
 const GUARANTEED_BYTES: usize = 256 << 10;
 
 /// A record that the listeners of one user share, so that it is charged to that user once.
@@ -28,10 +29,11 @@ pub(super) struct Delivery {
     pub(super) _memory: Reservation,
 }
 
+/// A bounded queue of records, which the dispatcher fills and one session empties.
 pub(super) struct Queue {
     contents: Mutex<Contents>,
     waker: AtomicWaker,
-    /// The session's budget, which names the user.
+    /// The session's budget. It only identifies the user, because the dispatcher charges the records.
     memory: MemoryBudget,
     terminate: Box<dyn Fn(SqlError) + Send + Sync>,
 }

@@ -5,8 +5,9 @@
 //!  value   process-id (channel 00 payload 00)...
 //! ```
 //!
-//! The keys lie in the coordination keyspace, which backups leave out, and where a watch does not trail the clock. The
-//! time in a key serves only the cleanup. Listeners get the records in the order of their commit timestamps.
+//! The keys lie in the coordination keyspace, which backups leave out, and where a watch resolves timestamps up to
+//! the clock, without a lag (docs/design/watch.md). Only the cleanup uses the time in a key. Listeners get the records
+//! in the order of their commit timestamps.
 
 use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, RequestId, Timestamp, keys};
@@ -15,7 +16,7 @@ use crate::error::{Result, error};
 use crate::schema::Oid;
 
 const PREFIX: &[u8] = b"notify/";
-/// The size of a record from which the next notification starts a new one, in bytes.
+/// The target size of a record, in bytes. A record can exceed it by one notification.
 const RECORD_BYTES: usize = 32 << 10;
 
 /// The contents of a `NotificationResponse` message.
@@ -58,7 +59,7 @@ pub(super) fn channel_of(entry: &str) -> &str {
     entry.split('\0').next().unwrap_or_default()
 }
 
-/// Returns the value of a record with the first of `entries`, and removes those.
+/// Encodes as many of `entries` as fill one record, and advances `entries` past them.
 pub(super) fn encode(process_id: i32, entries: &mut &[impl AsRef<str>]) -> Bytes {
     let mut value = process_id.to_be_bytes().to_vec();
     while value.len() < RECORD_BYTES

@@ -12,7 +12,7 @@ use flotilla_kv::KvError;
 use flotilla_types::Timestamp;
 use parking_lot::Mutex;
 
-use super::feed::Notifier;
+use super::dispatcher::Notifier;
 use super::queue::{QUEUE_BYTES_MAX, Queue};
 use super::record::{self, Notification};
 use crate::context::{MemoryBudget, Reservation, Transaction};
@@ -24,12 +24,13 @@ use crate::value::NAME_BYTES_MAX;
 const PAYLOAD_BYTES_MAX: usize = 7999;
 /// Maximum size of the notifications of one transaction, in bytes. They must fit into the queue of a listener.
 const TRANSACTION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
-/// The memory of a notification in a transaction besides its text, in bytes.
+/// The memory overhead of one uncommitted notification, in bytes.
 const ENTRY_BYTES: usize = 80;
-/// The number of records in one write.
-const WRITE_RECORDS: usize = 16;
-/// Time for which a commit waits for the session's own notifications. They arrive later if the feed is held up.
-const OWN_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of records that one KV write of the commit carries.
+const RECORDS_PER_WRITE: usize = 16;
+/// Maximum time for which a commit waits for the notifications that the session has sent to itself. After a timeout
+/// they are still delivered, but after `ReadyForQuery`.
+const SELF_DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A `LISTEN` or `UNLISTEN` command.
 pub(crate) enum ChannelChange {
@@ -38,14 +39,14 @@ pub(crate) enum ChannelChange {
     UnlistenAll,
 }
 
-/// The commands of a transaction up to some point.
+/// The lengths of the lists in [`PendingCommands`] when a savepoint was created.
 #[derive(Clone, Copy)]
 pub(crate) struct NotifySavepoint {
     changes: usize,
     entries: usize,
 }
 
-/// The state of one session.
+/// One session's channels, its uncommitted commands, and its queue of received notifications.
 pub(crate) struct Notifications {
     notifier: Arc<Notifier>,
     database: Oid,
@@ -59,36 +60,38 @@ pub(crate) struct Notifications {
 struct State {
     /// The channels to which the queue is subscribed.
     channels: BTreeMap<Arc<str>, Channel>,
-    /// The number of channels on which the session has ever begun to listen.
+    /// The counter from which [`Channel::listen_order`] is assigned.
     listen_count: u64,
     /// `None` until the transaction has a command.
-    pending: Option<Box<Pending>>,
+    pending: Option<Box<PendingCommands>>,
 }
 
 struct Channel {
     /// The session gets the notifications that commit above this timestamp.
     since: Timestamp,
-    /// The order in `pg_listening_channels`, or `None` while the `LISTEN` has not committed.
-    number: Option<u64>,
+    /// The sort key for `pg_listening_channels`. `None` if the queue is subscribed but no committed `LISTEN` applies.
+    listen_order: Option<u64>,
     _memory: Reservation,
 }
 
-struct Pending {
+/// The commands of the open transaction.
+struct PendingCommands {
     changes: Vec<(ChannelChange, Reservation)>,
     /// The encoded notifications, without duplicates.
     entries: Vec<Arc<str>>,
+    /// The same strings as `entries`, for finding duplicates.
     distinct: BTreeSet<Arc<str>>,
     entry_bytes: usize,
     memory: Reservation,
-    /// The time in the keys of the records, once they are being written.
+    /// The time in the keys of the records, which the cleanup needs. `None` until the commit begins to write them.
     written_at: Option<Timestamp>,
     committed_at: Option<Timestamp>,
 }
 
 impl State {
-    fn pending(&mut self, memory: &MemoryBudget) -> &mut Pending {
+    fn pending(&mut self, memory: &MemoryBudget) -> &mut PendingCommands {
         self.pending.get_or_insert_with(|| {
-            Box::new(Pending {
+            Box::new(PendingCommands {
                 changes: Vec::new(),
                 entries: Vec::new(),
                 distinct: BTreeSet::new(),
@@ -117,7 +120,7 @@ impl Notifications {
     /// Adds a `LISTEN` or an `UNLISTEN` to the transaction.
     pub(crate) fn change(&self, change: ChannelChange) -> Result<()> {
         let mut state = self.state.lock();
-        // Connection pools send `UNLISTEN *` after each use of a session.
+        // An `UNLISTEN` that can have no effect is skipped, because connection pools send one after each use.
         if matches!(change, ChannelChange::Listen(_)) || !state.channels.is_empty() || state.pending.is_some() {
             let memory = self.memory.reserve_bytes(size_of::<Channel>() + NAME_BYTES_MAX)?;
             state.pending(&self.memory).changes.push((change, memory));
@@ -125,7 +128,8 @@ impl Notifications {
         Ok(())
     }
 
-    /// Adds a notification to the transaction, unless that already has an equal one.
+    /// Adds a notification to the transaction, and ignores a duplicate. Fails with SQLSTATE 22023 if the channel or the
+    /// payload is too long, and with 54000 if the transaction's notifications exceed [`TRANSACTION_BYTES_MAX`].
     pub(crate) fn notify(&self, channel: &str, payload: &str) -> Result<()> {
         if channel.is_empty() {
             return Err(error!(INVALID_PARAMETER_VALUE, "channel name cannot be empty"));
@@ -186,15 +190,16 @@ impl Notifications {
         if names.is_empty() {
             return Ok(());
         }
-        // The session and the feed each have an entry.
+        // The session and the dispatcher each have an entry.
         let reserve = |_| self.memory.reserve_bytes(2 * (size_of::<Channel>() + NAME_BYTES_MAX));
         let reservations = (0..names.len()).map(reserve).collect::<Result<Vec<_>>>()?;
         let since = self.notifier.subscribe(self.database, self.process_id, &self.queue, &names, deadline).await?;
-        let channels = reservations.into_iter().map(|_memory| Channel { since, number: None, _memory });
+        let channels = reservations.into_iter().map(|_memory| Channel { since, listen_order: None, _memory });
         self.state.lock().channels.extend(names.into_iter().zip(channels));
         Ok(())
     }
 
+    /// Returns the channels that the transaction's `LISTEN` commands name, and to which the queue is not subscribed.
     fn new_channels(&self) -> BTreeSet<Arc<str>> {
         let state = self.state.lock();
         let mut names = BTreeSet::new();
@@ -230,12 +235,12 @@ impl Notifications {
         }
     }
 
-    /// Returns the values of some records with the notifications after the first `written`, and advances that count.
+    /// Encodes the notifications from position `written` on into the records of one write, and advances `written`.
     fn encode_next(&self, written: &mut usize) -> Vec<bytes::Bytes> {
         let mut state = self.state.lock();
         let entries = &state.pending(&self.memory).entries;
         let (mut rest, mut values) = (&entries[*written..], Vec::new());
-        while !rest.is_empty() && values.len() < WRITE_RECORDS {
+        while !rest.is_empty() && values.len() < RECORDS_PER_WRITE {
             values.push(record::encode(self.process_id, &mut rest));
         }
         *written = entries.len() - rest.len();
@@ -267,14 +272,16 @@ impl Notifications {
         pending.entries.iter().any(is_received).then_some(committed_at)
     }
 
-    fn apply_changes(&self, state: &mut State, pending: &Pending, is_committed: bool) {
+    /// Sets the `listen_order` of each channel according to the commands, if they have committed. Then unsubscribes
+    /// from the channels that have none, which also undoes [`Self::subscribe`] after a rollback.
+    fn apply_changes(&self, state: &mut State, pending: &PendingCommands, is_committed: bool) {
         let State { channels, listen_count, .. } = state;
         // Only the commands after the last `UNLISTEN *` matter.
         let is_reset = |(change, _): &(ChannelChange, _)| matches!(change, ChannelChange::UnlistenAll);
         let last_reset = pending.changes.iter().rposition(is_reset).filter(|_| is_committed);
         let mut affected = Vec::new();
         if last_reset.is_some() {
-            channels.values_mut().for_each(|channel| channel.number = None);
+            channels.values_mut().for_each(|channel| channel.listen_order = None);
             affected.extend(channels.keys().cloned());
         }
         for (change, _) in &pending.changes[last_reset.unwrap_or(0)..] {
@@ -282,12 +289,12 @@ impl Notifications {
             if let Some(channel) = channels.get_mut(name).filter(|_| is_committed) {
                 *listen_count += 1;
                 let is_listen = matches!(change, ChannelChange::Listen(_));
-                channel.number = is_listen.then_some(channel.number.unwrap_or(*listen_count));
+                channel.listen_order = is_listen.then_some(channel.listen_order.unwrap_or(*listen_count));
             }
             affected.push(Arc::clone(name));
         }
         for name in affected {
-            if channels.get(&name).is_some_and(|channel| channel.number.is_none()) {
+            if channels.get(&name).is_some_and(|channel| channel.listen_order.is_none()) {
                 channels.remove(&name);
                 self.notifier.unsubscribe(self.database, self.process_id, &name);
             }
@@ -297,16 +304,17 @@ impl Notifications {
         }
     }
 
-    /// Waits for a short time until the notifications that have committed at `at` are in the queue.
-    pub(crate) async fn wait_for_own(&self, at: Timestamp) {
+    /// Waits until the notifications that have committed at `at` are in the queue, or [`SELF_DELIVERY_TIMEOUT`] passes.
+    pub(crate) async fn wait_until_queued(&self, at: Timestamp) {
         let router = &self.notifier.router;
-        router.before(router.clock().mono() + OWN_WAIT_MAX, self.notifier.wait_for(self.database, at)).await;
+        router.before(router.clock().mono() + SELF_DELIVERY_TIMEOUT, self.notifier.wait_for(self.database, at)).await;
     }
 
-    /// Returns the channels on which the session listens, in the order in which it has begun to.
+    /// Returns the channels on which the session listens, in the order of their `LISTEN` commands.
     pub(crate) fn channels(&self) -> Vec<Arc<str>> {
         let state = self.state.lock();
-        let numbered = state.channels.iter().filter_map(|(name, channel)| Some((channel.number?, Arc::clone(name))));
+        let numbered =
+            state.channels.iter().filter_map(|(name, channel)| Some((channel.listen_order?, Arc::clone(name))));
         numbered.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 

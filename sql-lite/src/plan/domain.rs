@@ -19,7 +19,7 @@ pub(crate) struct BoundDomain {
     pub(crate) checks: Vec<(String, Expr)>,
 }
 
-/// The constraints follow from the descriptor.
+/// Compares only the ids, because all uses of a domain in one plan have the same constraints.
 impl PartialEq for BoundDomain {
     fn eq(&self, other: &Self) -> bool {
         self.used == other.used

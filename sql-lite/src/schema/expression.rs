@@ -68,7 +68,7 @@ impl StoredExpr {
                 Fragment::Enum { ty, value } => {
                     let user_type = ty.enum_id().and_then(|id| snapshot.user_type(Oid(id)));
                     let user_type = user_type.ok_or_else(|| SqlError::internal(format!("type {ty} does not exist")))?;
-                    let labels = user_type.labelled(&from_text(value, *ty, &DefaultFormat)?);
+                    let labels = user_type.labels_as_text(&from_text(value, *ty, &DefaultFormat)?);
                     let text = to_text(&labels, Type { base: BaseType::Text, ..*ty }, &DefaultFormat)?;
                     sql.push_str(&quote_literal(&text));
                 }

@@ -156,7 +156,7 @@ impl UserType {
         }
     }
 
-    /// Returns the label of a value of this enum. If the value is newer than the descriptor, it supplies its own.
+    /// Returns the label of a value of this enum. A value that is newer than the descriptor has its stored label.
     pub(crate) fn label_of<'a>(&'a self, value: &'a EnumValue) -> &'a str {
         let (labels, key) = (self.labels(), value.key());
         let found = labels.binary_search_by(|label| label.key.as_str().cmp(key));
@@ -164,11 +164,11 @@ impl UserType {
     }
 
     /// Converts a value of this enum to `text`, or an array of them to `text[]`, for a caller that has no session.
-    pub(crate) fn labelled(&self, value: &Datum) -> Datum {
+    pub(crate) fn labels_as_text(&self, value: &Datum) -> Datum {
         match value {
             Datum::Enum(value) => self.label_of(value).into(),
             Datum::Array(array) => {
-                let elements = array.elements.iter().map(|element| self.labelled(element)).collect();
+                let elements = array.elements.iter().map(|element| self.labels_as_text(element)).collect();
                 Datum::Array(Arc::new(Array { elements, lower_bound: array.lower_bound }))
             }
             other => other.clone(),
@@ -202,7 +202,7 @@ impl Domain {
 }
 
 impl Descriptor {
-    /// Returns the enums and domains that the descriptor refers to, without those that only they refer to.
+    /// Returns the enums and domains that the descriptor refers to directly.
     pub(crate) fn used_types(&self) -> BTreeSet<Oid> {
         match self {
             Self::Table(table) => {

@@ -63,6 +63,6 @@ pub(super) async fn before_commit(session: &Arc<Shared>, txn: &mut SqlTransactio
 pub(super) async fn after_commit(session: &Shared) {
     if let Some(at) = session.notifications.end_transaction(true) {
         // An interruption only ends the wait, because the transaction has committed.
-        let _ = session.interruptible(None, pin!(session.notifications.wait_for_own(at).map(Ok))).await;
+        let _ = session.interruptible(None, pin!(session.notifications.wait_until_queued(at).map(Ok))).await;
     }
 }

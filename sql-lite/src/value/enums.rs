@@ -4,13 +4,14 @@
 //! carries that key, so comparing it and encoding it in an index need no catalog, and a new label rewrites no rows.
 //!
 //! A value also carries the label under which it was created. Output uses the catalog's label for the key instead,
-//! because it may have been renamed. The carried label serves a reader whose catalog is older than the value.
+//! because it may have been renamed. A reader whose catalog is older than the value uses the carried label.
 
 use std::sync::Arc;
 
 use crate::error::{Result, error};
 
-/// A key consists of the digits from `ZERO` to `ZERO + BASE - 1`. It is a fraction, and never ends with `ZERO`.
+/// A key consists of the bytes from `ZERO` to `ZERO + BASE - 1`, which are the digits of a fraction between 0 and 1. It
+/// never ends with `ZERO`, so there is always another key between two different ones.
 const ZERO: u8 = b'0';
 const BASE: u8 = 75;
 /// Separates the key from the label. It is not a digit.

@@ -164,7 +164,9 @@ fn write_object(columns: &[&Column], values: &[Datum], enums: &Enums, out: &mut 
         out.push_string(if column.id == ColumnId::ROW_ID { "rowid" } else { &column.name })?;
         out.push(":");
         match column.ty.enum_id().and_then(|id| enums.get(&Oid(id))) {
-            Some(labels) => out.push_value(&labels.labelled(value), Type { base: BaseType::Text, ..column.ty })?,
+            Some(labels) => {
+                out.push_value(&labels.labels_as_text(value), Type { base: BaseType::Text, ..column.ty })?
+            }
             None => out.push_value(value, column.ty)?,
         }
     }

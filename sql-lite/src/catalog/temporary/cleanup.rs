@@ -1,7 +1,7 @@
 //! The job that deletes the temporary storage of processes whose lease has expired.
 //!
-//! One job serves all leases. Each new lease makes sure that it exists, and it ends with the last, so a cluster without
-//! temporary tables does no work for them.
+//! One job serves all leases. Acquiring a lease creates the job if necessary, and the job ends when no lease is left.
+//! A cluster without temporary tables therefore does no work for them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use flotilla_system::{SystemError, records};
 use flotilla_types::{KeySpan, Purpose};
 use futures::future::BoxFuture;
 
-use super::lease::{REQUEST_TIMEOUT, Record, delete_part, slot_span};
+use super::lease::{LeaseRecord, REQUEST_TIMEOUT, delete_part, slot_span};
 use crate::catalog::keys;
 use crate::codec::{storage_of, storage_span};
 
@@ -36,8 +36,8 @@ impl JobKind for DeleteTemporaryStorage {
     }
 }
 
-/// Creates the job in `txn`, which stores a lease. A job ends only in a transaction that finds no lease, so one that is
-/// still unfinished will see this one.
+/// Creates the job in `txn`, which stores a lease. A job ends only in a transaction that finds no lease, so an
+/// unfinished job will see the new lease, and no second job is needed.
 pub(super) async fn ensure_job(jobs: &Jobs, txn: &records::Transaction) -> Result<(), SystemError> {
     let (kind, unfinished) = (DeleteTemporaryStorage::KIND, jobs.unfinished_in(txn).await?);
     if !unfinished.iter().any(|job| job.kind == kind && job.state != JobState::Cancelling) {
@@ -53,14 +53,14 @@ fn deadline(router: &Router) -> Duration {
 async fn run(context: &JobContext) -> Result<(), SystemError> {
     let router = &context.router().for_purpose(Purpose::FreeSpace);
     loop {
-        let leases = records::scan::<Record>(router, keys::temporary_leases(), deadline(router)).await?;
+        let leases = records::scan::<LeaseRecord>(router, keys::temporary_leases(), deadline(router)).await?;
         if leases.is_empty() && try_finish(context).await? {
             return Ok(());
         }
         // The revocation begins after this reading of the clock, and so commits above the expiry.
         let now = router.clock().now().map_err(KvError::from)?;
         for lease in leases.into_iter().filter(|lease| lease.expires < now) {
-            let revoked = Record { is_revoked: true, ..lease };
+            let revoked = LeaseRecord { is_revoked: true, ..lease };
             if lease.is_revoked || replace(router, lease, Some(revoked)).await? {
                 delete_keys(router, revoked).await?;
                 replace(router, revoked, None).await?;
@@ -72,7 +72,7 @@ async fn run(context: &JobContext) -> Result<(), SystemError> {
 
 /// Replaces or removes the record of a lease, and invalidates the guards of its process. Returns false if the record is
 /// no longer `old`.
-async fn replace(router: &Router, old: Record, new: Option<Record>) -> Result<bool, SystemError> {
+async fn replace(router: &Router, old: LeaseRecord, new: Option<LeaseRecord>) -> Result<bool, SystemError> {
     let key = &keys::temporary_lease(old.slot);
     let body = |txn: records::Transaction| async move {
         if txn.get_for_update(key).await? != Some(old) {
@@ -89,9 +89,10 @@ async fn replace(router: &Router, old: Record, new: Option<Record>) -> Result<bo
 
 /// Deletes the keys in the slot of a revoked lease.
 ///
-/// A former owner of the job may still run this after the slot has been leased again. So it deletes one storage at a
-/// time, and only one that it has seen while the revoked lease existed. No later lease uses that storage id.
-async fn delete_keys(router: &Router, lease: Record) -> Result<(), SystemError> {
+/// A former owner of the job may still run this after the slot has been leased again. The function therefore deletes
+/// one storage id at a time, and only if the revoked lease still exists after the scan that has found that id. No later
+/// lease uses the same id.
+async fn delete_keys(router: &Router, lease: LeaseRecord) -> Result<(), SystemError> {
     let mut rest = slot_span(lease.slot);
     while rest.start < rest.end {
         let request = ScanRequest { span: rest.clone(), reverse: false, rows_max: 1, bytes_max: 1 << 20, at: None };
@@ -117,7 +118,7 @@ async fn delete_keys(router: &Router, lease: Record) -> Result<(), SystemError> 
 async fn try_finish(context: &JobContext) -> Result<bool, SystemError> {
     let is_finished = &AtomicBool::new(false);
     let finish = |txn: records::Transaction| async move {
-        let is_empty = txn.scan::<Record>(keys::temporary_leases()).await?.is_empty();
+        let is_empty = txn.scan::<LeaseRecord>(keys::temporary_leases()).await?.is_empty();
         is_finished.store(is_empty, Ordering::Relaxed);
         Ok(if is_empty { JobUpdate::default().finish() } else { JobUpdate::default() })
     };

@@ -1,8 +1,8 @@
 //! The lease under which the sessions of a process keep temporary storage.
 //!
 //! The OIDs of temporary objects are divided into *slots*. A process leases one, and so owns one span of keys. The
-//! lease's record is all that is stored about temporary objects. The process renews it while a session has any, and
-//! meanwhile deletes the storage that its sessions give up. Once the lease has expired, [`super::cleanup`] revokes it
+//! lease is the only stored metadata of temporary objects. The process renews it while a session has such objects, and
+//! meanwhile deletes the storage that they no longer use. Once the lease has expired, [`super::cleanup`] revokes it
 //! and deletes whatever is left in the span.
 //!
 //! The revocation commits above the lease's expiry, and deletes a key that each transaction of those sessions guards. A
@@ -33,24 +33,27 @@ use crate::schema::{Oid, StorageId};
 const SLOTS: u32 = 1 << 12;
 /// The number of OIDs in a slot. It limits the objects that one session has at a time.
 const SLOT_OIDS: u32 = 1 << 17;
-/// Time from a renewal to the expiry, without the cut-off period. It has to outlast failovers and restarts of others.
-const DURATION: Duration = Duration::from_secs(30);
+/// Time from a renewal to the expiry, without the cut-off period. It must exceed a failover of the catalog's range,
+/// during which no lease can be renewed.
+const LEASE_DURATION: Duration = Duration::from_secs(30);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for which the process keeps a lease that no session uses, so that the next one need not wait for a new lease.
+/// Time for which the process keeps a lease that no session uses, so that the next session need not acquire one.
 const IDLE_TIME: Duration = Duration::from_secs(30);
 const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_DELETIONS: usize = 32;
 /// The number of spans that may await deletion before statements wait to allocate more.
-const UNUSED_MAX: usize = 16_384;
+const PENDING_DELETIONS_MAX: usize = 16_384;
 const STORAGE_ID_BLOCK: u64 = 4096;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The stored state of a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct LeaseRecord {
     pub(super) slot: u32,
-    /// Tells the successive leases of a slot apart.
+    /// Distinguishes the successive leases of a slot.
     pub(super) acquired_at: Timestamp,
+    /// HAZARD: the cleanup job compares this with its own clock. A wrong clock can end sessions early, but cannot show
+    /// them partly deleted tables.
     pub(super) expires: Timestamp,
     /// Whether the deletion of the slot's keys has begun.
     pub(super) is_revoked: bool,
@@ -91,37 +94,38 @@ impl NodeLease {
             return Ok(lease);
         }
         catalog.skip_lost_temporary_ids(deadline).await?;
-        let Record { slot, acquired_at, expires, .. } = acquire(catalog, jobs, deadline).await?;
-        let (is_lost, next_oid, unused) = Default::default();
-        let lease = Arc::new(Lease { slot, acquired_at, expires: Mutex::new(expires), is_lost, next_oid, unused });
+        let LeaseRecord { slot, acquired_at, expires, .. } = acquire(catalog, jobs, deadline).await?;
+        let (is_lost, next_oid, pending_deletions) = Default::default();
+        let lease =
+            Arc::new(Lease { slot, acquired_at, expires: Mutex::new(expires), is_lost, next_oid, pending_deletions });
         *current = Arc::downgrade(&lease);
         catalog.router().tasks().spawn_detached(Box::pin(maintain(catalog.clone(), Arc::clone(&lease))));
         Ok(lease)
     }
 }
 
-/// Returns a router whose writes a nearly full disk admits, because they serve the deletion of data.
-fn router_of(catalog: &Catalog) -> Router {
+/// Returns a router whose writes are admitted even if a disk is nearly full. Deleting temporary rows depends on them.
+fn free_space_router(catalog: &Catalog) -> Router {
     catalog.router().for_purpose(Purpose::FreeSpace)
 }
 
 fn next_expiry(catalog: &Catalog) -> Result<Timestamp> {
     // A node that is cut off goes on serving SQL for this period, and cannot renew the lease meanwhile.
-    Ok(window::now(catalog.router())?.plus(DURATION + catalog.cached_period()))
+    Ok(window::now(catalog.router())?.plus(LEASE_DURATION + catalog.cached_period()))
 }
 
 /// Stores a lease on the first free slot, and makes sure that the job exists which will revoke it.
-async fn acquire(catalog: &Catalog, jobs: &Jobs, deadline: Duration) -> Result<Record> {
+async fn acquire(catalog: &Catalog, jobs: &Jobs, deadline: Duration) -> Result<LeaseRecord> {
     let (acquired_at, expires) = (window::now(catalog.router())?, next_expiry(catalog)?);
     let take_slot = |txn: records::Transaction| async move {
-        let leases = txn.scan::<Record>(keys::temporary_leases()).await?;
+        let leases = txn.scan::<LeaseRecord>(keys::temporary_leases()).await?;
         let taken: BTreeSet<u32> = leases.iter().map(|record| record.slot).collect();
         let Some(slot) = (0..SLOTS).find(|slot| !taken.contains(slot)) else { return Ok(None) };
-        let record = Record { slot, acquired_at, expires, is_revoked: false };
+        let record = LeaseRecord { slot, acquired_at, expires, is_revoked: false };
         txn.put(&keys::temporary_lease(slot), &record).await?;
         cleanup::ensure_job(jobs, &txn).await.map(|()| Some(record))
     };
-    let record = records::transact(&router_of(catalog), deadline, take_slot).await;
+    let record = records::transact(&free_space_router(catalog), deadline, take_slot).await;
     let record = record.map_err(|error| SqlError::from(error).of_auxiliary_transaction())?;
     record.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "at most {SLOTS} nodes and gateways can have temporary tables"))
 }
@@ -135,7 +139,7 @@ pub(super) struct Lease {
     is_lost: AtomicBool,
     next_oid: AtomicU32,
     /// The spans that await deletion.
-    unused: Mutex<VecDeque<KeySpan>>,
+    pending_deletions: Mutex<VecDeque<KeySpan>>,
 }
 
 impl Lease {
@@ -157,13 +161,13 @@ impl Lease {
         let deadline = catalog.router().clock().mono() + REQUEST_TIMEOUT;
         let (key, expires) = (&keys::temporary_lease(self.slot), next_expiry(catalog)?);
         let extend = |txn: records::Transaction| async move {
-            let stored = txn.get_for_update::<Record>(key).await?;
+            let stored = txn.get_for_update::<LeaseRecord>(key).await?;
             let Some(own) = stored.filter(|it| it.acquired_at == self.acquired_at && !it.is_revoked) else {
                 return Ok(false);
             };
-            txn.put(key, &Record { expires: own.expires.max(expires), ..own }).await.map(|()| true)
+            txn.put(key, &LeaseRecord { expires: own.expires.max(expires), ..own }).await.map(|()| true)
         };
-        let is_held = records::transact(&router_of(catalog), deadline, extend).await;
+        let is_held = records::transact(&free_space_router(catalog), deadline, extend).await;
         if is_held.map_err(|error| SqlError::from(error).of_auxiliary_transaction())? {
             let mut known = self.expires.lock();
             *known = expires.max(*known);
@@ -173,23 +177,24 @@ impl Lease {
         Ok(())
     }
 
-    /// Returns as many candidates for an OID as the slot has. All sessions advance one position, which wraps around.
-    pub(super) fn oids(&self) -> impl Iterator<Item = Oid> {
+    /// Yields up to [`SLOT_OIDS`] OIDs of the slot, from a counter that all sessions share and that wraps around. The
+    /// caller skips those that its session uses. Sessions can have equal OIDs, because their storage ids differ.
+    pub(super) fn oid_candidates(&self) -> impl Iterator<Item = Oid> {
         let next = || Oid(first_oid(self.slot).0 + self.next_oid.fetch_add(1, Ordering::Relaxed) % SLOT_OIDS);
         std::iter::repeat_with(next).take(SLOT_OIDS as usize)
     }
 
-    /// Allocates a storage id. Waits while sessions give up storage faster than it is deleted.
+    /// Allocates a storage id. Waits while [`PENDING_DELETIONS_MAX`] spans await deletion, and fails at `deadline`.
     pub(super) async fn allocate_storage(&self, catalog: &Catalog, deadline: Duration) -> Result<StorageId> {
-        let router = router_of(catalog);
-        while self.unused.lock().len() >= UNUSED_MAX {
+        let router = free_space_router(catalog);
+        while self.pending_deletions.lock().len() >= PENDING_DELETIONS_MAX {
             if router.clock().mono() >= deadline {
                 return Err(error!(SYSTEM_ERROR, "the rows of dropped temporary tables are not being deleted"));
             }
             router.clock().sleep(DELETION_INTERVAL).await;
         }
         loop {
-            // The ids wrap around, but only after 2^32 later ones.
+            // The counter is truncated, so an id is used again after 2^32 allocations in the cluster.
             let id =
                 StorageId(catalog.temporary_lease().storage_ids.allocate(&router, 1, deadline).await?.start as u32);
             if id != MOVE_MARKERS {
@@ -199,16 +204,17 @@ impl Lease {
     }
 
     /// Deletes `storage` in the background. No transaction may write to it any more.
-    pub(super) fn delete(&self, storage: impl Iterator<Item = (Oid, StorageId)>) {
-        self.unused.lock().extend(storage.map(|(relation, storage)| storage_span(relation, storage)));
+    pub(super) fn schedule_deletion(&self, storage: impl Iterator<Item = (Oid, StorageId)>) {
+        self.pending_deletions.lock().extend(storage.map(|(relation, storage)| storage_span(relation, storage)));
     }
 
-    /// Deletes a part of each of the first unused spans. Returns whether more can be done at once.
-    async fn delete_some(&self, router: &Router) -> bool {
+    /// Runs [`delete_part`] on the oldest pending spans, and queues their remainders again. Returns whether any request
+    /// has succeeded. If none has, the caller should pause.
+    async fn run_deletion_batch(&self, router: &Router) -> bool {
         let spans: Vec<KeySpan> = {
-            let mut unused = self.unused.lock();
-            let count = unused.len().min(CONCURRENT_DELETIONS);
-            unused.drain(..count).collect()
+            let mut pending_deletions = self.pending_deletions.lock();
+            let count = pending_deletions.len().min(CONCURRENT_DELETIONS);
+            pending_deletions.drain(..count).collect()
         };
         let results = join_all(spans.iter().map(|span| delete_part(router, span.clone()))).await;
         let mut has_progressed = false;
@@ -218,13 +224,13 @@ impl Lease {
                 tracing::debug!(%error, "cannot delete the rows of a temporary table");
                 Some(span)
             });
-            self.unused.lock().extend(rest);
+            self.pending_deletions.lock().extend(rest);
         }
         has_progressed
     }
 }
 
-/// Deletes the keys of `span` for a few seconds, and returns the span that is left.
+/// Deletes as many keys of `span` as one request can. Returns the rest of the span, or `None` if it is done.
 pub(super) async fn delete_part(router: &Router, span: KeySpan) -> Result<Option<KeySpan>, KvError> {
     let deadline = router.clock().mono() + REQUEST_TIMEOUT;
     let deleted = router.delete_range(router.request_id()?, span.clone(), 0, deadline).await?;
@@ -234,7 +240,7 @@ pub(super) async fn delete_part(router: &Router, span: KeySpan) -> Result<Option
 
 /// Renews `lease` and deletes its unused storage, until it is lost or has been idle for a while.
 async fn maintain(catalog: Catalog, mut lease: Arc<Lease>) {
-    let router = router_of(&catalog);
+    let router = free_space_router(&catalog);
     let clock = router.clock();
     loop {
         {
@@ -249,17 +255,18 @@ async fn maintain(catalog: Catalog, mut lease: Arc<Lease>) {
             let deletions = async {
                 let mut used_at = clock.mono();
                 while clock.mono() < used_at + IDLE_TIME {
-                    if Arc::strong_count(&lease) > 1 || !lease.unused.lock().is_empty() {
+                    if Arc::strong_count(&lease) > 1 || !lease.pending_deletions.lock().is_empty() {
                         used_at = clock.mono();
                     }
-                    if !lease.delete_some(&router).await {
+                    if !lease.run_deletion_batch(&router).await {
                         clock.sleep(DELETION_INTERVAL).await;
                     }
                 }
             };
             select(pin!(renewals), pin!(deletions)).await;
         }
-        // A session may have taken the lease just now. Otherwise it expires, and the job deletes what is left.
+        // `try_unwrap` fails if a session has taken the lease since the last check, which must then be maintained
+        // further. Otherwise no session can get it any more. It expires, and the cleanup job deletes what is left.
         match Arc::try_unwrap(lease) {
             Err(used) if !used.is_lost.load(Ordering::Acquire) => lease = used,
             _ => return,

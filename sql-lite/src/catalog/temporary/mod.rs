@@ -7,7 +7,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `objects` | one version of a session's descriptors |
-//! | `lease` | the ids of a process, its proof of life, and the deletion of the storage that its sessions give up |
+//! | `lease` | a process's lease on a block of OIDs, and the deletion of the storage that its sessions no longer use |
 //! | `cleanup` | the job that deletes the storage of processes that have stopped renewing their lease |
 
 mod cleanup;
@@ -42,8 +42,9 @@ struct State {
     current: TemporaryObjects,
     /// The objects that a rollback restores, if the open transaction has changed any.
     committed: Option<TemporaryObjects>,
-    /// The storage that the open transaction has allocated or given up, even if it has rolled that back since.
-    touched: BTreeSet<(Oid, StorageId)>,
+    /// The storage that the open transaction has allocated, or whose descriptor it has replaced. When the transaction
+    /// ends, each one that no descriptor refers to is deleted. A rollback to a savepoint therefore keeps this set.
+    storage_to_check: BTreeSet<(Oid, StorageId)>,
     /// Held while the session has objects, or its transaction has allocated ids.
     lease: Option<Arc<Lease>>,
     /// Whether a commit that changed the objects has had an unknown outcome, so that they may not match their rows.
@@ -58,7 +59,7 @@ impl State {
     }
 
     fn replace(&mut self, id: Oid, new: Option<Descriptor>) {
-        self.touched.extend(self.current.get(id).iter().flat_map(|old| old.storage()));
+        self.storage_to_check.extend(self.current.get(id).iter().flat_map(|old| old.storage()));
         self.edit().replace(id, new);
     }
 
@@ -70,7 +71,7 @@ impl State {
         }
         let Some(lease) = &self.lease else { return };
         let is_used = |pair: &(Oid, StorageId)| self.current.get(pair.0).is_some_and(|it| it.storage().contains(pair));
-        lease.delete(std::mem::take(&mut self.touched).into_iter().filter(|pair| !is_used(pair)));
+        lease.schedule_deletion(std::mem::take(&mut self.storage_to_check).into_iter().filter(|pair| !is_used(pair)));
         if self.current.relations() == 0 {
             self.lease = None;
         }
@@ -81,19 +82,20 @@ impl Drop for State {
     fn drop(&mut self) {
         self.end_transaction(false);
         if let Some(lease) = &self.lease {
-            lease.delete(self.current.descriptors().flat_map(Descriptor::storage));
+            lease.schedule_deletion(self.current.descriptors().flat_map(Descriptor::storage));
             count_relations(0, self.current.relations());
         }
     }
 }
 
+/// Updates the node's gauge for a session whose number of relations has changed from `old` to `new`.
 fn count_relations(new: usize, old: usize) {
     ::metrics::gauge!("flotilla_sql_temporary_relations").increment(new as f64 - old as f64);
 }
 
 impl TemporarySchema {
-    /// Returns `shared` with the session's objects. Drops the views that another session has broken, by dropping or
-    /// changing what they read.
+    /// Returns `shared` with the session's objects. Drops the temporary views that have become invalid because
+    /// another session has dropped or changed an object that they use, and then the views that depend on those.
     pub(crate) fn merged_into(&self, shared: Snapshot) -> Snapshot {
         let mut state = self.0.lock();
         loop {
@@ -167,7 +169,7 @@ impl TemporarySchema {
         self.0.lock().end_transaction(is_committed);
     }
 
-    /// Notes that the transaction may have committed or not.
+    /// Records that the outcome of the commit is unknown. If it has changed temporary objects, the session must end.
     pub(super) fn note_unknown_outcome(&self) {
         let mut state = self.0.lock();
         state.is_in_doubt |= state.committed.is_some();
@@ -209,7 +211,7 @@ impl TemporarySchema {
     pub(super) async fn allocate_oid(&self, catalog: &Catalog, jobs: &Jobs, deadline: Duration) -> Result<Oid> {
         let lease = self.lease(catalog, jobs, deadline).await?;
         let state = self.0.lock();
-        let unused = lease.oids().find(|id| *id != Oid::TEMPORARY_SCHEMA && !state.current.has_id(*id));
+        let unused = lease.oid_candidates().find(|id| *id != Oid::TEMPORARY_SCHEMA && !state.current.has_id(*id));
         unused.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the session has too many temporary objects"))
     }
 
@@ -222,7 +224,7 @@ impl TemporarySchema {
         deadline: Duration,
     ) -> Result<StorageId> {
         let storage = self.lease(catalog, jobs, deadline).await?.allocate_storage(catalog, deadline).await?;
-        self.0.lock().touched.insert((relation, storage));
+        self.0.lock().storage_to_check.insert((relation, storage));
         Ok(storage)
     }
 }

@@ -1,15 +1,16 @@
 //! `CREATE DOMAIN` and `ALTER DOMAIN`.
 //!
 //! A new constraint is validated like one of a table: the statement locks and scans each table that has a column of the
-//! domain, which ends the epoch of its writers. It first locks the domain against the schema changes that add such a
-//! column. If one commits all the same, `catalog::dependencies` finds the conflict.
+//! domain, and no transaction can then commit a write to it with the old constraints. The statement first locks the
+//! domain against the schema changes that add such a column. If one commits all the same, `catalog::dependencies` finds
+//! the conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterDomainStmt, ConstrType, Constraint, CreateDomainStmt, ObjectType};
 
-use super::{name_parts, new_header, owned, put};
+use super::{name_parts, new_header, put_type, resolve_owned};
 use crate::bind::{bind_standalone, parse_stored, to_stored};
 use crate::catalog::LockMode;
 use crate::ddl::editor::Editor;
@@ -26,6 +27,15 @@ use crate::value::{Category, Datum, Type};
 /// Maximum number of domains that are based on each other.
 const NESTING_MAX: usize = 100;
 
+// The parser's values of `AlterDomainStmt::subtype`.
+const CHANGE_DEFAULT: &str = "T";
+const DROP_NOT_NULL: &str = "N";
+const SET_NOT_NULL: &str = "O";
+const ADD_CONSTRAINT: &str = "C";
+const DROP_CONSTRAINT: &str = "X";
+const VALIDATE_CONSTRAINT: &str = "V";
+
+/// Runs `CREATE DOMAIN`.
 pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateDomainStmt) -> Result<()> {
     let (header, _) = new_header(editor, &statement.domainname, 0).await?;
     let base = resolve_type(required(&statement.type_name)?, editor.env())?;
@@ -71,48 +81,49 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateDo
             }
         }
     }
-    put(editor, header, TypeDefinition::Domain(domain))
+    put_type(editor, header, TypeDefinition::Domain(domain))
 }
 
 /// Resolves the name of a domain that the user owns.
 fn owned_domain(editor: &Editor<'_>, parts: &[&str]) -> Result<(Header, Domain)> {
-    match owned(editor, parts, ObjectType::ObjectDomain)? {
+    match resolve_owned(editor, parts, ObjectType::ObjectDomain)? {
         UserType { header, definition: TypeDefinition::Domain(domain) } => Ok((header, domain)),
         other => Err(SqlError::internal(format!("{} is no domain", other.header.name))),
     }
 }
 
+/// Runs the forms of `ALTER DOMAIN` that change the default or the constraints.
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterDomainStmt) -> Result<()> {
     let (header, mut domain) = owned_domain(editor, &tree::strings(&statement.type_name))?;
     let position = |domain: &Domain| constraint_position(&header, domain, &statement.name, "of");
     match (statement.subtype.as_str(), tree::child(&statement.def).ok()) {
-        ("T", None) => domain.default = None,
-        ("T", Some(ast)) => domain.default = bind_default(editor, &header, &domain, ast)?,
-        ("N", _) => domain.not_null = false,
-        ("O", _) if domain.not_null => return Ok(()),
-        ("O", _) => {
+        (CHANGE_DEFAULT, None) => domain.default = None,
+        (CHANGE_DEFAULT, Some(ast)) => domain.default = bind_default(editor, &header, &domain, ast)?,
+        (DROP_NOT_NULL, _) => domain.not_null = false,
+        (SET_NOT_NULL, _) if domain.not_null => return Ok(()),
+        (SET_NOT_NULL, _) => {
             validate(editor, header.id, None).await?;
             domain.not_null = true;
         }
-        ("C", Some(NodeEnum::Constraint(constraint))) => {
+        (ADD_CONSTRAINT, Some(NodeEnum::Constraint(constraint))) => {
             let check = new_check(editor, &header, &domain, constraint).await?;
             if check.validated {
                 validate_check(editor, header.id, &domain, &check).await?;
             }
             domain.checks.push(check);
         }
-        ("X", _) => match position(&domain) {
+        (DROP_CONSTRAINT, _) => match position(&domain) {
             Ok(position) => drop(domain.checks.remove(position)),
             Err(error) => return editor.skip_or_fail(statement.missing_ok, error),
         },
-        ("V", _) => {
+        (VALIDATE_CONSTRAINT, _) => {
             let position = position(&domain)?;
             validate_check(editor, header.id, &domain, &domain.checks[position]).await?;
             domain.checks[position].validated = true;
         }
         _ => return Err(tree::malformed()),
     }
-    put(editor, header, TypeDefinition::Domain(domain))
+    put_type(editor, header, TypeDefinition::Domain(domain))
 }
 
 /// Returns the position of a check. PostgreSQL's message has the `preposition` "of" or "for".
@@ -134,7 +145,7 @@ pub(in crate::ddl) fn rename_constraint(editor: &mut Editor<'_>, name: &NodeEnum
     let position = constraint_position(&header, &domain, old, "for")?;
     check_constraint_unused(&header, &domain, new)?;
     new.clone_into(&mut domain.checks[position].name);
-    put(editor, header, TypeDefinition::Domain(domain))
+    put_type(editor, header, TypeDefinition::Domain(domain))
 }
 
 /// Runs `COMMENT ON CONSTRAINT ... ON DOMAIN`. `object` is a list of the domain's name and the constraint's.
@@ -148,7 +159,7 @@ pub(in crate::ddl) fn comment_on_constraint(
     let (header, mut domain) = owned_domain(editor, &name_parts(required(&name.node)?)?)?;
     let position = constraint_position(&header, &domain, &name_parts(required(&constraint.node)?)?.concat(), "for")?;
     domain.checks[position].comment = comment;
-    put(editor, header, TypeDefinition::Domain(domain))
+    put_type(editor, header, TypeDefinition::Domain(domain))
 }
 
 /// Removes the check `id` of a domain, because something that it refers to is dropped.
@@ -157,7 +168,7 @@ pub(in crate::ddl) fn remove_constraint(editor: &mut Editor<'_>, descriptor: &Us
     if let TypeDefinition::Domain(domain) = &mut definition {
         domain.checks.retain(|check| check.id != id);
     }
-    put(editor, header, definition)
+    put_type(editor, header, definition)
 }
 
 /// Returns the stored form of a `DEFAULT` clause, or `None` for `DEFAULT NULL`.
@@ -228,7 +239,7 @@ async fn validate(editor: &Editor<'_>, id: Oid, check: Option<&Expr>) -> Result<
     for domain in domains.keys() {
         editor.lock(*domain, LockMode::AccessExclusive).await?;
     }
-    // Whether the values of the domain are the elements of a column's values, or `None` if it has none.
+    // `Some(true)` for a column with arrays of the domain, `Some(false)` for one with single values, and else `None`.
     let has_elements = |column: &Column| column.domain.and_then(|used| Some(*domains.get(&used.id)? || used.is_array));
     let dependents = domains.keys().flat_map(|domain| editor.snapshot().dependents(*domain));
     let ids: BTreeSet<Oid> = dependents.map(|dependent| dependent.header().id).collect();
@@ -260,7 +271,7 @@ async fn validate(editor: &Editor<'_>, id: Oid, check: Option<&Expr>) -> Result<
     Ok(())
 }
 
-/// Returns the domain `id` and those that are based on it, each with whether its values are arrays of the former.
+/// Returns the domain `id` and those that are based on it, each with whether its values are arrays of `id`.
 fn with_derived(editor: &Editor<'_>, id: Oid) -> BTreeMap<Oid, bool> {
     let (mut found, mut pending) = (BTreeMap::new(), vec![(id, false)]);
     while let Some((id, is_array)) = pending.pop() {

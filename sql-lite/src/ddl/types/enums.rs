@@ -1,10 +1,13 @@
-//! `CREATE TYPE ... AS ENUM`, and the changes of an enum's labels, which read no rows and end no epoch.
+//! `CREATE TYPE ... AS ENUM`, and the changes of an enum's labels.
+//!
+//! Stored values identify a label by its sort key. Adding or renaming a label therefore reads no rows, and aborts no
+//! transaction that uses the type.
 
 use std::collections::BTreeSet;
 
 use pg_query::protobuf::{AlterEnumStmt, CreateEnumStmt, ObjectType};
 
-use super::{new_header, owned, put};
+use super::{new_header, put_type, resolve_owned};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree;
 use crate::error::{Result, error};
@@ -29,18 +32,18 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateEn
         sort_order: (position + 1) as f32,
         is_uncommitted: false,
     });
-    put(editor, header, TypeDefinition::Enum(labels.collect()))
+    put_type(editor, header, TypeDefinition::Enum(labels.collect()))
 }
 
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterEnumStmt) -> Result<()> {
-    let found = owned(editor, &tree::strings(&statement.type_name), ObjectType::ObjectType)?;
+    let found = resolve_owned(editor, &tree::strings(&statement.type_name), ObjectType::ObjectType)?;
     let type_name = found.declared().name(editor.env());
     let UserType { header, definition: TypeDefinition::Enum(mut labels) } = found else {
         return Err(error!(WRONG_OBJECT_TYPE, "{type_name} is not an enum"));
     };
     let name = &statement.new_val;
     check_length(name)?;
-    let renamed = find(&labels, &statement.old_val)?;
+    let renamed = find_label(&labels, &statement.old_val)?;
     if labels.iter().any(|label| label.name == *name) {
         let error = error!(DUPLICATE_OBJECT, "enum label \"{name}\" already exists");
         return editor.skip_or_fail(statement.skip_if_new_val_exists, error);
@@ -48,11 +51,11 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterEnum
     if let Some(position) = renamed {
         labels[position].name.clone_from(name);
     } else {
-        let neighbour = find(&labels, &statement.new_val_neighbor)?;
+        let neighbour = find_label(&labels, &statement.new_val_neighbor)?;
         let position = neighbour.map_or(labels.len(), |at| at + usize::from(statement.new_val_is_after));
-        insert(&mut labels, position, editor.allocate_oid().await?, name);
+        insert_label(&mut labels, position, editor.allocate_oid().await?, name);
     }
-    put(editor, header, TypeDefinition::Enum(labels))
+    put_type(editor, header, TypeDefinition::Enum(labels))
 }
 
 fn check_length(name: &str) -> Result<()> {
@@ -63,14 +66,16 @@ fn check_length(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the position of the label that a field of the statement names, or `None` if the field is absent.
-fn find(labels: &[Label], field: &str) -> Result<Option<usize>> {
+/// Returns the position of the label that a field of the statement names, or `None` if the field is absent. The
+/// syntax tree has an empty string for an absent field, so the label `''` arrives as [`EMPTY_LABEL`].
+fn find_label(labels: &[Label], field: &str) -> Result<Option<usize>> {
     let name = if field == EMPTY_LABEL { "" } else { field };
     let missing = || error!(INVALID_PARAMETER_VALUE, "\"{name}\" is not an existing enum label");
     (!field.is_empty()).then(|| labels.iter().position(|label| label.name == name).ok_or_else(missing)).transpose()
 }
 
-fn insert(labels: &mut Vec<Label>, position: usize, id: Oid, name: &str) {
+/// Inserts a label at `position`. The other labels keep their keys, but may get a new `enumsortorder`.
+fn insert_label(labels: &mut Vec<Label>, position: usize, id: Oid, name: &str) {
     let sort_order = sort_order_at(labels, position).unwrap_or_else(|| {
         (1_u32..).zip(labels.iter_mut()).for_each(|(number, label)| label.sort_order = number as f32);
         position as f32 + 0.5

@@ -57,7 +57,7 @@ pub(super) fn resolve(editor: &Editor<'_>, name: &NodeEnum, kind: ObjectType) ->
 }
 
 /// Like [`by_name`], and checks that the user owns the type.
-fn owned(editor: &Editor<'_>, parts: &[&str], kind: ObjectType) -> Result<UserType> {
+fn resolve_owned(editor: &Editor<'_>, parts: &[&str], kind: ObjectType) -> Result<UserType> {
     let found = by_name(editor, parts, kind)?;
     editor.check_owner(found.header.id).map(|()| Arc::unwrap_or_clone(found))
 }
@@ -91,8 +91,8 @@ pub(super) fn resolve_dropped(editor: &Editor<'_>, name: &NodeEnum, kind: Object
     Ok(found.header.id)
 }
 
-/// Returns the header of a new type, and the first of `parts` further ids for its labels.
-async fn new_header(editor: &Editor<'_>, name: &[Node], parts: usize) -> Result<(Header, Oid)> {
+/// Returns the header of a new type, and the first of `labels` consecutive OIDs for its labels.
+async fn new_header(editor: &Editor<'_>, name: &[Node], labels: usize) -> Result<(Header, Oid)> {
     let name = tree::relation_name(&tree::strings(name))?;
     let schema = editor.creation_schema(&name)?;
     if is_taken(editor.snapshot(), schema, &name.relname) {
@@ -100,11 +100,11 @@ async fn new_header(editor: &Editor<'_>, name: &[Node], parts: usize) -> Result<
     }
     // The second id is that of the array type.
     let (catalog, txn) = (editor.context.catalog.catalog(), editor.txn());
-    let id = catalog.allocate_ids(txn.router(), 2 + parts as u64, txn.deadline()).await?;
+    let id = catalog.allocate_ids(txn.router(), 2 + labels as u64, txn.deadline()).await?;
     Ok((Header::new(Oid(id), schema, name.relname, &*editor.env().user), Oid(id + 2)))
 }
 
-/// Returns whether `schema` has a type called `name`. Each table and view counts as one.
+/// Returns whether `schema` has a type called `name`. Each table and view has a row type of its own name.
 fn is_taken(snapshot: &Snapshot, schema: Oid, name: &str) -> bool {
     snapshot.lookup_type(schema, name).is_some() || snapshot.has_row_type(schema, name)
 }
@@ -113,7 +113,8 @@ fn duplicate(name: &str) -> SqlError {
     error!(DUPLICATE_OBJECT, "type \"{name}\" already exists")
 }
 
-fn put(editor: &mut Editor<'_>, header: Header, definition: TypeDefinition) -> Result<()> {
+/// Stores a new or changed type. Fails with SQLSTATE 54000 if it exceeds [`TYPE_BYTES_MAX`].
+fn put_type(editor: &mut Editor<'_>, header: Header, definition: TypeDefinition) -> Result<()> {
     let descriptor = Descriptor::Type(Arc::new(UserType { header, definition }));
     if descriptor.size_bytes() > TYPE_BYTES_MAX {
         let name = &descriptor.header().name;
@@ -124,7 +125,7 @@ fn put(editor: &mut Editor<'_>, header: Header, definition: TypeDefinition) -> R
 }
 
 pub(super) fn rename(editor: &mut Editor<'_>, name: &NodeEnum, kind: ObjectType, new: &str) -> Result<()> {
-    let Header { id, parent, .. } = owned(editor, &name_parts(name)?, kind)?.header;
+    let Header { id, parent, .. } = resolve_owned(editor, &name_parts(name)?, kind)?.header;
     editor.check_privilege(parent, Privilege::Create)?;
     if is_taken(editor.snapshot(), parent, new) {
         return Err(duplicate(new));
@@ -133,7 +134,7 @@ pub(super) fn rename(editor: &mut Editor<'_>, name: &NodeEnum, kind: ObjectType,
 }
 
 pub(super) fn set_schema(editor: &mut Editor<'_>, name: &NodeEnum, kind: ObjectType, new: &str) -> Result<()> {
-    let Header { id, parent, name, .. } = owned(editor, &name_parts(name)?, kind)?.header;
+    let Header { id, parent, name, .. } = resolve_owned(editor, &name_parts(name)?, kind)?.header;
     let schema = editor.schema(new)?;
     editor.check_privilege(schema, Privilege::Create)?;
     if schema != parent && is_taken(editor.snapshot(), schema, &name) {

@@ -26,7 +26,7 @@ impl RowInserter {
     /// Creates an inserter for rows with values for the column positions `columns`. Other columns get their defaults.
     pub(crate) async fn new(table: Arc<Table>, columns: Vec<usize>, context: ExecContext) -> Result<Self> {
         context.catalog.use_for_statement(table.header.id, LockMode::RowExclusive).await?;
-        context.catalog.adopt(table.header.id, RowUse::Insert).await?;
+        context.catalog.prepare_use(table.header.id, RowUse::Insert).await?;
         // Once `COPY` has taken input, it cannot be repeated with the new descriptor of a parent.
         for key in &table.foreign_keys {
             context.catalog.use_relation(key.referenced_table, false).await?;

@@ -1,7 +1,8 @@
 //! Finds matches with the lazy DFAs of `regex-automata`, which take one table lookup for each byte.
 //!
-//! They have no lookaround, and word boundaries only for ASCII. A class such as `\w` would take hundreds of states. So
-//! a pattern with lookaround has no DFAs, and those of a pattern with the others give up at a byte beyond ASCII.
+//! These DFAs cannot match lookaround, so a pattern with lookaround has none. They know word boundaries only for ASCII,
+//! and a Unicode class such as `\w` would take hundreds of states. The DFAs of a pattern with either one therefore give
+//! up at the first byte beyond ASCII. The caller then uses the NFA.
 //!
 //! In the worst case, a byte needs a new DFA state, which takes a step for each NFA state. Every byte is charged that
 //! much, because the count must not depend on what the thread has cached.
@@ -22,6 +23,7 @@ const BYTES_MAX: usize = 512 << 10;
 
 /// The reason why a search has no result.
 pub(super) enum Failure {
+    /// The DFAs cannot handle this text, so the NFA must repeat the search.
     GaveUp,
     Error(SqlError),
 }
@@ -32,12 +34,14 @@ impl From<SqlError> for Failure {
     }
 }
 
+/// The DFAs of one pattern.
 pub(super) struct Dfas {
     expression: Hir,
     is_ascii_only: bool,
     /// Finds an end of the leftmost match.
     search: Scanner,
-    /// Find the start of that match, and then all its ends. They are built when a function first needs positions.
+    /// Find the start of that match, and then all its ends. The outer `None` means that no function has needed
+    /// positions yet, and the inner one that these DFAs are too large.
     bounds: Option<Option<(Scanner, Scanner)>>,
 }
 
@@ -75,7 +79,8 @@ impl Dfas {
     }
 }
 
-/// Sets `is_ascii_only` if the result is wrong for other characters.
+/// Converts the tree to that of `regex-syntax`, or returns `None` if it has lookaround. Sets `is_ascii_only` if the
+/// result is correct only for ASCII text.
 fn translate(node: &Node, is_ascii_only: &mut bool) -> Option<Hir> {
     let mut all = |nodes: &[Node]| nodes.iter().map(|node| translate(node, is_ascii_only)).collect::<Option<_>>();
     Some(match node {
@@ -115,6 +120,7 @@ fn compile(expression: &Hir, is_reverse: bool) -> Option<NFA> {
     thompson::Compiler::new().configure(config.reverse(is_reverse)).build_from_hir(expression).ok()
 }
 
+/// A lazy DFA with the states that it has computed.
 struct Scanner {
     dfa: DFA,
     cache: Cache,
@@ -129,7 +135,8 @@ impl Scanner {
     }
 
     /// Reads the span of `input` in the direction of the automaton. Returns the last offset at which it has matched, or
-    /// the first if `input` asks for the earliest. The crate's own searches cannot be interrupted.
+    /// the first if `input` asks for the earliest. This replaces the searches of `regex-automata`, which can be neither
+    /// counted nor interrupted.
     fn scan(&mut self, input: &Input<'_>, limit: &mut WorkLimit<'_>) -> Result<Option<usize>, Failure> {
         let (Self { dfa, cache }, text) = (self, input.haystack());
         let (is_reverse, byte_steps) = (dfa.get_nfa().is_reverse(), dfa.get_nfa().states().len());

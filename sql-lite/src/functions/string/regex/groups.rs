@@ -1,7 +1,12 @@
 //! Finds the capturing groups by dividing a match among the parts of its pattern (PostgreSQL manual, section 9.7.3.5).
 //!
 //! Each part takes the longest or the shortest text that it prefers, from left to right, provided that the parts after
-//! it can match the rest. Neighbouring items form one part if they have no groups and do not prefer opposite things.
+//! it can match the rest. Neighbouring items form one part if they have no groups and do not mix greedy and
+//! non-greedy quantifiers.
+//!
+//! For example, `(a|ab)(c|bcd)(d*)` matches all of `abcd`. A backward run of the NFA finds that the last two parts can
+//! begin at the offsets 1 and 2. The first part prefers the longest text, and so takes `ab`. The others get `c` and
+//! `d`. Nothing backtracks.
 
 use std::ops::{ControlFlow, Range};
 
@@ -12,7 +17,7 @@ use crate::error::{Result, SqlError};
 /// The properties of an expression that decide how it is divided.
 #[derive(Clone, Copy, Default)]
 struct Traits {
-    /// That of the first quantifier or alternation. Without one, all matches have the same length.
+    /// The preference of the first quantifier or alternation. Without one, all matches have the same length.
     preference: Option<Preference>,
     /// Whether both preferences occur.
     is_mixed: bool,
@@ -56,19 +61,20 @@ impl Traits {
     }
 }
 
-/// A subexpression that gets its own piece of the match.
+/// A subexpression for which [`Part::divide`] determines the span of the text that it matches.
 pub(super) struct Part {
     pub(super) fragment: Fragment,
     pub(super) preference: Option<Preference>,
     division: Division,
 }
 
+/// How the span of a part is divided among the parts within it.
 enum Division {
     /// The part has no groups.
     None,
     Group(usize, Box<Part>),
     Sequence(Vec<Part>),
-    /// The first branch that matches the whole piece takes it.
+    /// The first branch that matches the whole span takes it.
     Choice(Vec<Part>),
     /// Zero or more repetitions, of which the last one sets the groups. If their number is limited, `optional` has the
     /// state before each.
@@ -114,6 +120,7 @@ impl Part {
         Ok(Self { fragment: Fragment { start, end }, preference, division })
     }
 
+    /// Builds the parts of a concatenation, and returns its end state with them.
     fn build_sequence(items: &[Node], start: StateId, nfa: &mut Nfa) -> Result<(StateId, Division)> {
         let (mut parts, mut end) = (Vec::<Self>::new(), start);
         // The traits of the last part, if further items can join it.
@@ -148,6 +155,7 @@ impl Part {
                 body.divide(span, simulation, groups)?;
             }
             Division::Sequence(parts) => {
+                // The parts after the last one that has groups need no span.
                 let needed = parts.iter().rposition(|part| !matches!(part.division, Division::None));
                 let mut start = span.start;
                 for part in &parts[..needed.map_or(0, |last| last + 1)] {
@@ -195,8 +203,9 @@ impl Part {
         simulation: &mut Simulation<'_, '_>,
     ) -> Result<usize> {
         let (mut start, mut count, mut rest) = (span.start, 1, None);
+        // Without a limit, `optional` is empty, and the loop ends only at the end of the span.
         while count != optional.len() {
-            // Without a limit, the remaining repetitions are like the whole part.
+            // Without a limit, the remaining repetitions match what the whole part does, so one backward run suffices.
             let rest = match (&mut rest, optional.get(count)) {
                 (Some(rest), None) => rest,
                 (rest, state) => {
@@ -234,6 +243,7 @@ impl Part {
         Ok(chosen)
     }
 
+    /// Returns whether the part matches exactly `span`.
     fn matches(&self, span: Range<usize>, simulation: &mut Simulation<'_, '_>) -> Result<bool> {
         Ok(self.choose_end(span.clone(), simulation, |end| end == span.end)?.is_some())
     }
@@ -253,6 +263,7 @@ impl Part {
 /// A set of spans that have the same end.
 struct Suffixes {
     end: usize,
+    /// Whether the set has the span of each length, in bytes.
     by_length: Vec<bool>,
 }
 

@@ -24,8 +24,9 @@ use crate::error::Result;
 use crate::functions::limit::WorkLimit;
 
 const CACHED_PATTERNS_MAX: usize = 8;
-/// The work of compiling one state, and that of reporting one match or group.
+/// The steps that are counted for compiling one NFA state.
 const COMPILE_STEPS: usize = 128;
+/// The steps that are counted for reporting one match or group.
 const MATCH_STEPS: usize = 16;
 
 thread_local! {
@@ -38,6 +39,7 @@ pub fn clear_pattern_cache() {
     CACHE.take();
 }
 
+/// A compiled regular expression.
 struct Pattern {
     nfa: Nfa,
     whole: Part,
@@ -91,7 +93,7 @@ impl<'a> Search<'a> {
     /// Fails with SQLSTATE 2201B if the pattern is invalid or too complex.
     pub(super) fn new(text: &'a str, source: &str, flags: Flags, env: &'a Environment) -> Result<Self> {
         let pattern = Pattern::cached(source, flags)?;
-        // The cache is ignored, because the count must not depend on what the thread has run before.
+        // A cached pattern counts as compiled again, because the count must not depend on what the thread ran before.
         env.add_work(pattern.nfa.state_count() * COMPILE_STEPS)?;
         let limit = WorkLimit::new("the regular expression search", env);
         Ok(Self { pattern, text, next: Some(0), visits: Visits::default(), limit })

@@ -31,6 +31,7 @@ pub(super) enum Direction {
     Backward,
 }
 
+/// The condition under which a transition is taken. Only `Character` reads text.
 #[derive(Clone)]
 enum Label {
     Empty,
@@ -39,7 +40,7 @@ enum Label {
     Lookaround { body: Fragment, direction: Direction, is_negated: bool },
 }
 
-/// Each has the position of its label, and its other state.
+/// The transitions of one state. Each is the position of its label in [`Nfa::labels`], and the state at its other end.
 type Transitions = SmallVec<[(u32, StateId); 2]>;
 
 #[derive(Default)]
@@ -283,6 +284,7 @@ impl<'a, 'e> Simulation<'a, 'e> {
     }
 }
 
+/// Returns whether `anchor` is satisfied at the position between two parts of the text.
 fn holds(anchor: Anchor, (before, after): (&str, &str)) -> bool {
     match anchor {
         Anchor::Start => before.is_empty(),

@@ -137,7 +137,7 @@ impl SetBuilder {
             std::ptr::eq(known.ranges, class.ranges)
                 && (known.has_underscore, *is_known_complement) == (class.has_underscore, is_complement)
         };
-        // A repeated class would add work for each character that no state accounts for.
+        // Work is counted for each NFA state, so a pattern must not be able to slow one down by repeating a class.
         if !self.classes.iter().any(is_same) {
             self.classes.push((class, is_complement));
         }

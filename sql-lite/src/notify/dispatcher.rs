@@ -1,7 +1,8 @@
 //! Passes committed records to the listening sessions of a node.
 //!
-//! A *feed* is a task with a KV watch on the records of one database. It exists while a session of the node listens
-//! there. The watch hides splits and leader changes, and returns each record once, in the order of commit timestamps.
+//! A *dispatcher* is a task with a KV watch on the records of one database. It runs while a session of the node listens
+//! in that database. The watch continues across splits and leader changes, and returns each record once, in the order
+//! of commit timestamps. If the watch fails, the listening sessions are terminated, because they could miss records.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,16 +22,16 @@ use crate::context::OwnTask;
 use crate::error::{Result, SqlError, error};
 use crate::schema::Oid;
 
-/// The state of notifications that the sessions of a node share.
+/// The dispatchers and the cleanup task of a node, which all its sessions share.
 pub(crate) struct Notifier {
     pub(super) router: Router,
     pub(super) cleanup: Cleanup,
     memory: Budget,
-    feeds: Mutex<BTreeMap<Oid, Feed>>,
+    dispatchers: Mutex<BTreeMap<Oid, Dispatcher>>,
 }
 
-struct Feed {
-    /// Each task has its own, because it may run once more after it has been replaced.
+struct Dispatcher {
+    /// Not shared with a later dispatcher of the database, because a cancelled task may be polled once more.
     listeners: Arc<Mutex<Listeners>>,
     _task: OwnTask<()>,
 }
@@ -39,17 +40,18 @@ struct Feed {
 struct Listeners {
     /// The queues of the sessions that listen on each channel, by process id.
     channels: BTreeMap<Arc<str>, BTreeMap<i32, Arc<Queue>>>,
-    /// The records up to this timestamp are in the queues.
+    /// The watch's resolved timestamp. All records that have committed at or below it have been added to the queues.
     resolved: Timestamp,
     /// The sessions that wait for `resolved` to reach a timestamp. Dropping a sender wakes its session.
     waiters: Vec<(Timestamp, oneshot::Sender<()>)>,
+    /// Whether the watch has failed. The next subscription then starts a new dispatcher.
     has_failed: bool,
 }
 
 impl Notifier {
     /// Creates the state, which starts no task until a session listens or notifies.
     pub(crate) fn new(router: Router, memory: Budget) -> Self {
-        Self { cleanup: Cleanup::new(router.clone()), router, memory, feeds: Mutex::default() }
+        Self { cleanup: Cleanup::new(router.clone()), router, memory, dispatchers: Mutex::default() }
     }
 
     /// Makes `queue` receive the records that have one of `channels`. Returns a timestamp such that every transaction
@@ -62,37 +64,38 @@ impl Notifier {
         channels: &BTreeSet<Arc<str>>,
         deadline: Duration,
     ) -> Result<Timestamp> {
-        // Opening a watch resolves the present. It shares the subscription of the feed's watch, if there is one.
+        // A new watch starts at a current resolved timestamp, which is the result. If a dispatcher exists, the watch is
+        // opened only for that timestamp, and shares the dispatcher's subscription to the range.
         let request = WatchRequest { span: record::records_of(database), after: None, previous_values: false };
         let watch = self.router.watch(request, deadline).await?;
         let start = watch.cursor().resolved();
-        let mut feeds = self.feeds.lock();
-        if feeds.get(&database).is_some_and(|feed| feed.listeners.lock().has_failed) {
-            feeds.remove(&database);
+        let mut dispatchers = self.dispatchers.lock();
+        if dispatchers.get(&database).is_some_and(|dispatcher| dispatcher.listeners.lock().has_failed) {
+            dispatchers.remove(&database);
         }
-        let existing = feeds.get(&database).map(|feed| Arc::clone(&feed.listeners));
+        let existing = dispatchers.get(&database).map(|dispatcher| Arc::clone(&dispatcher.listeners));
         let (is_new, shared) = (existing.is_none(), existing.unwrap_or_default());
         let mut listeners = shared.lock();
         for channel in channels {
             listeners.channels.entry(Arc::clone(channel)).or_default().insert(process_id, Arc::clone(queue));
         }
-        // The feed may have failed since the check above, and has then not seen this queue.
+        // The dispatcher may have failed since the check above, and has then not seen this queue.
         if listeners.has_failed {
-            queue.close("history", lost("the node's watch has failed"));
+            queue.close("history", missed_notifications("the node's watch has failed"));
         }
         drop(listeners);
         if is_new {
-            let task = Box::pin(run_feed(watch, Arc::clone(&shared), self.memory.clone()));
-            feeds.insert(database, Feed { listeners: shared, _task: OwnTask::spawn(&self.router, task) });
+            let task = Box::pin(run_dispatcher(watch, Arc::clone(&shared), self.memory.clone()));
+            dispatchers.insert(database, Dispatcher { listeners: shared, _task: OwnTask::spawn(&self.router, task) });
         }
         Ok(start)
     }
 
-    /// Undoes [`Self::subscribe`] for one channel, and ends the feed if that was its last.
+    /// Undoes [`Self::subscribe`] for one channel, and ends the dispatcher if no channel has a listener any more.
     pub(super) fn unsubscribe(&self, database: Oid, process_id: i32, channel: &str) {
-        let mut feeds = self.feeds.lock();
-        let Entry::Occupied(feed) = feeds.entry(database) else { return };
-        let mut listeners = feed.get().listeners.lock();
+        let mut dispatchers = self.dispatchers.lock();
+        let Entry::Occupied(dispatcher) = dispatchers.entry(database) else { return };
+        let mut listeners = dispatcher.get().listeners.lock();
         if let Some(queues) = listeners.channels.get_mut(channel) {
             queues.remove(&process_id);
             if queues.is_empty() {
@@ -102,11 +105,11 @@ impl Notifier {
         let is_unused = listeners.channels.is_empty();
         drop(listeners);
         if is_unused {
-            feed.remove();
+            dispatcher.remove();
         }
     }
 
-    /// Waits until the records that have committed at `at` are in the queues, or the feed has ended.
+    /// Waits until the records that have committed at `at` are in the queues, or the dispatcher has ended.
     pub(super) async fn wait_for(&self, database: Oid, at: Timestamp) {
         let (sender, receiver) = oneshot::channel();
         self.add_waiter(database, at, sender);
@@ -114,8 +117,8 @@ impl Notifier {
     }
 
     fn add_waiter(&self, database: Oid, at: Timestamp, sender: oneshot::Sender<()>) {
-        if let Some(feed) = self.feeds.lock().get(&database) {
-            let mut listeners = feed.listeners.lock();
+        if let Some(dispatcher) = self.dispatchers.lock().get(&database) {
+            let mut listeners = dispatcher.listeners.lock();
             listeners.waiters.retain(|(_, sender)| !sender.is_canceled());
             if listeners.resolved < at && !listeners.has_failed {
                 listeners.waiters.push((at, sender));
@@ -126,8 +129,8 @@ impl Notifier {
     /// Returns the number of listening sessions, and the size of the longest queue as a fraction of its limit.
     pub(crate) fn usage(&self) -> (usize, f64) {
         let (mut sessions, mut bytes) = (BTreeSet::new(), 0);
-        for feed in self.feeds.lock().values() {
-            for (process_id, queue) in feed.listeners.lock().channels.values().flatten() {
+        for dispatcher in self.dispatchers.lock().values() {
+            for (process_id, queue) in dispatcher.listeners.lock().channels.values().flatten() {
                 if sessions.insert(*process_id) {
                     bytes = queue.bytes().max(bytes);
                 }
@@ -138,18 +141,18 @@ impl Notifier {
 }
 
 /// Fills the queues until the watch fails, and then ends the listening sessions.
-async fn run_feed(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, memory: Budget) -> Result<()> {
-    let cause: SqlError = 'feed: loop {
+async fn run_dispatcher(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, memory: Budget) -> Result<()> {
+    let cause: SqlError = 'watch: loop {
         let batch = match watch.next().await {
             Ok(batch) => batch,
             Err(cause) => break cause.into(),
         };
         for event in &batch.events {
-            // A deletion is the work of the cleanup.
+            // An event without a value is a deletion by the cleanup task.
             let Some(value) = &event.change.value else { continue };
             match Record::decode(value, event.change.timestamp) {
                 Ok(record) => listeners.lock().dispatch(&Arc::new(record), &memory),
-                Err(cause) => break 'feed cause,
+                Err(cause) => break 'watch cause,
             }
         }
         let (mut listeners, resolved) = (listeners.lock(), batch.cursor.resolved());
@@ -160,11 +163,16 @@ async fn run_feed(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, memory: Bu
     let mut listeners = listeners.lock();
     listeners.has_failed = true;
     listeners.waiters.clear();
-    listeners.channels.values().flatten().for_each(|(_, queue)| queue.close("history", lost(&cause.message)));
+    listeners
+        .channels
+        .values()
+        .flatten()
+        .for_each(|(_, queue)| queue.close("history", missed_notifications(&cause.message)));
     Ok(())
 }
 
-fn lost(cause: &str) -> SqlError {
+/// Returns the fatal error for a session that may have missed notifications.
+fn missed_notifications(cause: &str) -> SqlError {
     error!(SNAPSHOT_TOO_OLD, "terminating connection because it may have missed notifications")
         .with_detail(format!("The notifications cannot be read: {cause}."))
         .with_hint("Connect and listen again, and then check the state that the notifications report on.")
@@ -180,7 +188,7 @@ impl Listeners {
             by_user.entry(queue.consumer()).or_default().push(queue);
         }
         for (consumer, queues) in by_user {
-            // A queue has up to two slots for each of its elements.
+            // Each queue holds a pointer to the delivery, and its capacity can be twice its length.
             let bytes = record.size_bytes() + size_of::<Delivery>() + 2 * size_of_val(&queues[..]);
             let mut reservation = memory.share(&consumer).reservation();
             let is_over_share = reservation.try_grow(bytes).is_err();

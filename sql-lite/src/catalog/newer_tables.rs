@@ -37,11 +37,12 @@ pub(crate) enum RowUse {
     Insert,
     /// Reads rows, and writes or locks some.
     Change,
-    /// Enforces a foreign key. Locks and guards make that correct for any part of the entries in new storage.
+    /// Enforces a foreign key. The check is correct even if the snapshot shows only some entries of new storage,
+    /// because its locks and guards conflict with the others.
     Constraint,
 }
 
-/// What a transaction has changed so far, with regard to one table. The last that applies counts.
+/// What a transaction has changed so far, with regard to one table. If several variants apply, the last one is used.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnChange {
     Nothing,
@@ -51,7 +52,7 @@ pub(super) enum OwnChange {
 }
 
 /// A table that a statement is about to use.
-pub(super) struct Request {
+pub(super) struct TableUse {
     /// The descriptor with the transaction's own changes.
     pub(super) table: Arc<Table>,
     /// The catalog version of the statement.
@@ -62,27 +63,29 @@ pub(super) struct Request {
     pub(super) may_substitute: bool,
 }
 
-/// The state of a transaction whose statements have met a later catalog version than its first one.
-pub(super) struct Adoption {
+/// Decides how a transaction uses the tables that have changed since its snapshot. It is created when a statement gets
+/// a later catalog version than the transaction's first statement did.
+pub(super) struct NewerTables {
     catalog: Catalog,
     txn: Transaction,
     state: Mutex<State>,
 }
 
 struct State {
-    /// The catalog at the read timestamp, as of the last call of [`Adoption::visible`].
+    /// The catalog at the read timestamp, as of the last call of [`NewerTables::catalog_at_snapshot`].
     visible: Version,
     /// The descriptors with which the current statement is planned instead of the real ones.
     substitutes: Vec<Arc<Table>>,
-    /// The guards that keep the snapshot below the commits that substitutes have hidden.
+    /// The guards on the descriptors whose new rows a substitute has hidden. They fail the transaction if its snapshot
+    /// moves above the commit of those rows.
     guards: BTreeSet<KeySpan>,
     /// The tables whose new storage a statement has read without moving the snapshot.
     read_tables: BTreeSet<Oid>,
-    /// Whether the snapshot cannot move any more.
+    /// Whether the snapshot must stay: a substitute depends on it, a refresh has failed, or a caller has fixed it.
     is_fixed: bool,
 }
 
-impl Adoption {
+impl NewerTables {
     /// `first` is the version that the transaction has used so far.
     pub(super) fn new(catalog: Catalog, txn: Transaction, first: Version) -> Self {
         let (substitutes, guards, read_tables) = Default::default();
@@ -94,8 +97,8 @@ impl Adoption {
         self.state.lock().substitutes.clone()
     }
 
-    /// Puts the substitutes in place of the real descriptors. A rewrite may have replaced a type that they use, so the
-    /// types that have been dropped since return with them.
+    /// Puts the substitutes in place of the real descriptors. A rewrite may have replaced a type that they use, so this
+    /// also adds those of their types that have been dropped since.
     pub(super) fn apply_substitutes(&self, snapshot: &mut Snapshot) {
         let State { visible, substitutes, .. } = &*self.state.lock();
         for table in substitutes.iter().map(|table| Descriptor::Table(Arc::clone(table))) {
@@ -117,8 +120,9 @@ impl Adoption {
         self.state.lock().is_fixed = true;
     }
 
-    /// Prepares the commit. REPEATABLE READ does not validate its reads, so it may commit above what it has hidden, and
-    /// above the entries in a new index that its buffered writes replace.
+    /// Prepares the commit. REPEATABLE READ does not validate its reads, so this removes the guards. The
+    /// transaction may then commit above the rows that substitutes have hidden, and above the entries of a new index
+    /// that its buffered writes replace.
     pub(super) async fn end_reads(&self) -> Result<()> {
         if self.txn.isolation() != Isolation::Serializable {
             self.txn.forget_reads().await?;
@@ -132,7 +136,7 @@ impl Adoption {
 
     /// Returns the read timestamp, and the catalog at that timestamp. Sends requests only if the snapshot has moved to
     /// a point between the versions that the transaction knows.
-    pub(super) async fn visible(&self, current: &Version) -> Result<(Timestamp, Version)> {
+    pub(super) async fn catalog_at_snapshot(&self, current: &Version) -> Result<(Timestamp, Version)> {
         let (read, known) = (self.txn.read_timestamp().await.unwrap_or_default(), self.state.lock().visible.clone());
         let visible = if read >= current.valid_from {
             current.clone()
@@ -145,18 +149,19 @@ impl Adoption {
         Ok((read, visible))
     }
 
-    /// Makes the use of a table correct. Returns a new substitute if the statement must be planned again with it. Fails
-    /// with a retryable error if the snapshot would have to move, and cannot.
-    pub(super) async fn adopt(&self, request: &Request) -> Result<Option<Arc<Table>>> {
-        let Request { ref table, ref current, row_use, .. } = *request;
+    /// Applies the rules in the module's documentation to one table. Returns a new substitute if the statement must be
+    /// planned again with it. Fails with SQLSTATE 40001 if the snapshot would have to move, and cannot.
+    pub(super) async fn prepare_use(&self, table_use: &TableUse) -> Result<Option<Arc<Table>>> {
+        let TableUse { ref table, ref current, row_use, .. } = *table_use;
         let id = table.header.id;
         let Some(committed) = current.snapshot.table(id) else { return Ok(None) };
         if row_use != RowUse::Constraint && self.state.lock().substitutes.iter().any(|it| it.header.id == id) {
             return Ok(None);
         }
-        let (read, visible) = self.visible(current).await?;
+        let (read, visible) = self.catalog_at_snapshot(current).await?;
         let old = visible.snapshot.table(id);
-        // A row may have a new label of an enum, or satisfy only the new constraints of a domain.
+        // A written row may have a new label of an enum, or satisfy only the new constraints of a domain. The
+        // transaction must then commit above the change of the type.
         let has_newer_types = row_use != RowUse::Read
             && current.snapshot.changed_after(visible.number).any(|it| matches!(it, Descriptor::Type(_)));
         let is_changed = old.is_none_or(|old| old.header.version != committed.header.version);
@@ -169,7 +174,7 @@ impl Adoption {
             return Ok(None);
         }
         if is_new(table.primary_index()) {
-            return self.adopt_new_rows(request, old, read).await;
+            return self.prepare_new_storage(table_use, old, read).await;
         }
         if row_use != RowUse::Read {
             self.txn.commit_at_or_above(current.valid_from).await?;
@@ -178,10 +183,11 @@ impl Adoption {
         if new.is_empty() || matches!(row_use, RowUse::Insert | RowUse::Constraint) {
             return Ok(None);
         }
-        // `ON CONFLICT` may need a unique index.
-        if !request.may_substitute || (row_use == RowUse::Change && new.iter().any(|index| index.unique)) {
-            return self.move_snapshot(request).await;
+        // A writer cannot be planned without a unique index, because `ON CONFLICT` may need it.
+        if !table_use.may_substitute || (row_use == RowUse::Change && new.iter().any(|index| index.unique)) {
+            return self.move_snapshot_or_fail(table_use).await;
         }
+        // The planner does not read a write-only index, but writes still maintain it.
         let mut substitute = Table::clone(table);
         for index in substitute.indexes.iter_mut().filter(|index| new.iter().any(|new| new.id == index.id)) {
             index.state = IndexState::WriteOnly;
@@ -189,50 +195,61 @@ impl Adoption {
         Ok(Some(self.substitute(substitute)))
     }
 
-    /// Implements [`Self::adopt`] for a table all of whose storage is new. `old` is its descriptor at the read
-    /// timestamp `read`, if it existed.
-    async fn adopt_new_rows(
+    /// Implements [`Self::prepare_use`] for a table all of whose storage is new. `old` is its descriptor at the read
+    /// timestamp `read`, if it existed. The first of these that applies is done:
+    ///
+    /// 1. Move the snapshot, if that is preferable and succeeds.
+    /// 2. Hide the new rows from a reader with a substitute.
+    /// 3. Move the snapshot or fail, if the new storage would give wrong results at `read`.
+    /// 4. Use the new storage at `read`.
+    async fn prepare_new_storage(
         &self,
-        request: &Request,
+        table_use: &TableUse,
         old: Option<&Arc<Table>>,
         read: Timestamp,
     ) -> Result<Option<Arc<Table>>> {
-        let Request { ref table, ref current, row_use, change, .. } = *request;
+        let TableUse { ref table, ref current, row_use, change, .. } = *table_use;
         let is_serializable = self.txn.isolation() == Isolation::Serializable;
-        // A SERIALIZABLE writer must probably refresh its reads to commit, which fails once it has missed a row.
+        // A SERIALIZABLE writer probably has to refresh its reads to commit. That fails if it has missed a row of this
+        // table, so it is better to move the snapshot before the first read.
         let writes = row_use != RowUse::Constraint && (row_use != RowUse::Read || change != OwnChange::Nothing);
         let has_other_columns = old.is_some_and(|old| !has_same_columns(old, table));
-        // After a read of this table that is too late, and a failed refresh would push the writes to it.
+        // After that read the refresh would probably fail, and would push the timestamps of writes to the table.
         let is_unread = !self.state.lock().read_tables.contains(&table.header.id);
-        if ((is_serializable && writes && is_unread) || has_other_columns) && self.try_move(current).await? {
+        if ((is_serializable && writes && is_unread) || has_other_columns) && self.try_move_snapshot(current).await? {
             return Ok(None);
         }
-        let shows_loaded_rows = table.loaded_after.is_some_and(|began| began < read);
-        let needs_substitute = old.is_some() || shows_loaded_rows || (is_serializable && table.loaded_after.is_some());
+        // If the load began before the snapshot, the snapshot has an arbitrary part of the loaded rows.
+        let is_snapshot_within_load = table.loaded_after.is_some_and(|began| began < read);
+        let needs_substitute =
+            old.is_some() || is_snapshot_within_load || (is_serializable && table.loaded_after.is_some());
         let would_hide_own_change = change == OwnChange::Rows || (change == OwnChange::Definition && old.is_some());
-        if row_use == RowUse::Read && needs_substitute && !would_hide_own_change && request.may_substitute {
+        if row_use == RowUse::Read && needs_substitute && !would_hide_own_change && table_use.may_substitute {
             return self.hide_new_rows(table, old, read).await.map(Some);
         }
+        // A statement that reads rows needs a snapshot that has no rows, in the new storage or in the former one.
         let must_move = match (row_use, old) {
             (RowUse::Insert, _) | (RowUse::Constraint, None) => false,
             (RowUse::Constraint, Some(_)) => true,
-            (_, None) => shows_loaded_rows,
-            (_, Some(old)) => shows_loaded_rows || !self.was_empty(old, read).await?,
+            (_, None) => is_snapshot_within_load,
+            (_, Some(old)) => is_snapshot_within_load || !self.was_empty(old, read).await?,
         };
         if must_move {
-            return self.move_snapshot(request).await;
+            return self.move_snapshot_or_fail(table_use).await;
         }
         if row_use == RowUse::Read {
             self.state.lock().read_tables.insert(table.header.id);
         }
-        // The storage was unknown to the transaction's first catalog version, which has all acknowledged changes.
+        // The transaction's first catalog version has all changes that were acknowledged before it began, and lacks
+        // this storage. No row in the storage can therefore precede the transaction in real time.
         let spans = table.indexes.iter().map(|index| storage_span(table.header.id, index.storage));
         self.txn.exclude_uncertainty(spans.collect()).await?;
-        // If only transactions have written to the storage, the KV layer orders this one among them by itself. It can
-        // then commit before the creator, as in PostgreSQL, although it has read the table as empty.
+        // If only transactions have written to the storage, the KV layer detects all conflicts with them. This
+        // transaction can then read the table as empty and commit before its creator, as in PostgreSQL.
         let epochs = table.header.epochs;
-        let is_plain = old.is_none() && table.loaded_after.is_none() && (epochs.readers, epochs.writers) == (0, 0);
-        if !(is_plain && (is_serializable || row_use == RowUse::Read)) {
+        let has_only_transactional_writes =
+            old.is_none() && table.loaded_after.is_none() && (epochs.readers, epochs.writers) == (0, 0);
+        if !(has_only_transactional_writes && (is_serializable || row_use == RowUse::Read)) {
             self.txn.commit_at_or_above(current.valid_from).await?;
         }
         Ok(None)
@@ -256,6 +273,7 @@ impl Adoption {
         Ok(self.substitute(substitute))
     }
 
+    /// Registers `table` as a substitute for the current statement.
     fn substitute(&self, table: Table) -> Arc<Table> {
         let table = Arc::new(table);
         self.state.lock().substitutes.push(Arc::clone(&table));
@@ -270,14 +288,14 @@ impl Adoption {
         Ok(chunk.rows.is_empty() && chunk.resume.is_none())
     }
 
-    async fn move_snapshot(&self, request: &Request) -> Result<Option<Arc<Table>>> {
-        let has_moved = self.try_move(&request.current).await?;
-        if has_moved { Ok(None) } else { Err(Descriptor::Table(Arc::clone(&request.table)).conflict()) }
+    async fn move_snapshot_or_fail(&self, table_use: &TableUse) -> Result<Option<Arc<Table>>> {
+        let has_moved = self.try_move_snapshot(&table_use.current).await?;
+        if has_moved { Ok(None) } else { Err(Descriptor::Table(Arc::clone(&table_use.table)).conflict()) }
     }
 
-    /// Moves the snapshot above the commit of `current`. Returns false, and leaves the transaction usable, if something
-    /// that it has read has changed.
-    async fn try_move(&self, current: &Version) -> Result<bool> {
+    /// Moves the snapshot above the commit of `current`. Returns false, and leaves the transaction usable, if the
+    /// snapshot is fixed or something that the transaction has read has changed. A failure fixes the snapshot.
+    async fn try_move_snapshot(&self, current: &Version) -> Result<bool> {
         if self.state.lock().is_fixed {
             return Ok(false);
         }
