@@ -1,9 +1,12 @@
 //! Who may connect to the SQL port of a secure node.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use flotilla_client::{NewUser, Reason};
 use flotilla_proto::v1::LoginRequest;
 use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_types::{Key, KeySpan};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config, Error, NoTls};
 
@@ -52,6 +55,8 @@ async fn sql_clients_need_tls_and_their_own_certificate_or_password() {
     grpc_and_sql_have_the_same_rules_for_users(&cluster, &root).await;
     changes_of_a_user_reach_open_sessions(&cluster, &root).await;
     changes_of_the_own_password_are_limited(&cluster, &root).await;
+    a_token_ends_with_its_password(&cluster, &root).await;
+    the_exchange_does_not_reveal_which_users_exist(&cluster, &root).await;
     failed_grpc_logins_throttle_sql_logins(&cluster).await;
 }
 
@@ -77,7 +82,8 @@ async fn grpc_and_sql_have_the_same_rules_for_users(cluster: &SecureNode, root: 
     assert_eq!(by_certificate.batch_execute(change).await.unwrap_err().code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE));
     let (by_password, connection) = connect(cluster, "ann", None, "another password").await.unwrap();
     let (other, other_connection) = connect(cluster, "ann", None, "another password").await.unwrap();
-    by_password.batch_execute(change).await.unwrap();
+    by_password.batch_execute("BEGIN; ALTER USER ann PASSWORD 'undone'; ROLLBACK").await.unwrap();
+    by_password.batch_execute(&format!("ALTER USER ann PASSWORD 'replaced'; {change}")).await.unwrap();
     soon("the end of the other session", other_connection).await.unwrap().unwrap_err();
     by_password.batch_execute("SELECT 1").await.expect("the session that has changed the password continues");
     drop((other, connection));
@@ -118,6 +124,39 @@ async fn changes_of_the_own_password_are_limited(cluster: &SecureNode, root: &Cl
         }
     }
     panic!("the SQL port does not limit changes of a user's own password");
+}
+
+async fn a_token_ends_with_its_password(cluster: &SecureNode, root: &Client) {
+    let end = SystemTime::now() + Duration::from_secs(600);
+    let seconds = end.duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let until: String = root.query_one(&format!("SELECT to_timestamp({seconds})::text"), &[]).await.unwrap().get(0);
+    root.batch_execute(&format!("CREATE USER dora PASSWORD '{PASSWORD}' VALID UNTIL '{until}'")).await.unwrap();
+    let login = LoginRequest { user: "dora".to_owned(), password: PASSWORD.to_owned() };
+    let response = AuthClient::new(cluster.channel(None).await).login(login).await.unwrap().into_inner();
+    assert!((1..=600_000).contains(&response.lifetime_ms), "{}", response.lifetime_ms);
+}
+
+/// The server must examine the last SCRAM message even if no proof could be right.
+async fn the_exchange_does_not_reveal_which_users_exist(cluster: &SecureNode, root: &Client) {
+    root.batch_execute("CREATE USER expired PASSWORD 'a password' VALID UNTIL '2001-01-01'").await.unwrap();
+    let frame = |tag: &[u8], body: &[u8]| [tag, &u32::try_from(body.len() + 4).unwrap().to_be_bytes(), body].concat();
+    for user in ["dora", "expired", "unknown"] {
+        let mut stream = cluster.certs.sql_stream(cluster.server.node.sql_address().unwrap(), None).await;
+        let mut response = Vec::new();
+        for message in [
+            frame(b"", format!("\0\x03\0\0user\0{user}\0\0").as_bytes()),
+            frame(b"p", b"SCRAM-SHA-256\0\0\0\0\x09n,,n=,r=x"),
+            frame(b"p", b"malformed"),
+        ] {
+            stream.write_all(&message).await.unwrap();
+            stream.flush().await.unwrap();
+            soon("a response", stream.read_u8()).await.unwrap();
+            response.resize(stream.read_u32().await.unwrap() as usize - 4, 0);
+            stream.read_exact(&mut response).await.unwrap();
+        }
+        let error = String::from_utf8_lossy(&response);
+        assert!(error.contains("malformed SCRAM message"), "{user}: {error}");
+    }
 }
 
 async fn failed_grpc_logins_throttle_sql_logins(cluster: &SecureNode) {

@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_postgres::NoTls;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{TIMEOUT, TestNode, wait_until_serving};
@@ -77,15 +78,20 @@ impl Certs {
         certificate: Option<&str>,
         password: &str,
     ) -> Result<SqlConnection, tokio_postgres::Error> {
-        let mut socket = TcpStream::connect(address).await.unwrap();
-        socket.write_all(&[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f]).await.unwrap();
-        assert_eq!(socket.read_u8().await.unwrap(), b'S');
-        let connector = TlsConnector::from(client_config(&self.dir, certificate, ALPN_SQL).unwrap());
-        let stream = connector.connect(server_name(&address.to_string()).unwrap(), socket).await.unwrap();
+        let stream = self.sql_stream(address, certificate).await;
         let mut config = tokio_postgres::Config::new();
         let (client, connection) =
             config.user(user).password(password).dbname("flotilla").connect_raw(stream, NoTls).await?;
         Ok((client, tokio::spawn(connection)))
+    }
+
+    /// Opens a TLS connection to the SQL port, on which the startup message comes next.
+    pub async fn sql_stream(&self, address: SocketAddr, certificate: Option<&str>) -> TlsStream<TcpStream> {
+        let mut socket = TcpStream::connect(address).await.unwrap();
+        socket.write_all(&[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f]).await.unwrap();
+        assert_eq!(socket.read_u8().await.unwrap(), b'S');
+        let connector = TlsConnector::from(client_config(&self.dir, certificate, ALPN_SQL).unwrap());
+        connector.connect(server_name(&address.to_string()).unwrap(), socket).await.unwrap()
     }
 
     /// Starts a node with these certificates. Its `kv` and `admin` clients act as `root`.

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_kv::{Backoff, Router};
 use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{BatchOp, Key, KeySpan, NodeId, RangeId, Row, StoreId, Write, nanoseconds};
@@ -238,6 +239,12 @@ impl EventLog {
     pub async fn append(&self, txn: &Transaction, event: Event) -> Result<(), SystemError> {
         let (key, event) = self.stamp(event);
         txn.put(&key, &event).await
+    }
+
+    /// Returns the key and the value of an event, for a transaction that writes them itself.
+    pub(crate) fn encode(&self, event: Event) -> Result<(Key, Bytes), SystemError> {
+        let (key, event) = self.stamp(event);
+        Ok((key, records::encode(&event)?))
     }
 
     /// Stops queueing events. The writer finishes once it has written those that are queued.

@@ -1,9 +1,9 @@
-//! The writes with which a transaction commits its schema changes.
+//! The writes with which a transaction commits its schema changes and its changes of roles.
 //!
 //! All schema changes of the cluster increment one version, so their commits take turns. A transaction waits for
 //! nothing else during its turn, and conflicts only with changes to the same objects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use flotilla_types::{Key, KeySpan, Strength, Timestamp, Wait};
 
 use super::cache::{CHANGED_IDS_MAX, Catalog, Version};
 use super::changes::Changes;
+use super::roles::TxnRoles;
 use super::window::{self, State};
 use super::{guards, keys, placement, size};
 use crate::context::Transaction;
@@ -25,31 +26,17 @@ const SLOW_VALIDATION: Duration = Duration::from_millis(200);
 /// each push is followed by another validation.
 const VALIDATIONS_PER_COMMIT: u32 = 10;
 
-/// Adds `changes` to the writes of `txn`, which must commit next. `named_roles` has the time of creation of each role
-/// that a statement has named. Fails with a retryable error if the changes conflict with a concurrent one.
+/// Adds `changes` and those in `roles` to the writes of `txn`, which must commit next. Fails with a retryable error if
+/// they conflict with a concurrent change.
 pub(super) async fn write_changes(
     catalog: &Catalog,
     txn: &Transaction,
     changes: &Changes,
-    named_roles: &BTreeMap<String, Timestamp>,
+    roles: &TxnRoles,
 ) -> Result<()> {
-    let router = txn.router();
-    // A buffered write may have to wait for an idle transaction, which must not hold up other schema changes.
-    txn.flush().await?;
-    txn.begin_statement().await?;
-    // Only SERIALIZABLE has to fail if what it has read has changed by the time of the commit.
-    txn.forget_reads().await?;
-    let mut validation = validate(txn).await?;
-    if validation > SLOW_VALIDATION {
-        // The ranges now follow the writes to the large spans, which makes further validations quick.
-        validation = validate(txn).await?;
-    }
+    let (router, validation) = (txn.router(), prepare(txn).await?);
     window::open(router, txn.deadline()).await?;
-    // Only one commit of each user queues for the turn, so a user with many delays the others by no more than one.
-    let turn_of_user = keys::turn_of_user(&author(txn, changes));
-    txn.get_many(vec![turn_of_user], Some(Strength::Exclusive), Wait::Block).await?;
-    // A waiter for the state record itself would find a newer version at the head of the queue, and start over.
-    txn.get_many(vec![keys::commit_turn()], Some(Strength::Exclusive), Wait::Block).await?;
+    take_turn(txn, &author(txn, changes)).await?;
     if validation > SLOW_VALIDATION {
         window::open_longer(router, validation * VALIDATIONS_PER_COMMIT, txn.deadline()).await?;
     }
@@ -70,7 +57,9 @@ pub(super) async fn write_changes(
     let changes = changes.rebased(latest)?;
     let memory_bytes = catalog.memory().budget.limit();
     size::check_growth(&changes.base.snapshot, &changes.snapshot, &changes.ids, memory_bytes, txn.is_privileged())?;
-    check_roles(txn, &changes, named_roles, read).await?;
+    roles.check_dropped(&changes.base.snapshot)?;
+    let changed_roles = roles.write(txn).await?;
+    check_roles(txn, &changes, roles, changed_roles, read).await?;
     let records = placement::changed_records(&changes.base.snapshot, &changes.snapshot, &changes.ids);
     if !records.is_empty() {
         txn.set_policies(&placement::to_policies(&records)).await?;
@@ -80,6 +69,40 @@ pub(super) async fn write_changes(
     let mut writes = descriptor_writes(&changes, next.version)?;
     writes.push(next.to_write()?);
     txn.write_many(writes).await.map(drop)
+}
+
+/// Like [`write_changes`], for a transaction of `user` that changes roles but no descriptor. It needs no window.
+pub(super) async fn write_roles(catalog: &Catalog, txn: &Transaction, roles: &TxnRoles, user: &str) -> Result<()> {
+    prepare(txn).await?;
+    take_turn(txn, user).await?;
+    let now = window::now(txn.router())?;
+    txn.forward_to(now).await?;
+    if roles.has_dropped() {
+        // The turn keeps schema changes out, and the guard notices them if that lock is lost.
+        txn.guard(keys::descriptors(), now).await?;
+        roles.check_dropped(&catalog.current(txn.deadline()).await?)?;
+    }
+    roles.write(txn).await.map(drop)
+}
+
+/// Does the work of a commit that must precede its turn. Returns how long a further validation of `txn` takes.
+async fn prepare(txn: &Transaction) -> Result<Duration> {
+    // A buffered write may have to wait for an idle transaction, which must not hold up other schema changes.
+    txn.flush().await?;
+    txn.begin_statement().await?;
+    // Only SERIALIZABLE has to fail if what it has read has changed by the time of the commit.
+    txn.forget_reads().await?;
+    let validation = validate(txn).await?;
+    // After a slow one, the ranges follow the writes to the large spans, which makes further validations quick.
+    if validation > SLOW_VALIDATION { validate(txn).await } else { Ok(validation) }
+}
+
+/// Waits until no other transaction is committing a schema change or a role statement.
+async fn take_turn(txn: &Transaction, user: &str) -> Result<()> {
+    // Only one commit of each user queues for the turn, so a user with many delays the others by no more than one.
+    txn.get_many(vec![keys::turn_of_user(user)], Some(Strength::Exclusive), Wait::Block).await?;
+    // A waiter for the state record itself would find a newer version at the head of the queue, and start over.
+    txn.get_many(vec![keys::commit_turn()], Some(Strength::Exclusive), Wait::Block).await.map(drop)
 }
 
 /// Validates the reads and the guards of `txn` up to the present, and returns how long that took. After the scan of a
@@ -138,22 +161,28 @@ fn descriptor_writes(changes: &Changes, version: u64) -> Result<Vec<KeyWrite>> {
 /// Checks that each new owner or grantee in `changes` still exists at the commit. Descriptors refer to roles by name,
 /// so a role created later with a dropped role's name would otherwise inherit its privileges. In the opposite order of
 /// commits, dropping the role fails, because it reads the descriptors (see [`super::role_dependents`]).
+/// `changed_roles` has the roles after the commit, if the transaction changes them.
 async fn check_roles(
     txn: &Transaction,
     changes: &Changes,
-    named_roles: &BTreeMap<String, Timestamp>,
+    roles: &TxnRoles,
+    changed_roles: Option<auth::Catalog>,
     read: Timestamp,
 ) -> Result<()> {
     let added: BTreeSet<String> = changes.ids.iter().flat_map(|id| changes.added_roles(*id)).collect();
     if added.is_empty() {
         return Ok(());
     }
-    // All roles are in one record. A read in the transaction would conflict with the changes of other roles.
-    let record = txn.router().get_at(auth::catalog_key(), read, txn.deadline()).await?.row;
-    let current = auth::decode_catalog(record.as_ref().map(|row| &row.value[..]))?;
+    let current = if let Some(changed) = changed_roles {
+        changed
+    } else {
+        // All roles are in one record. A read in the transaction would conflict with the changes of other roles.
+        let record = txn.router().get_at(auth::catalog_key(), read, txn.deadline()).await?.row;
+        auth::decode_catalog(record.as_ref().map(|row| &row.value[..]))?
+    };
     for name in &added {
         let role = current.roles().get(name);
-        if role.is_none_or(|role| named_roles.get(name).is_some_and(|created| *created != role.created)) {
+        if role.is_none_or(|role| roles.origin(name).is_some_and(|origin| origin != role.origin)) {
             return Err(error!(UNDEFINED_OBJECT, "role \"{name}\" was concurrently dropped"));
         }
         txn.guard(KeySpan::point(keys::role_removal(name)), read).await?;

@@ -25,20 +25,30 @@ pub fn role_dependents<'a>(
         let descriptors = txn.scan::<Descriptor>(keys::descriptors()).await?;
         let mut snapshot = Snapshot::default();
         descriptors.into_iter().for_each(|descriptor| snapshot.insert(descriptor));
-        let describe = |descriptor: &Descriptor| {
-            let header = descriptor.header();
-            let reference = match header.owner == role {
-                true => "owner of",
-                false => header.grants.grantees().any(|name| name == role).then_some("privileges for")?,
-            };
-            if let Descriptor::Defaults(row) = descriptor {
-                // Settings end with their role.
-                let counts = matches!(row.kind, DefaultsKind::Privileges(_)) && row.has_scope(&snapshot);
-                return counts.then(|| format!("{reference} {}", row.describe(&snapshot)));
-            }
-            Some(format!("{reference} {} {}", descriptor.kind(), snapshot.qualified_name(header.id)))
-        };
-        let dependents: Vec<_> = snapshot.descriptors().filter_map(describe).take(LISTED_MAX).collect();
-        Ok(dependents)
+        Ok(describe_role_dependents(&snapshot, role))
     })
+}
+
+/// Describes the first few objects in `snapshot` that `role` owns or has privileges on.
+pub(crate) fn describe_role_dependents(snapshot: &Snapshot, role: &str) -> Vec<String> {
+    let describe = |descriptor: &Descriptor| {
+        let header = descriptor.header();
+        let reference = if header.owner == role { "owner of" } else { "privileges for" };
+        match descriptor {
+            Descriptor::Defaults(row) => format!("{reference} {}", row.describe(snapshot)),
+            _ => format!("{reference} {} {}", descriptor.kind(), snapshot.qualified_name(header.id)),
+        }
+    };
+    snapshot.descriptors().filter(|it| refers_to_role(it, role, snapshot)).map(describe).take(LISTED_MAX).collect()
+}
+
+/// Returns whether `descriptor`, which is in `snapshot`, keeps `role` from being dropped.
+pub(super) fn refers_to_role(descriptor: &Descriptor, role: &str, snapshot: &Snapshot) -> bool {
+    let header = descriptor.header();
+    let counts = match descriptor {
+        // Settings end with their role.
+        Descriptor::Defaults(row) => matches!(row.kind, DefaultsKind::Privileges(_)) && row.has_scope(snapshot),
+        _ => true,
+    };
+    counts && (header.owner == role || header.grants.grantees().any(|name| name == role))
 }

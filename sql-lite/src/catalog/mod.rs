@@ -20,6 +20,7 @@
 //! | `size` | the limit on the memory of all descriptors, and each owner's share of it |
 //! | `placement` | the placement policies that follow from localities |
 //! | `history` | the successive versions of descriptors, for table watches |
+//! | `roles` | uncommitted changes of users and roles |
 //! | `dependents` | the objects that refer to a role |
 //! | `sequences` | the values of sequences, which are not transactional |
 //! | `lost_ids` | skips the ids that a recovery from a lost quorum may have lost |
@@ -40,6 +41,7 @@ mod locks;
 mod lost_ids;
 mod newer_tables;
 pub(crate) mod placement;
+mod roles;
 mod sequences;
 mod size;
 mod staged;
@@ -52,10 +54,12 @@ pub(crate) use self::advisory::{AdvisoryKey, AdvisoryLocks, AdvisorySavepoint};
 pub(crate) use self::cache::Catalog;
 pub use self::cache::CatalogTotals;
 pub(crate) use self::dependencies::depends_on_temporary;
+pub(crate) use self::dependents::describe_role_dependents;
 pub use self::dependents::role_dependents;
 pub(crate) use self::history::DescriptorHistory;
 pub(crate) use self::locks::{LockMode, LockStatus, LockTarget, SessionLocks};
 pub(crate) use self::newer_tables::RowUse;
+pub(crate) use self::roles::{Author, TxnRoles};
 pub(crate) use self::sequences::{Sequences, advance_sequence, sequence_state};
 pub(crate) use self::staged::StagedLoad;
 pub(crate) use self::statistics::{Claim, ClaimOutcome, TableChanges};

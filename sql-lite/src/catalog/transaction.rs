@@ -26,6 +26,7 @@ use super::changes::Changes;
 use super::guards::{CachedGuards, Guard};
 use super::locks::{Access, LockId, LockMode, TxnLocks};
 use super::newer_tables::{NewerTables, OwnChange, RowUse, TableUse};
+use super::roles::{RolesSavepoint, TxnRoles};
 use super::temporary::{OnCommit, TemporaryObjects, TemporarySchema};
 use super::{StagedLoad, commit, size, window};
 use crate::codec::storage_span;
@@ -45,6 +46,7 @@ struct Shared {
     txn: Transaction,
     as_of: Option<Timestamp>,
     locks: TxnLocks,
+    roles: TxnRoles,
     /// `None` for a job, and for a read of the past.
     temporary: Option<TemporarySchema>,
     view: Mutex<View>,
@@ -65,8 +67,6 @@ struct View {
     may_restart: bool,
     /// Whether the background task that opens the window has been started.
     has_announced: bool,
-    /// The time of creation of each role that a statement has named.
-    named_roles: BTreeMap<String, Timestamp>,
     /// See [`TxnCatalog::set_awaits_repair`].
     awaits_repair: bool,
     /// See [`TxnCatalog::keep_snapshot`].
@@ -108,6 +108,7 @@ pub(crate) struct CatalogSavepoint {
     staged: Vec<StagedLoad>,
     statistics: Statistics,
     temporary: Option<TemporaryObjects>,
+    roles: RolesSavepoint,
 }
 
 /// Stands for the table locks that a transaction takes from some point on. The default is its start.
@@ -128,7 +129,8 @@ impl Catalog {
         temporary: Option<TemporarySchema>,
     ) -> TxnCatalog {
         let locks = TxnLocks::new(self.clone(), txn.clone());
-        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, locks, temporary, view: Mutex::default() }))
+        let (roles, view) = Default::default();
+        TxnCatalog(Arc::new(Shared { catalog: self.clone(), txn, as_of, locks, roles, temporary, view }))
     }
 }
 
@@ -181,7 +183,7 @@ impl TxnCatalog {
     /// Returns whether the transaction has written rows or changed the schema.
     pub(crate) fn has_written_anything(&self) -> bool {
         let view = self.0.view.lock();
-        view.changes.is_some() || !view.changed_rows.is_empty()
+        view.changes.is_some() || !view.changed_rows.is_empty() || self.0.roles.has_changes()
     }
 
     fn router(&self) -> &Router {
@@ -360,9 +362,8 @@ impl TxnCatalog {
         Ok(is_later.then_some(LaterCatalog { snapshot, as_of: self.0.as_of }))
     }
 
-    /// Records which role a statement means by `name`, so that the commit gives nothing to a later role of that name.
-    pub(crate) fn note_role(&self, name: &str, created: Timestamp) {
-        self.0.view.lock().named_roles.entry(name.to_owned()).or_insert(created);
+    pub(crate) fn roles(&self) -> &TxnRoles {
+        &self.0.roles
     }
 
     /// Keeps the transaction from writing to existing tables, because [`Catalog::awaits_repair`] held when it began.
@@ -794,7 +795,14 @@ impl TxnCatalog {
         let View { changes, used, staged, statistics, .. } = &*view;
         let (changes, used, staged) = (changes.clone(), used.clone(), staged.clone());
         let temporary = self.0.temporary.as_ref().and_then(TemporarySchema::savepoint);
-        CatalogSavepoint { changes, used, staged, statistics: statistics.clone(), temporary }
+        CatalogSavepoint {
+            changes,
+            used,
+            staged,
+            statistics: statistics.clone(),
+            temporary,
+            roles: self.0.roles.savepoint(),
+        }
     }
 
     /// Undoes the changes since `savepoint`, and keeps the table locks.
@@ -804,6 +812,7 @@ impl TxnCatalog {
     /// savepoint, and a read refresh alone would not detect a `TRUNCATE` or a dropped column.
     pub(crate) async fn rollback_to(&self, savepoint: &CatalogSavepoint) -> Result<()> {
         self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_ref()));
+        self.0.roles.rollback_to(savepoint.roles);
         let unneeded = {
             let mut view = self.0.view.lock();
             let guarded = view.guarded_spans();
@@ -837,6 +846,12 @@ impl TxnCatalog {
     /// Writes the changes, if any, commits the KV transaction, and releases the table locks. Fails with a retryable
     /// error if the changes conflict with a concurrent schema change. Every transaction commits through this.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
+        let result = self.write_and_commit().await;
+        self.0.roles.end_transaction(Some(&result));
+        result
+    }
+
+    async fn write_and_commit(&self) -> Result<Timestamp> {
         self.renew_guards().await?;
         let (used, newer_tables) = {
             let view = self.0.view.lock();
@@ -851,12 +866,14 @@ impl TxnCatalog {
         let changes = {
             let view = self.0.view.lock();
             assert!(view.staged.is_empty(), "a transaction commits without its staged rows");
-            let with_loads = |changes: &Changes| changes.with_loads(view.loads.clone());
-            view.changes.as_ref().map(|changes| Box::new((with_loads(changes), view.named_roles.clone())))
+            view.changes.as_ref().map(|changes| Box::new(changes.with_loads(view.loads.clone())))
         };
         if let Some(changes) = changes {
             Box::pin(self.set_purpose_of_changes()).await?;
-            Box::pin(commit::write_changes(&self.0.catalog, &self.0.txn, &changes.0, &changes.1)).await?;
+            Box::pin(commit::write_changes(&self.0.catalog, &self.0.txn, &changes, &self.0.roles)).await?;
+        } else if let Some(user) = self.0.roles.author() {
+            Box::pin(self.set_purpose_of_changes()).await?;
+            Box::pin(commit::write_roles(&self.0.catalog, &self.0.txn, &self.0.roles, &user)).await?;
         }
         let result = self.0.txn.commit().await;
         self.0.locks.release_all();
@@ -935,6 +952,7 @@ impl TxnCatalog {
 
     /// Rolls back the KV transaction, and releases the table locks.
     pub(crate) async fn rollback(&self) {
+        self.0.roles.end_transaction(None);
         self.0.txn.rollback().await;
         self.0.locks.release_all();
         self.0.temporary.iter().for_each(|temporary| temporary.end_transaction(false));

@@ -21,7 +21,8 @@ use flotilla_types::Timestamp;
 use super::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{
-    Acl, AclItem, ColumnId, DATABASE_OWNER_ROLE, Descriptor, Header, PUBLIC_ROLE, Privilege, Snapshot, SnapshotIdentity,
+    Acl, AclItem, ColumnId, DATABASE_OWNER_ROLE, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Snapshot,
+    SnapshotIdentity,
 };
 
 /// What the node knows about a client besides the name of its user.
@@ -57,7 +58,9 @@ pub(crate) struct Subject<'a> {
     pub(crate) user: &'a str,
     /// The timestamp of the descriptors, or `None` if they are current.
     pub(crate) as_of: Option<Timestamp>,
-    /// The owner of the database that contains the objects, who is the member of [`DATABASE_OWNER_ROLE`].
+    /// The database that contains the objects.
+    pub(crate) database: Oid,
+    /// The owner of that database, who is the member of [`DATABASE_OWNER_ROLE`].
     pub(crate) database_owner: Option<&'a str>,
 }
 
@@ -86,6 +89,22 @@ impl Subject<'_> {
     }
 
     fn holds(self, object: &Header, right: Right<'_>) -> bool {
+        self.is_granted(object, right) || matches!(right, Right::Privilege(it) if self.has_predefined_role(object, it))
+    }
+
+    /// Returns whether one of PostgreSQL's predefined roles gives the user `privilege` on `object`.
+    fn has_predefined_role(self, object: &Header, privilege: Privilege) -> bool {
+        let roles: &[&str] = match privilege {
+            Privilege::Select => &[auth::READ_ALL_DATA],
+            Privilege::Insert | Privilege::Update | Privilege::Delete => &[auth::WRITE_ALL_DATA],
+            // That is a schema, and not a sequence or a type.
+            Privilege::Usage if object.parent == self.database => &[auth::READ_ALL_DATA, auth::WRITE_ALL_DATA],
+            _ => &[],
+        };
+        roles.iter().any(|role| self.roles.is_member(self.user, role))
+    }
+
+    fn is_granted(self, object: &Header, right: Right<'_>) -> bool {
         let is_in = |acl: &Acl, privilege| {
             acl.items().iter().any(|item| item.privileges.contains(privilege) && self.is_member(&item.grantee))
         };
@@ -142,7 +161,7 @@ impl Environment {
         let versions = [self.later.as_ref().map(|later| &later.snapshot), Some(&self.snapshot)];
         let databases = versions.into_iter().filter_map(|snapshot| Some(snapshot?.get(self.database)?.header()));
         let database_owner = databases.max_by_key(|header| header.version).map(|header| header.owner.as_str());
-        Subject { roles: &self.roles, user, as_of: None, database_owner }
+        Subject { roles: &self.roles, user, as_of: None, database: self.database, database_owner }
     }
 
     /// Returns whether `user` is `role`, inherits from it, or is an administrator.

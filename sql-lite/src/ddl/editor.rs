@@ -32,7 +32,7 @@ pub(super) struct Editor<'a> {
     /// The storage that the statement has allocated since it last called `place_new_storage`.
     pub(super) unplaced: Vec<(Oid, StorageId)>,
     pub(super) result: DdlResult,
-    /// Takes the descriptions of the changes that the statement makes outside its transaction.
+    /// Takes the descriptions of the changes to roles, and of those that the statement makes outside its transaction.
     pub(super) audit: Details,
     /// The session's `Login::password`.
     pub(super) password: Option<flotilla_system::auth::PasswordProof>,

@@ -106,8 +106,6 @@ pub(crate) struct DdlResult {
     pub(crate) notices: Vec<Notice>,
     /// The rows, if `result_columns` gives columns for the statement.
     pub(crate) rows: Vec<Vec<Datum>>,
-    /// Whether the statement changed users or roles, so that the node should read them again.
-    pub(crate) changed_roles: bool,
     /// Whether the implicit transaction must commit before the next statement.
     pub(crate) commits_at_once: bool,
 }
@@ -122,14 +120,22 @@ pub(crate) const fn is_read_only(ast: &Ast) -> bool {
     )
 }
 
-/// Returns the statement's action in the audit log, if it takes effect even when its transaction does not commit.
-fn nontransactional_action(ast: &Ast) -> Option<&'static str> {
+/// Returns the action of a role statement in the audit log. It is recorded even if it is rolled back, because the
+/// transaction may have used a role that it has granted to itself.
+fn role_action(ast: &Ast) -> Option<&'static str> {
     Some(match ast {
         Ast::Postgres(NodeEnum::CreateRoleStmt(_)) => "CREATE ROLE",
         Ast::Postgres(NodeEnum::AlterRoleStmt(_)) => "ALTER ROLE",
         Ast::Postgres(NodeEnum::DropRoleStmt(_)) => "DROP ROLE",
         Ast::Postgres(NodeEnum::GrantRoleStmt(grant)) if grant.is_grant => "GRANT ROLE",
         Ast::Postgres(NodeEnum::GrantRoleStmt(_)) => "REVOKE ROLE",
+        _ => return None,
+    })
+}
+
+/// Returns the statement's action in the audit log, if it takes effect even when its transaction does not commit.
+fn nontransactional_action(ast: &Ast) -> Option<&'static str> {
+    Some(match ast {
         Ast::Extension(Extension::Split { .. }) => "SPLIT",
         Ast::Extension(Extension::Unsplit { .. }) => "UNSPLIT",
         Ast::Extension(Extension::SetPolicy { .. }) => "SET POLICY",
@@ -160,7 +166,8 @@ impl SchemaChanges {
         self.is_concurrent = matches!(ast, Ast::Postgres(NodeEnum::IndexStmt(create)) if create.concurrent);
         let mut editor = Editor::new(context, &self.services, &mut self.allocations, position);
         let before = editor.snapshot().clone();
-        let action = action.map(|action| login.auditor.begin(action, Some(Arc::clone(text))));
+        let action =
+            action.or_else(|| role_action(ast)).map(|action| login.auditor.begin(action, Some(Arc::clone(text))));
         editor.audit = action.as_ref().map(|action| action.details().clone()).unwrap_or_default();
         editor.password.clone_from(&login.password);
         editor.is_insecure = login.is_insecure;
@@ -169,11 +176,11 @@ impl SchemaChanges {
             Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await,
             Ast::Extension(statement) => Box::pin(extensions::execute(&mut editor, statement)).await.map(str::to_owned),
         };
+        let is_done = tag.is_ok() && !editor.audit.is_empty();
         match action {
-            // The session audits a denial. Any user can cause other early errors, and could flood the log with them.
-            Some(action) if editor.audit.is_empty() && !context.env.roles.is_admin(&context.env.user) => {
-                action.discard();
-            }
+            // The session audits a denial. Any user can cause other errors, and could flood the log with them.
+            Some(action) if !is_done && !context.env.roles.is_admin(&context.env.user) => action.discard(),
+            Some(action) if is_done && role_action(ast).is_some() => context.catalog.roles().audit_later(action),
             Some(action) => action.finish(tag.as_ref().map(drop).map_err(|error| error.state.code())),
             None => {}
         }

@@ -1,13 +1,14 @@
 //! Users and roles. They are the cluster's own, which the key-value API uses too.
 //!
-//! They are stored outside the SQL catalog, so a change takes effect at once and cannot be part of a transaction block.
+//! A statement becomes a list of changes, which [`auth::Statement`] permits or rejects. The checks of privileges in
+//! this module only come earlier, so that nobody can have a password hashed without the right to set it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_security::password::{Password, Verifier};
+use flotilla_system::SystemError;
 use flotilla_system::auth::{self, ADMIN, Actor, Attribute, Change, Membership};
-use flotilla_system::{SystemError, records};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterRoleStmt, CreateRoleStmt, DefElem, DropRoleStmt, GrantRoleStmt, RoleSpec, RoleSpecType, RoleStmtType,
@@ -16,45 +17,29 @@ use pg_query::protobuf::{
 use super::access::settings;
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
-use crate::catalog::role_dependents;
+use crate::catalog::{Author, describe_role_dependents, role_dependents};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::{DATABASE_OWNER_ROLE, PUBLIC_ROLE};
 use crate::value::{Type, from_text, parse_bool};
 
-/// The predefined roles of PostgreSQL 15 that Flotilla lacks, without their prefix `pg_`.
-const PREDEFINED: [&str; 11] = [
-    "checkpoint",
-    "execute_server_program",
-    "monitor",
-    "read_all_data",
-    "read_all_settings",
-    "read_all_stats",
-    "read_server_files",
-    "signal_backend",
-    "stat_scan_tables",
-    "write_all_data",
-    "write_server_files",
-];
-
-/// Replaces the statement's roles with the current ones, because the node's cache may be outdated.
+/// Replaces the statement's roles with the current ones, because the node's cache may be outdated. They include the
+/// transaction's own changes.
 async fn read_current(editor: &mut Editor<'_>) -> Result<()> {
-    if let Some(roles) =
-        auth::read_if_newer(editor.txn().router(), &editor.env().roles, editor.txn().deadline()).await?
-    {
-        editor.context.env.roles = Arc::new(roles);
-    }
+    let known = editor.env().roles.committed();
+    let newer = auth::read_if_newer(editor.txn().router(), &known, editor.txn().deadline()).await?;
+    editor.context.env.roles = editor.context.catalog.roles().apply_to(&newer.map_or(known, Arc::new))?;
     Ok(())
 }
 
 /// Returns `name` if there is such a role now.
 pub(super) async fn existing(editor: &mut Editor<'_>, name: &str) -> Result<String> {
-    if name == DATABASE_OWNER_ROLE || name.strip_prefix("pg_").is_some_and(|rest| PREDEFINED.contains(&rest)) {
+    if name == DATABASE_OWNER_ROLE {
         return Err(SqlError::unsupported(format_args!("this use of the predefined role {name}")));
     }
     read_current(editor).await?;
     let role = editor.env().roles.roles().get(name);
     let role = role.ok_or_else(|| error!(UNDEFINED_OBJECT, "role \"{name}\" does not exist"))?;
-    editor.context.catalog.note_role(name, role.created);
+    editor.context.catalog.roles().note_named(name, role.origin);
     Ok(name.to_owned())
 }
 
@@ -99,15 +84,32 @@ pub(super) fn check_cached_creates_databases(editor: &Editor<'_>, action: &str) 
     if role.is_some_and(|role| role.creates_databases) { Ok(()) } else { editor.check_admin(action) }
 }
 
+/// Fails unless the user is an administrator, or has the attribute `CREATEROLE` now.
+async fn check_creates_roles(editor: &mut Editor<'_>, action: &str) -> Result<()> {
+    read_current(editor).await?;
+    let role = editor.env().roles.roles().get(&*editor.env().user);
+    if role.is_some_and(|role| role.creates_roles) { Ok(()) } else { editor.check_admin(action) }
+}
+
+/// Fails unless the user may alter and drop the role `name`.
+pub(super) fn check_manages(editor: &Editor<'_>, name: &str, action: &str) -> Result<()> {
+    if editor.env().roles.manages(&editor.env().user, name) { Ok(()) } else { editor.check_admin(action) }
+}
+
+/// Fails if `name` has the prefix of PostgreSQL's predefined roles.
+pub(super) fn check_not_reserved(name: &str) -> Result<()> {
+    if name.starts_with("pg_") { Err(error!(RESERVED_NAME, "role name \"{name}\" is reserved")) } else { Ok(()) }
+}
+
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) -> Result<()> {
-    editor.require_own_transaction("CREATE ROLE")?;
-    editor.check_admin("create role")?;
+    check_creates_roles(editor, "create role").await?;
     let (name, options) = (statement.role.clone(), tree::options(&statement.options)?);
-    if name.starts_with("pg_") {
-        return Err(error!(RESERVED_NAME, "role name \"{name}\" is reserved"));
+    check_not_reserved(&name)?;
+    if editor.env().roles.roles().contains_key(&name) {
+        return Err(error!(DUPLICATE_OBJECT, "role \"{name}\" already exists"));
     }
     let mut login = statement.stmt_type() == RoleStmtType::RolestmtUser;
-    let (mut password, mut member_of, mut further) = (None, BTreeSet::new(), Vec::new());
+    let (mut password, mut member_of, mut changes) = (None, BTreeSet::new(), Vec::new());
     let is_admin = flag(&options, "superuser")? == Some(true);
     for option in options {
         match option.defname.as_str() {
@@ -115,36 +117,32 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateRoleStmt) 
             "canlogin" => login = is_enabled(option)?,
             "superuser" => member_of.extend(is_admin.then(|| ADMIN.to_owned())),
             "addroleto" => member_of.extend(listed_roles(editor, option).await?),
-            "rolemembers" => {
-                further
-                    .extend(listed_roles(editor, option).await?.iter().map(|member| membership(true, &name, member)));
+            kind @ ("rolemembers" | "adminmembers") => {
+                for member in listed_roles(editor, option).await? {
+                    changes.push(membership(true, &name, &member));
+                    changes.extend((kind == "adminmembers").then(|| admin_option(true, &name, &member)));
+                }
             }
-            _ => further.extend(attribute_change(editor, &name, option, is_admin)?),
+            _ => changes.extend(attribute_change(editor, &name, option, is_admin)?),
         }
     }
-    let change = Change::Create { name: name.clone(), login, password, member_of, if_not_exists: false };
-    if existing(editor, &name).await.is_ok() {
-        return Err(error!(DUPLICATE_OBJECT, "role \"{name}\" already exists"));
-    }
-    further.insert(0, change);
-    apply(editor, &further).await
+    changes.insert(0, Change::Create { name, login, password, member_of, if_not_exists: false });
+    apply(editor, changes).await
 }
 
 pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) -> Result<()> {
-    editor.require_own_transaction("ALTER ROLE")?;
     let name = resolve(editor, required(&statement.role)?).await?;
     let (options, mut changes) = (tree::options(&statement.options)?, Vec::new());
-    // This comes first, because hashing a password is expensive.
     let sets_password = matches!(options[..], [option] if option.defname == "password" && password(option).is_some());
-    if !sets_password || name != *editor.env().user {
-        editor.check_admin("alter role")?;
-    }
-    if sets_password {
+    if sets_password && name == *editor.env().user {
         let change = Change::SetPassword { user: name.clone(), password: Some(Verifier::unmatchable()) };
-        editor.env().roles.check_actor(actor(editor), &change).map_err(change_error)?;
         if !editor.is_member(ADMIN) {
+            editor.env().roles.committed().check_actor(actor(editor), &change).map_err(change_error)?;
             (editor.services.admit_own_change)(editor.env().login_user())?;
         }
+    } else if !matches!(options[..], [option] if option.defname == "rolemembers") {
+        check_not_reserved(&name)?;
+        check_manages(editor, &name, "alter role")?;
     }
     let was_admin = editor.env().roles.is_admin(&name);
     let is_admin = flag(&options, "superuser")?.unwrap_or(was_admin);
@@ -168,12 +166,11 @@ pub(super) async fn alter(editor: &mut Editor<'_>, statement: &AlterRoleStmt) ->
             _ => changes.extend(attribute_change(editor, &name, option, is_admin)?),
         }
     }
-    apply(editor, &changes).await
+    apply(editor, changes).await
 }
 
 pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> Result<()> {
-    editor.require_own_transaction("DROP ROLE")?;
-    editor.check_admin("drop role")?;
+    check_creates_roles(editor, "drop role").await?;
     let mut names = BTreeSet::new();
     for role in nodes!(statement.roles, RoleSpec)? {
         match resolve(editor, role).await {
@@ -188,50 +185,73 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropRoleStmt) -> R
         return Err(change_error(SystemError::DropsCurrentUser));
     }
     for name in &names {
+        check_manages(editor, name, "drop role")?;
         editor.context.catalog.lock_role(name).await?;
     }
-    // The locks come first, because waiting for them can repeat the statement, which must then still find the roles.
-    settings::remove_for_roles(editor, |role| names.contains(role));
-    Box::pin(editor.context.catalog.lock_changes()).await?;
-    let change = |name: String| Change::Drop {
-        login: can_log_in(editor, &name),
-        name,
-        if_exists: true,
+    // The former holders of the locks may have given the roles an object. The roles are read after the descriptors, so
+    // that the settings of a new role do not look obsolete.
+    editor.context.catalog.refresh().await?;
+    editor.context.env.snapshot = editor.context.catalog.snapshot();
+    read_current(editor).await?;
+    let change = |name: &String| Change::Drop {
+        name: name.clone(),
+        login: can_log_in(editor, name),
+        if_exists: statement.missing_ok,
         dependents: role_dependents,
     };
-    let changes: Vec<_> = names.into_iter().map(change).collect();
-    apply(editor, &changes).await
+    let changes = names.iter().map(change).collect();
+    apply(editor, changes).await?;
+    for role in names {
+        let dependents = describe_role_dependents(editor.snapshot(), &role);
+        if !dependents.is_empty() {
+            return Err(change_error(SystemError::RoleInUse { role, dependents }));
+        }
+        editor.context.catalog.roles().note_dropped(&role, &editor.context.catalog.committed());
+    }
+    settings::remove_obsolete(editor);
+    Ok(())
 }
 
 /// Runs `GRANT role TO member` or the corresponding `REVOKE`.
 pub(super) async fn grant(editor: &mut Editor<'_>, statement: &GrantRoleStmt) -> Result<String> {
-    let tag = if statement.is_grant { "GRANT ROLE" } else { "REVOKE ROLE" };
-    editor.require_own_transaction(tag)?;
-    editor.check_admin("change the members of a role")?;
+    let mut has_admin_option = None;
     for option in nodes!(statement.opt, DefElem)? {
-        // Newer versions of `pg_dumpall` spell out what all memberships have here.
-        let (name, value) = (option.defname.to_uppercase(), parse_bool(&tree::option_text(option)?));
-        if !statement.is_grant || value != Some(name != "ADMIN") {
-            return Err(SqlError::unsupported(format_args!("the membership option {name}")));
+        match (option.defname.to_uppercase().as_str(), parse_bool(&tree::option_text(option)?)) {
+            ("ADMIN", Some(value)) => has_admin_option = Some(value),
+            // Newer versions of `pg_dumpall` spell out what all memberships have here.
+            ("INHERIT" | "SET", Some(true)) if statement.is_grant => {}
+            (name, _) => return Err(SqlError::unsupported(format_args!("the membership option {name}"))),
         }
     }
-    // PostgreSQL 15 only records the grantor.
-    if let Some(grantor) = &statement.grantor {
-        resolve(editor, grantor).await?;
+    // PostgreSQL 15 only records the grantor, and ignores it in `REVOKE`.
+    if let Some(grantor) = statement.grantor.as_ref().filter(|_| statement.is_grant)
+        && resolve(editor, grantor).await? != *editor.env().user
+    {
+        editor.check_admin("set the grantor")?;
     }
     let mut changes = Vec::new();
     for role in nodes!(statement.granted_roles, AccessPriv)? {
         let role = existing(editor, &role.priv_name).await?;
         for member in nodes!(statement.grantee_roles, RoleSpec)? {
-            changes.push(membership(statement.is_grant, &role, &resolve(editor, member).await?));
+            let member = resolve(editor, member).await?;
+            // `REVOKE ADMIN OPTION FOR` keeps the membership.
+            if statement.is_grant || has_admin_option.is_none() {
+                changes.push(membership(statement.is_grant, &role, &member));
+            }
+            changes.extend(has_admin_option.map(|value| admin_option(value, &role, &member)));
         }
     }
-    apply(editor, &changes).await.map(|()| tag.to_owned())
+    apply(editor, changes).await?;
+    Ok(if statement.is_grant { "GRANT ROLE" } else { "REVOKE ROLE" }.to_owned())
 }
 
 fn membership(is_grant: bool, role: &str, member: &str) -> Change {
     let membership = Membership { role: role.to_owned(), member: member.to_owned() };
     if is_grant { Change::GrantRole(membership) } else { Change::RevokeRole(membership) }
+}
+
+fn admin_option(value: bool, role: &str, member: &str) -> Change {
+    Change::SetAdminOption(Membership { role: role.to_owned(), member: member.to_owned() }, value)
 }
 
 fn can_log_in(editor: &Editor<'_>, name: &str) -> bool {
@@ -262,8 +282,9 @@ fn attribute_change(editor: &Editor<'_>, name: &str, option: &DefElem, is_admin:
     let attribute = match option.defname.as_str() {
         "canlogin" => Attribute::Login(is_enabled(option)?),
         "inherit" => Attribute::NoInherit(!is_enabled(option)?),
-        "createdb" if auth::is_builtin(name) && is_admin => return Ok(None),
+        "createdb" | "createrole" if auth::is_builtin(name) && is_admin => return Ok(None),
         "createdb" => Attribute::CreatesDatabases(is_enabled(option)?),
+        "createrole" => Attribute::CreatesRoles(is_enabled(option)?),
         "connectionlimit" => match tree::option_text(option)?.as_str() {
             "-1" => Attribute::ConnectionLimit(None),
             text => {
@@ -275,12 +296,8 @@ fn attribute_change(editor: &Editor<'_>, name: &str, option: &DefElem, is_admin:
             let until = from_text(&tree::option_text(option)?, Type::TIMESTAMPTZ, editor.env())?;
             Attribute::ValidUntil(Some(until.as_timestamp()?))
         }
-        "createrole" | "isreplication" | "bypassrls" if is_admin || !is_enabled(option)? => return Ok(None),
-        "createrole" => {
-            return Err(SqlError::unsupported("CREATEROLE").with_hint("Only superusers can create and change roles."));
-        }
+        "isreplication" | "bypassrls" if is_admin || !is_enabled(option)? => return Ok(None),
         "isreplication" => return Err(SqlError::unsupported("the role attribute REPLICATION")),
-        "adminmembers" => return Err(SqlError::unsupported("the membership option ADMIN")),
         other => return Err(SqlError::unsupported(format_args!("the role attribute {}", other.to_uppercase()))),
     };
     Ok(Some(Change::SetAttribute { name: name.to_owned(), attribute }))
@@ -313,37 +330,25 @@ fn verifier(editor: &mut Editor<'_>, option: &DefElem) -> Result<Option<Verifier
     }
 }
 
-/// Returns the user who has logged in. The callers check that the current role may make the change too.
+/// Returns the user who has logged in.
 fn actor<'a>(editor: &'a Editor<'_>) -> Actor<'a> {
-    let (user, roles) = (editor.env().login_user(), &editor.env().roles);
-    Actor { user, generation: editor.password.as_ref().map(|proof| proof.generation(roles, user)) }
+    let (user, roles) = (editor.env().login_user(), editor.env().roles.committed());
+    Actor { user, generation: editor.password.as_ref().map(|proof| proof.generation(&roles, user)) }
 }
 
-/// Applies all changes or none.
-async fn apply(editor: &mut Editor<'_>, changes: &[Change]) -> Result<()> {
+/// Adds all changes to the transaction, or none.
+async fn apply(editor: &mut Editor<'_>, changes: Vec<Change>) -> Result<()> {
     if changes.is_empty() {
         return Ok(());
     }
-    let (router, actor, mut requests) = (editor.txn().router(), actor(editor), Vec::new());
-    for change in changes {
-        if let (Some(proof), Change::SetPassword { user, password: Some(verifier) }) = (&editor.password, change)
-            && user == actor.user
-        {
-            proof.submit(verifier.clone());
-        }
-        editor.audit.add(change);
-        requests.push((router.request_id().map_err(SystemError::from)?, change.clone()));
-    }
-    let (events, requests) = (&editor.services.events.for_user(Some(actor.user)), &requests[..]);
-    let changed = records::transact(router, editor.txn().limited_deadline(), |txn| async move {
-        auth::change_in(&txn, events, actor, requests).await
-    });
-    let (roles, _) = match changed.await.map_err(change_error) {
-        Ok(changed) => changed,
-        Err(error) => return Err(editor.txn().convert(error).await),
-    };
-    editor.context.env.roles = Arc::new(roles);
-    editor.result.changed_roles = true;
+    read_current(editor).await?;
+    changes.iter().for_each(|change| editor.audit.add(change));
+    let (env, now) = (editor.env(), editor.txn().router().clock().now().map_err(flotilla_kv::KvError::from)?);
+    let statement = auth::Statement::new(&env.roles, actor(editor), &env.user, changes, now);
+    let (user, password) = (Arc::clone(env.login_user()), editor.password.clone());
+    let author = Author { user, password, events: editor.services.events.clone() };
+    let roles = editor.context.catalog.roles().add(statement, author, &env.roles).map_err(change_error)?;
+    editor.context.env.roles = roles;
     Ok(())
 }
 

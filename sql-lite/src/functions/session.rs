@@ -133,7 +133,7 @@ fn temporary_schema(args: Args<'_>) -> Result<Datum> {
 fn current_setting(args: Args<'_>) -> Result<Datum> {
     let name = args[0].as_str()?;
     // In a referential action, the expression and `env.user` are those of the table's owner, and not the client's.
-    Settings::check_readable(name, || args.env.roles.is_admin(&args.env.user))?;
+    Settings::check_readable(name, |role| args.env.roles.is_member(&args.env.user, role))?;
     match args.env.settings.show(name, &args.env.roles)? {
         None if !args.values.get(1).is_some_and(Datum::is_true) => Err(unknown_setting(name)),
         value => Ok(value.into()),

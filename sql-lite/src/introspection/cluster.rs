@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_system::auth::{ADMIN, ROOT};
+use flotilla_system::auth::{ADMIN, ROOT, is_predefined};
 
 use super::Row;
 use super::built_in::DEFAULT_TABLESPACE;
@@ -10,7 +10,7 @@ use super::objects::{BUILT_IN_OWNER, access_list, children};
 use crate::context::{Environment, Phase, SessionTable};
 use crate::error::Result;
 use crate::functions::definitions::{PG_CLASS, PG_DATABASE, PG_NAMESPACE, PG_TYPE, UTF8};
-use crate::schema::{AclKind, Descriptor, Oid, role_oid};
+use crate::schema::{AclKind, Descriptor, Oid, TEMPLATE_DATABASE, role_oid};
 use crate::value::Datum;
 
 pub(super) fn pg_namespace(env: &Environment) -> Result<Vec<Row>> {
@@ -32,6 +32,7 @@ pub(super) fn pg_database(env: &Environment) -> Result<Vec<Row>> {
             oid: database.id, datname: database.name.as_str(), datdba: role_oid(&database.owner), encoding: UTF8,
             datlocprovider: "c", datallowconn: true, datconnlimit: -1, dattablespace: DEFAULT_TABLESPACE,
             datcollate: locale.collate, datctype: locale.ctype, datacl: access_list(database, AclKind::Database),
+            datistemplate: database.name == TEMPLATE_DATABASE,
         }
     });
     Ok(rows.collect())
@@ -56,7 +57,8 @@ pub(super) fn flotilla_regions(env: &Environment) -> Result<Vec<Row>> {
 /// depends on the roles that cannot be dropped.
 pub(super) fn pg_shdepend(env: &Environment) -> Result<Vec<Row>> {
     const PG_AUTHID: u32 = 1260;
-    let is_droppable = |role: &str| env.roles.roles().contains_key(role) && ![ADMIN, ROOT].contains(&role);
+    let is_droppable =
+        |role: &str| env.roles.roles().contains_key(role) && ![ADMIN, ROOT].contains(&role) && !is_predefined(role);
     let mut rows = Vec::new();
     for descriptor in env.snapshot.descriptors() {
         env.add_work(1 << 8)?;

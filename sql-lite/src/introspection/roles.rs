@@ -22,9 +22,10 @@ fn for_roles(env: &Environment, row: impl Fn(&str, &Role) -> Option<Row>) -> Res
 fn role_row(name: &str, role: &Role, env: &Environment) -> Row {
     let is_admin = env.roles.is_admin(name);
     row! {
-        oid: role_oid(name), rolname: name, rolsuper: is_admin, rolinherit: !role.no_inherit, rolcreaterole: is_admin,
-        rolcreatedb: is_admin || role.creates_databases, rolcanlogin: role.login,
-        rolconnlimit: role.connection_limit.map_or(-1, i64::from), rolvaliduntil: valid_until(role),
+        oid: role_oid(name), rolname: name, rolsuper: is_admin, rolinherit: !role.no_inherit,
+        rolcreaterole: is_admin || role.creates_roles, rolcreatedb: is_admin || role.creates_databases,
+        rolcanlogin: role.login, rolconnlimit: role.connection_limit.map_or(-1, i64::from),
+        rolvaliduntil: valid_until(role),
     }
 }
 
@@ -86,8 +87,12 @@ pub(super) fn pg_group(env: &Environment) -> Result<Vec<Row>> {
 
 pub(super) fn pg_auth_members(env: &Environment) -> Result<Vec<Row>> {
     let rows = env.roles.roles().iter().flat_map(|(member, role)| {
-        let row = |name: &String| row! { roleid: role_oid(name), member: role_oid(member), grantor: role_oid(ADMIN) };
-        role.member_of.iter().map(row)
+        role.member_of.iter().map(move |name| {
+            row! {
+                roleid: role_oid(name), member: role_oid(member), grantor: role_oid(ADMIN),
+                admin_option: role.admin_of.contains(name),
+            }
+        })
     });
     Ok(rows.collect())
 }

@@ -35,7 +35,8 @@ pub(crate) async fn relation_size(
     }
 }
 
-/// Returns the size of a database that is given by its name or its OID. Needs the privilege to connect to it.
+/// Returns the size of a database that is given by its name or its OID. Needs the privilege to connect to it,
+/// or `pg_read_all_stats`.
 pub(crate) async fn database_size(database: &Datum, env: &Environment, txn: &Transaction) -> Result<Datum> {
     let id = match database {
         Datum::Text(name) => {
@@ -45,7 +46,9 @@ pub(crate) async fn database_size(database: &Datum, env: &Environment, txn: &Tra
         id => oid(id)?,
     };
     let Some(descriptor @ Descriptor::Database(_)) = env.snapshot.get(id) else { return Ok(Datum::Null) };
-    env.check_privilege(&env.user, descriptor, Privilege::Connect)?;
+    if !env.is_member(&env.user, flotilla_system::auth::READ_ALL_STATS) {
+        env.check_privilege(&env.user, descriptor, Privilege::Connect)?;
+    }
     // Indexes are relations too.
     let relations = env.snapshot.children(id).flat_map(|schema| env.snapshot.children(schema));
     let spans: Vec<_> =

@@ -80,7 +80,7 @@ pub(super) fn sequence_of(column: &Column) -> Option<Oid> {
 /// could otherwise use up that of another user.
 pub(super) fn may_call(roles: &auth::Catalog, owner: &str, sequence: &Sequence) -> bool {
     let (subject, sequence) = (
-        Subject { roles, user: owner, as_of: None, database_owner: None },
+        Subject { roles, user: owner, as_of: None, database: Oid::NONE, database_owner: None },
         Descriptor::Sequence(Arc::new(sequence.clone())),
     );
     [Privilege::Usage, Privilege::Update].into_iter().any(|privilege| subject.check(&sequence, privilege).is_ok())

@@ -36,7 +36,9 @@ pub(crate) use self::objects::{
     ViewLiterals, ViewOptions, ViewSource,
 };
 pub(crate) use self::reads::Reads;
-pub(crate) use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity};
+pub(crate) use self::snapshot::{
+    DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity, TEMPLATE_DATABASE,
+};
 pub(crate) use self::statistics::{
     ColumnStatistics, IndexStatistics, Origin, Runs, Statistics, StatisticsVersion, TableStatistics,
 };

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use flotilla_system::auth::PREDEFINED_ROLES;
 use md5::{Digest, Md5};
 use pg_query::protobuf::KeywordKind;
 
@@ -34,6 +35,9 @@ pub(crate) fn role_oid(name: &str) -> u32 {
     // `pg_dump` recognizes this role by the OID that it has in PostgreSQL.
     if name == super::DATABASE_OWNER_ROLE {
         return 6171;
+    }
+    if let Some((_, oid)) = PREDEFINED_ROLES.iter().find(|(predefined, _)| *predefined == name) {
+        return *oid;
     }
     let hash = Md5::digest(name);
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]) >> 2 | 1 << 30

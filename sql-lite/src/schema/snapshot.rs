@@ -17,8 +17,10 @@ use super::{
 
 /// The database that a new cluster has.
 pub(crate) const DEFAULT_DATABASE: &str = "flotilla";
-/// The other one. `createuser`, `createdb`, `pg_dumpall` and the test runners of web frameworks connect to it by name.
+/// The second one. `createuser`, `createdb`, `pg_dumpall` and the test runners of web frameworks connect to it by name.
 const MAINTENANCE_DATABASE: &str = "postgres";
+/// The third one. The output of `pg_dumpall` connects to it, and psql stops if that fails.
+pub(crate) const TEMPLATE_DATABASE: &str = "template1";
 
 /// The descriptors of all databases. A clone copies only a pointer, because every statement makes several.
 #[derive(Debug, Clone, Default)]
@@ -156,10 +158,12 @@ impl<'a> Relation<'a> {
 }
 
 impl Snapshot {
-    /// Returns the catalog of a new cluster: two databases, each with its schema `public`.
+    /// Returns the catalog of a new cluster: three databases, each with its schema `public`.
     pub(crate) fn initial() -> Self {
         let mut snapshot = Self::default();
-        for (id, name, schema) in [(5, DEFAULT_DATABASE, 2200), (6, MAINTENANCE_DATABASE, 2201)] {
+        for (id, name, schema) in
+            [(5, DEFAULT_DATABASE, 2200), (6, MAINTENANCE_DATABASE, 2201), (7, TEMPLATE_DATABASE, 2202)]
+        {
             let mut header = Header::new(Oid(id), Oid::NONE, name, ADMIN);
             header.grants.acl = Some(Acl::initial(AclKind::Database, ADMIN));
             let schema = Schema { header: Header::of_public_schema(Oid(schema), header.id) };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use flotilla_system::auth::READ_ALL_STATS;
 use parking_lot::Mutex;
 
 use super::shared::Shared;
@@ -153,18 +154,18 @@ impl Shared {
         self.locks.list().into_iter().map(row).collect()
     }
 
-    /// Returns the sessions of this node that the current role may see: all for an administrator, or else its own.
+    /// Returns the sessions of this node that the current role may see: all with `pg_read_all_stats`, or else its own.
     pub(super) fn visible_sessions(&self) -> Vec<Arc<Self>> {
         let (mut sessions, role) = (self.node.sessions(), self.current_role());
-        let is_admin = self.node.is_admin(&role);
-        sessions.retain(|session| is_admin || session.user == role || session.process_id == self.process_id);
+        let sees_all = self.roles().is_member(&role, READ_ALL_STATS);
+        sessions.retain(|session| sees_all || session.user == role || session.process_id == self.process_id);
         sessions
     }
 
     /// Implements `SessionState::blocking_sessions`.
     pub(super) fn find_blockers(&self, process_id: i32) -> Vec<i32> {
         let role = self.current_role();
-        let is_visible = |waiter: &Arc<Self>| waiter.user == role || self.node.is_admin(&role);
+        let is_visible = |waiter: &Arc<Self>| waiter.user == role || self.roles().is_member(&role, READ_ALL_STATS);
         let waiter = self.node.session(process_id).filter(is_visible);
         let Some(request) = waiter.and_then(|waiter| waiter.locks.awaited()) else { return Vec::new() };
         let others = self.node.sessions().into_iter().filter(|other| other.process_id != process_id);

@@ -15,6 +15,13 @@ use crate::context::{Environment, Identity, LaterCatalog};
 use crate::error::{Result, SqlError, SqlState, error};
 
 impl Shared {
+    /// Returns the node's roles with the changes of the open transaction. If a concurrent change conflicts with those,
+    /// they are left out, and the commit fails.
+    pub(super) fn roles(&self) -> Arc<auth::Catalog> {
+        let committed = self.node.roles.current();
+        self.txn_roles.lock().apply_to(&committed).unwrap_or(committed)
+    }
+
     /// Returns the role whose privileges the next statement has.
     pub(super) fn current_role(&self) -> Arc<str> {
         Arc::clone(self.settings.lock().current().identity.current_user().unwrap_or(&self.user))
@@ -23,7 +30,7 @@ impl Shared {
     /// Returns [`Environment::later`] for a statement that starts now, on the descriptors of the past. The
     /// privileges of an administrator do not depend on the descriptors, so they are not read for one.
     pub(super) async fn later_catalog(&self, catalog: &TxnCatalog) -> Result<Option<LaterCatalog>> {
-        let is_admin = self.node.is_admin(&self.current_role());
+        let is_admin = self.roles().is_admin(&self.current_role());
         if is_admin { Ok(None) } else { Box::pin(catalog.later(self.node.deadline())).await }
     }
 
@@ -31,7 +38,7 @@ impl Shared {
     pub(super) async fn with_current_privileges(&self, env: &Environment) -> Result<Environment> {
         let snapshot = Box::pin(self.node.catalog.current(self.node.deadline())).await?;
         let later = Some(LaterCatalog { snapshot, as_of: None });
-        Ok(Environment { roles: self.node.roles.current(), later, ..env.clone() })
+        Ok(Environment { roles: self.roles(), later, ..env.clone() })
     }
 
     /// Reads the roles again if `error` is a denial that was based on `known`. Returns a retryable error if the user
@@ -42,7 +49,7 @@ impl Shared {
             return error;
         }
         self.node.roles.refresh(self.node.deadline()).await;
-        let roles = self.node.roles.current().inherited_roles(&user);
+        let roles = self.roles().inherited_roles(&user);
         let granted = roles.iter().find(|role| !known.is_member(&user, role));
         granted.map_or(error, |role| role_conflict(role, "granted"))
     }
@@ -51,7 +58,7 @@ impl Shared {
     /// a new role or membership works on all nodes at once.
     pub(super) async fn set(&self, name: &str, value: Option<&str>, is_local: bool, is_started: bool) -> Result<()> {
         let set = || {
-            let roles = self.node.roles.current();
+            let roles = self.roles();
             self.settings.lock().set(name, value, is_local, is_started, &self.memory, &roles)
         };
         if !["role", "session_authorization"].iter().any(|known| known.eq_ignore_ascii_case(name)) {
@@ -69,7 +76,7 @@ impl Shared {
     /// Audits the change from the identity `before`, or the initial one, if the session now acts as another user or has
     /// become an administrator. Any other `SET ROLE` would flood the log, as PostgREST sends one for each request.
     pub(super) fn audit_identity(&self, before: Option<&Identity>) {
-        let (settings, roles) = (self.current_settings(), self.node.roles.current());
+        let (settings, roles) = (self.current_settings(), self.roles());
         let (user, role) = (settings.identity.session_user().unwrap_or(&self.user), self.current_role());
         let (action, name) = if *user != self.user && before.and_then(Identity::session_user) != Some(user) {
             ("SET SESSION AUTHORIZATION", user)
@@ -85,7 +92,7 @@ impl Shared {
 
     /// Fails with SQLSTATE 42501 if the session has lost the right to act as `role`, as which it has opened a portal.
     pub(super) fn check_portal_role(&self, role: &str) -> Result<()> {
-        if self.node.roles.current().may_assume(&self.user, role) {
+        if self.roles().may_assume(&self.user, role) {
             return Ok(());
         }
         Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to act as role \"{role}\""))
@@ -110,14 +117,20 @@ fn role_conflict(role: &str, change: &str) -> SqlError {
 ///
 /// The transaction does not commit after one has been revoked, just like one on the key-value API. An administrator
 /// could otherwise prepare changes in an open transaction, and commit them after losing the role.
+///
+/// Only committed memberships count here. The commit checks the right to those that the transaction has granted, and
+/// the transaction may revoke its own.
 #[derive(Default)]
 pub(super) struct WriterRoles(BTreeMap<Identity, Memberships>);
 
 #[derive(Default)]
 struct Memberships {
-    /// The version of the roles at the last call of [`WriterRoles::add`].
+    /// The version of the roles at the last call of [`WriterRoles::add`], unless they had uncommitted changes.
     version: Option<u64>,
-    names: BTreeSet<String>,
+    /// Whether the session could assume the identity without the transaction's own changes.
+    is_committed: bool,
+    /// The inherited roles of the current user, and of each role that only the transaction's changes give that user.
+    inherited: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl WriterRoles {
@@ -126,9 +139,17 @@ impl WriterRoles {
         if is_builtin(env.login_user()) && is_builtin(&env.user) {
             return;
         }
-        let (version, held) = (env.roles.version(), self.0.entry(env.settings.identity.clone()).or_default());
-        if held.version.replace(version) != Some(version) {
-            held.names.extend(env.roles.inherited_roles(&env.user));
+        let (identity, version) = (&env.settings.identity, env.roles.is_committed().then(|| env.roles.version()));
+        let held = self.0.entry(identity.clone()).or_default();
+        if std::mem::replace(&mut held.version, version) == version && version.is_some() {
+            return;
+        }
+        let committed = env.roles.committed();
+        held.is_committed |= identity.check(&committed).is_ok() || identity.check(&env.roles).is_err();
+        let gained = env.roles.inherited_roles(&env.user).into_iter().filter(|it| !committed.is_member(&env.user, it));
+        for member in gained.chain([env.user.to_string()]) {
+            let roles = committed.inherited_roles(&member);
+            held.inherited.entry(member).or_default().extend(roles);
         }
     }
 
@@ -136,8 +157,11 @@ impl WriterRoles {
     pub(super) fn check(&self, session: &Shared) -> Result<()> {
         let revoked = self.0.iter().find_map(|(identity, held)| {
             let (roles, user) = (session.node.roles.current(), identity.current_user()?);
-            let inherited = || held.names.iter().map(String::as_str).find(|role| !roles.is_member(user, role));
-            if identity.check(&roles).is_err() { Some(&**user) } else { inherited() }
+            if held.is_committed && identity.check(&roles).is_err() {
+                return Some(&**user);
+            }
+            let mut inherited = held.inherited.iter().flat_map(|(member, all)| all.iter().map(move |it| (member, it)));
+            inherited.find(|(member, role)| !roles.is_member(member, role)).map(|(_, role)| role.as_str())
         });
         let Some(role) = revoked else { return Ok(()) };
         let error = role_conflict(role, "revoked");

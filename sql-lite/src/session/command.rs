@@ -180,7 +180,7 @@ impl Executor<'_, '_> {
     /// Like [`Self::begin_statement`], but the caller must call [`write_staged_loads`] for the tables that it may use.
     pub(super) async fn begin_beside_loads(&mut self) -> Result<ExecContext> {
         let (session, limits) = (self.session, self.request.limits());
-        session.current_settings().identity.check(&session.node.roles.current())?;
+        session.current_settings().identity.check(&session.roles())?;
         let context = if let Some(time) = &self.call.query.parsed.as_of {
             if self.txn.block != Block::Implicit {
                 return Err(SqlError::unsupported("AS OF SYSTEM TIME on a statement in a transaction block")
@@ -415,8 +415,8 @@ impl Executor<'_, '_> {
         }
         let (session, text) = (self.session, &query.summary().normalized);
         let work = self.work()?;
+        *session.txn_roles.lock() = work.catalog.roles().clone();
         let result = work.schema_changes.execute(&query.parsed.ast, text, &session.login, position, &context).await?;
-        work.changed_roles |= result.changed_roles;
         self.txn.commits_at_once = result.commits_at_once;
         result.notices.into_iter().for_each(|notice| self.request.notify(notice));
         match ddl::result_columns(&query.parsed.ast) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_system::auth::SIGNAL_BACKEND;
 use flotilla_types::Key;
 use futures::future::BoxFuture;
 
@@ -45,7 +46,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
     // A portal evaluates its expressions as rows are fetched, which can be long after its statement. The statement of
     // an administrator has not read the current privileges, which a referential action of another role needs.
     let is_resumed = context.env.statement_time != session.activity.lock().statement_time;
-    let is_outdated = (is_resumed || context.env.is_for_other_role()) && !session.node.is_admin(&context.env.user);
+    let is_outdated = (is_resumed || context.env.is_for_other_role()) && !session.roles().is_admin(&context.env.user);
     let current = if is_outdated { Some(Box::pin(session.with_current_privileges(&context.env)).await?) } else { None };
     let (env, void) = (current.as_ref().unwrap_or(&context.env), || Datum::text(""));
     match (effect, args) {
@@ -198,8 +199,8 @@ async fn set_config(session: &Shared, name: &Datum, value: &Datum, is_local: boo
 async fn signal(session: &Shared, env: &Environment, process_id: i64, terminate: bool) -> Result<bool> {
     let Ok(process_id) = i32::try_from(process_id) else { return Ok(false) };
     let (user, is_admin) = (env.user.to_string(), session.node.is_admin(&env.user));
-    // Only an administrator can reach the session of another user.
-    let action = is_admin.then(|| session.login.auditor.begin("SIGNAL", None));
+    // Nobody else can reach the session of another user.
+    let action = env.roles.is_member(&user, SIGNAL_BACKEND).then(|| session.login.auditor.begin("SIGNAL", None));
     action.iter().for_each(|action| action.details().add(format!("pid={process_id} terminate={terminate}")));
     let outcome = session.node.signal(process_id, Signal::Function { terminate, user, is_admin }).await;
     if let Some(action) = action {
@@ -208,7 +209,9 @@ async fn signal(session: &Shared, env: &Environment, process_id: i64, terminate:
     match outcome? {
         SignalOutcome::NotFound => Ok(false),
         SignalOutcome::Denied => {
-            Err(error!(INSUFFICIENT_PRIVILEGE, "must be an administrator to signal a session of another user"))
+            Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to signal session {process_id}").with_detail(
+                "The session of another user needs pg_signal_backend, and that of a superuser a superuser.",
+            ))
         }
         SignalOutcome::Delivered => {
             session.note_side_effect();

@@ -48,7 +48,12 @@ pub(super) struct Scope {
 
 impl Scope {
     pub(super) fn new(env: Environment, version: Option<u64>, cache: &Arc<PlanCache>) -> Self {
-        Self { may_share: env.settings.enable_plan_cache, env, version, cache: Arc::clone(cache) }
+        Self {
+            may_share: env.settings.enable_plan_cache && env.roles.is_committed(),
+            env,
+            version,
+            cache: Arc::clone(cache),
+        }
     }
 }
 
@@ -73,7 +78,8 @@ pub(super) struct CachedPlan {
     _descriptors: Vec<DescriptorCharge>,
     /// The relations that the statement uses, and the statistics that each had.
     statistics: Vec<(Oid, Option<StatisticsVersion>)>,
-    roles_version: u64,
+    /// `None` if planning saw uncommitted changes of roles. Such a plan is not used again.
+    roles_version: Option<u64>,
     /// The role for which names were resolved. The cache is that of the user who has logged in.
     role: Arc<str>,
     search_path: Arc<[String]>,
@@ -108,7 +114,7 @@ impl CachedPlan {
             later: later_changes(&reads, env),
             reads,
             awaits_repair: env.awaits_repair,
-            roles_version: env.roles.version(),
+            roles_version: env.roles.is_committed().then(|| env.roles.version()),
             role: Arc::clone(&env.user),
             search_path: Arc::clone(&env.settings.search_path),
             time_zone: env.settings.time_zone.name().to_owned(),
@@ -128,7 +134,8 @@ impl CachedPlan {
             && self.later == later_changes(&self.reads, env)
             && self.awaits_repair == env.awaits_repair
             && self.statistics.iter().all(|(id, version)| env.statistics.version(*id) == *version)
-            && self.roles_version == env.roles.version()
+            && env.roles.is_committed()
+            && self.roles_version == Some(env.roles.version())
             && self.role == env.user
             && self.search_path == settings.search_path
             && self.time_zone == settings.time_zone.name()

@@ -208,7 +208,8 @@ impl Rows {
     pub(super) async fn authorize_again(&mut self, session: &Shared) -> Result<()> {
         let Some(statement) = self.statement.clone() else { return Ok(()) };
         session.check_portal_role(&self.env.user)?;
-        let is_admin = |role: &Option<String>| session.node.is_admin(role.as_deref().unwrap_or(&self.env.user));
+        let roles = session.roles();
+        let is_admin = |role: &Option<String>| roles.is_admin(role.as_deref().unwrap_or(&self.env.user));
         if statement.accesses.iter().all(|access| is_admin(&access.role)) {
             return Ok(());
         }

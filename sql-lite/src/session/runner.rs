@@ -199,7 +199,7 @@ impl Runner {
         let outer_retries = is_read_committed.then(|| request.suspend_retries());
         let result = loop {
             let attempt = Attempt::begin(&session, txn, request);
-            let (deadline, roles) = (request.limits().deadline, session.node.roles.current());
+            let (deadline, roles) = (request.limits().deadline, session.roles());
             let is_restartable = request.usage.retries == 0 && (attempt.is_first || is_read_committed);
             let portals = &mut self.portals;
             let executor = Executor { session: &session, txn, portals, request, call, position, is_restartable };
@@ -439,10 +439,8 @@ async fn commit_work(
     let (context, limits) = (work.context(session), request.limits());
     context.txn().set_limits(limits);
     work.apply_fence(session).await?;
-    // A role statement has already taken effect, and may be the one that has revoked a role.
-    if !work.changed_roles {
-        work.writer_roles.check(session)?;
-    }
+    work.writer_roles.check(session)?;
+    work.changed_roles = work.catalog.roles().has_changes();
     let prepare = async {
         context.catalog.await_delayed_window().await?;
         work.schema_changes.before_commit(&context).await

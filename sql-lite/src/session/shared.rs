@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_system::auth::READ_ALL_STATS;
 use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
 use futures::FutureExt;
@@ -24,7 +25,7 @@ use super::query::Summary;
 use super::settings::SessionSettings;
 use super::temporaries::Temporaries;
 use super::{CancelHandle, ConnectOptions};
-use crate::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema};
+use crate::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
 use crate::context::{
     Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount, WorkMeter,
 };
@@ -47,6 +48,8 @@ pub(super) struct Shared {
     /// When the user was created, which tells it from an earlier user of the same name.
     pub(super) user_created: Timestamp,
     pub(super) login: Login,
+    /// The role statements of the last transaction that has run a utility statement. It has none once it has ended.
+    pub(super) txn_roles: Mutex<TxnRoles>,
     pub(super) database: Oid,
     pub(super) cancel: CancelHandle,
     /// Everything that the session holds: `memory`, and the budgets of its statements.
@@ -143,6 +146,7 @@ impl Shared {
             user: options.user.into(),
             user_created,
             login: options.login,
+            txn_roles: Mutex::default(),
             database,
             cancel,
             memory: memory.clone(),
@@ -186,7 +190,7 @@ impl Shared {
     /// Updates `is_superuser` and the session's share of the memory, if the user has gained or lost the role `admin`.
     pub(super) fn follow_roles(&self) {
         let is_admin = self.node.is_admin(&self.user);
-        self.settings.lock().follow_roles(&self.node.roles.current());
+        self.settings.lock().follow_roles(&self.roles());
         if self.total_memory.consumer().is_privileged() != is_admin {
             self.total_memory.move_to(&self.node.memory.budget.share(&Consumer::user(&self.user, is_admin)));
         }
@@ -213,7 +217,7 @@ impl Shared {
             awaits_repair: false,
             user: Arc::clone(settings.identity.current_user().unwrap_or(&self.user)),
             session_user: Arc::clone(settings.identity.session_user().unwrap_or(&self.user)),
-            roles: self.node.roles.current(),
+            roles: self.roles(),
             settings,
             transaction_time: transaction_time.unwrap_or(statement_time),
             statement_time,
@@ -361,7 +365,7 @@ impl SessionState for Shared {
     }
 
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
-        let only_user = (!env.roles.is_admin(&env.user)).then_some(&*env.user);
+        let only_user = (!env.roles.is_member(&env.user, READ_ALL_STATS)).then_some(&*env.user);
         match table {
             SessionTable::Settings => self.settings.lock().catalog_rows(&env.roles),
             SessionTable::PreparedStatements => self.prepared.rows(),

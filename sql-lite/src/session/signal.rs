@@ -1,5 +1,6 @@
 //! Signals, which cancel the statement of another session or end that session, anywhere in the cluster.
 
+use flotilla_system::auth::{ADMIN, SIGNAL_BACKEND};
 use futures::future::BoxFuture;
 
 use super::engine::NodeState;
@@ -19,7 +20,7 @@ pub enum Signal {
         terminate: bool,
         /// The calling user.
         user: String,
-        /// Whether that user may signal the sessions of other users.
+        /// Whether that user is an administrator, who may signal every session.
         is_admin: bool,
     },
 }
@@ -54,7 +55,11 @@ impl NodeState {
         let Some(target) = self.session(process_id) else { return SignalOutcome::NotFound };
         let (is_permitted, terminate) = match signal {
             Signal::CancelRequest { secret } => (*secret == target.cancel_secret, false),
-            Signal::Function { terminate, user, is_admin } => (*is_admin || **user == *target.user, *terminate),
+            Signal::Function { terminate, user, is_admin } => {
+                let roles = self.roles.current();
+                let signals_others = roles.is_member(user, SIGNAL_BACKEND) && !roles.may_assume(&target.user, ADMIN);
+                (*is_admin || **user == *target.user || signals_others, *terminate)
+            }
         };
         if !is_permitted {
             return SignalOutcome::Denied;

@@ -40,6 +40,7 @@ pub(super) struct Work {
     pub(super) catalog: TxnCatalog,
     pub(super) deferred: DeferredChecks,
     pub(super) schema_changes: SchemaChanges,
+    /// Whether the commit changes users or roles, so that the node should read them again.
     pub(super) changed_roles: bool,
     pub(super) writer_roles: WriterRoles,
     /// The `Environment::later` of the current statement.

@@ -42,7 +42,7 @@ pub(super) async fn set(executor: &mut Executor<'_, '_>, statement: &VariableSet
         VariableSetKind::VarSetCurrent => {
             session.set(name, session.current_settings().get(name).as_deref(), is_local, is_started).await?;
         }
-        VariableSetKind::VarResetAll => session.settings.lock().reset_all(&session.node.roles.current()),
+        VariableSetKind::VarResetAll => session.settings.lock().reset_all(&session.roles()),
         VariableSetKind::VarSetMulti if name == "TRANSACTION" => {
             set_modes(session, executor.txn, &statement.args, executor.call.query.parsed.as_of.as_deref())?;
         }
@@ -69,7 +69,7 @@ pub(super) fn set_modes(
     as_of: Option<&str>,
 ) -> Result<()> {
     for mode in definitions(modes) {
-        let (name, value, roles) = (&mode.defname, mode_value(mode)?, session.node.roles.current());
+        let (name, value, roles) = (&mode.defname, mode_value(mode)?, session.roles());
         session.settings.lock().set(name, value.as_deref(), true, txn.is_started(), &session.memory, &roles)?;
     }
     if let Some(time) = as_of {
@@ -93,7 +93,7 @@ pub(super) fn show_columns(name: &str) -> Columns {
 }
 
 pub(super) fn show(executor: &Executor<'_, '_>, name: &str) -> Result<Outcome> {
-    let (settings, roles) = (executor.session.current_settings(), executor.session.node.roles.current());
+    let (settings, roles) = (executor.session.current_settings(), executor.session.roles());
     let rows = match name {
         "all" => settings.show_all(&roles),
         name => vec![vec![settings.show(name, &roles)?.ok_or_else(|| unknown_setting(name))?.into()]],

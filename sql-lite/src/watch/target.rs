@@ -64,7 +64,8 @@ impl Target {
         // Each check precedes the next lookup, so that an error does not reveal which names exist.
         let database = find(Oid::NONE, database).ok_or_else(no_database)?;
         let database_owner = Some(database.header().owner.as_str());
-        let subject = Subject { roles, user: &request.user, as_of: Some(as_of), database_owner };
+        let subject =
+            Subject { roles, user: &request.user, as_of: Some(as_of), database: database.header().id, database_owner };
         subject.check(&database, Privilege::Connect)?;
         let schema = find(database.header().id, schema).ok_or_else(no_table)?;
         subject.check(&schema, Privilege::Usage)?;
@@ -126,13 +127,20 @@ impl Target {
 
     fn subject<'a>(&'a self, roles: &'a auth::Catalog) -> Subject<'a> {
         let database_owner = Some(self.database.header().owner.as_str());
-        Subject { roles, user: &self.user, as_of: Some(self.as_of), database_owner }
+        Subject {
+            roles,
+            user: &self.user,
+            as_of: Some(self.as_of),
+            database: self.database.header().id,
+            database_owner,
+        }
     }
 
     /// Checks the privileges in `current`. Skips dropped objects, so that an open watch delivers their last changes.
     pub(super) fn check_current_privileges(&self, current: &Snapshot, roles: &auth::Catalog) -> Result<()> {
         let database_owner = current.get(self.database.header().id).map(|database| database.header().owner.as_str());
-        let subject = Subject { roles, user: &self.user, as_of: None, database_owner };
+        let subject =
+            Subject { roles, user: &self.user, as_of: None, database: self.database.header().id, database_owner };
         for (object, privilege) in self.required_privileges() {
             if let Some(object) = current.get(object.header().id) {
                 subject.check(object, privilege)?;

@@ -209,7 +209,10 @@ impl auth_server::Auth for AuthService {
     async fn list_roles(&self, request: Request<v1::ListRolesRequest>) -> RpcResult<v1::ListRolesResponse> {
         let (admitted, cache) = (self.admission.admit_admin(&request)?, self.admission.context.catalog());
         cache.read(&admitted.router, admitted.deadline).await.map_err(|error| system_status(&error))?;
-        let roles = cache.current().roles().iter().map(|(name, role)| role_message(name, role)).collect();
+        let catalog = cache.current();
+        // PostgreSQL's predefined roles have no grants and allow nothing here, so they appear only as memberships.
+        let listed = catalog.roles().iter().filter(|(name, _)| !auth::is_predefined(name));
+        let roles = listed.map(|(name, role)| role_message(name, role)).collect();
         Ok(Response::new(v1::ListRolesResponse { roles }))
     }
 

@@ -54,6 +54,8 @@ fn merge(record: &mut Record, backup: Roles) -> Vec<String> {
         role.created = Timestamp::ZERO;
         // A role of the same name may have more privileges here than it had in the backup.
         role.member_of.retain(|parent| !existing.contains(parent));
+        role.admin_of.retain(|parent| !existing.contains(parent));
+        role.creator.take_if(|creator| existing.contains(creator));
         match record.roles.get_mut(&name) {
             Some(own) if is_builtin(&name) => own.password = own.password.take().or(role.password),
             Some(own) => {

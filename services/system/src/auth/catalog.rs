@@ -8,14 +8,18 @@ use flotilla_security::password::{Password, Verifier};
 use flotilla_security::token::{Claims, Token, TokenError};
 
 use super::change::{Actor, Change, Record};
-use super::role::{ADMIN, Privileges, Role, StoredPassword, is_member, may_assume, with_inherited};
+use super::role::{
+    ADMIN, Privileges, Role, StoredPassword, administers, is_member, manages, may_assume, with_inherited,
+};
 use crate::SystemError;
 
 /// An immutable snapshot of all users, roles and grants, and of the key that signs tokens.
 #[derive(Debug)]
 pub struct Catalog {
-    record: Record,
+    pub(super) record: Record,
     loaded: bool,
+    /// The stored catalog from which this one was derived, if this one has the changes of an open SQL transaction.
+    pub(super) base: Option<Arc<Self>>,
     /// One entry per user, computed on first use. Computing all of them after each change would take time and memory
     /// proportional to users times grants.
     privileges: BTreeMap<String, OnceLock<Arc<Privileges>>>,
@@ -31,7 +35,7 @@ impl Catalog {
     pub(super) fn new(record: Record) -> Self {
         let users = record.roles.iter().filter(|(_, role)| role.login);
         let privileges = users.map(|(name, _)| (name.clone(), OnceLock::new())).collect();
-        Self { record, loaded: true, privileges }
+        Self { record, loaded: true, base: None, privileges }
     }
 
     /// Returns whether the catalog was read from the cluster. If not, a user or token that it does not know may well be
@@ -45,6 +49,18 @@ impl Catalog {
     #[must_use]
     pub const fn version(&self) -> u64 {
         self.record.version
+    }
+
+    /// Returns whether the catalog has no uncommitted changes. Only then does its version identify it.
+    #[must_use]
+    pub const fn is_committed(&self) -> bool {
+        self.base.is_none()
+    }
+
+    /// Returns the catalog without its uncommitted changes.
+    #[must_use]
+    pub fn committed(self: &Arc<Self>) -> Arc<Self> {
+        Arc::clone(self.base.as_ref().unwrap_or(self))
     }
 
     /// Returns whether this catalog is more recent than `other`.
@@ -82,6 +98,19 @@ impl Catalog {
     #[must_use]
     pub fn is_admin(&self, name: &str) -> bool {
         self.is_member(name, ADMIN)
+    }
+
+    /// Returns whether `name` may grant and revoke `role` in SQL. Unless `name` is an administrator, that needs
+    /// [`Role::admin_of`] or [`Role::creator`], and `role` must lead to no access outside SQL that `name` lacks.
+    #[must_use]
+    pub fn administers(&self, name: &str, role: &str) -> bool {
+        administers(self.roles(), name, role)
+    }
+
+    /// Returns whether `name` may alter and drop `role` in SQL, which also needs [`Role::creates_roles`].
+    #[must_use]
+    pub fn manages(&self, name: &str, role: &str) -> bool {
+        manages(self.roles(), name, role)
     }
 
     /// Checks that `actor` may make `change`, before expensive work such as hashing a password. The transaction that

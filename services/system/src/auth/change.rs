@@ -21,7 +21,7 @@ use crate::records::Transaction;
 
 /// `node` is the subject of node certificates. SQL uses `public` for "everybody", and `none` in `SET ROLE`.
 const RESERVED_NAMES: [&str; 3] = ["node", "none", "public"];
-/// The prefix of PostgreSQL's predefined roles. A role such as `pg_read_all_data` would not do what its name says.
+/// The prefix of PostgreSQL's predefined roles.
 const RESERVED_PREFIX: &str = "pg_";
 /// Number of changes whose request IDs are remembered.
 const REQUESTS_MAX: usize = 256;
@@ -115,6 +115,8 @@ pub enum Change {
     GrantRole(Membership),
     /// Removes a direct member from a role.
     RevokeRole(Membership),
+    /// Gives a direct member the right to grant and revoke its role, or takes that from a member or the creator.
+    SetAdminOption(Membership, bool),
     /// Adds a span to the direct grants.
     Grant(Grant),
     /// Removes a span from the direct grants. It need not be a span that was granted as such.
@@ -139,8 +141,21 @@ impl Change {
     /// Returns whether the change makes the record no larger, except for splitting one span in two. Attributes and the
     /// rotation of the token key count as such changes, because their state is bounded.
     pub(super) const fn only_removes(&self) -> bool {
-        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::Revoke(_))
+        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::SetAdminOption(_, false) | Self::Revoke(_))
             || matches!(self, Self::SetAttribute { .. } | Self::RotateTokenKey { .. })
+    }
+
+    /// Returns the users and roles that the change names.
+    pub(super) fn names(&self) -> Vec<&String> {
+        match self {
+            Self::Create { member_of, .. } => member_of.iter().collect(),
+            Self::Drop { name, .. } | Self::SetPassword { user: name, .. } | Self::SetAttribute { name, .. } => {
+                vec![name]
+            }
+            Self::GrantRole(it) | Self::RevokeRole(it) | Self::SetAdminOption(it, _) => vec![&it.role, &it.member],
+            Self::Grant(grant) | Self::Revoke(grant) => vec![&grant.name],
+            Self::LogOut { .. } | Self::RotateTokenKey { .. } => Vec::new(),
+        }
     }
 }
 
@@ -157,6 +172,9 @@ impl fmt::Display for Change {
             Self::SetAttribute { name, attribute } => write!(f, "name={name} {attribute}"),
             Self::GrantRole(Membership { role, member }) | Self::RevokeRole(Membership { role, member }) => {
                 write!(f, "role={role} member={member} granted={}", matches!(self, Self::GrantRole(_)))
+            }
+            Self::SetAdminOption(Membership { role, member }, value) => {
+                write!(f, "role={role} member={member} admin_option={value}")
             }
             Self::Grant(Grant { name, access, span }) | Self::Revoke(Grant { name, access, span }) => {
                 let (read, write) = (*access != Access::Write, *access != Access::Read);
@@ -193,17 +211,23 @@ impl Record {
 
     /// Checks that `actor` may make `change`. The node has checked that too, but against its cache. Without this check,
     /// a user could use the seconds until a revocation reaches all caches to undo the revocation.
-    pub(super) fn check_actor(
-        &self,
-        Actor { user, generation }: Actor<'_>,
-        change: &Change,
-    ) -> Result<(), SystemError> {
+    pub(super) fn check_actor(&self, actor: Actor<'_>, change: &Change) -> Result<(), SystemError> {
+        self.authenticate(actor)?;
+        self.authorize(actor, change)
+    }
+
+    /// Checks that the user of `actor` can still log in, with the same password.
+    pub(super) fn authenticate(&self, Actor { user, generation }: Actor<'_>) -> Result<(), SystemError> {
         let authenticated = self.roles.get(user).is_some_and(|role| {
             role.login && (generation.is_none() || generation == role.password.as_ref().map(|stored| stored.generation))
         });
+        if authenticated { Ok(()) } else { Err(denied(user, "was dropped, or has a new password: log in again")) }
+    }
+
+    /// Checks that `actor`, who is authenticated, may make `change`.
+    pub(super) fn authorize(&self, Actor { user, generation }: Actor<'_>, change: &Change) -> Result<(), SystemError> {
         let sets_own_password = matches!(change, Change::SetPassword { user: name, password: Some(_) } if name == user);
         let problem = match change {
-            _ if !authenticated => "was dropped, or has a new password: log in again",
             Change::Drop { name, .. } if name == user && !is_builtin(name) => {
                 return Err(SystemError::DropsCurrentUser);
             }
@@ -217,7 +241,7 @@ impl Record {
             }
             _ => "needs the role admin to change users and roles",
         };
-        Err(SystemError::PermissionDenied(format!("permission denied: user \"{user}\" {problem}")))
+        Err(denied(user, problem))
     }
 
     /// Applies `change` and returns its event, or returns `None` if it has no effect or `request` was applied before.
@@ -226,6 +250,16 @@ impl Record {
         if self.includes(request) {
             return Ok(None);
         }
+        let event = self.apply_change(change)?;
+        if event.is_some() {
+            self.requests.push_back(request.to_string());
+            self.requests.drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
+        }
+        Ok(event)
+    }
+
+    /// Like [`Self::apply`], for a change that is never repeated after it has committed.
+    pub(super) fn apply_change(&mut self, change: &Change) -> Result<Option<Event>, SystemError> {
         let event = match change {
             Change::Create { name, login, password, member_of, if_not_exists } => match self.roles.get(name) {
                 Some(role) if *if_not_exists && role.login == *login => None,
@@ -240,6 +274,9 @@ impl Record {
             Change::SetAttribute { name, attribute } => self.set_attribute(name, *attribute)?,
             Change::GrantRole(Membership { role, member }) => self.grant_role(role, member)?,
             Change::RevokeRole(Membership { role, member }) => self.revoke_role(role, member)?,
+            Change::SetAdminOption(Membership { role, member }, value) => {
+                self.set_admin_option(role, member, *value)?
+            }
             Change::Grant(grant) => self
                 .edit_grants(grant, SpanSet::insert)?
                 .map(|what| Event::new("grant.added", format!("{} was granted {what}", grant.name))),
@@ -254,11 +291,7 @@ impl Record {
             }
             Change::RotateTokenKey { grace, now } => Some(self.rotate_token_key(*grace, *now)?),
         };
-        if event.is_some() {
-            self.version += 1;
-            self.requests.push_back(request.to_string());
-            self.requests.drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
-        }
+        self.version += u64::from(event.is_some());
         Ok(event)
     }
 
@@ -294,6 +327,8 @@ impl Record {
         self.roles.remove(name);
         for role in self.roles.values_mut() {
             role.member_of.remove(name);
+            role.admin_of.remove(name);
+            role.creator.take_if(|creator| creator == name);
         }
         Ok(Event::new(format!("{}.dropped", noun(login)), format!("{} {name} was dropped", noun(login))))
     }
@@ -349,8 +384,22 @@ impl Record {
 
     fn revoke_role(&mut self, role: &str, member: &str) -> Result<Option<Event>, SystemError> {
         self.existing(role, false)?;
-        let removed = self.editable(member)?.member_of.remove(role);
+        let holder = self.editable(member)?;
+        holder.admin_of.remove(role);
+        let removed = holder.member_of.remove(role);
         Ok(removed.then(|| Event::new("role.revoked", format!("role {role} was revoked from {member}"))))
+    }
+
+    fn set_admin_option(&mut self, role: &str, member: &str, value: bool) -> Result<Option<Event>, SystemError> {
+        let was_creator = self.existing(role, false)?.creator.take_if(|creator| !value && creator == member).is_some();
+        let holder = self.editable(member)?;
+        let (changed, kind, verb) = if value {
+            let is_new = holder.member_of.contains(role) && holder.admin_of.insert(role.to_owned());
+            (is_new, "role.granted", "granted to")
+        } else {
+            (holder.admin_of.remove(role) || was_creator, "role.revoked", "revoked from")
+        };
+        Ok(changed.then(|| Event::new(kind, format!("the admin option on role {role} was {verb} {member}"))))
     }
 
     /// Applies `edit` to the sets that `grant` selects. Returns a description of the access if one of them changed.
@@ -385,6 +434,10 @@ impl Record {
         }
         self.roles.get_mut(name).ok_or_else(|| SystemError::RoleNotFound(format!("no user or role is named {name:?}")))
     }
+}
+
+pub(super) fn denied(user: &str, problem: &str) -> SystemError {
+    SystemError::PermissionDenied(format!("permission denied: user \"{user}\" {problem}"))
 }
 
 const fn noun(login: bool) -> &'static str {

@@ -4,13 +4,15 @@
 //! privileges. A grant gives read or write access to a span of application keys. There are no negative grants: whatever
 //! has not been granted is denied.
 //!
-//! The roles [`ADMIN`] and [`MONITOR`] and the users [`ROOT`] and [`METRICS`] always exist.
+//! The roles [`ADMIN`] and [`MONITOR`] and the users [`ROOT`] and [`METRICS`] always exist, as do the
+//! [`PREDEFINED_ROLES`].
 //!
 //! Everything is stored in one record, so a [`Catalog`] is always consistent. A second, small record holds its version,
 //! so that polling is cheap. A change, the new version and the change's event are written in one transaction.
 //!
-//! Each node polls [`read_if_newer`], and checks gRPC, SQL and console requests against the result. All of them change
-//! users and roles through [`change_in`], which decides who may do so, and write the records of [`audit`].
+//! Each node polls [`read_if_newer`], and checks gRPC, SQL and console requests against the result. gRPC changes users
+//! and roles with [`change()`], and SQL with [`Statement`]s. Both decide who may do so in the transaction that writes
+//! the record. All of them write the records of [`audit`].
 //!
 //! The record contains password verifiers and the key that signs tokens. It is safe in the system keyspace only because
 //! no public RPC returns values from there, not even to an administrator.
@@ -22,6 +24,7 @@ mod change;
 mod proof;
 mod role;
 mod spans;
+mod statement;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -38,8 +41,12 @@ pub use flotilla_security::name::NAME_BYTES_MAX;
 use self::change::Record;
 pub use self::change::{Access, Actor, Change, FindDependents, Grant, Membership};
 pub use self::proof::PasswordProof;
-pub use self::role::{ADMIN, Attribute, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
+pub use self::role::{
+    ADMIN, Attribute, METRICS, MONITOR, PREDEFINED_ROLES, Privileges, READ_ALL_DATA, READ_ALL_SETTINGS, READ_ALL_STATS,
+    ROOT, Role, SIGNAL_BACKEND, WRITE_ALL_DATA, is_builtin, is_predefined,
+};
 pub use self::spans::SpanSet;
+pub use self::statement::Statement;
 pub use self::tokens::TOKEN_LIFETIME;
 use crate::events::EventLog;
 use crate::{SystemError, records};
@@ -102,26 +109,21 @@ pub async fn change(
     change: &Change,
     deadline: Duration,
 ) -> Result<(Catalog, bool), SystemError> {
-    let changes = &[(request, change.clone())];
-    records::transact(router, deadline, |txn| async move { change_in(&txn, events, actor, changes).await }).await
+    records::transact(router, deadline, |txn| async move { change_in(&txn, events, actor, request, change).await })
+        .await
 }
 
-/// Does the same as [`change()`] for several changes, as part of `txn`. They are all checked first, because one of them
-/// may change the password or the roles of `actor`.
-///
-/// # Errors
-/// See [`change()`].
-pub async fn change_in(
+async fn change_in(
     txn: &records::Transaction,
     events: &EventLog,
     actor: Actor<'_>,
-    changes: &[(RequestId, Change)],
+    request: RequestId,
+    change: &Change,
 ) -> Result<(Catalog, bool), SystemError> {
     let mut record: Record = txn.get_for_update(&catalog_key()).await?.unwrap_or_default();
-    changes.iter().try_for_each(|(_, change)| record.check_actor(actor, change))?;
+    record.check_actor(actor, change)?;
     let version_before = record.version;
-    for (request, change) in changes {
-        let Some(event) = record.apply(*request, change)? else { continue };
+    if let Some(event) = record.apply(request, change)? {
         if let Change::Drop { name, dependents, .. } = change {
             let dependents = dependents(txn, name).await?;
             if !dependents.is_empty() {
@@ -129,21 +131,21 @@ pub async fn change_in(
             }
         }
         role::stamp_new_roles(&mut record.roles, txn.read_timestamp().await);
-        check_size(&record, change)?;
+        check_limit(&record, size_limit(change))?;
         events.append(txn, event).await?;
     }
     if record.version != version_before {
         txn.put(&catalog_key(), &record).await?;
         txn.put(&version_key(), &record.version).await?;
     }
-    let changed = record.version != version_before || changes.iter().any(|(request, _)| record.includes(*request));
+    let changed = record.version != version_before || record.includes(request);
     Ok((Catalog::new(record), changed))
 }
 
-/// Checks the size of the record after `change`. Removals have twice the limit, so that access can still be revoked
-/// when the record is full.
-fn check_size(record: &Record, change: &Change) -> Result<(), SystemError> {
-    check_limit(record, if change.only_removes() { 2 * RECORD_BYTES_MAX } else { RECORD_BYTES_MAX })
+/// Returns the size in bytes that the record may have after `change`. Removals have twice the limit, so that access can
+/// still be revoked when the record is full.
+const fn size_limit(change: &Change) -> usize {
+    if change.only_removes() { 2 * RECORD_BYTES_MAX } else { RECORD_BYTES_MAX }
 }
 
 fn check_limit(record: &Record, limit: usize) -> Result<(), SystemError> {

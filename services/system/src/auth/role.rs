@@ -19,6 +19,35 @@ pub const ROOT: &str = "root";
 /// The built-in user who is a member of [`MONITOR`].
 pub const METRICS: &str = "metrics";
 
+/// The predefined role whose members may read all SQL tables, views and sequences, and use all schemas.
+pub const READ_ALL_DATA: &str = "pg_read_all_data";
+/// The predefined role whose members may insert, update and delete in all SQL tables, and use all schemas.
+pub const WRITE_ALL_DATA: &str = "pg_write_all_data";
+/// The predefined role whose members may read all settings of a SQL session.
+pub const READ_ALL_SETTINGS: &str = "pg_read_all_settings";
+/// The predefined role whose members see the SQL sessions and statements of all users.
+pub const READ_ALL_STATS: &str = "pg_read_all_stats";
+/// The predefined role whose members may cancel and end the SQL sessions of all users except administrators.
+pub const SIGNAL_BACKEND: &str = "pg_signal_backend";
+const STAT_SCAN_TABLES: &str = "pg_stat_scan_tables";
+const SQL_MONITOR: &str = "pg_monitor";
+
+/// The predefined roles of PostgreSQL 15 that can be granted, each with its OID there. They are built in, and allow
+/// nothing outside SQL.
+pub const PREDEFINED_ROLES: [(&str, u32); 11] = [
+    (SQL_MONITOR, 3373),
+    (READ_ALL_SETTINGS, 3374),
+    (READ_ALL_STATS, 3375),
+    (STAT_SCAN_TABLES, 3377),
+    (SIGNAL_BACKEND, 4200),
+    ("pg_checkpoint", 4544),
+    ("pg_read_server_files", 4569),
+    ("pg_write_server_files", 4570),
+    ("pg_execute_server_program", 4571),
+    (READ_ALL_DATA, 6181),
+    (WRITE_ALL_DATA, 6182),
+];
+
 /// A user or a role. As in PostgreSQL, a user is a role that can log in.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -28,19 +57,30 @@ pub struct Role {
     /// A timestamp at or below the creation, and above the removal of any earlier role of this name. It tells roles of
     /// the same name apart. Zero for the built-in ones.
     pub created: Timestamp,
-    /// The value that `created` had at first. A restore keeps it, so data in a backup can refer to the role by it.
+    /// The value that `created` had at first. The commit of a SQL transaction and a restore keep it, so that the
+    /// transaction and the data in a backup can refer to the role by it.
     pub origin: Timestamp,
     /// Whether the role lacks the privileges of the roles in `member_of` until it assumes one with SQL's `SET ROLE`. A
     /// direct member of [`ADMIN`] is an administrator all the same.
     pub no_inherit: bool,
     /// Whether the role may create SQL databases. Members do not inherit this.
     pub creates_databases: bool,
+    /// Whether the role may create roles in SQL, and alter and drop those that it administers. Members do not inherit
+    /// this.
+    pub creates_roles: bool,
+    /// The role that has created this one without being an administrator. It administers this role, but is not thereby
+    /// a member, so it gains nothing from what this role is granted later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
     /// The number of SQL sessions that the user may have on each node or gateway. Administrators have no limit.
     pub connection_limit: Option<u32>,
     /// The time after which the password is not accepted, in microseconds since 1970.
     pub valid_until: Option<i64>,
     /// The roles of which this one is a direct member.
     pub member_of: BTreeSet<String>,
+    /// The roles in `member_of` that were granted with SQL's `ADMIN OPTION`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub admin_of: BTreeSet<String>,
     /// The keys on which `read` was granted directly.
     pub read: SpanSet,
     /// The keys on which `write` was granted directly.
@@ -65,6 +105,8 @@ pub enum Attribute {
     NoInherit(bool),
     /// See [`Role::creates_databases`].
     CreatesDatabases(bool),
+    /// See [`Role::creates_roles`].
+    CreatesRoles(bool),
     /// See [`Role::connection_limit`].
     ConnectionLimit(Option<u32>),
     /// See [`Role::valid_until`].
@@ -78,6 +120,7 @@ impl Attribute {
             Self::Login(value) => replace(&mut role.login, value) != value,
             Self::NoInherit(value) => replace(&mut role.no_inherit, value) != value,
             Self::CreatesDatabases(value) => replace(&mut role.creates_databases, value) != value,
+            Self::CreatesRoles(value) => replace(&mut role.creates_roles, value) != value,
             Self::ConnectionLimit(value) => replace(&mut role.connection_limit, value) != value,
             Self::ValidUntil(value) => replace(&mut role.valid_until, value) != value,
         }
@@ -90,6 +133,7 @@ impl fmt::Display for Attribute {
             Self::Login(value) => write!(f, "login={value}"),
             Self::NoInherit(value) => write!(f, "inherit={}", !value),
             Self::CreatesDatabases(value) => write!(f, "createdb={value}"),
+            Self::CreatesRoles(value) => write!(f, "createrole={value}"),
             Self::ConnectionLimit(limit) => write!(f, "connection_limit={}", limit.map_or(-1, i64::from)),
             Self::ValidUntil(None | Some(i64::MAX)) => f.write_str("valid_until=infinity"),
             Self::ValidUntil(Some(micros)) => write!(f, "valid_until={}", micros / 1_000_000),
@@ -113,13 +157,23 @@ pub(super) type Roles = BTreeMap<String, Role>;
 /// without reading the catalog.
 #[must_use]
 pub fn is_builtin(name: &str) -> bool {
-    [ADMIN, MONITOR, ROOT, METRICS].contains(&name)
+    [ADMIN, MONITOR, ROOT, METRICS].contains(&name) || is_predefined(name)
+}
+
+/// Returns whether `name` is one of the [`PREDEFINED_ROLES`].
+#[must_use]
+pub fn is_predefined(name: &str) -> bool {
+    PREDEFINED_ROLES.iter().any(|(predefined, _)| *predefined == name)
 }
 
 pub(super) fn builtin_roles() -> Roles {
     let user = |role: &str| Role { login: true, member_of: BTreeSet::from([role.to_owned()]), ..Role::default() };
     let roles = [(ADMIN, Role::default()), (MONITOR, Role::default()), (ROOT, user(ADMIN)), (METRICS, user(MONITOR))];
-    roles.map(|(name, role)| (name.to_owned(), role)).into()
+    let predefined = PREDEFINED_ROLES.map(|(name, _)| {
+        let parents = [READ_ALL_SETTINGS, READ_ALL_STATS, STAT_SCAN_TABLES].into_iter().filter(|_| name == SQL_MONITOR);
+        (name, Role { member_of: parents.map(str::to_owned).collect(), ..Role::default() })
+    });
+    roles.into_iter().chain(predefined).map(|(name, role)| (name.to_owned(), role)).collect()
 }
 
 /// Returns `name` and all roles of which it is a direct or indirect member.
@@ -159,6 +213,29 @@ pub(super) fn is_member(roles: &Roles, name: &str, role: &str) -> bool {
     inherited.contains(role) || inherited.contains(ADMIN)
 }
 
+/// Returns whether `name` may grant `role` to anybody and revoke it.
+///
+/// A role outside [`ADMIN`] needs the `ADMIN OPTION` or must be the creator, directly or through a membership. It could
+/// grant `role` to itself, so it must also have everything outside SQL to which `role` leads.
+pub(super) fn administers(roles: &Roles, name: &str, role: &str) -> bool {
+    if is_member(roles, name, ADMIN) {
+        return true;
+    }
+    let Some(target) = roles.get(role) else { return false };
+    let has_option = |holder: &str| roles[holder].admin_of.contains(role) || target.creator.as_deref() == Some(holder);
+    if !with_memberships(roles, name).into_iter().any(has_option) {
+        return false;
+    }
+    let (own, gained) = (Privileges::of(roles, name), Privileges::of_all(roles, role, &with_memberships(roles, role)));
+    own.includes(&gained) && (own.monitor || !gained.monitor)
+}
+
+/// Returns whether `name` may alter and drop `role`.
+pub(super) fn manages(roles: &Roles, name: &str, role: &str) -> bool {
+    let creates_roles = roles.get(name).is_some_and(|own| own.creates_roles);
+    is_member(roles, name, ADMIN) || (creates_roles && !is_builtin(role) && administers(roles, name, role))
+}
+
 /// Sets [`Role::created`] and [`Role::origin`] for the roles that a transaction with this read timestamp has added.
 pub(super) fn stamp_new_roles(roles: &mut Roles, read_timestamp: Timestamp) {
     let is_new = |name: &str, role: &Role| role.created == Timestamp::ZERO && !is_builtin(name);
@@ -182,7 +259,11 @@ pub struct Privileges {
 
 impl Privileges {
     pub(super) fn of(roles: &Roles, name: &str) -> Self {
-        let names = with_inherited(roles, name);
+        Self::of_all(roles, name, &with_inherited(roles, name))
+    }
+
+    /// Returns the privileges that `name` would have if it inherited from exactly `names`.
+    fn of_all(roles: &Roles, name: &str, names: &BTreeSet<&str>) -> Self {
         let union = |grants: fn(&Role) -> &SpanSet| {
             SpanSet::from(names.iter().flat_map(|name| grants(&roles[*name]).spans()).cloned().collect::<Vec<_>>())
         };

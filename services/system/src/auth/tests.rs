@@ -1,8 +1,9 @@
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flotilla_security::password::{Password, Verifier};
 use flotilla_security::token::TokenError;
-use flotilla_types::KeySpan;
+use flotilla_types::{KeySpan, Timestamp};
 
 use super::*;
 
@@ -148,7 +149,7 @@ fn impossible_changes_are_rejected() {
         (create(&"a".repeat(NAME_BYTES_MAX + 1), true, &[]), "not a valid name"),
         (create("node", true, &[]), "reserved"),
         (create("none", true, &[]), "reserved"),
-        (create("pg_monitor", false, &[]), "reserved"),
+        (create("pg_other", false, &[]), "reserved"),
         (create("bob", true, &["nobody"]), "role \"nobody\" does not exist"),
         (remove(ROOT, true), "built in"),
         (remove(MONITOR, false), "built in"),
@@ -229,8 +230,9 @@ fn a_full_record_still_allows_revoking() {
     let mut record = Record::default();
     let huge = grant("ann", Access::Read, span(&"a".repeat(RECORD_BYTES_MAX / 3), "b"));
     apply(&mut record, &[create("ann", true, &[]), Change::Grant(huge.clone())]);
-    assert!(matches!(check_size(&record, &Change::Grant(huge.clone())), Err(SystemError::Rejected(_))));
-    assert_eq!(check_size(&record, &Change::Revoke(huge)), Ok(()));
+    let check_size = |change| check_limit(&record, size_limit(&change));
+    assert!(matches!(check_size(Change::Grant(huge.clone())), Err(SystemError::Rejected(_))));
+    assert_eq!(check_size(Change::Revoke(huge)), Ok(()));
 }
 
 #[test]
@@ -248,4 +250,39 @@ fn logout_and_key_rotation_revoke_tokens_on_other_nodes() {
     assert_eq!(valid(apply(&mut record, &[rotate(Duration::ZERO)])), [false, false]);
     let too_long = record.apply(next_request(&record), &rotate(2 * TOKEN_LIFETIME));
     assert!(matches!(too_long, Err(SystemError::Invalid(_))), "{too_long:?}");
+}
+
+#[test]
+fn a_creator_controls_a_role_only_while_that_leads_to_no_further_access() {
+    let run = |record: &Record, change: &Change| {
+        let (catalog, actor) = (Arc::new(Catalog::new(record.clone())), Actor { user: "boss", generation: None });
+        let statement = Statement::new(&catalog, actor, "boss", vec![change.clone()], Timestamp::from_wall(1));
+        catalog.with_statements(&[statement]).map(|changed| changed.record)
+    };
+    let mut record = Record::default();
+    let changes = [
+        create("boss", true, &[]),
+        set_attribute("boss", Attribute::CreatesRoles(true)),
+        Change::Grant(grant("boss", Access::Read, span("a", "c"))),
+        create("staff", false, &[]),
+        Change::Grant(grant("staff", Access::Write, span("a", "b"))),
+    ];
+    apply(&mut record, &changes);
+    let mut record = run(&record, &create("app", true, &[])).unwrap();
+    apply(&mut record, &[set_attribute("app", Attribute::NoInherit(true))]);
+    let takeovers = [set_password("app", "mine"), Change::GrantRole(membership("app", "boss")), remove("app", true)];
+    for (gain, is_permitted) in [
+        (Change::Grant(grant("app", Access::Read, span("a", "b"))), true),
+        (Change::Grant(grant("app", Access::Read, span("a", "d"))), false),
+        (Change::GrantRole(membership("staff", "app")), false),
+        (Change::GrantRole(membership(MONITOR, "app")), false),
+        (Change::GrantRole(membership(ADMIN, "app")), false),
+        (Change::SetAdminOption(membership("app", "boss"), false), false),
+    ] {
+        let mut record = record.clone();
+        assert!(!apply(&mut record, std::slice::from_ref(&gain)).is_member("boss", "app"));
+        for takeover in &takeovers {
+            assert_eq!(run(&record, takeover).is_ok(), is_permitted, "{takeover} after {gain}");
+        }
+    }
 }

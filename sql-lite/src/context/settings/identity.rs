@@ -22,18 +22,18 @@ pub(crate) struct Identity {
 struct Assumed {
     name: Arc<str>,
     /// Tells the role from a later one of the same name.
-    created: Timestamp,
+    origin: Timestamp,
 }
 
 impl Assumed {
     fn find(name: &str, roles: &auth::Catalog) -> Result<Self> {
         let role = roles.roles().get(name);
         let role = role.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "role \"{name}\" does not exist"))?;
-        Ok(Self { name: name.into(), created: role.created })
+        Ok(Self { name: name.into(), origin: role.origin })
     }
 
     fn exists_in(&self, roles: &auth::Catalog) -> bool {
-        roles.roles().get(&*self.name).is_some_and(|role| role.created == self.created)
+        roles.roles().get(&*self.name).is_some_and(|role| role.origin == self.origin)
     }
 }
 
@@ -63,7 +63,12 @@ impl Identity {
 
     /// Returns whether the current user is an administrator.
     pub(crate) fn is_admin(&self, roles: &auth::Catalog) -> bool {
-        self.current_user().is_some_and(|user| roles.is_admin(user)) && self.check(roles).is_ok()
+        self.is_member(auth::ADMIN, roles)
+    }
+
+    /// Returns whether the current user has the privileges of `role`.
+    pub(super) fn is_member(&self, role: &str, roles: &auth::Catalog) -> bool {
+        self.current_user().is_some_and(|user| roles.is_member(user, role)) && self.check(roles).is_ok()
     }
 
     pub(super) fn set_role(&mut self, name: &str, roles: &auth::Catalog) -> Result<()> {

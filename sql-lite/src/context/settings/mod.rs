@@ -204,14 +204,15 @@ impl Settings {
 
     /// Like [`Self::get`], for `SHOW` and `current_setting`. Fails with SQLSTATE 42501 if the setting is confidential.
     pub(crate) fn show(&self, name: &str, roles: &auth::Catalog) -> Result<Option<String>> {
-        Self::check_readable(name, || self.identity.is_admin(roles))?;
+        Self::check_readable(name, |role| self.identity.is_member(role, roles))?;
         Ok(self.get(name))
     }
 
-    /// Fails with SQLSTATE 42501 if the setting is confidential and the reader is not an administrator.
-    pub(crate) fn check_readable(name: &str, is_admin: impl Fn() -> bool) -> Result<()> {
-        if CONFIDENTIAL.contains(&Self::canonical_name(name)) && !is_admin() {
-            return Err(error!(INSUFFICIENT_PRIVILEGE, "must be superuser to examine \"{name}\""));
+    /// Fails with SQLSTATE 42501 if the setting is confidential and the reader lacks `pg_read_all_settings`.
+    pub(crate) fn check_readable(name: &str, is_member: impl Fn(&str) -> bool) -> Result<()> {
+        if CONFIDENTIAL.contains(&Self::canonical_name(name)) && !is_member(auth::READ_ALL_SETTINGS) {
+            let needed = "must be superuser or have privileges of pg_read_all_settings";
+            return Err(error!(INSUFFICIENT_PRIVILEGE, "{needed} to examine \"{name}\""));
         }
         Ok(())
     }
@@ -333,8 +334,8 @@ impl Settings {
     }
 
     fn listed(&self, roles: &auth::Catalog) -> impl Iterator<Item = &'static Definition> + use<> {
-        let is_admin = self.identity.is_admin(roles);
-        let is_listed = move |name| !UNLISTED.contains(&name) && (is_admin || !CONFIDENTIAL.contains(&name));
+        let reads_all = self.identity.is_member(auth::READ_ALL_SETTINGS, roles);
+        let is_listed = move |name| !UNLISTED.contains(&name) && (reads_all || !CONFIDENTIAL.contains(&name));
         Definition::all().iter().filter(move |setting| is_listed(setting.name))
     }
 

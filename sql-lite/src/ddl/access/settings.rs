@@ -26,8 +26,9 @@ pub(in crate::ddl) async fn alter_role(editor: &mut Editor<'_>, statement: &Alte
     let (mut kind, mut name) = (DefaultsKind::CommonSettings, String::new());
     if let Some(role) = &statement.role {
         name = roles::resolve(editor, role).await?;
+        roles::check_not_reserved(&name)?;
         if name != *editor.env().user {
-            editor.check_admin("alter role")?;
+            roles::check_manages(editor, &name, "alter role")?;
         }
         let origin = editor.env().roles.roles().get(&name).map(|role| role.origin);
         kind = DefaultsKind::RoleSettings(origin.unwrap_or_default());
@@ -123,14 +124,11 @@ async fn check_value(editor: &mut Editor<'_>, name: &str, value: &str) -> Result
     }
 }
 
-/// Removes the settings of `roles`, which are about to be dropped, and the rows that have become obsolete. A role that
-/// is dropped outside SQL leaves such rows behind.
-pub(in crate::ddl) fn remove_for_roles(editor: &mut Editor<'_>, is_dropped: impl Fn(&str) -> bool) {
+/// Removes the rows that have become obsolete: those of the roles that the transaction has dropped, and those that a
+/// removal outside SQL has left behind.
+pub(in crate::ddl) fn remove_obsolete(editor: &mut Editor<'_>) {
     let env = editor.env();
-    let is_removed = |row: &&Defaults| {
-        row.is_obsolete(&env.snapshot, &env.roles)
-            || (matches!(row.kind, DefaultsKind::RoleSettings(_)) && is_dropped(&row.header.owner))
-    };
+    let is_removed = |row: &&Defaults| row.is_obsolete(&env.snapshot, &env.roles);
     let ids: Vec<_> = Defaults::all(&env.snapshot).filter(is_removed).map(|row| row.header.id).collect();
     ids.into_iter().for_each(|id| editor.remove(id));
 }

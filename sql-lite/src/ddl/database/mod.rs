@@ -11,7 +11,7 @@ use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DefElem, DropdbStmt};
 use super::editor::Editor;
 use super::{roles, tree};
 use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::{CaseRules, Database, Descriptor, Header, Locale, Oid, Privilege, Schema};
+use crate::schema::{CaseRules, Database, Descriptor, Header, Locale, Oid, Privilege, Schema, TEMPLATE_DATABASE};
 
 /// The time for which `DROP DATABASE` waits for the users of the database, as in PostgreSQL.
 const DROP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,7 +21,7 @@ const LOCALE_OPTIONS: [&str; 3] = ["locale", "lc_collate", "lc_ctype"];
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) -> Result<()> {
     editor.require_own_transaction("CREATE DATABASE")?;
     roles::check_creates_databases(editor, "create database").await?;
-    let mut owner = editor.env().user.to_string();
+    let (mut owner, mut uses_template) = (editor.env().user.to_string(), true);
     let options: Vec<_> = tree::options(&statement.options)?.into_iter().filter(|it| it.arg.is_some()).collect();
     let regions = regions::parse(None, &options)?;
     let locale = locale(&options)?;
@@ -29,8 +29,9 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
         let value = tree::option_text(option)?;
         match (option.defname.as_str(), value.to_lowercase().as_str()) {
             ("owner", _) => owner = roles::existing(editor, &value).await?,
+            ("template", "template0") => uses_template = false,
             ("encoding", "utf8" | "utf-8" | "unicode")
-            | ("template", "template0" | "template1")
+            | ("template", TEMPLATE_DATABASE)
             | ("locale_provider", "libc")
             | ("strategy", "wal_log" | "file_copy")
             | ("allow_connections", "true" | "on")
@@ -43,6 +44,9 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
     }
     roles::check_may_assume(editor, &owner)?;
     check_database_name(editor, &statement.dbname)?;
+    if uses_template {
+        check_template_is_empty(editor)?;
+    }
     if let Some(regions) = &regions {
         editor.check_admin("set the regions of a database")?;
         regions::check(editor, regions, &[]).await?;
@@ -51,6 +55,20 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
     let database = Database { header: Header::new(id, Oid::NONE, &statement.dbname, owner), regions, locale };
     editor.put(Descriptor::Database(Arc::new(database)));
     editor.put(Descriptor::Schema(Arc::new(Schema { header: Header::of_public_schema(schema, id) })));
+    Ok(())
+}
+
+/// Fails if `template1` has objects. PostgreSQL would copy them, and a new database here has none.
+fn check_template_is_empty(editor: &Editor<'_>) -> Result<()> {
+    let snapshot = editor.snapshot();
+    let Some(template) = snapshot.lookup(Oid::NONE, TEMPLATE_DATABASE) else { return Ok(()) };
+    let mut schemas = snapshot.children(template).filter(|schema| !schema.is_temporary());
+    let public = snapshot.lookup(template, "public");
+    let has_objects = schemas.any(|schema| Some(schema) != public || snapshot.children(schema).next().is_some());
+    if has_objects || snapshot.extensions(template).next().is_some() {
+        return Err(SqlError::unsupported(format_args!("copying the objects of database {TEMPLATE_DATABASE}"))
+            .with_hint("Use TEMPLATE template0, or drop the objects."));
+    }
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! The functions that check whether a role has a privilege (PostgreSQL manual, section 9.26).
 
-use flotilla_system::auth::ADMIN;
+use flotilla_system::auth::{ADMIN, READ_ALL_DATA};
 
 use super::super::declared::*;
 use super::super::{Args, Function};
@@ -13,8 +13,8 @@ use crate::schema::{
 };
 use crate::value::{BaseType, Datum, FormatContext};
 
-/// The catalogs that only administrators may read: `pg_authid`, `pg_statistic` and `pg_shadow`. PostgreSQL restricts
-/// some more, which are empty here.
+/// The catalogs that need `pg_read_all_data`: `pg_authid`, `pg_statistic` and `pg_shadow`. PostgreSQL restricts some
+/// more, which are empty here.
 const RESTRICTED_CATALOGS: [Oid; 3] = [Oid(1260), Oid(2619), Oid(12_005)];
 
 /// Declares each function with and without a role. `objects` lists the forms of the parameters that name the object.
@@ -47,7 +47,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = overloads! {
 
 /// Returns whether `user` may read the virtual table `id`.
 pub(crate) fn may_read_catalog(user: &str, id: Oid, env: &Environment) -> bool {
-    !RESTRICTED_CATALOGS.contains(&id) || env.is_member(user, ADMIN)
+    !RESTRICTED_CATALOGS.contains(&id) || env.is_member(user, READ_ALL_DATA)
 }
 
 /// Finds an object by name, or checks that an OID exists.
@@ -225,9 +225,8 @@ fn has_role(args: Args<'_>) -> Result<Datum> {
         return Err(missing("role", name));
     }
     let holds = |(inherits, grants): (bool, bool)| {
-        // Only administrators grant roles.
         if grants || role == PUBLIC_ROLE {
-            return env.is_member(user, ADMIN);
+            return env.roles.administers(user, role);
         }
         env.is_member(user, role) || (!inherits && env.roles.may_assume(user, role))
     };

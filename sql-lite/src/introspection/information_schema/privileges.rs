@@ -27,7 +27,15 @@ pub(in crate::introspection) fn applicable_roles(env: &Environment) -> Result<Ve
     let stored = env.roles.roles().iter().flat_map(|(name, role)| role.member_of.iter().map(move |it| (name, &**it)));
     let implicit = env.snapshot.get(env.database).map(|database| (&database.header().owner, DATABASE_OWNER_ROLE));
     let visible = stored.chain(implicit).filter(|(member, _)| env.is_member(&env.user, member));
-    Ok(visible.map(|(member, role)| row! { grantee: member.as_str(), role_name: role, is_grantable: "NO" }).collect())
+    let rows = visible.map(|(member, role)| {
+        let has_option = env.roles.roles().get(member).is_some_and(|member| member.admin_of.contains(role));
+        row! { grantee: member.as_str(), role_name: role, is_grantable: yes_or_no(has_option) }
+    });
+    Ok(rows.collect())
+}
+
+pub(in crate::introspection) fn administrable_role_authorizations(env: &Environment) -> Result<Vec<Row>> {
+    Ok(applicable_roles(env)?.into_iter().filter(|row| value_of(row, "is_grantable") == "YES".into()).collect())
 }
 
 /// Returns a row for each of the `listed` privileges in `acl`, which belongs to an object of `owner`.

@@ -215,7 +215,7 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
 
     13325 enabled_roles = privileges::enabled_roles { role_name: NAME }
     13236 applicable_roles = privileges::applicable_roles { ..MEMBERSHIPS }
-    13241 administrable_role_authorizations = no_rows { ..MEMBERSHIPS }
+    13241 administrable_role_authorizations = privileges::administrable_role_authorizations { ..MEMBERSHIPS }
     13416 table_privileges = privileges::table_privileges [table_name: Name in table_schema] { ..TABLE_GRANTS }
     13421 role_table_grants = privileges::role_table_grants [table_name: Name in table_schema] { ..TABLE_GRANTS }
     13285 column_privileges = privileges::column_privileges [table_name: Name in table_schema] { ..COLUMN_GRANTS }

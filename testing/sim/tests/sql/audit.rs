@@ -53,6 +53,9 @@ const ADMINISTRATION: &[(&str, &[&str])] = &[
         ],
     ),
     ("BEGIN; GRANT ALL ON t TO ann; ROLLBACK", &[]),
+    ("BEGIN; ALTER USER ann CREATEDB; SAVEPOINT s; ALTER USER ann CREATEROLE", &[]),
+    ("ROLLBACK TO s", &["ALTER ROLE | rolled_back | name=ann createrole=true | ALTER USER ann CREATEROLE"]),
+    ("COMMIT", &["ALTER ROLE | ok | name=ann createdb=true | ALTER USER ann CREATEDB"]),
     (
         "BEGIN; GRANT SELECT, UPDATE ON t TO eve; SAVEPOINT s; GRANT ALL ON t TO ann; ROLLBACK TO s; COMMIT",
         &["GRANT | ok | object=table flotilla.public.t role=eve privileges=SELECT,UPDATE"],

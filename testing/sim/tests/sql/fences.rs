@@ -69,7 +69,8 @@ fn every_kind_of_statement_commits_only_with_the_current_token() {
         }
         assert_fenced(&mut sql, &former, "TABLE t");
         sql.run(&former, "SELECT 1 AS OF SYSTEM TIME '-1s'");
-        assert_eq!(sql.error(&former, "CREATE USER ann"), "0A000");
+        assert_fenced(&mut sql, &former, "CREATE USER ann");
+        assert_eq!(sql.error(&former, "ALTER TABLE t SPLIT AT VALUES (1)"), "0A000");
         sql.run(&former, "RESET flotilla.fence");
         sql.run(&former, "CREATE USER ann");
         let inserts = "SELECT sum(calls), sum(retries) FROM pg_stat_statements WHERE query ILIKE 'insert%'";

@@ -1,4 +1,5 @@
-//! Stored settings and `SET ROLE`, with several users and nodes. `sql-lite/cases/roles.slt` has the single statements.
+//! Role statements, stored settings and `SET ROLE`, with several users and nodes. `roles.slt` and
+//! `role_administration.slt` in `sql-lite/cases` have the single statements.
 
 use flotilla_sql_lite::{ConnectOptions, SqlError};
 
@@ -148,5 +149,89 @@ fn a_user_has_no_more_sessions_on_a_node_than_the_connection_limit() {
         sql.run(&root, "ALTER USER ann CONNECTION LIMIT 2");
         connect_ann(&mut sql, 1, "").unwrap();
         sql.run(&ann, "SELECT 1");
+    });
+}
+
+#[test]
+fn uncommitted_roles_are_invisible_and_block_nobody() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        let other = sql.connect(2);
+        sql.run(&root, "BEGIN; CREATE ROLE staff ROLE ann; GRANT SELECT ON t TO staff");
+        assert_eq!(sql.error(&ann, "SET ROLE staff"), "22023");
+        sql.run(&other, "CREATE ROLE unrelated; ALTER USER ann CREATEDB");
+        sql.run(&root, "COMMIT");
+        sql.run(&ann, "TABLE t");
+        assert_eq!(sql.run(&ann, "SELECT rolcreatedb FROM pg_roles WHERE rolname = user"), ["t"]);
+    });
+}
+
+#[test]
+fn a_conflicting_change_of_roles_fails_the_whole_transaction() {
+    for (own, concurrent) in [
+        ("CREATE ROLE staff", "CREATE ROLE staff"),
+        ("ALTER ROLE a LOGIN", "DROP ROLE a; CREATE ROLE a"),
+        ("GRANT a TO b", "GRANT b TO a"),
+        ("CREATE ROLE staff", "ALTER USER ann NOCREATEROLE"),
+        ("GRANT a TO b", "REVOKE ADMIN OPTION FOR a FROM ann"),
+        ("GRANT a TO ann", "ALTER ROLE a SUPERUSER"),
+    ] {
+        with_stack(move || {
+            let (mut sql, root, ann) = with_user();
+            sql.run(&root, "ALTER USER ann CREATEROLE; GRANT ALL ON t TO ann");
+            sql.run(&ann, "CREATE ROLE a; CREATE ROLE b");
+            sql.run(&ann, &format!("BEGIN; INSERT INTO t VALUES (1); {own}"));
+            // The cache of the first node does not have this change.
+            let other = sql.connect(2);
+            sql.run(&other, concurrent);
+            assert_eq!(sql.error(&ann, "COMMIT"), "40001", "{own}, {concurrent}");
+            assert!(sql.run(&root, "TABLE t").is_empty());
+        });
+    }
+}
+
+#[test]
+fn a_grant_waits_for_the_transaction_that_drops_its_role() {
+    with_stack(|| {
+        let (mut sql, root, _) = with_user();
+        let other = sql.connect(2);
+        sql.run(&root, "BEGIN; DROP USER ann; CREATE USER ann");
+        sql.run(&other, "BEGIN");
+        let grant = sql.start_and_pause(&other, "GRANT SELECT ON t TO ann; COMMIT");
+        sql.run(&root, "COMMIT");
+        assert_eq!(sql.wait(&grant).unwrap_err().state.code(), "42704");
+    });
+}
+
+#[test]
+fn predefined_roles_show_and_signal_the_sessions_of_others() {
+    with_stack(|| {
+        let (mut sql, root, ann) = with_user();
+        sql.run(&root, "CREATE USER bob");
+        let bob = sql.connect_as(1, "bob", "flotilla").unwrap();
+        let [cancel_bob, cancel_root] =
+            [&bob, &root].map(|it| format!("SELECT pg_cancel_backend({})", sql.run(it, "SELECT pg_backend_pid()")[0]));
+        let users = "SELECT DISTINCT usename FROM pg_stat_activity ORDER BY 1";
+        assert_eq!(sql.run(&ann, users), ["ann"]);
+        sql.run(&root, "GRANT pg_monitor TO ann");
+        assert_eq!(sql.run(&ann, users), ["ann", "bob", "root"]);
+        assert_eq!(sql.error(&ann, &cancel_bob), "42501");
+        sql.run(&root, "GRANT pg_signal_backend TO ann");
+        assert_eq!(sql.run(&ann, &cancel_bob), ["t"]);
+        assert_eq!(sql.error(&ann, &cancel_root), "42501");
+    });
+}
+
+#[test]
+fn the_template_that_pg_dumpall_connects_to_exists_and_is_not_ignored() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let root = sql.connect_as(1, "root", "template1").unwrap();
+        assert_eq!(sql.run(&root, "SELECT datname FROM pg_database WHERE datistemplate"), ["template1"]);
+        sql.run(&root, "CREATE TEMP TABLE own ()");
+        sql.run(&root, "CREATE DATABASE a");
+        sql.run(&root, "CREATE TABLE t ()");
+        assert_eq!(sql.error(&root, "CREATE DATABASE b"), "0A000");
+        sql.run(&root, "CREATE DATABASE b TEMPLATE template0");
     });
 }

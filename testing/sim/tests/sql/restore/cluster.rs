@@ -95,7 +95,7 @@ fn the_initial_database_and_schema_become_those_of_the_backup() {
         let mut target = source.another();
         target.run("DROP SCHEMA public");
         target.restore(RestoreTarget::Cluster, None);
-        assert_eq!(target.run(NAMES), ["flotilla", "postgres", "public"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "postgres", "template1", "public"]);
 
         source.run("ALTER SCHEMA public RENAME TO renamed");
         source.run("CREATE DATABASE other");
@@ -105,13 +105,13 @@ fn the_initial_database_and_schema_become_those_of_the_backup() {
         source.full_backup();
         target.restore(RestoreTarget::Cluster, None);
         target.connect("old");
-        assert_eq!(target.run(NAMES), ["flotilla", "old", "other", "postgres", "renamed"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "old", "other", "postgres", "template1", "renamed"]);
 
         source.run("DROP DATABASE old");
         source.full_backup();
         let mut target = source.another();
         target.restore(RestoreTarget::Cluster, None);
         target.connect("flotilla");
-        assert_eq!(target.run(NAMES), ["flotilla", "other", "postgres"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "other", "postgres", "template1"]);
     });
 }
