@@ -116,6 +116,7 @@ impl Handshake<'_> {
         };
         let mut server_settings = server.settings.get().cloned().unwrap_or_default();
         server_settings.push(("ssl", self.control.info.secure.to_string()));
+        let cluster = server.context.identity().map_or(0, |(cluster, _)| i128::from_be_bytes(cluster.0));
         let options = ConnectOptions {
             user,
             login,
@@ -124,6 +125,7 @@ impl Handshake<'_> {
             server_settings,
             client_address,
             server_address,
+            system_identifier: (cluster >> 64) as i64 & i64::MAX,
             tls,
             process_id,
             cancel_secret,

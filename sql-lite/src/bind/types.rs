@@ -9,10 +9,11 @@ use std::sync::Arc;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{self, Node, TypeName};
 
+use super::scope::Clause;
 use super::{Binder, ast, parse_stored};
 use crate::context::Environment;
-use crate::error::{Result, SqlError, error};
-use crate::introspection::{NamedType, resolve_type, resolve_user_type};
+use crate::error::{Result, SqlError, SqlState, error};
+use crate::introspection::{NamedType, resolve_absent_type, resolve_type, resolve_user_type};
 use crate::plan::{BoundDomain, Expr, ExprKind};
 use crate::schema::{DeclaredType, Domain, DomainUse, Oid, ViewType};
 use crate::value::{CastContext, Datum, DefaultFormat, Type, from_text, to_text};
@@ -66,6 +67,22 @@ impl Binder<'_> {
         resolve_user_type(NamedType { descriptor: self.env.user_type(used.id)?, is_array: false }, name)
     }
 
+    /// Returns whether the statement's expressions will be part of a view, a table or a domain.
+    pub(super) fn is_stored(&mut self) -> bool {
+        self.view_literals.is_some() || matches!(self.scope.current().clause, Clause::Standalone(_))
+    }
+
+    /// Like [`Self::type_name`], but also accepts a type that Flotilla lacks. A stored expression may not have such a
+    /// cast, because it would fail only when it is used.
+    pub(super) fn cast_target(&mut self, name: &TypeName) -> Result<DeclaredType> {
+        match self.type_name(name) {
+            Err(error) if error.state == SqlState::FEATURE_NOT_SUPPORTED && !self.is_stored() => {
+                resolve_absent_type(name).ok_or(error)?.map(DeclaredType::from)
+            }
+            resolved => resolved,
+        }
+    }
+
     /// Parses a literal of the type `ty`, which is the enum `id` or an array of it.
     pub(super) fn enum_constant(&mut self, text: &str, ty: Type, id: Oid) -> Result<Datum> {
         let used = self.relations.current_view().and_then(|view| view.types.iter().find(|used| used.id == id));
@@ -87,7 +104,10 @@ impl Binder<'_> {
         if from.domain.is_some() && from.domain == to.domain {
             return Ok(expr);
         }
-        let Some(expr) = self.try_coerce(expr, to.ty, CastContext::Explicit)? else {
+        // The elements of a literal are read as the domain's input, which does not truncate a string.
+        let is_array_input = expr.ty == Type::UNKNOWN && to.domain.is_some_and(|domain| domain.is_array);
+        let context = if is_array_input { CastContext::Assignment } else { CastContext::Explicit };
+        let Some(expr) = self.try_coerce(expr, to.ty, context)? else {
             let [from, to] = [from, to].map(|ty| ty.without_modifier().name(self.env));
             return Err(error!(CANNOT_COERCE, "cannot cast type {from} to {to}"));
         };

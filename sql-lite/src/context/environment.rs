@@ -84,6 +84,9 @@ pub(crate) enum SessionTable {
     Progress,
 }
 
+/// A row of a virtual table, with the name of each column.
+pub(crate) type CatalogRow = Vec<(&'static str, Datum)>;
+
 /// The lower modules' access to the session. The `session` module implements it.
 pub(crate) trait SessionState: Send + Sync {
     /// Returns the number that identifies the session in `pg_stat_activity` and in cancel requests.
@@ -92,6 +95,18 @@ pub(crate) trait SessionState: Send + Sync {
     /// because UUIDs, salts and random bytes must stay unpredictable.
     fn seeded_rng(&self) -> Option<&Mutex<Option<Xoroshiro128StarStar>>> {
         None
+    }
+    /// Makes later calls of `random()` return the numbers that PostgreSQL returns for `seed`. Fails with SQLSTATE 22023
+    /// unless that is between -1 and 1.
+    fn set_seed(&self, seed: f64) -> Result<()> {
+        if !(-1.0..=1.0).contains(&seed) {
+            return Err(error!(INVALID_PARAMETER_VALUE, "setseed parameter {seed} is out of allowed range [-1,1]"));
+        }
+        if let Some(rng) = self.seeded_rng() {
+            let seed = (seed * ((1_u64 << (f64::MANTISSA_DIGITS - 1)) - 1) as f64) as i64;
+            *rng.lock() = Some(rand::SeedableRng::seed_from_u64(seed.cast_unsigned()));
+        }
+        Ok(())
     }
     /// Returns the settings and the current user, which `set_config` may have changed since the statement began.
     fn changed_settings(&self) -> Option<(Arc<Settings>, Arc<str>)> {
@@ -153,6 +168,15 @@ pub(crate) trait SessionState: Send + Sync {
     }
     /// Returns the rows of `table` that the session's user may see. Columns have PostgreSQL's types.
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>>;
+    /// Returns the rows of a virtual table of `pg_catalog` that everybody may read. If its rows are about relations, it
+    /// returns those about `relations`.
+    fn catalog_rows(&self, table: &str, _relations: &[Oid], _env: &Environment) -> Result<Vec<CatalogRow>> {
+        Err(SqlError::unsupported(format_args!("reading {table} outside a session")))
+    }
+    /// Returns the number that identifies the cluster in `pg_control_system`.
+    fn system_identifier(&self) -> i64 {
+        0
+    }
     /// Resolves the input of a `reg` type. This is here because it also finds functions and virtual tables.
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32>;
     /// Returns the result of `pg_get_viewdef`. This is here because it needs the binder.

@@ -15,7 +15,7 @@ mod work;
 
 use std::task::Poll;
 
-pub(crate) use self::environment::{Environment, SessionState, SessionTable};
+pub(crate) use self::environment::{CatalogRow, Environment, SessionState, SessionTable};
 pub(crate) use self::locks::{InOrder, KeyLock};
 pub(crate) use self::memory::{
     JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer,

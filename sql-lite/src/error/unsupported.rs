@@ -26,13 +26,13 @@ impl BuiltIn {
 
 const FUNCTIONS: &str = "\
     @? @@ acosd area armor array_to_tsvector asind atan2d atand bit_count box brin_* center circle convert cosd cotd \
-    current_query cursor_to_xml* database_to_xml* datemultirange daterange dearmor decrypt decrypt_iv diagonal \
-    diameter encrypt encrypt_iv get_bit get_current_ts_config hash* height inet_* int4multirange int4range \
+    cursor_to_xml* database_to_xml* datemultirange daterange dearmor decrypt decrypt_iv diagonal \
+    diameter encrypt encrypt_iv get_current_ts_config hash* height inet_* int4multirange int4range \
     int8multirange int8range is_normalized isclosed isempty isopen json_populate_* json_to_tsvector jsonb_contain* \
     jsonb_exists* jsonb_path_* jsonb_populate_* jsonb_set_lax jsonb_to_tsvector line lo_* loread lower_inc lower_inf \
     lowrite lseg \
     multirange network_* normalize npoints nummultirange numnode numrange path pclose pg_* pgp_* phraseto_tsquery \
     plainto_tsquery point polygon popen query_to_xml* querytree radius range_agg range_intersect_agg range_merge \
     schema_to_xml* set_bit setweight sind slope strip table_to_xml* tand to_ascii to_tsquery to_tsvector ts_* \
-    tsmultirange tsquery_phrase tsrange tstzmultirange tstzrange tsvector_to_array txid_* unistr upper_inc upper_inf \
+    tsmultirange tsquery_phrase tsrange tstzmultirange tstzrange tsvector_to_array unistr upper_inc upper_inf \
     websearch_to_tsquery width xml* xpath*";

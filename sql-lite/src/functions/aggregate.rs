@@ -90,7 +90,7 @@ macro_rules! extremes {
 
 pub(super) const EXTREMES: &[Function] = extremes! {
     INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC OID TEXT BPCHAR DATE TIME TIMETZ TIMESTAMP TIMESTAMPTZ INTERVAL INET ARRAY
-    ENUM
+    ENUM PG_LSN
 };
 
 macro_rules! bitwise {
@@ -438,7 +438,8 @@ impl Accumulator for Mean {
         Ok(match &self.sum.value {
             Datum::Null => Datum::Null,
             Datum::Interval(sum) => sum.div(self.count as f64)?.into(),
-            sum => (sum.as_float()? / self.count as f64).into(),
+            // PostgreSQL's sum for a mean starts at 0, so it is never -0.
+            sum => ((0.0 + sum.as_float()?) / self.count as f64).into(),
         })
     }
 

@@ -66,10 +66,18 @@ fn with_variants() -> impl Iterator<Item = &'static Function> {
         catalog::FUNCTIONS,
         catalog::acl::FUNCTIONS,
         catalog::addresses::FUNCTIONS,
+        catalog::bits::FUNCTIONS,
+        catalog::control::FUNCTIONS,
         catalog::objects::FUNCTIONS,
         catalog::privileges::FUNCTIONS,
         catalog::server::FUNCTIONS,
         catalog::server::MISSING_COUNTERS,
+        catalog::views::FUNCTIONS,
+        catalog::views::WHOLE_VIEWS,
+        catalog::views::BACKEND_FIELDS,
+        catalog::views::CONFLICT_FIELDS,
+        catalog::views::DATABASE_FIELDS,
+        catalog::views::WRITER_FIELDS,
         datetime::FUNCTIONS,
         enums::FUNCTIONS,
         datetime::time_with_zone::FUNCTIONS,
@@ -380,7 +388,7 @@ mod declared {
 
     exact! {
         BOOL INT2 INT4 INT8 FLOAT4 FLOAT8 NUMERIC TEXT BPCHAR NAME BYTEA DATE TIME TIMESTAMP TIMESTAMPTZ INTERVAL UUID
-        TIMETZ INET CIDR JSON JSONB OID REGCLASS REGTYPE RECORD VOID
+        TIMETZ INET CIDR JSON JSONB OID REGCLASS REGTYPE RECORD VOID PG_LSN
     }
 
     pub(super) const TEXT_ARRAY: Declared = Declared::Exact(Type::TEXT.array());

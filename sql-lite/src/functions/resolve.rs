@@ -28,6 +28,26 @@ pub(crate) struct Resolved {
     pub(crate) columns: Vec<(&'static str, Type)>,
 }
 
+impl Resolved {
+    /// Fails with SQLSTATE 42804 if PostgreSQL declares the function with `anyelement` or `anyarray`, and none of those
+    /// `arguments` has a known type. Only `anycompatible` parameters default to `text`.
+    pub(crate) fn check_polymorphic_type(&self, arguments: &[Type]) -> Result<()> {
+        let is_polymorphic = |declared: &Declared| match self.function.name {
+            "array_append" | "array_prepend" | "array_cat" | "array_remove" | "array_replace" => false,
+            "array_position" | "array_positions" => false,
+            "lag" | "lead" if arguments.len() == 3 => false,
+            "to_json" | "to_jsonb" | "json_agg" | "jsonb_agg" => true,
+            _ => matches!(declared, Declared::Element | Declared::Array),
+        };
+        let mut polymorphic = pairs(self.function, arguments).filter(|pair| is_polymorphic(&pair.0)).peekable();
+        if polymorphic.peek().is_some() && polymorphic.all(|(_, ty)| ty == Type::UNKNOWN) {
+            let message = "could not determine polymorphic type because input has type unknown";
+            return Err(error!(DATATYPE_MISMATCH, "{message}").with_hint(ADD_CASTS));
+        }
+        Ok(())
+    }
+}
+
 static OVERLOADS: LazyLock<BTreeMap<&str, Vec<&Function>>> = LazyLock::new(|| {
     let mut overloads = BTreeMap::<_, Vec<_>>::new();
     for function in super::all() {
@@ -233,6 +253,9 @@ fn signature(name: &str, types: &[Type], kind: CallKind, context: &dyn FormatCon
 const ADD_CASTS: &str = "You might need to add explicit type casts.";
 
 fn undefined(name: &str, types: &[Type], kind: CallKind, context: &dyn FormatContext) -> SqlError {
+    if let Some(absent) = types.iter().find(|ty| ty.is_absent()) {
+        return absent.unsupported();
+    }
     let call = signature(name, types, kind, context);
     match kind {
         CallKind::Function => error!(UNDEFINED_FUNCTION, "function {call} does not exist")

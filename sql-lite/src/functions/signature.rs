@@ -55,8 +55,13 @@ pub fn signatures() -> impl Iterator<Item = Signature> {
 
 /// Returns each function with the types of its arguments and its result. A variadic one gets an extra argument.
 pub(super) fn instances() -> impl Iterator<Item = (&'static Function, Vec<Type>, Type)> {
-    // No enum is built in.
-    super::all().filter(|function| !function.parameters.contains(&Declared::Enum)).flat_map(|function| {
+    // No enum is built in, and no column can have a type that Flotilla lacks.
+    let is_available = |declared: &Declared| match declared {
+        Declared::Exact(ty) => !ty.is_absent(),
+        other => *other != Declared::Enum,
+    };
+    let is_listed = move |function: &&Function| function.parameters.iter().chain([&function.result]).all(is_available);
+    super::all().filter(is_listed).flat_map(|function| {
         let is_exact = function.parameters.iter().all(|declared| matches!(declared, Declared::Exact(_)));
         ELEMENT_TYPES.into_iter().take(if is_exact { 1 } else { usize::MAX }).map(move |element| {
             let actual = |declared: &Declared| match declared {

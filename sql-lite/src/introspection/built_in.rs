@@ -5,6 +5,7 @@
 
 use super::Row;
 use super::objects::{BUILT_IN_OWNER, vector};
+use super::types::internal_function;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::definitions::{BTREE, LANGUAGES, TABLESPACES};
@@ -191,7 +192,10 @@ pub(super) fn pg_cast(_: &Environment) -> Result<Vec<Row>> {
 }
 
 pub(super) fn pg_am(_: &Environment) -> Result<Vec<Row>> {
-    Ok(vec![row! { oid: HEAP, amname: "heap", amtype: "t" }, row! { oid: BTREE, amname: "btree", amtype: "i" }])
+    Ok(vec![
+        row! { oid: HEAP, amname: "heap", amhandler: internal_function("heap_tableam_handler"), amtype: "t" },
+        row! { oid: BTREE, amname: "btree", amhandler: internal_function("bthandler"), amtype: "i" },
+    ])
 }
 
 pub(super) fn pg_opclass(_: &Environment) -> Result<Vec<Row>> {

@@ -83,7 +83,7 @@ impl RelationProperty {
         match self {
             Self::Id => relation.into(),
             Self::Name => class.name().into(),
-            Self::SchemaId => class.schema().into(),
+            Self::SchemaId => env.snapshot.listed_oid(class.schema()).into(),
             Self::SchemaName => env.schema_name(class.schema()).into(),
         }
     }
@@ -207,7 +207,9 @@ impl Key {
             _ if self.schema_columns.is_empty() => Vec::new(),
             None => env.snapshot.children(env.database).chain([Oid::PG_CATALOG, Oid::INFORMATION_SCHEMA]).collect(),
             Some(Datum::Null) => Vec::new(),
-            Some(Datum::Int(id)) => u32::try_from(*id).map(Oid).into_iter().collect(),
+            Some(Datum::Int(id)) => {
+                u32::try_from(*id).map(|id| env.snapshot.id_of_listed(env.database, Oid(id))).into_iter().collect()
+            }
             Some(name) => env.schema_id(name.as_str()?).into_iter().collect(),
         })
     }
@@ -238,7 +240,7 @@ impl Key {
             Lookup::ReferencedName => referencing(id).chain([id]).collect(),
             Lookup::UsedIndex => table_of_part().flat_map(|table| referencing(table).chain([table])).collect(),
             Lookup::Dependent => subjects_of_dependent(id, env),
-            Lookup::DependedOn => subjects_depending_on(id, env),
+            Lookup::DependedOn => subjects_depending_on(snapshot.id_of_listed(env.database, id), env),
         }
     }
 

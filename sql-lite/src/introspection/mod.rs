@@ -37,13 +37,15 @@ mod user_types;
 
 pub(crate) use self::built_in::operator_class;
 pub(crate) use self::keys::{Key, NamePrefix, RelationProperty};
-pub(crate) use self::names::{check_collation, find_relation, resolve_relation, resolve_type, resolve_user_type};
+pub(crate) use self::names::{
+    check_collation, find_relation, resolve_absent_type, resolve_relation, resolve_type, resolve_user_type,
+};
 use self::objects::Class;
 pub(crate) use self::oid_aliases::{object_name, object_oid};
 pub(crate) use self::relations::last_value;
 pub(crate) use self::sizes::{database_size, relation_size, tablespace_size};
 pub(crate) use self::type_names::{NamedType, type_name_by_oid};
-use crate::context::{Environment, Transaction};
+use crate::context::{CatalogRow, Environment, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::functions::definitions::FIRST_SYSTEM_VIEW;
 use crate::functions::may_read_catalog;
@@ -51,7 +53,7 @@ use crate::schema::{Descriptor, Oid, Relation};
 use crate::value::{Datum, Type};
 
 /// The values of some columns, by name. The others get [`VirtualTable::default_value`].
-type Row = Vec<(&'static str, Datum)>;
+type Row = CatalogRow;
 
 /// The columns that every table has in PostgreSQL, and that `*` leaves out. Their numbers are -1, -2 and so on.
 const SYSTEM_COLUMNS: &[(&str, Type)] = &[
@@ -66,6 +68,14 @@ const SYSTEM_COLUMNS: &[(&str, Type)] = &[
 /// Returns the value of `column`, or NULL if `row` has none. As when a row is completed, the last one counts.
 fn value_of(row: &Row, column: &str) -> Datum {
     row.iter().rev().find(|(name, _)| *name == column).map_or(Datum::Null, |(_, value)| value.clone())
+}
+
+/// Implements `SessionState::catalog_rows`.
+pub(crate) fn catalog_rows(name: &str, relations: &[Oid], env: &Environment) -> Result<Vec<CatalogRow>> {
+    let table = VirtualTable::by_name(Oid::PG_CATALOG, name);
+    let table = table.ok_or_else(|| SqlError::internal(format!("there is no virtual table {name}")))?;
+    let named = |values: Vec<Datum>| table.columns.iter().map(|(column, _)| *column).zip(values).collect();
+    Ok(table.rows(relations, env)?.into_iter().map(named).collect())
 }
 
 /// How the rows of a virtual table are computed.
@@ -163,14 +173,33 @@ impl VirtualTable {
             Source::ByType(rows, _) | Source::ByObject(rows, _) => rows(relations, env)?,
         };
         let defaults: Vec<_> = self.columns.iter().map(|(_, ty)| self.default_value(*ty)).collect();
+        let of_schemas: Vec<_> = (0..self.columns.len()).filter(|at| self.can_identify_schema(*at)).collect();
         let complete = |row: Row| {
             let mut values = defaults.clone();
             for (name, value) in row {
                 values[self.position(name)?] = value;
             }
+            for position in &of_schemas {
+                if let Datum::Int(id) = values[*position] {
+                    values[*position] = env.snapshot.listed_oid(Oid(id as u32)).into();
+                }
+            }
             Ok(values)
         };
         rows.into_iter().map(complete).collect()
+    }
+
+    /// Returns whether the column at `position` can have the OID of a schema.
+    fn can_identify_schema(&self, position: usize) -> bool {
+        let (column, ty) = self.columns[position];
+        let is_address = matches!(
+            (self.name, column),
+            ("pg_namespace", "oid")
+                | ("pg_description", "objoid")
+                | ("pg_depend", "refobjid")
+                | ("pg_shdepend", "objid")
+        );
+        ty == Type::OID && (is_address || column.ends_with("namespace"))
     }
 
     fn position(&self, name: &str) -> Result<usize> {

@@ -85,6 +85,22 @@ fn try_resolve_type(name: &TypeName, env: &Environment) -> Result<Type> {
         (Some(_), _) => SqlError::unsupported(format_args!("the type {}", parts.last().unwrap_or(&""))),
         (None, name) => error!(UNDEFINED_OBJECT, "type \"{name}\" does not exist"),
     })?;
+    with_modifiers_and_bounds(ty, name)
+}
+
+/// Resolves the name of a built-in type for which [`resolve_type`] fails with 0A000. Returns `None` for other names.
+pub(crate) fn resolve_absent_type(name: &TypeName) -> Option<Result<Type>> {
+    let (["pg_catalog", base] | [base]) = strings(&name.names)[..] else { return None };
+    let ty = Type::absent_from_name(base)?;
+    // The other types have no values to which a modifier could apply.
+    Some(match name.array_bounds[..] {
+        _ if ty.is_bit() => with_modifiers_and_bounds(ty, name),
+        [] => Ok(ty),
+        _ => Ok(ty.array()),
+    })
+}
+
+fn with_modifiers_and_bounds(ty: Type, name: &TypeName) -> Result<Type> {
     let modifiers = name.typmods.iter().map(|modifier| match &modifier.node {
         Some(NodeEnum::AConst(AConst { val: Some(a_const::Val::Ival(value)), .. })) => Ok(value.ival),
         _ => Err(error!(SYNTAX_ERROR, "type modifiers must be integer constants")),

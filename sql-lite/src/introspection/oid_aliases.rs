@@ -15,6 +15,9 @@ use crate::parse::{parse_expr, strings};
 use crate::schema::{COLLATIONS, Descriptor, Oid, collation_oid, quote_identifier, role_oid, split_qualified_name};
 use crate::value::BaseType;
 
+/// The schema of PostgreSQL's tables for large values. It does not exist here, but queries exclude it by its name.
+const TOAST_SCHEMA: (u32, &str) = (99, "pg_toast");
+
 /// Implements `SessionState::object_oid`.
 pub(crate) fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
     match kind {
@@ -24,7 +27,8 @@ pub(crate) fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Resul
         BaseType::Regprocedure | BaseType::Regoperator => overload_oid(kind, name, env),
         BaseType::Regcollation => collation(name),
         BaseType::Regconfig | BaseType::Regdictionary => Err(SqlError::unsupported("full-text search")),
-        BaseType::Regnamespace => Ok(schema_oid(&unqualified(name)?, env)?.0),
+        BaseType::Regnamespace if unqualified(name)? == TOAST_SCHEMA.1 => Ok(TOAST_SCHEMA.0),
+        BaseType::Regnamespace => Ok(env.snapshot.listed_oid(schema_oid(&unqualified(name)?, env)?).0),
         BaseType::Regrole => match unqualified(name)? {
             name if name == crate::schema::DATABASE_OWNER_ROLE || env.roles.roles().contains_key(&name) => {
                 Ok(role_oid(&name))
@@ -44,10 +48,11 @@ pub(crate) fn object_name(kind: BaseType, oid: u32, env: &Environment) -> Option
             return routine_name(kind, oid, env);
         }
         BaseType::Regcollation => COLLATIONS.iter().find(|(id, ..)| *id == oid)?.1,
-        BaseType::Regnamespace => match env.snapshot.get(Oid(oid)) {
-            Some(Descriptor::Schema(_)) | None => env.schema_name(Oid(oid))?,
-            Some(_) => return None,
-        },
+        BaseType::Regnamespace if oid == TOAST_SCHEMA.0 => TOAST_SCHEMA.1,
+        BaseType::Regnamespace => {
+            let id = env.snapshot.id_of_listed(env.database, Oid(oid));
+            env.schema_name(id).filter(|_| matches!(env.snapshot.get(id), Some(Descriptor::Schema(_)) | None))?
+        }
         BaseType::Regrole => role_name(oid, env)?,
         _ => return None,
     };

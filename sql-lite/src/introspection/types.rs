@@ -9,18 +9,18 @@ use std::sync::LazyLock;
 use super::built_in::{C_COLLATION, DEFAULT_COLLATION, operator_class};
 use super::keys::all_relations;
 use super::objects::{BUILT_IN_OWNER, Class};
-use super::{NamedType, Row, user_types};
+use super::{NamedType, Row, user_types, value_of};
 use crate::context::Environment;
 use crate::error::Result;
 use crate::functions::{BuiltInType, Routine};
-use crate::schema::{Oid, Privilege, quote_identifier, role_oid};
-use crate::value::Type;
+use crate::schema::{Acl, AclKind, Domain, Header, Oid, Privilege, quote_identifier, role_oid};
+use crate::value::{Category, Datum, Type};
 
 /// The base type of the domain `information_schema.yes_or_no`, which is `varchar(3)`.
 pub(super) const YES_OR_NO: Type = Type { modifier: 7, ..Type::VARCHAR };
 
 /// The domains of `information_schema`, with their base types. The OID of the array type is one less.
-const STANDARD_DOMAINS: &[StandardDomain] = &[
+pub(super) const STANDARD_DOMAINS: &[StandardDomain] = &[
     StandardDomain { oid: 13_221, name: "cardinal_number", base: Type::INT4 },
     StandardDomain { oid: 13_224, name: "character_data", base: Type::VARCHAR },
     StandardDomain { oid: 13_226, name: "sql_identifier", base: Type::NAME },
@@ -51,8 +51,8 @@ const RANGES: [(u32, u32, Type); 6] = [
     (3926, 4536, Type::INT8),
 ];
 
-/// The OIDs of the input and output functions by their names.
-static IO_FUNCTIONS: LazyLock<BTreeMap<&str, u32>> = LazyLock::new(|| {
+/// The OIDs of the functions that statements cannot call, such as those for input and output, by their names.
+static INTERNAL_FUNCTIONS: LazyLock<BTreeMap<&str, u32>> = LazyLock::new(|| {
     Routine::functions().iter().filter(|it| it.function.is_none()).map(|it| (it.name.as_str(), it.oid)).collect()
 });
 
@@ -66,6 +66,14 @@ pub(super) struct StandardDomain {
 impl StandardDomain {
     pub(super) fn by_name(name: &str) -> Option<&'static Self> {
         STANDARD_DOMAINS.iter().find(|domain| domain.name == name)
+    }
+
+    /// Describes this domain like one that a user has created. A cast to it checks nothing, so it has no constraints.
+    pub(super) fn definition(&self) -> (Header, Domain) {
+        let mut header = Header::new(Oid(self.oid), Oid::INFORMATION_SCHEMA, self.name, BUILT_IN_OWNER);
+        header.grants.acl = Some(Acl::initial(AclKind::Type, BUILT_IN_OWNER));
+        let collation = (self.base.category() == Category::String).then(|| "C".to_owned());
+        (header, Domain { base: self.base.into(), collation, default: None, not_null: false, checks: Vec::new() })
     }
 
     /// Returns the domain that a column of the type `ty` has in PostgreSQL, if it belongs to `information_schema`.
@@ -203,13 +211,24 @@ impl<'a> TypeEntry<'a> {
                 [properties, io_functions(["record_in", "record_out", "record_recv", "record_send"])].concat()
             }
         });
+        let handler = match (value_of(&row, "typelem"), value_of(&row, "typlen")) {
+            (Datum::Null | Datum::Int(0), _) => "",
+            (_, Datum::Int(-1)) => "array_subscript_handler",
+            _ => "raw_array_subscript_handler",
+        };
+        row.extend(row! { typsubscript: internal_function(handler) });
         Ok(row)
     }
 }
 
+/// Returns the OID of a function that statements cannot call, or 0 if there is none of this name.
+pub(super) fn internal_function(name: &str) -> u32 {
+    INTERNAL_FUNCTIONS.get(name).copied().unwrap_or(0)
+}
+
 /// Returns `typinput`, `typoutput`, `typreceive` and `typsend`, or the first of them, given the names of the functions.
 pub(super) fn io_functions(names: impl IntoIterator<Item = impl AsRef<str>>) -> Row {
-    let oids = names.into_iter().map(|name| IO_FUNCTIONS.get(name.as_ref()).copied().unwrap_or(0).into());
+    let oids = names.into_iter().map(|name| internal_function(name.as_ref()).into());
     ["typinput", "typoutput", "typreceive", "typsend"].into_iter().zip(oids).collect()
 }
 

@@ -1,10 +1,12 @@
 //! The rows about enums and domains in `pg_catalog` and `information_schema`.
 
+use std::sync::LazyLock;
+
 use super::built_in::{collation, type_name};
 use super::information_schema::objects::{self as standard, numeric_properties, table_name, yes_or_no};
 use super::keys::all_relations;
 use super::objects::{Class, access_list};
-use super::types::{built_in_row, io_functions};
+use super::types::{STANDARD_DOMAINS, StandardDomain, built_in_row, io_functions};
 use super::{NamedType, Row, relations};
 use crate::context::Environment;
 use crate::error::Result;
@@ -26,6 +28,14 @@ pub(super) fn among<'a>(ids: &[Oid], env: &'a Environment) -> impl Iterator<Item
 
 fn domains_among<'a>(ids: &[Oid], env: &'a Environment) -> impl Iterator<Item = (&'a Header, &'a Domain)> {
     among(ids, env).filter_map(|found| Some((&found.header, found.domain()?)))
+}
+
+/// Like [`domains_among`], with the domains of `information_schema`.
+fn all_domains_among<'a>(ids: &[Oid], env: &'a Environment) -> impl Iterator<Item = (&'a Header, &'a Domain)> {
+    static STANDARD: LazyLock<Vec<(Header, Domain)>> =
+        LazyLock::new(|| STANDARD_DOMAINS.iter().map(StandardDomain::definition).collect());
+    let standard = STANDARD.iter().filter(|(header, _)| ids.contains(&header.id));
+    standard.map(|(header, domain)| -> (&'a Header, &'a Domain) { (header, domain) }).chain(domains_among(ids, env))
 }
 
 fn checks_among<'a>(ids: &[Oid], env: &'a Environment) -> impl Iterator<Item = (&'a Header, &'a Domain, &'a Check)> {
@@ -183,7 +193,7 @@ fn is_own(header: &Header, env: &Environment) -> bool {
 }
 
 pub(super) fn domains(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
-    let rows = domains_among(ids, env).filter(|(header, _)| may_use(header, env)).map(|(header, domain)| {
+    let rows = all_domains_among(ids, env).filter(|(header, _)| may_use(header, env)).map(|(header, domain)| {
         let base = domain.base;
         // Unlike `columns`, this view of PostgreSQL never says ARRAY.
         let data_type =
@@ -219,7 +229,7 @@ pub(super) fn domain_udt_usage(ids: &[Oid], env: &Environment) -> Result<Vec<Row
         Some(base) => is_own(&base.descriptor.header, env),
         None => env.roles.is_admin(&env.user),
     };
-    let listed = domains_among(ids, env).filter(|(_, domain)| owns_base(domain));
+    let listed = all_domains_among(ids, env).filter(|(_, domain)| owns_base(domain));
     Ok(listed.map(|(header, domain)| [udt_name(domain.base, env), domain_name(header, env)].concat()).collect())
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A constant takes 600 bytes in the tree, and a tenth of that in the plan. So a long run of small items is replaced
 //! with a placeholder and spaces, which keeps all offsets. The binder parses the run in parts when it reaches the
-//! placeholder. That is a bit string, which the binder rejects wherever it does not expect one.
+//! placeholder. That is an empty bit string, which the binder rejects wherever it does not expect one.
 //!
 //! | list | text | the parser gets |
 //! |---|---|---|

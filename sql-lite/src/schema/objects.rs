@@ -8,11 +8,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::acl::{Acl, AclItem, AclKind, DATABASE_OWNER_ROLE, Grants, PUBLIC_ROLE, Privilege, Privileges};
-use super::annotations::is_default;
+use super::annotations::{StorageParameters, is_default};
 use super::defaults::Defaults;
 use super::{ColumnId, DeclaredType, DomainUse, Extension, Locale, Regions, Table, UserType, ViewType};
 use crate::error::{SqlError, error};
-use crate::value::{Datum, Type};
+use crate::value::{Datum, Type, parse_bool};
 
 /// Identifies a descriptor, an index or a constraint in the whole cluster. OIDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -26,6 +26,8 @@ impl Oid {
     /// The schemas of virtual tables, which exist in every database and have no descriptor.
     pub(crate) const PG_CATALOG: Self = Self(11);
     pub(crate) const INFORMATION_SCHEMA: Self = Self(13_000);
+    /// The OID that the schema `public` has in PostgreSQL. It is the id of that of the first database.
+    pub(crate) const PUBLIC: Self = Self(2200);
     /// The first OID that is allocated. As in PostgreSQL, all lower ones belong to built-in objects.
     pub(crate) const FIRST_USER: Self = Self(16_384);
     /// The schema of a session's temporary relations. It is the same in all sessions, so that they can share a plan
@@ -157,22 +159,25 @@ pub(crate) struct View {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) extensions: BTreeSet<Oid>,
     #[serde(default)]
-    pub(crate) options: ViewOptions,
+    pub(crate) options: StorageParameters,
 }
 
-/// The options of a view. `None` is an option that was not given, which means false.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ViewOptions {
-    /// Whether the expressions of a query are kept from the rows that the view hides.
-    pub(crate) security_barrier: Option<bool>,
-    /// Whether the view reads with the privileges of the querying user instead of those of its owner.
-    pub(crate) security_invoker: Option<bool>,
-}
+impl View {
+    /// The names of the options, all of which are Boolean and off by default.
+    pub(crate) const OPTIONS: [&str; 2] = ["security_barrier", "security_invoker"];
 
-impl ViewOptions {
-    /// Returns each option with its name.
-    pub(crate) const fn by_name(&mut self) -> [(&'static str, &mut Option<bool>); 2] {
-        [("security_barrier", &mut self.security_barrier), ("security_invoker", &mut self.security_invoker)]
+    /// Returns whether the expressions of a query are kept from the rows that the view hides.
+    pub(crate) fn is_security_barrier(&self) -> bool {
+        self.has_option("security_barrier")
+    }
+
+    /// Returns whether the view reads with the privileges of the querying user instead of those of its owner.
+    pub(crate) fn is_security_invoker(&self) -> bool {
+        self.has_option("security_invoker")
+    }
+
+    fn has_option(&self, name: &str) -> bool {
+        self.options.0.iter().any(|(given, value)| given == name && parse_bool(value) == Some(true))
     }
 }
 
@@ -182,6 +187,9 @@ pub(crate) struct ViewColumn {
     pub(crate) ty: Type,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) domain: Option<DomainUse>,
+    /// The name of the collation, unless it is that of the type.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) collation: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) comment: Option<String>,
 }

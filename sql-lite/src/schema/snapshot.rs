@@ -162,7 +162,7 @@ impl Snapshot {
     pub(crate) fn initial() -> Self {
         let mut snapshot = Self::default();
         for (id, name, schema) in
-            [(5, DEFAULT_DATABASE, 2200), (6, MAINTENANCE_DATABASE, 2201), (7, TEMPLATE_DATABASE, 2202)]
+            [(5, DEFAULT_DATABASE, Oid::PUBLIC.0), (6, MAINTENANCE_DATABASE, 2201), (7, TEMPLATE_DATABASE, 2202)]
         {
             let mut header = Header::new(Oid(id), Oid::NONE, name, ADMIN);
             header.grants.acl = Some(Acl::initial(AclKind::Database, ADMIN));
@@ -172,6 +172,21 @@ impl Snapshot {
             snapshot.insert(Descriptor::Schema(Arc::new(schema)));
         }
         snapshot
+    }
+
+    /// Returns the OID under which the catalogs list the object `id`. Queries rely on that of the schema `public`, so
+    /// it is the same in all databases, although ids are unique in the cluster.
+    pub(crate) fn listed_oid(&self, id: Oid) -> Oid {
+        let Some(Descriptor::Schema(schema)) = self.get(id) else { return id };
+        // The first database may still have the schema with this id, under another name.
+        let is_taken = || self.get(Oid::PUBLIC).is_some_and(|first| first.header().parent == schema.header.parent);
+        if schema.header.name == "public" && !is_taken() { Oid::PUBLIC } else { id }
+    }
+
+    /// Reverses [`Self::listed_oid`] for an object of `database`.
+    pub(crate) fn id_of_listed(&self, database: Oid, listed: Oid) -> Oid {
+        let public = (listed == Oid::PUBLIC).then(|| self.lookup(database, "public")).flatten();
+        public.filter(|id| self.listed_oid(*id) == listed).unwrap_or(listed)
     }
 
     /// Adds a descriptor, or replaces the one with its id. The caller makes sure that its names are unused.
@@ -499,5 +514,11 @@ impl Snapshot {
         pairs.filter_map(|(_, child)| self.table(*child)).flat_map(move |child| {
             child.foreign_keys.iter().filter(move |key| key.referenced_table == table).map(move |key| (child, key))
         })
+    }
+
+    /// Returns the ids of the foreign keys from and to `table`.
+    pub(crate) fn foreign_keys_around(&self, table: &Table) -> BTreeSet<Oid> {
+        let incoming = self.foreign_keys_to(table.header.id).map(|(_, key)| key.id);
+        table.foreign_keys.iter().map(|key| key.id).chain(incoming).collect()
     }
 }

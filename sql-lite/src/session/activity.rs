@@ -94,7 +94,7 @@ fn identify(target: LockTarget, database: Oid, snapshot: &Snapshot) -> (&'static
         LockTarget::Advisory(_, AdvisoryKey::Two(first, second)) => advisory(first.into(), second.into(), 2),
         LockTarget::Object(id) => match snapshot.get(id) {
             Some(Descriptor::Database(_)) => object(Oid::NONE, PG_DATABASE, id),
-            Some(Descriptor::Schema(_)) => object(database, PG_NAMESPACE, id),
+            Some(Descriptor::Schema(_)) => object(database, PG_NAMESPACE, snapshot.listed_oid(id)),
             _ => ("relation", [Some(database.0), Some(id.0), None, None, None]),
         },
     }

@@ -110,6 +110,8 @@ pub struct ConnectOptions {
     pub client_address: Option<std::net::SocketAddr>,
     /// The server's end of the connection, for `inet_server_addr()`.
     pub server_address: Option<std::net::SocketAddr>,
+    /// The number that identifies the cluster in `pg_control_system()`.
+    pub system_identifier: i64,
     /// The version of TLS and the cipher suite for `pg_stat_ssl`, or `None` if the connection is not encrypted.
     pub tls: Option<(String, String)>,
     /// The number that `pg_backend_pid()` returns. It must be positive, and unique among the engine's sessions.

@@ -27,7 +27,8 @@ use super::temporaries::Temporaries;
 use super::{CancelHandle, ConnectOptions};
 use crate::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
 use crate::context::{
-    Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount, WorkMeter,
+    CatalogRow, Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount,
+    WorkMeter,
 };
 use crate::error::Result;
 use crate::introspection;
@@ -67,6 +68,7 @@ pub(super) struct Shared {
     pub(super) notifications: Notifications,
     client_address: Option<SocketAddr>,
     server_address: Option<SocketAddr>,
+    system_identifier: i64,
     /// See [`ConnectOptions::tls`].
     pub(super) tls: Option<(String, String)>,
     pub(super) start_time: i64,
@@ -172,6 +174,7 @@ impl Shared {
             advisory_locks: AsyncMutex::new(AdvisoryLocks::new(router, database, memory, locks.clone())),
             client_address: options.client_address,
             server_address: options.server_address,
+            system_identifier: options.system_identifier,
             tls: options.tls,
             start_time: now,
             locks,
@@ -385,6 +388,14 @@ impl SessionState for Shared {
                 reports.into_iter().map(|report| report.into_row(&env.snapshot)).collect()
             }
         }
+    }
+
+    fn catalog_rows(&self, table: &str, relations: &[Oid], env: &Environment) -> Result<Vec<CatalogRow>> {
+        introspection::catalog_rows(table, relations, env)
+    }
+
+    fn system_identifier(&self) -> i64 {
+        self.system_identifier
     }
 
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {

@@ -31,6 +31,8 @@ pub(crate) fn cast_context(from: Type, to: Type) -> Option<CastContext> {
     listed.or(match (from.category(), to.category()) {
         (_, Category::String) => Some(CastContext::Assignment),
         (Category::String, _) => Some(CastContext::Explicit),
+        // Most of these succeed only for NULL.
+        _ if from.is_absent() || to.is_absent() => Some(CastContext::Explicit),
         _ => None,
     })
 }
@@ -141,6 +143,8 @@ fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> R
         return map_elements(value.as_array()?, |element| convert(element, from, to, context));
     }
     match (&value, to.base) {
+        _ if super::bits::has_cast(from, to) => super::bits::cast(&value, from, to),
+        (_, B::Absent(_)) if !to.is_bit() => Err(to.unsupported()),
         (Datum::Array(array), _) if is_vector_of_oids(from, to) => {
             if array.elements.iter().any(Datum::is_null) {
                 return Err(error!(DATATYPE_MISMATCH, "array is not a valid oidvector"));

@@ -1,7 +1,9 @@
 //! Types and values: their text and binary formats, casts and arithmetic, all as in PostgreSQL.
 
+mod absent;
 mod array;
 mod binary;
+mod bits;
 mod cast;
 pub(crate) mod datetime;
 mod datum;

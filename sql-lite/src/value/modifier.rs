@@ -58,6 +58,7 @@ pub(crate) fn with_modifiers(ty: Type, modifiers: &[i32]) -> Result<Type> {
         (_, []) => return Ok(ty),
         (B::Varchar, &[length]) => length_modifier("varchar", length)?,
         (B::Bpchar, &[length]) => length_modifier("char", length)?,
+        (_, &[length]) if ty.is_bit() => super::bits::length_modifier(length)?,
         (B::Numeric, &[precision]) => numeric_modifier(precision, 0)?,
         (B::Numeric, &[precision, scale]) => numeric_modifier(precision, scale)?,
         (B::Numeric, _) => return Err(error!(INVALID_PARAMETER_VALUE, "invalid NUMERIC type modifier")),
@@ -202,6 +203,7 @@ pub(super) fn apply(value: Datum, ty: Type, explicit: bool) -> Result<Datum> {
         Datum::Array(array) if ty.is_array => {
             map_elements(&array, |element| apply(element, Type { is_array: false, ..ty }, explicit))
         }
+        Datum::Text(bits) if ty.is_bit() => super::bits::fit(&bits, ty.modifier.unsigned_abs() as usize),
         Datum::Text(text) if ty.base == BaseType::Varchar => fit_string(text, ty, explicit).map(Datum::Text),
         Datum::Bpchar(text) => fit_string(text, ty, explicit).map(Datum::Bpchar),
         Datum::Numeric(number) => {

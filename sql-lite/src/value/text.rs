@@ -51,6 +51,8 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Xid | B::Xid8 | B::Cid | B::Tid | B::PgLsn => super::system::parse(text, ty.base)?,
         B::Aclitem | B::PgNodeTree => text.into(),
         B::PgNdistinct | B::PgDependencies | B::PgMcvList | B::AnyArray => return Err(no_input(ty.base)),
+        B::Absent(_) if ty.is_bit() => super::bits::parse(text)?,
+        B::Absent(_) => return Err(ty.unsupported()),
         B::Int2Vector => array::parse_vector(text, Type::INT2, context)?,
         B::OidVector => array::parse_vector(text, Type::OID, context)?,
         B::Record => return Err(anonymous_record()),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::FormatContext;
+use super::{FormatContext, absent};
 use crate::error::{Result, error};
 
 /// A group of types among which values are converted implicitly (PostgreSQL manual, section 10.1).
@@ -54,6 +54,8 @@ macro_rules! base_types {
             $($variant,)*
             /// The enum with this OID. Its array type has the next OID.
             Enum(u32),
+            /// The type of PostgreSQL with this OID, which Flotilla lacks as the type of a column. See `absent`.
+            Absent(u32),
         }
 
         impl BaseType {
@@ -71,6 +73,10 @@ macro_rules! base_types {
                         category: Category::$category,
                     },)*
                     Self::Enum(_) => &ANY_ENUM,
+                    Self::Absent(oid) => match absent::by_oid(oid) {
+                        Some(info) => info,
+                        None => Self::Unknown.info(),
+                    },
                 }
             }
         }
@@ -144,7 +150,10 @@ impl BaseType {
 
     /// Undoes [`Self::id`]. An OID that is not built in is taken for that of an enum.
     pub(crate) fn from_id(id: u32) -> Option<Self> {
-        if id >= FIRST_USER_OID { Some(Self::Enum(id)) } else { Self::ALL.iter().copied().find(|base| base.id() == id) }
+        if id >= FIRST_USER_OID {
+            return Some(Self::Enum(id));
+        }
+        Self::ALL.iter().copied().find(|base| base.id() == id).or_else(|| absent::by_oid(id).map(|_| Self::Absent(id)))
     }
 
     /// Returns whether this is one of the aliases of `oid` that are shown as the name of an object.

@@ -13,6 +13,7 @@ from steps import expect, output_of, run_steps
 
 SCHEMA = """
 CREATE SCHEMA shop;
+CREATE TABLE public.in_public (a integer);
 CREATE TYPE shop.state AS ENUM ('new', 'paid');
 CREATE DOMAIN shop.amount AS numeric(8, 2) NOT NULL CHECK (VALUE >= 0);
 CREATE TABLE shop.customers (id serial PRIMARY KEY, name varchar(40) NOT NULL UNIQUE, tags text[], address inet);
@@ -55,6 +56,12 @@ FROM pg_type t JOIN pg_namespace n ON n.oid = typnamespace
 WHERE nspname IN {SYSTEM_SCHEMAS} AND typrelid = 0 AND typelem NOT IN (SELECT oid FROM pg_type WHERE typrelid <> 0)
 """
 
+FUNCTIONS = """
+SELECT proname, oidvectortypes(proargtypes), pg_get_function_result(oid), proargnames[pronargs + 1:],
+    proallargtypes[pronargs + 1:]
+FROM pg_proc WHERE proname ~ '^(pg|txid)_' AND pronamespace = 'pg_catalog'::regnamespace
+"""
+
 # Views whose rows about SCHEMA must be the same, each with the column that has the name of the schema.
 SAME_ROWS = {
     "table_schema": """tables columns key_column_usage constraint_column_usage constraint_table_usage column_udt_usage
@@ -75,6 +82,9 @@ SAME_RESULTS = [
     " WHERE attrelid = 'shop.orders'::regclass AND attnum < 0",
     "SELECT relname, indexrelname FROM pg_stat_user_indexes",
     "SELECT relname FROM pg_statio_user_tables UNION ALL SELECT relname FROM pg_statio_user_sequences",
+    "SELECT relname FROM pg_class WHERE relnamespace = 2200 AND relname = 'in_public'",
+    "SELECT oid, obj_description(oid, 'pg_namespace') FROM pg_namespace WHERE nspname = 'public'",
+    "SELECT system_identifier > 0 FROM pg_control_system()",
     "SELECT rngtypid, rngsubtype, rngmultitypid, rngsubopc FROM pg_range",
     "SELECT * FROM pg_timezone_names WHERE name IN ('Europe/Berlin', 'America/Sao_Paulo', 'Australia/Sydney', 'UTC')",
 ]
@@ -129,6 +139,13 @@ def types(pair):
     expect_same_rows(*(rows(dsn, TYPES) for dsn in pair), "types")
 
 
+def system_functions(pair):
+    """Checks that each function has PostgreSQL's result type and result columns."""
+    own, theirs = ({row[:2]: (row[2], row[3] or [], row[4] or []) for row in rows(dsn, FUNCTIONS)} for dsn in pair)
+    shared = sorted(own.keys() & theirs.keys())
+    expect_same_rows(*([(key, results[key]) for key in shared] for results in (own, theirs)), "functions")
+
+
 def shape(result):
     return [(column.name, column.type_code) for column in result.description if column.name != "stxdexpr"]
 
@@ -174,7 +191,7 @@ def main():
         servers.execute(server, f"CREATE DATABASE {name}")
         try:
             pair = sys.argv[1], psycopg.conninfo.make_conninfo(server, dbname=name)
-            steps = [create_schema, tables_and_columns, types, read_every_table, rows_about_a_schema]
+            steps = [create_schema, tables_and_columns, types, system_functions, read_every_table, rows_about_a_schema]
             run_steps(pair, *steps, psql_lists, psql_descriptions)
         finally:
             servers.execute(server, f"DROP DATABASE {name} WITH (FORCE)")

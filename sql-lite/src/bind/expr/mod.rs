@@ -134,13 +134,17 @@ impl Binder<'_> {
                 Ok(value) => Expr::constant(value, if i32::try_from(value).is_ok() { Type::INT4 } else { Type::INT8 }),
                 Err(_) => Expr::constant(self.parse_constant(&number.fval, Type::NUMERIC)?, Type::NUMERIC),
             },
+            // The empty one is the placeholder of a long list (`parse::lists`), which must never count as a value.
+            Some(a_const::Val::Bsval(bits)) if bits.bsval.len() > 1 && !self.is_stored() => {
+                Expr::constant(self.parse_constant(&bits.bsval, Type::BIT)?, Type::BIT)
+            }
             Some(a_const::Val::Bsval(_)) => return Err(SqlError::unsupported("a bit string")),
         })
     }
 
     fn type_cast(&mut self, cast: &TypeCast) -> Result<Expr> {
         let name = cast.type_name.as_ref().ok_or_else(ast::malformed)?;
-        let declared = self.type_name(name).map_err(|error| error.at(name.location))?;
+        let declared = self.cast_target(name).map_err(|error| error.at(name.location))?;
         let ty = declared.ty;
         let node = ast::child(&cast.arg)?;
         if let (NodeEnum::AArrayExpr(array), true, Some(element)) = (node, ty.is_array, ty.element()) {
@@ -164,7 +168,9 @@ impl Binder<'_> {
 
     fn boolean(&mut self, node: &NodeEnum, construct: &str) -> Result<Expr> {
         let expr = self.expr(node)?;
-        self.argument(expr, Type::BOOL, construct).map_err(|error| error.at(ast::location(node)))
+        self.argument(expr, Type::BOOL, construct)
+            .and_then(|expr| self.single_valued(expr, format_args!("argument of {construct}")))
+            .map_err(|error| error.at(ast::location(node)))
     }
 
     fn connective(&mut self, expr: &BoolExpr) -> Result<Expr> {
@@ -212,11 +218,34 @@ impl Binder<'_> {
     /// Rejects set-returning functions in a construct that evaluates its operands conditionally.
     fn without_sets(&mut self, construct: &str, bind: impl FnOnce(&mut Self) -> Result<Expr>) -> Result<Expr> {
         let expr = bind(self)?;
-        let deferred = &self.scope.current().deferred;
-        if !deferred.sets.is_empty() && deferred.has_set(&plan::Node::Expr(&expr).free_vars()) {
+        if self.returns_set(&expr) {
             return Err(error!(FEATURE_NOT_SUPPORTED, "set-returning functions are not allowed in {construct}"));
         }
         Ok(expr)
+    }
+
+    /// Returns whether `expr` contains a set-returning function of the current query.
+    fn returns_set(&mut self, expr: &Expr) -> bool {
+        let deferred = &self.scope.current().deferred;
+        !deferred.sets.is_empty() && deferred.has_set(&plan::Node::Expr(expr).free_vars())
+    }
+
+    /// Returns `expr`, or fails with SQLSTATE 42804 if it returns a set. `subject` names it in the message.
+    fn single_valued(&mut self, expr: Expr, subject: impl std::fmt::Display) -> Result<Expr> {
+        if self.returns_set(&expr) {
+            return Err(error!(DATATYPE_MISMATCH, "{subject} must not return a set"));
+        }
+        Ok(expr)
+    }
+
+    /// Fails with SQLSTATE 0A000 if the `operands` of a strict function or operator include both a set and the constant
+    /// NULL. PostgreSQL's planner replaces such a call by NULL, and so loses the rows of the set.
+    fn check_set_beside_null<'e>(&mut self, mut operands: impl Iterator<Item = &'e Expr> + Clone) -> Result<()> {
+        let has_null = operands.clone().any(|operand| matches!(operand.kind, ExprKind::Constant(Datum::Null)));
+        if has_null && operands.any(|operand| self.returns_set(operand)) {
+            return Err(SqlError::unsupported("an operation on a set-returning function and the constant NULL"));
+        }
+        Ok(())
     }
 
     fn case(&mut self, case: &CaseExpr) -> Result<Expr> {

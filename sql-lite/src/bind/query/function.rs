@@ -12,7 +12,6 @@ use crate::bind::limits::check_list_length;
 use crate::bind::scope::{Clause, Item};
 use crate::error::{Result, SqlError, error};
 use crate::functions::{ARRAY_MEMBER, SCALAR_MEMBER, needs_column_definitions};
-use crate::introspection::VirtualTable;
 use crate::introspection::check_collation;
 use crate::plan::{Call, Expr, ExprKind, Plan, Var};
 use crate::value::{BaseType, Type};
@@ -42,9 +41,6 @@ impl Binder<'_> {
         let calls = function_nodes(node)?;
         let first = calls.first().ok_or_else(ast::malformed)?.node;
         let alias = node.alias.as_ref().map(|alias| alias.aliasname.as_str());
-        if let Some(item) = self.system_view_function(first, alias).filter(|_| calls.len() == 1 && !node.ordinality) {
-            return Ok(item);
-        }
         let mut functions = Functions::default();
         for call in &calls {
             let name = alias.filter(|_| calls.len() == 1).unwrap_or_else(|| ast::column_name(call.node));
@@ -65,19 +61,6 @@ impl Binder<'_> {
         Ok((compute(plan, fields), Item { is_scalar, ..Item::new(ast::column_name(first), columns) }))
     }
 
-    /// Binds a call of a function such as `pg_show_all_settings()` as a scan of the system view that PostgreSQL defines
-    /// with it. A view cannot contain such a call, because the definition of a view is written from its bound calls.
-    fn system_view_function(&mut self, node: &NodeEnum, alias: Option<&str>) -> Option<(Plan, Item)> {
-        let NodeEnum::FuncCall(call) = node else { return None };
-        let (["pg_catalog" | "public", name] | [name]) = ast::strings(&call.funcname)[..] else { return None };
-        let has_constants = call.args.iter().all(|argument| matches!(argument.node, Some(NodeEnum::AConst(_))));
-        let (view, omitted) = VirtualTable::of_function(name, call.args.len())
-            .filter(|_| has_constants && self.view_literals.is_none())?;
-        let (plan, mut item) = self.virtual_item(view.id, view.schema, alias.unwrap_or(name), view.columns);
-        item.columns.retain(|column| column.name != omitted);
-        Some((plan, Item::new(name, item.columns)))
-    }
-
     /// `name` is the name of the function's column, unless the function names its columns itself.
     fn add_function(&mut self, call: FromCall<'_>, mut name: &str, functions: &mut Functions) -> Result<()> {
         let outer = std::mem::replace(&mut self.scope.current().clause, Clause::FromFunction);
@@ -85,6 +68,7 @@ impl Binder<'_> {
             Some(argument) => self.unnest_call(argument)?,
             None => self.expr(call.node)?,
         };
+        let case_rules = self.collations.last;
         self.scope.current().clause = outer;
         let mut sets = std::mem::take(&mut self.scope.current().deferred.sets);
         let own_call =
@@ -121,6 +105,7 @@ impl Binder<'_> {
             }
         }
         if result.ty != Type::RECORD {
+            self.inherit_collation(var, case_rules);
             functions.columns.push(Column { name: name.to_owned(), var });
             return Ok(());
         }
@@ -132,6 +117,7 @@ impl Binder<'_> {
         }
         for (name, field) in self.expand_record(result)? {
             let column = self.vars.add_column(&name, field.ty);
+            self.inherit_collation(column.var, case_rules);
             functions.fields.push((column.var, field));
             functions.columns.push(column);
         }

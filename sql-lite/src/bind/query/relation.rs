@@ -47,7 +47,7 @@ struct Named {
 impl Relations {
     /// Returns the access to a relation by the query that is being bound.
     fn access(&self, relation: Oid, privilege: Privilege) -> Access {
-        let view = self.views.last().filter(|view| view.options.security_invoker != Some(true));
+        let view = self.views.last().filter(|view| !view.is_security_invoker());
         Access { relation, privilege, role: view.map(|view| view.header.owner.clone()), columns: BTreeSet::new() }
     }
 
@@ -228,7 +228,7 @@ impl Binder<'_> {
         table.columns.iter().map(add).collect()
     }
 
-    pub(super) fn virtual_item(&mut self, id: Oid, schema: Oid, alias: &str, columns: &[(&str, Type)]) -> (Plan, Item) {
+    fn virtual_item(&mut self, id: Oid, schema: Oid, alias: &str, columns: &[(&str, Type)]) -> (Plan, Item) {
         let columns: Vec<_> = columns.iter().map(|(name, ty)| self.vars.add_column(name, *ty)).collect();
         self.number_columns(id, &columns);
         let positions = columns.iter().map(|column| column.var).enumerate().collect();
@@ -270,7 +270,7 @@ impl Binder<'_> {
 
         let lockable = std::mem::take(&mut query.lockable);
         let (mut plan, mut columns) = self.finish(query)?;
-        if view.options.security_barrier == Some(true) {
+        if view.is_security_barrier() {
             plan = Plan::Barrier { input: Box::new(plan), view: view.header.id };
         }
         for (column, declared) in columns.iter_mut().zip(&view.columns) {

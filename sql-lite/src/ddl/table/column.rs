@@ -46,6 +46,9 @@ pub(super) fn check_type(name: &str, ty: Type) -> Result<()> {
     if matches!(ty.base, BaseType::Record | BaseType::Void | BaseType::Unknown | BaseType::AnyArray) {
         return Err(error!(INVALID_TABLE_DEFINITION, "column \"{name}\" has pseudo-type {ty}"));
     }
+    if ty.is_absent() {
+        return Err(ty.unsupported());
+    }
     if matches!(Type::new(ty.base), Type::REGCONFIG | Type::REGDICTIONARY) {
         return Err(SqlError::unsupported(format_args!("a column of the type {ty}")));
     }

@@ -2,23 +2,27 @@
 //! the number of a column or 0.
 
 use super::super::declared::*;
-use super::super::{Args, Declared, Function};
+use super::super::{Args, Function};
 use super::definitions::{
-    self, COLUMN_BITS, Constraint, FIRST_SYSTEM_VIEW, LANGUAGES, PG_CLASS, PG_CONSTRAINT, PG_DATABASE, PG_EXTENSION,
+    COLUMN_BITS, Constraint, FIRST_SYSTEM_VIEW, LANGUAGES, PG_CLASS, PG_CONSTRAINT, PG_DATABASE, PG_EXTENSION,
     PG_NAMESPACE, PG_TYPE, TABLESPACES,
 };
 use super::objects::record;
-use super::{oid, role_name, stable};
+use super::{Columns, find_column, oid, role_name, stable};
 use crate::context::Environment;
-use crate::error::Result;
-use crate::schema::{Oid, Relation, quote_identifier};
+use crate::error::{Result, SqlError, error};
+use crate::schema::{Oid, Relation, quote_identifier, split_qualified_name};
 use crate::value::{BaseType, Datum, FormatContext};
 
-const IDENTITY_COLUMNS: &[(&str, Declared)] = &[("type", TEXT), ("schema", TEXT), ("name", TEXT), ("identity", TEXT)];
+const IDENTITY_COLUMNS: Columns = columns! { type schema name identity: TEXT };
+const NAME_COLUMNS: Columns = columns! { type: TEXT, object_names object_args: [TEXT] };
+const ADDRESS_COLUMNS: Columns = columns! { classid objid: OID, objsubid: INT4 };
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_describe_object", &[OID, OID, INT4], TEXT, |args| Ok(find(args)?.map(|it| it.description).into())),
     stable("pg_identify_object", &[OID, OID, INT4], RECORD, identify).with_columns(IDENTITY_COLUMNS),
+    stable("pg_identify_object_as_address", &[OID, OID, INT4], RECORD, names).with_columns(NAME_COLUMNS),
+    stable("pg_get_object_address", &[TEXT, TEXT_ARRAY, TEXT_ARRAY], RECORD, address).with_columns(ADDRESS_COLUMNS),
 ];
 
 struct Object {
@@ -31,13 +35,26 @@ struct Object {
     identity: String,
     /// How messages refer to it.
     description: String,
+    /// The parts of `identity`, without quotes. That of a type is a single part.
+    names: Vec<String>,
+    /// The parameter types of a function or an operator, or the name of the constraint of a domain.
+    arguments: Vec<String>,
 }
 
 impl Object {
     /// Describes an object that is in no schema.
     fn global(kind: &str, name: &str) -> Self {
         let (identity, description) = (quote_identifier(name).into_owned(), format!("{kind} {name}"));
-        Self { kind: kind.to_owned(), schema: None, name: Some(identity.clone()), identity, description }
+        let (names, arguments) = (vec![name.to_owned()], Vec::new());
+        Self {
+            kind: kind.to_owned(),
+            schema: None,
+            name: Some(identity.clone()),
+            identity,
+            description,
+            names,
+            arguments,
+        }
     }
 
     /// Describes an object that the `reg` type `alias` can name.
@@ -49,7 +66,23 @@ impl Object {
         let schema = quote_identifier(env.schema_name(header.map_or(Oid::PG_CATALOG, |it| it.parent))?).into_owned();
         let name = shown.strip_prefix(&format!("{schema}.")).unwrap_or(&shown).to_owned();
         let (identity, description) = (format!("{schema}.{name}"), format!("{kind} {shown}"));
-        Some(Self { kind: kind.to_owned(), schema: Some(schema), name: Some(name), identity, description })
+        let (names, arguments) = match (alias, name.strip_suffix(')').and_then(|name| name.split_once('('))) {
+            (BaseType::Regtype, _) => (vec![identity.clone()], Vec::new()),
+            (BaseType::Regprocedure | BaseType::Regoperator, Some((name, types))) => {
+                let names = split_qualified_name(&format!("{schema}.{name}")).ok()?;
+                (names, types.split_terminator(',').map(str::to_owned).collect())
+            }
+            _ => (split_qualified_name(&identity).ok()?, Vec::new()),
+        };
+        Some(Self {
+            kind: kind.to_owned(),
+            schema: Some(schema),
+            name: Some(name),
+            identity,
+            description,
+            names,
+            arguments,
+        })
     }
 
     /// Describes the part of this object that has the given `kind` and `name`, such as a constraint.
@@ -59,6 +92,7 @@ impl Object {
             name: None,
             identity: format!("{} on {}", quote_identifier(name), self.identity),
             description: format!("{word} {name} on {}", self.description),
+            names: [&self.names[..], &[name.to_owned()]].concat(),
             ..self
         }
     }
@@ -69,8 +103,60 @@ fn identify(args: Args<'_>) -> Result<Datum> {
     Ok(record(IDENTITY_COLUMNS, values.unwrap_or_default()))
 }
 
+/// Returns the parts of an object's identity in the form that `pg_get_object_address` takes.
+fn names(args: Args<'_>) -> Result<Datum> {
+    let Some(object) = find(args)? else { return Ok(record(NAME_COLUMNS, <[Datum; 3]>::default())) };
+    let list = |texts: Vec<String>| Datum::array(texts.into_iter().map(Datum::from).collect());
+    Ok(record(NAME_COLUMNS, [object.kind.into(), list(object.names), list(object.arguments)]))
+}
+
+/// Finds an object by the results of `pg_identify_object_as_address`.
+fn address(args: Args<'_>) -> Result<Datum> {
+    let (env, kind) = (args.env, args[0].as_str()?);
+    let (names, arguments) = (texts(&args[1])?, texts(&args[2])?);
+    let Some((last, outer)) = names.split_last() else {
+        return Err(error!(INVALID_PARAMETER_VALUE, "name list length must be at least 1"));
+    };
+    let path = |names: &[&str]| names.iter().map(|name| quote_identifier(name)).collect::<Vec<_>>().join(".");
+    let resolve = |alias: BaseType, name: &str| env.object_oid(alias, name).map(Oid);
+    let (catalog, id, column) = match kind {
+        "table" | "index" | "sequence" | "view" => (PG_CLASS, Some(resolve(BaseType::Regclass, &path(&names))?), 0),
+        "table column" | "view column" => {
+            let id = resolve(BaseType::Regclass, &path(outer))?;
+            let column = find_column(id, &Datum::from(*last), env)?;
+            (PG_CLASS, column.is_some().then_some(id), column.map_or(0, |(number, _)| number))
+        }
+        "table constraint" => {
+            let table = env.snapshot.table(resolve(BaseType::Regclass, &path(outer))?);
+            let found = table.and_then(|table| Constraint::all(table).find(|it| it.name() == *last));
+            (PG_CONSTRAINT, found.map(|it| it.id()), 0)
+        }
+        "type" => (PG_TYPE, Some(resolve(BaseType::Regtype, last)?), 0),
+        "schema" => (PG_NAMESPACE, Some(resolve(BaseType::Regnamespace, &path(&names))?), 0),
+        "role" => (Oid(1260), Some(resolve(BaseType::Regrole, &path(&names))?), 0),
+        "collation" => (Oid(3456), Some(resolve(BaseType::Regcollation, &path(&names))?), 0),
+        "function" => {
+            let signature = format!("{}({})", path(&names), arguments.join(","));
+            (Oid(1255), Some(resolve(BaseType::Regprocedure, &signature)?), 0)
+        }
+        "database" => (PG_DATABASE, env.snapshot.lookup(Oid::NONE, last), 0),
+        "extension" => (PG_EXTENSION, env.extension(last).map(|extension| extension.header.id), 0),
+        _ => return Err(SqlError::unsupported(format_args!("the address of an object of the type \"{kind}\""))),
+    };
+    let id = id.ok_or_else(|| error!(UNDEFINED_OBJECT, "{kind} \"{last}\" does not exist"))?;
+    Ok(record(ADDRESS_COLUMNS, [catalog.into(), id.into(), Datum::Int(column)]))
+}
+
+fn texts(array: &Datum) -> Result<Vec<&str>> {
+    let elements = &array.as_array()?.elements;
+    if elements.iter().any(Datum::is_null) {
+        return Err(error!(INVALID_PARAMETER_VALUE, "name or argument lists may not contain nulls"));
+    }
+    elements.iter().map(Datum::as_str).collect()
+}
+
 fn find(args: Args<'_>) -> Result<Option<Object>> {
-    let (env, id) = (args.env, oid(&args[1])?);
+    let (env, id) = (args.env, args.env.snapshot.id_of_listed(args.env.database, oid(&args[1])?));
     let listed =
         |kind: &str, known: &[(u32, &str)]| Some(Object::global(kind, known.iter().find(|it| it.0 == id.0)?.1));
     let stored =
@@ -112,12 +198,12 @@ fn relation(id: Oid, column: i64, env: &Environment) -> Option<Object> {
     if column == 0 {
         return Some(whole);
     }
-    let (_, name) =
-        definitions::column_names(env.relation(id)?).into_iter().find(|(it, _)| i64::from(it.0) == column)?;
+    let (_, name) = find_column(id, &Datum::Int(column), env).ok()??;
     Some(Object {
         kind: format!("{kind} column"),
-        identity: format!("{}.{}", whole.identity, quote_identifier(name)),
+        identity: format!("{}.{}", whole.identity, quote_identifier(&name)),
         description: format!("column {name} of {}", whole.description),
+        names: [&whole.names[..], &[name]].concat(),
         ..whole
     })
 }
@@ -140,6 +226,8 @@ fn constraint(id: Oid, env: &Environment) -> Option<Object> {
     }
     let domain = env.snapshot.domain_of_constraint(id)?;
     let name = &domain.domain()?.checks.iter().find(|check| check.id == id)?.name;
-    let part = Object::by_alias("type", BaseType::Regtype, domain.header.id, env)?.part("domain constraint", "", name);
+    let mut part =
+        Object::by_alias("type", BaseType::Regtype, domain.header.id, env)?.part("domain constraint", "", name);
+    part.arguments.extend(part.names.pop());
     Some(Object { description: format!("constraint {name}"), ..part })
 }

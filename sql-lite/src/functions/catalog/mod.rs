@@ -3,8 +3,18 @@
 //! They read the statement's snapshot of the descriptors. As in PostgreSQL, an unknown OID gives NULL and an unknown
 //! name is an error.
 
+/// Lists the result columns of a function. Neighbours of the same type share it, as in `a b: INT4`. `[INT4]` is an
+/// array.
+macro_rules! columns {
+    (@type [$element:ident]) => { $crate::functions::Declared::Exact($crate::value::Type::$element.array()) };
+    (@type $base:ident) => { $crate::functions::Declared::Exact($crate::value::Type::$base) };
+    ($($($column:ident)+: $ty:tt),* $(,)?) => { &[$($((stringify!($column), columns!(@type $ty)),)+)*] };
+}
+
 pub(super) mod acl;
 pub(super) mod addresses;
+pub(super) mod bits;
+pub(super) mod control;
 pub(crate) mod definitions;
 pub(super) mod objects;
 mod pretty;
@@ -12,6 +22,7 @@ pub(super) mod privileges;
 pub(super) mod routines;
 pub(super) mod server;
 pub(super) mod types;
+pub(super) mod views;
 
 use self::definitions::{Constraint, PG_CLASS, PG_DATABASE, PG_NAMESPACE, UTF8};
 use super::declared::*;
@@ -92,6 +103,9 @@ pub(crate) fn role_name(oid: u32, env: &Environment) -> Option<&str> {
         .find(|name| role_oid(name) == oid)
 }
 
+/// The result columns of a function.
+type Columns = &'static [(&'static str, Declared)];
+
 fn oid(value: &Datum) -> Result<Oid> {
     Ok(Oid(value.as_int()? as u32))
 }
@@ -99,6 +113,27 @@ fn oid(value: &Datum) -> Result<Oid> {
 /// Returns the OID of a relation that is given by its name or its OID.
 fn relation_oid(value: &Datum, env: &Environment) -> Result<Oid> {
     if let Datum::Text(name) = value { env.object_oid(BaseType::Regclass, name).map(Oid) } else { oid(value) }
+}
+
+/// Returns the number and the name of the column of a relation that has the number or the name `wanted`.
+fn find_column(relation: Oid, wanted: &Datum, env: &Environment) -> Result<Option<(i64, String)>> {
+    let is_wanted = |number: i64, name: &str| match wanted {
+        Datum::Text(wanted) => **wanted == *name,
+        wanted => *wanted == Datum::Int(number),
+    };
+    let stored = env.relation(relation).map(definitions::column_names).unwrap_or_default();
+    if let Some((id, name)) = stored.into_iter().find(|(id, name)| is_wanted(id.0.into(), name)) {
+        return Ok(Some((id.0.into(), name.to_owned())));
+    }
+    // The system columns, and those of catalogs, indexes and sequences, have no descriptors.
+    for row in env.session.catalog_rows("pg_attribute", &[relation], env)? {
+        env.add_work(1 << 10)?;
+        let (number, name) = (views::value_of(&row, "attnum").as_int()?, views::value_of(&row, "attname"));
+        if is_wanted(number, name.as_str()?) && !views::value_of(&row, "attisdropped").is_true() {
+            return Ok(Some((number, name.as_str()?.to_owned())));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the optional flag `pretty`, which is the last argument.
@@ -213,7 +248,8 @@ fn is_built_in(args: Args<'_>) -> Result<Datum> {
 /// Returns the comment on an object that is either `shared` by all databases or part of one.
 fn description(args: Args<'_>, shared: bool) -> Result<Datum> {
     let wanted = args.values.get(1).map(Datum::as_str).transpose()?;
-    let comment = definitions::comment(oid(&args[0])?, args.env).filter(|(catalog, _)| match (*catalog, shared) {
+    let id = args.env.snapshot.id_of_listed(args.env.database, oid(&args[0])?);
+    let comment = definitions::comment(id, args.env).filter(|(catalog, _)| match (*catalog, shared) {
         (PG_CLASS, false) => matches!(wanted, None | Some("pg_class")),
         (PG_NAMESPACE, false) => matches!(wanted, None | Some("pg_namespace")),
         (definitions::PG_TYPE, false) => matches!(wanted, None | Some("pg_type")),

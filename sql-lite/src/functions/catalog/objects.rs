@@ -9,8 +9,8 @@ use super::definitions::{self, BTREE, UTF8};
 use super::routines::Routine;
 use super::{effect, find_object, oid, stable};
 use crate::error::{Result, error};
-use crate::schema::{KeyPart, Relation, take_identifier};
-use crate::value::{BaseType, Datum, Field, FormatContext, Type, write_binary};
+use crate::schema::{KeyPart, Relation, ReplicaIdentity, take_identifier};
+use crate::value::{BaseType, Datum, Field, FormatContext, NAME_BYTES_MAX, Type, truncate, write_binary};
 
 const CHAR: Declared = Declared::Exact(Type::CHAR);
 const OIDVECTOR: Declared = Declared::Exact(Type::OIDVECTOR);
@@ -35,6 +35,8 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_index_has_property", &[REGCLASS, TEXT], BOOL, index_property),
     stable("pg_index_column_has_property", &[REGCLASS, INT4, TEXT], BOOL, index_column_property),
     stable("pg_relation_filenode", &[REGCLASS], OID, file_node),
+    stable("pg_filenode_relation", &[OID, OID], REGCLASS, relation_of_file_node),
+    stable("pg_get_replica_identity_index", &[REGCLASS], REGCLASS, replica_identity_index),
     stable("pg_relation_is_updatable", &[REGCLASS, BOOL], INT4, updatable_events),
     stable("pg_column_is_updatable", &[REGCLASS, INT2, BOOL], BOOL, |args| {
         Ok((args.env.relation(oid(&args[0])?).is_some_and(is_table) && args[1].as_int()? > 0).into())
@@ -49,6 +51,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("parse_ident", &[TEXT, BOOL], TEXT_ARRAY, parse_identifier),
     Function::set("pg_get_keywords", &[], RECORD, keywords).with_columns(KEYWORD_COLUMNS).stable(),
     // The views of PostgreSQL's `information_schema` use these, and clients have copied those views.
+    Function::scalar("nameconcatoid", &[NAME, OID], NAME, name_with_oid),
     stable("_pg_truetypid", &[RECORD, RECORD], OID, |args| of_base_type(args, "atttypid", "typbasetype")),
     stable("_pg_truetypmod", &[RECORD, RECORD], INT4, |args| of_base_type(args, "atttypmod", "typtypmod")),
     stable("_pg_index_position", &[OID, INT2], INT4, index_position),
@@ -65,8 +68,8 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_get_statisticsobjdef", &[OID], TEXT, null),
     stable("pg_get_statisticsobjdef_columns", &[OID], TEXT, null),
     stable("pg_get_statisticsobjdef_expressions", &[OID], TEXT_ARRAY, null),
-    stable("pg_get_triggerdef", &[OID], TEXT, null),
-    stable("pg_get_triggerdef", &[OID, BOOL], TEXT, null),
+    stable("pg_get_triggerdef", &[OID], TEXT, trigger_definition),
+    stable("pg_get_triggerdef", &[OID, BOOL], TEXT, trigger_definition),
     stable("pg_get_partkeydef", &[OID], TEXT, null),
     stable("pg_get_partition_constraintdef", &[OID], TEXT, null),
     stable("pg_relation_filepath", &[REGCLASS], TEXT, null),
@@ -79,6 +82,24 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_ts_dict_is_visible", &[OID], BOOL, null),
     stable("pg_ts_parser_is_visible", &[OID], BOOL, null),
     stable("pg_ts_template_is_visible", &[OID], BOOL, null),
+    stable("pg_indexam_progress_phasename", &[OID, INT8], TEXT, null),
+    Function::set("pg_extension_update_paths", &[NAME], RECORD, no_rows)
+        .with_columns(columns! { source target path: TEXT })
+        .stable(),
+    Function::set("pg_get_catalog_foreign_keys", &[], RECORD, no_rows)
+        .with_columns(columns! {
+            fktable: REGCLASS, fkcols: [TEXT], pktable: REGCLASS, pkcols: [TEXT], is_array is_opt: BOOL,
+        })
+        .stable(),
+    Function::set("pg_get_publication_tables", &[TEXT], RECORD, no_rows)
+        .with_columns(columns! { relid: OID, attrs: INT2VECTOR, qual: PG_NODE_TREE })
+        .stable(),
+    Function::set("ts_token_type", &[OID], RECORD, no_rows)
+        .with_columns(columns! { tokid: INT4, alias description: TEXT })
+        .stable(),
+    Function::set("pg_mcv_list_items", &[Declared::Exact(Type::PG_MCV_LIST)], RECORD, no_rows)
+        .with_columns(columns! { index: INT4, values: [TEXT], nulls: [BOOL], frequency base_frequency: FLOAT8 })
+        .stable(),
     stable("pg_partition_root", &[REGCLASS], REGCLASS, null),
     Function::set("pg_partition_ancestors", &[REGCLASS], REGCLASS, no_rows)
         .with_columns(&[("relid", REGCLASS)])
@@ -97,7 +118,7 @@ pub(super) fn no_rows(_: Args<'_>) -> Result<RowSet> {
 }
 
 /// Returns a row of a function whose result `columns` have exact types.
-pub(super) fn record<const N: usize>(columns: &[(&str, Declared)], values: [Datum; N]) -> Datum {
+pub(super) fn record(columns: &[(&str, Declared)], values: impl IntoIterator<Item = Datum>) -> Datum {
     let fields = columns.iter().zip(values).filter_map(|((name, declared), value)| match declared {
         Declared::Exact(ty) => Some(Field { name: (*name).into(), ty: *ty, value }),
         _ => None,
@@ -116,6 +137,12 @@ fn name_byte(args: Args<'_>) -> Result<Datum> {
         Some(byte) if byte.is_ascii() => char::from(*byte).to_string().into(),
         Some(byte) => format!("\\{byte:03o}").into(),
     })
+}
+
+/// Truncates the name, so that the OID always fits.
+fn name_with_oid(args: Args<'_>) -> Result<Datum> {
+    let suffix = format!("_{}", oid(&args[1])?.0);
+    Ok(format!("{}{suffix}", truncate(args[0].as_str()?, NAME_BYTES_MAX - suffix.len())).into())
 }
 
 fn of_function(args: Args<'_>, describe: fn(&Routine) -> String) -> Result<Datum> {
@@ -147,14 +174,35 @@ fn updatable_events(args: Args<'_>) -> Result<Datum> {
     Ok(if args.env.relation(oid(&args[0])?).is_some_and(is_table) { 0b1_1100 } else { 0 }.into())
 }
 
+fn storage_of(relation: Relation<'_>) -> Option<u32> {
+    match relation {
+        Relation::Table(table) => Some(table.primary_index().storage.0),
+        Relation::Index(_, index) => Some(index.storage.0),
+        Relation::Sequence(sequence) => Some(sequence.storage.0),
+        Relation::View(_) => None,
+    }
+}
+
 fn file_node(args: Args<'_>) -> Result<Datum> {
-    let storage = match args.env.relation(oid(&args[0])?) {
-        Some(Relation::Table(table)) => table.primary_index().storage,
-        Some(Relation::Index(_, index)) => index.storage,
-        Some(Relation::Sequence(sequence)) => sequence.storage,
-        Some(Relation::View(_)) | None => return Ok(Datum::Null),
+    Ok(args.env.relation(oid(&args[0])?).and_then(storage_of).into())
+}
+
+/// The index of a primary key has the storage of its table, which has the lower OID.
+fn relation_of_file_node(args: Args<'_>) -> Result<Datum> {
+    let (env, wanted) = (args.env, Some(oid(&args[1])?.0));
+    env.add_work(env.snapshot.count() << 6)?;
+    let ids = env.snapshot.children(env.database).flat_map(|schema| env.snapshot.children(schema));
+    Ok(ids.filter(|id| env.relation(*id).and_then(storage_of) == wanted).min().into())
+}
+
+fn replica_identity_index(args: Args<'_>) -> Result<Datum> {
+    let Some(Relation::Table(table)) = args.env.relation(oid(&args[0])?) else { return Ok(Datum::Null) };
+    let index = match table.annotations.replica_identity {
+        ReplicaIdentity::Default => Some(table.primary_index()).filter(|_| table.has_primary_key()),
+        ReplicaIdentity::Index => table.visible_indexes().find(|index| index.annotations.is_replica_identity),
+        ReplicaIdentity::Full | ReplicaIdentity::Nothing => None,
     };
-    Ok(storage.0.into())
+    Ok(index.map(|index| index.id).into())
 }
 
 /// Returns the size of a type of fixed length in PostgreSQL, or else that of the binary format and a length.
@@ -288,4 +336,8 @@ fn keywords(_: Args<'_>) -> Result<RowSet> {
         Some(Ok(record(KEYWORD_COLUMNS, [word.into(), code.into(), is_label.into(), category.into(), label.into()])))
     });
     Ok(Box::new(rows))
+}
+
+fn trigger_definition(args: Args<'_>) -> Result<Datum> {
+    Ok(definitions::trigger(oid(&args[0])?, args.env).into())
 }

@@ -5,7 +5,7 @@ use flotilla_system::auth::{ADMIN, READ_ALL_DATA};
 use super::super::declared::*;
 use super::super::{Args, Function};
 use super::definitions::{LANGUAGES, TABLESPACES};
-use super::{oid, role_name, stable};
+use super::{find_column, oid, role_name, stable};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{
@@ -71,8 +71,12 @@ fn sequence(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
     if matches!(env.relation(id), Some(Relation::Sequence(_))) {
         return Ok(Some(id));
     }
-    let name = split_qualified_name(&env.object_name(BaseType::Regclass, id.0).unwrap_or_default())?.pop();
-    Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is not a sequence", name.unwrap_or_default()))
+    Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is not a sequence", relation_name(id, env)?))
+}
+
+/// Returns the name of a relation without quotes and without its schema.
+fn relation_name(id: Oid, env: &Environment) -> Result<String> {
+    Ok(split_qualified_name(&env.object_name(BaseType::Regclass, id.0).unwrap_or_default())?.pop().unwrap_or_default())
 }
 
 /// Returns the enum or domain whose privileges apply to a type, or `Oid::NONE` if everybody may use the type.
@@ -83,7 +87,9 @@ fn user_type(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
 }
 
 fn schema(object: &Datum, env: &Environment) -> Result<Option<Oid>> {
-    let Datum::Text(name) = object else { return by_alias(BaseType::Regnamespace, object, env) };
+    let Datum::Text(name) = object else {
+        return Ok(by_alias(BaseType::Regnamespace, object, env)?.map(|id| env.snapshot.id_of_listed(env.database, id)));
+    };
     env.schema_id(name).map(Some).ok_or_else(|| error!(INVALID_SCHEMA_NAME, "schema \"{name}\" does not exist"))
 }
 
@@ -163,13 +169,17 @@ fn on_column(args: Args<'_>, object_values: usize) -> Result<Datum> {
     let env = args.env;
     let Question { user, object, privileges } = Question::new(args, object_values, among(Privileges::of_columns()))?;
     let Some(id) = relation(&object[0], env)? else { return Ok(Datum::Null) };
-    let column = match (object.get(1), env.relation(id)) {
-        (Some(Datum::Int(-6..0)), _) => Some(ColumnId(0)),
-        (Some(column), Some(relation)) => match find_column(relation, column)? {
-            None => return Ok(Datum::Null),
-            found => found,
+    let column = match object.get(1) {
+        None => None,
+        Some(column) => match (find_column(id, column, env)?, column) {
+            // The system columns have only the privileges of their relation.
+            (Some((number, _)), _) => Some(ColumnId(u16::try_from(number).unwrap_or(0))),
+            (None, Datum::Text(name)) => {
+                let relation = relation_name(id, env)?;
+                return Err(error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{relation}\" does not exist"));
+            }
+            (None, _) => return Ok(Datum::Null),
         },
-        _ => None,
     };
     let on_columns = |(privilege, grants): (Privilege, bool)| {
         let lists = header_of(id, env).into_iter().flat_map(|header| &header.grants.columns);
@@ -180,20 +190,6 @@ fn on_column(args: Args<'_>, object_values: usize) -> Result<Datum> {
         })
     };
     Ok(privileges.into_iter().any(|wanted| holds(user, id, wanted, env) || on_columns(wanted)).into())
-}
-
-/// Returns `None` for an unknown number, and fails for an unknown name.
-fn find_column(relation: Relation<'_>, column: &Datum) -> Result<Option<ColumnId>> {
-    let found = super::definitions::column_names(relation).into_iter().find(|(id, name)| match column {
-        Datum::Text(wanted) => **name == **wanted,
-        number => *number == Datum::Int(id.0.into()),
-    });
-    match (found, column) {
-        (None, Datum::Text(name)) => {
-            Err(error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{}\" does not exist", relation.name()))
-        }
-        _ => Ok(found.map(|(id, _)| id)),
-    }
 }
 
 /// Checks an object of a `kind` that cannot be created, of which `known` lists all. Everybody may use a language.

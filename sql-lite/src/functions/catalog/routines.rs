@@ -18,6 +18,14 @@ const CSTRING: u32 = 2275;
 const INTERNAL: u32 = 2281;
 const ANY_ENUM: u32 = 3500;
 
+/// The functions that `pg_am` and `pg_type` refer to, with their OIDs and result types. Statements cannot call them.
+const HANDLERS: [(u32, &str, u32); 4] = [
+    (3, "heap_tableam_handler", 269),
+    (330, "bthandler", 325),
+    (6179, "array_subscript_handler", INTERNAL),
+    (6180, "raw_array_subscript_handler", INTERNAL),
+];
+
 /// The comparison operators, in the order of the strategy numbers of a B-tree. The last has no strategy.
 pub(crate) const COMPARISONS: [&str; 6] = ["<", "<=", "=", ">=", ">", "<>"];
 
@@ -47,7 +55,11 @@ static FUNCTIONS: LazyLock<Vec<Routine>> = LazyLock::new(|| {
     (FIRST_FUNCTION_OID..).zip(&mut routines).for_each(|(oid, routine)| routine.oid = oid);
     // Drivers recognize an array type by these, and some by their OIDs.
     let of_arrays = [750, 751, 2400, 2401].into_iter().zip(io_routines(shared("array_"), Type::ANYARRAY.oid()));
-    mark_overloads(of_arrays.map(|(oid, routine)| Routine { oid, ..routine }).chain(routines).collect())
+    let handlers =
+        HANDLERS.map(|(oid, name, result)| (oid, Routine::without_body(name.to_owned(), vec![INTERNAL], result)));
+    routines.extend(of_arrays.chain(handlers).map(|(oid, routine)| Routine { oid, ..routine }));
+    routines.sort_by_key(|routine| routine.oid);
+    mark_overloads(routines)
 });
 
 static OPERATORS: LazyLock<Vec<Routine>> = LazyLock::new(|| {

@@ -9,14 +9,13 @@ use super::super::{Args, Declared, Effect, Function, RowSet};
 use super::definitions::TABLESPACES;
 use super::objects::{no_rows, null};
 use super::{effect, oid, pretty_size, stable};
-use crate::context::SessionTable;
 use crate::error::{Result, error};
 use crate::schema::{Oid, Relation, Runs};
 use crate::value::{BaseType, Datum, Numeric, Rounding, Type, from_text, system};
 
-const XID: Declared = Declared::Exact(Type::XID);
-const XID8: Declared = Declared::Exact(Type::XID8);
-const LSN: Declared = Declared::Exact(Type::PG_LSN);
+pub(super) const XID: Declared = Declared::Exact(Type::XID);
+pub(super) const XID8: Declared = Declared::Exact(Type::XID8);
+pub(super) const LSN: Declared = PG_LSN;
 const INT4_ARRAY: Declared = Declared::Exact(Type::INT4.array());
 const FILE_COLUMNS: &[(&str, Declared)] = &[("name", TEXT), ("size", INT8), ("modification", TIMESTAMPTZ)];
 
@@ -30,6 +29,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_postmaster_start_time", &[], TIMESTAMPTZ, start_time),
     stable("pg_conf_load_time", &[], TIMESTAMPTZ, start_time),
     stable("pg_current_logfile", &[], TEXT, null),
+    stable("pg_current_logfile", &[TEXT], TEXT, null),
     stable("pg_jit_available", &[], BOOL, |_| Ok(false.into())),
     stable("pg_trigger_depth", &[], INT4, |_| Ok(0.into())),
     stable("pg_blocking_pids", &[INT4], INT4_ARRAY, blocking_sessions).volatile(),
@@ -48,12 +48,24 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_last_wal_replay_lsn", &[], LSN, null),
     stable("pg_last_xact_replay_timestamp", &[], TIMESTAMPTZ, null),
     stable("pg_is_wal_replay_paused", &[], BOOL, not_in_recovery).volatile(),
+    stable("pg_get_wal_replay_pause_state", &[], TEXT, not_in_recovery).volatile(),
+    stable("pg_replication_origin_oid", &[TEXT], OID, null),
+    stable("pg_replication_origin_session_is_setup", &[], BOOL, |_| Ok(false.into())),
+    Function::set("pg_get_wal_resource_managers", &[], RECORD, no_rows)
+        .with_columns(columns! { rm_id: INT4, rm_name: TEXT, rm_builtin: BOOL })
+        .stable(),
     Function::scalar("pg_wal_lsn_diff", &[LSN, LSN], NUMERIC, distance),
     Function::scalar("-", &[LSN, LSN], NUMERIC, distance),
+    Function::scalar("+", &[LSN, NUMERIC], LSN, |args| advance(&args[0], &args[1], 1)),
+    Function::scalar("-", &[LSN, NUMERIC], LSN, |args| advance(&args[0], &args[1], -1)),
     Function::set("pg_ls_waldir", &[], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
     Function::set("pg_ls_archive_statusdir", &[], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
     Function::set("pg_ls_logdir", &[], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
     Function::set("pg_ls_tmpdir", &[], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
+    Function::set("pg_ls_tmpdir", &[OID], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
+    Function::set("pg_ls_logicalmapdir", &[], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
+    Function::set("pg_ls_logicalsnapdir", &[], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
+    Function::set("pg_ls_replslotdir", &[TEXT], RECORD, no_rows).with_columns(FILE_COLUMNS).stable(),
     Function::set("pg_tablespace_databases", &[OID], OID, tablespace_databases).stable(),
     effect("pg_tablespace_size", &[NAME], INT8, Effect::TablespaceSize),
     effect("pg_tablespace_size", &[OID], INT8, Effect::TablespaceSize),
@@ -72,21 +84,6 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_stat_get_last_autoanalyze_time", &[OID], TIMESTAMPTZ, |args| Ok(analyses(args)?.1.last_time())),
     stable("pg_stat_get_last_vacuum_time", &[OID], TIMESTAMPTZ, null),
     stable("pg_stat_get_last_autovacuum_time", &[OID], TIMESTAMPTZ, null),
-    stable("pg_stat_get_db_numbackends", &[OID], INT4, |args| of_database(args, 2)),
-    stable("pg_stat_get_db_sessions", &[OID], INT8, |args| of_database(args, 3)),
-    stable("pg_stat_get_db_xact_commit", &[OID], INT8, |args| of_database(args, 4)),
-    stable("pg_stat_get_db_xact_rollback", &[OID], INT8, |args| of_database(args, 5)),
-    stable("pg_stat_get_db_deadlocks", &[OID], INT8, |args| of_database(args, 6)),
-    stable("pg_stat_get_db_tuples_returned", &[OID], INT8, |args| of_database(args, 7)),
-    stable("pg_stat_get_db_tuples_fetched", &[OID], INT8, |args| of_database(args, 7)),
-    stable("pg_stat_get_db_tuples_inserted", &[OID], INT8, |args| of_database(args, 8)),
-    stable("pg_stat_get_db_tuples_updated", &[OID], INT8, |args| of_database(args, 9)),
-    stable("pg_stat_get_db_tuples_deleted", &[OID], INT8, |args| of_database(args, 10)),
-    stable("pg_stat_get_db_blocks_fetched", &[OID], INT8, |_| Ok(0.into())),
-    stable("pg_stat_get_db_blocks_hit", &[OID], INT8, |_| Ok(0.into())),
-    stable("pg_stat_get_db_temp_files", &[OID], INT8, |_| Ok(0.into())),
-    stable("pg_stat_get_db_temp_bytes", &[OID], INT8, |_| Ok(0.into())),
-    stable("pg_stat_get_db_stat_reset_time", &[OID], TIMESTAMPTZ, start_time),
 ];
 
 macro_rules! missing_counters {
@@ -97,7 +94,7 @@ pub(in crate::functions) const MISSING_COUNTERS: &[Function] = missing_counters!
     numscans tuples_returned tuples_fetched tuples_inserted tuples_updated tuples_deleted tuples_hot_updated dead_tuples
     ins_since_vacuum blocks_fetched blocks_hit vacuum_count autovacuum_count xact_numscans xact_tuples_returned
     xact_tuples_fetched xact_tuples_inserted xact_tuples_updated xact_tuples_deleted xact_tuples_hot_updated
-    xact_blocks_fetched xact_blocks_hit function_calls
+    xact_blocks_fetched xact_blocks_hit function_calls xact_function_calls
 };
 
 fn start_time(args: Args<'_>) -> Result<Datum> {
@@ -111,7 +108,7 @@ fn blocking_sessions(args: Args<'_>) -> Result<Datum> {
 }
 
 /// Returns `0/0`, which in PostgreSQL stands for no position in the log.
-fn no_position(_: Args<'_>) -> Result<Datum> {
+pub(super) fn no_position(_: Args<'_>) -> Result<Datum> {
     Ok(system::from_number(0, BaseType::PgLsn))
 }
 
@@ -123,6 +120,14 @@ fn not_in_recovery(_: Args<'_>) -> Result<Datum> {
 fn distance(args: Args<'_>) -> Result<Datum> {
     let position = |value: &Datum| value.as_int().map(|it| i128::from(system::to_number(it, BaseType::PgLsn)));
     Ok(Numeric::from(position(&args[0])? - position(&args[1])?).into())
+}
+
+/// Moves a position in the log by `sign * bytes`.
+fn advance(position: &Datum, bytes: &Datum, sign: i128) -> Result<Datum> {
+    let start = i128::from(system::to_number(position.as_int()?, BaseType::PgLsn));
+    let end = bytes.as_numeric()?.to_int(BaseType::Int8).ok().map(|bytes| start + sign * i128::from(bytes));
+    let end = end.and_then(|end| u64::try_from(end).ok());
+    Ok(system::from_number(end.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "pg_lsn out of range"))?, BaseType::PgLsn))
 }
 
 fn tablespace_databases(args: Args<'_>) -> Result<RowSet> {
@@ -175,11 +180,4 @@ fn changed_rows(args: Args<'_>) -> Result<Datum> {
 fn analyses(args: Args<'_>) -> Result<(Runs, Runs)> {
     let last = args.env.relation(oid(&args[0])?).and_then(|relation| args.env.statistics.get(relation.id()));
     Ok(last.map(|last| (last.manual_runs, last.automatic_runs)).unwrap_or_default())
-}
-
-/// Returns the value at `position` in the database's row of [`SessionTable::Databases`].
-fn of_database(args: Args<'_>, position: usize) -> Result<Datum> {
-    args.env.add_work(SESSION_LIST_STEPS)?;
-    let rows = args.env.session.rows(SessionTable::Databases, args.env);
-    Ok(rows.into_iter().find(|row| row[0] == args[0]).map_or(Datum::Int(0), |mut row| row.swap_remove(position)))
 }

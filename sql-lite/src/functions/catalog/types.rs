@@ -214,8 +214,9 @@ mod tests {
     use crate::value::BaseType;
 
     #[test]
-    fn the_implemented_types_are_listed() {
-        for info in BaseType::ALL.iter().map(|base| base.info()) {
+    fn the_types_of_expressions_are_listed() {
+        let absent = BuiltInType::all().filter_map(|ty| Type::absent_from_name(ty.name)).map(|ty| ty.base);
+        for info in BaseType::ALL.iter().copied().chain(absent).map(BaseType::info) {
             let (listed, _) = BuiltInType::by_id(info.oid).unwrap();
             assert_eq!((listed.name, listed.array_oid, listed.length), (info.name, info.array_oid, info.length));
         }

@@ -70,23 +70,6 @@ static BY_ID: LazyLock<FxHashMap<Oid, &VirtualTable>> =
 static BY_NAME: LazyLock<FxHashMap<&str, &VirtualTable>> =
     LazyLock::new(|| all().map(|table| (table.name, table)).collect());
 
-/// The functions with which PostgreSQL defines system views, and which tools call directly. Each has its number of
-/// arguments, its view, and the column that only the view has, if any.
-const VIEW_FUNCTIONS: &[(&str, usize, &str, &str)] = &[
-    ("pg_available_extension_versions", 0, "pg_available_extension_versions", "installed"),
-    ("pg_available_extensions", 0, "pg_available_extensions", "installed_version"),
-    ("pg_config", 0, "pg_config", ""),
-    ("pg_cursor", 0, "pg_cursors", ""),
-    ("pg_hba_file_rules", 0, "pg_hba_file_rules", ""),
-    ("pg_lock_status", 0, "pg_locks", ""),
-    ("pg_prepared_statement", 0, "pg_prepared_statements", ""),
-    ("pg_show_all_file_settings", 0, "pg_file_settings", ""),
-    ("pg_show_all_settings", 0, "pg_settings", ""),
-    ("pg_stat_statements", 1, "pg_stat_statements", ""),
-    ("pg_timezone_abbrevs", 0, "pg_timezone_abbrevs", ""),
-    ("pg_timezone_names", 0, "pg_timezone_names", ""),
-];
-
 pub(super) fn all() -> impl Iterator<Item = &'static VirtualTable> {
     let topics = [objects::TABLES, cluster::TABLES, statistics::TABLES, absent::TABLES, information_schema::TABLES];
     topics.into_iter().flatten()
@@ -95,12 +78,6 @@ pub(super) fn all() -> impl Iterator<Item = &'static VirtualTable> {
 impl VirtualTable {
     pub(crate) fn by_id(id: Oid) -> Option<&'static Self> {
         BY_ID.get(&id).copied()
-    }
-
-    /// Returns the view that has the rows of the function `name`, and the name of a column to leave out.
-    pub(crate) fn of_function(name: &str, arguments: usize) -> Option<(&'static Self, &'static str)> {
-        let (.., view, omitted) = VIEW_FUNCTIONS.iter().find(|it| (it.0, it.1) == (name, arguments))?;
-        Some((Self::by_name(Oid::PG_CATALOG, view)?, omitted))
     }
 
     pub(crate) fn by_name(schema: Oid, name: &str) -> Option<&'static Self> {

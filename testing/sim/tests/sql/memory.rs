@@ -106,7 +106,7 @@ fn long_lists_keep_their_meaning_and_the_positions_of_errors() {
         }
         assert_eq!(sql.run(&a, "SELECT count(*) FROM t"), ["399"]);
         // Within its part, this bit string has the location that the placeholder has in the query string.
-        assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1 IN (B'1'), {keys})")), "0A000");
+        assert_eq!(sql.error(&a, &format!("SELECT 1 IN (1 IN (B''), {keys})")), "0A000");
     });
 }
 
