@@ -9,8 +9,8 @@ use pg_query::NodeEnum;
 use super::{Binder, ast};
 use crate::error::Result;
 use crate::functions::Function;
-use crate::plan::{Expr, ExprKind, SubqueryKind};
-use crate::schema::{CaseRules, DomainUse};
+use crate::plan::{Expr, ExprKind, SubqueryKind, Var};
+use crate::schema::{CaseRules, ColumnId, DomainUse, Oid};
 use crate::value::{BaseType, Category, Type};
 
 /// The collation of an expression. Of the collations of several operands, the greatest wins.
@@ -69,6 +69,29 @@ impl Binder<'_> {
         let definition = |used: Option<DomainUse>| self.env.snapshot.user_type(used?.id)?.domain();
         let mut domains = std::iter::successors(definition(domain), |domain| definition(domain.base.domain));
         CaseRules::of_collation(collation.or_else(|| domains.find_map(|domain| domain.collation.as_deref())))
+    }
+
+    /// Gives `var` the collation of the function that computes it, if its type has collations.
+    pub(super) fn inherit_collation(&mut self, var: Var, rules: CaseRules) {
+        if is_collatable(self.vars.ty(var)) && rules != CaseRules::Database {
+            self.vars.set_case_rules(var, rules);
+        }
+    }
+
+    /// Returns the `COLLATE` clause that gives a new column the collation of `var`, or `None` if it needs none.
+    pub(super) fn column_collation(&self, var: Var) -> Option<String> {
+        let (ty, rules) = (self.vars.ty(var), self.vars.case_rules(var));
+        let of_type = match ty.base {
+            BaseType::Name => CaseRules::Ascii,
+            _ => self.declared_case_rules(None, self.vars.domain(var)),
+        };
+        if rules == of_type || !is_collatable(ty) {
+            return None;
+        }
+        // Several collations have the same rules. A plain column keeps the name of its own.
+        let column = |(table, number): (Oid, u16)| self.env.snapshot.table(table)?.column(ColumnId(number)).ok();
+        let own = self.vars.source(var).and_then(column).and_then(|column| column.annotations.collation.as_deref());
+        Some(own.filter(|name| CaseRules::of_collation(Some(name)) == rules).unwrap_or(rules.collation()).to_owned())
     }
 
     /// Runs `bind` for clauses whose expressions are no operands of the current node, such as the window of a call.

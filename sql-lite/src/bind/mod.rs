@@ -186,6 +186,7 @@ pub(crate) fn bind_with_lists(
         var: column.var,
         ty: binder.vars.ty(column.var),
         domain: binder.vars.domain(column.var),
+        collation: binder.column_collation(column.var),
         source: binder.vars.source(column.var),
     });
     Ok(Statement {
@@ -221,12 +222,14 @@ pub(crate) fn bind_view(query: &NodeEnum, env: &Environment) -> Result<BoundView
     }
     let columns = columns.into_iter().map(|column| ViewColumn {
         comment: None,
+        collation: binder.column_collation(column.var),
         name: column.name,
         ty: binder.vars.ty(column.var),
         domain: binder.vars.domain(column.var),
     });
+    let columns = columns.collect();
     let used: BTreeSet<_> = binder.scope.referenced_vars().collect();
     let types = binder.types.of_view.unwrap_or_default().into_values().collect();
     let (sources, literals) = (binder.relations.view_sources(&used), binder.view_literals.unwrap_or_default());
-    Ok(BoundView { columns: columns.collect(), sources, literals, types, extensions: binder.extensions })
+    Ok(BoundView { columns, sources, literals, types, extensions: binder.extensions })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pg_query::NodeEnum;
 
 use super::Binder;
+use super::deparse::to_stored_with_alias;
 use super::query::table_item;
 use super::scope::Clause;
 use crate::context::{Environment, Reservation};
@@ -25,20 +26,30 @@ pub(crate) fn bind_standalone(
     clause: &'static str,
     env: &Environment,
 ) -> Result<Expr> {
-    bind_with_alias(ast, table.map(|table| (table, None)), target, clause, env)
+    let mut binder = Binder::new(None, env);
+    binder.enter_table(table.map(|table| (table, None)))?;
+    binder.standalone(ast, target, clause)
 }
 
-/// Like [`bind_standalone`], for a table that may have an alias.
-pub(super) fn bind_with_alias(
+/// Like [`bind_standalone`], for a table that may have an alias. The result has the form that the expression would
+/// have as a part of an index, so that the two can be compared.
+pub(super) fn bind_as_stored(
     ast: &NodeEnum,
-    table: Option<(&Table, Option<&str>)>,
+    (table, alias): (&Table, Option<&str>),
     target: Option<Type>,
     clause: &'static str,
     env: &Environment,
 ) -> Result<Expr> {
     let mut binder = Binder::new(None, env);
-    binder.enter_table(table)?;
-    binder.standalone(ast, target, clause)
+    binder.enter_table(Some((table, alias)))?;
+    let expr = binder.standalone(ast, target, clause)?;
+    // The stored form of `BETWEEN` and of some `IN` lists repeats the operand that a `Let` evaluates once.
+    let is_let = |node: Node<'_>| matches!(node, Node::Expr(Expr { kind: ExprKind::Let { .. }, .. }));
+    if !Node::Expr(&expr).descendants().any(is_let) {
+        return Ok(expr);
+    }
+    let stored = to_stored_with_alias(ast, table, alias, expr.ty.into(), env)?;
+    bind_stored(&stored, table, expr.ty, env, &mut env.memory.reserve())
 }
 
 impl Binder<'_> {

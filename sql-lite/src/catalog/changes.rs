@@ -355,9 +355,10 @@ fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
     if old == new {
         return Impact::SchemaChanges;
     }
-    // Writers must maintain a new index and enforce a new foreign key, but readers can ignore both.
+    // Writers must maintain a new index and enforce a new or enabled foreign key, but readers can ignore both.
     new.indexes.retain(|index| old.index(index.id).is_some());
     new.foreign_keys.retain(|key| old.foreign_keys.iter().any(|known| known.id == key.id));
+    new.disabled_keys.clone_from(&old.disabled_keys);
     if old == new { Impact::Writers } else { Impact::Everyone }
 }
 

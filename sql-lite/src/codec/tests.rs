@@ -112,6 +112,7 @@ pub(crate) fn table(order_bits: u8) -> Table {
         ],
         checks: Vec::new(),
         foreign_keys: Vec::new(),
+        disabled_keys: std::collections::BTreeSet::new(),
         row_id_offset: 0,
         loaded_over: None,
         loaded_after: None,

@@ -262,8 +262,8 @@ fn is_superseded(object: &Descriptor, current: &Snapshot) -> bool {
     match (object, current.get(object.header().id)) {
         (_, None) => !object.header().is_uncommitted(),
         (Descriptor::View(old), Some(Descriptor::View(new))) if new.header.version > old.header.version => {
-            (&old.header.owner, &old.query, &old.sources, &old.literals, &old.types, old.options)
-                != (&new.header.owner, &new.query, &new.sources, &new.literals, &new.types, new.options)
+            (&old.header.owner, &old.query, &old.sources, &old.literals, &old.types, &old.options)
+                != (&new.header.owner, &new.query, &new.sources, &new.literals, &new.types, &new.options)
         }
         _ => false,
     }

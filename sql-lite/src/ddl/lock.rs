@@ -61,7 +61,7 @@ pub(super) async fn execute(editor: &Editor<'_>, statement: &LockStmt) -> Result
                 result => result?,
             }
             if let Relation::View(view) = relation {
-                let role = if view.options.security_invoker == Some(true) { user } else { header.owner.as_str() };
+                let role = if view.is_security_invoker() { user } else { header.owner.as_str() };
                 let sources = view.sources.iter().rev().filter(|source| source.is_read());
                 let sources = sources.filter_map(|it| editor.snapshot().relation(it.relation));
                 pending.extend(sources.filter(|source| is_lockable(*source)).map(|source| (source, role)));

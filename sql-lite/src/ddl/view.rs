@@ -11,13 +11,13 @@ use super::tree::{self, nodes, required};
 use crate::bind::{BoundView, bind_view, view_definition};
 use crate::context::Environment;
 use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot, View, ViewColumn, ViewOptions, ViewSource};
+use crate::schema::{Descriptor, Oid, Snapshot, StorageParameters, View, ViewColumn, ViewSource};
 use crate::value::parse_bool;
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Result<()> {
     tree::reject(&[(statement.with_check_option() != ViewCheckOption::NoCheckOption, "WITH CHECK OPTION")])?;
     // As in PostgreSQL, `OR REPLACE` does not keep the old options.
-    let options = change_options(ViewOptions::default(), &statement.options, false)?;
+    let options = change_options(StorageParameters::default(), &statement.options, false)?;
     let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
     let BoundView { mut columns, sources, literals, types, extensions } = bind_view(ast, editor.env())?;
     name_columns(&mut columns, &tree::strings(&statement.aliases))?;
@@ -57,34 +57,36 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
 
 /// Runs `ALTER VIEW` with `SET (...)`, or with `RESET (...)` if `resets`.
 pub(super) fn alter_options(editor: &mut Editor<'_>, view: &View, list: &[Node], resets: bool) -> Result<()> {
-    let options = change_options(view.options, list, resets)?;
+    let options = change_options(view.options.clone(), list, resets)?;
     editor.put(Descriptor::View(Arc::new(View { options, ..view.clone() })));
     Ok(())
 }
 
-fn change_options(mut options: ViewOptions, list: &[Node], resets: bool) -> Result<ViewOptions> {
+/// Keeps the spelling and the order of the options, which a dump shows.
+fn change_options(mut options: StorageParameters, list: &[Node], resets: bool) -> Result<StorageParameters> {
     let mut seen = BTreeSet::new();
     for option in nodes!(list, DefElem)? {
         let name = option.defname.as_str();
-        let slot = options.by_name().into_iter().find(|(known, _)| *known == name && option.defnamespace.is_empty());
-        match slot {
+        match View::OPTIONS.into_iter().find(|known| *known == name && option.defnamespace.is_empty()) {
             _ if resets && option.arg.is_some() => {
                 return Err(error!(SYNTAX_ERROR, "RESET must not include values for parameters"));
             }
-            Some((_, value)) if resets => *value = None,
+            Some(_) if resets => options.0.retain(|(given, _)| given != name),
             None if resets => {}
             None if name == "check_option" => return Err(SqlError::unsupported("WITH CHECK OPTION")),
             None => return Err(error!(INVALID_PARAMETER_VALUE, "unrecognized parameter \"{name}\"")),
             Some(_) if !seen.insert(name) => {
                 return Err(error!(INVALID_PARAMETER_VALUE, "parameter \"{name}\" specified more than once"));
             }
-            Some((_, value)) => {
+            Some(_) => {
                 let text = match tree::child(&option.arg).ok() {
                     None => "true".to_owned(),
                     Some(_) => tree::option_text(option)?,
                 };
                 let invalid = || error!(INVALID_PARAMETER_VALUE, "invalid value for boolean option \"{name}\": {text}");
-                *value = Some(parse_bool(&text).ok_or_else(invalid)?);
+                parse_bool(&text).ok_or_else(invalid)?;
+                options.0.retain(|(given, _)| given != name);
+                options.0.push((name.to_owned(), text));
             }
         }
     }
@@ -109,6 +111,9 @@ fn check_replacement(old: &[ViewColumn], new: &[ViewColumn], env: &Environment) 
         _ if new.len() < old.len() => "drop columns from view".to_owned(),
         Some((old, new)) if old.name != new.name => {
             format!("change name of view column \"{}\" to \"{}\"", old.name, new.name)
+        }
+        Some((old, new)) if (old.ty, old.domain) == (new.ty, new.domain) => {
+            format!("change collation of view column \"{}\"", old.name)
         }
         Some((old, new)) => {
             let (from, to) = (old.declared().name(env), new.declared().name(env));

@@ -13,8 +13,7 @@ use crate::error::Result;
 use crate::functions::definitions::{self, BTREE, Constraint, PG_CLASS, PG_NAMESPACE};
 use crate::schema::{
     AclKind, ColumnAnnotations, ColumnDefault, ColumnId, Deferral, Index, IndexState, KeyPart, Privilege,
-    ReferentialAction, Relation, ReplicaIdentity, Sequence, StorageParameters, Table, ViewOptions, collation_oid,
-    role_oid,
+    ReferentialAction, Relation, ReplicaIdentity, Sequence, StorageParameters, Table, collation_oid, role_oid,
 };
 use crate::value::Datum;
 
@@ -26,14 +25,8 @@ pub(super) fn pg_class(classes: &[Class<'_>], env: &Environment) -> Result<Vec<R
 }
 
 /// Returns `pg_class.reloptions`, which is NULL if no option is set.
-fn view_options(mut options: ViewOptions) -> Datum {
-    let texts = options.by_name().into_iter().filter_map(|(name, value)| Some(format!("{name}={}", (*value)?)));
-    let elements: Vec<_> = texts.map(Datum::from).collect();
-    if elements.is_empty() { Datum::Null } else { Datum::array(elements) }
-}
-
-/// Like [`view_options`], for storage parameters. Those of a table's locality are not among them, because `pg_dump`
-/// would write them into a `CREATE TABLE` that PostgreSQL rejects.
+/// Returns the value of a column such as `pg_class.reloptions`. The options of a table's locality are not among them,
+/// because `pg_dump` would write them into a `CREATE TABLE` that PostgreSQL rejects.
 fn parameters(parameters: &StorageParameters) -> Datum {
     let elements: Vec<_> = parameters.own().map(|(name, value)| Datum::from(format!("{name}={value}"))).collect();
     if elements.is_empty() { Datum::Null } else { Datum::array(elements) }
@@ -98,7 +91,7 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
             relnatts: number(table.next_column_id) - 1,
         },
         Relation::View(view) => row! {
-            relhasrules: true, relacl: access_list(&view.header, AclKind::Table), reloptions: view_options(view.options),
+            relhasrules: true, relacl: access_list(&view.header, AclKind::Table), reloptions: parameters(&view.options),
         },
         Relation::Sequence(sequence) => {
             row! { relfilenode: sequence.storage.0, relacl: access_list(&sequence.header, AclKind::Sequence) }
@@ -114,6 +107,16 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
 /// PostgreSQL enforces foreign keys with triggers, so psql looks for them only on tables that report triggers.
 fn has_triggers(table: &Table, env: &Environment) -> bool {
     !table.foreign_keys.is_empty() || env.snapshot.foreign_keys_to(table.header.id).next().is_some()
+}
+
+/// Lists one internal trigger for each table whose foreign keys are disabled. It has the OID of its table.
+pub(super) fn pg_trigger(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let rows = user_tables(classes).filter_map(|table| {
+        let (id, name) = (table.header.id, definitions::disabled_trigger(table, env)?);
+        // The bits of `tgtype` stand for FOR EACH ROW, INSERT, DELETE and UPDATE.
+        Some(row! { oid: id, tgrelid: id, tgname: name, tgtype: 0b1_1101, tgenabled: "D", tgisinternal: true })
+    });
+    Ok(rows.collect())
 }
 
 pub(super) fn pg_attribute(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
@@ -179,6 +182,11 @@ fn attribute_row(class: Class<'_>, attribute: &Attribute<'_>, env: &Environment)
     };
     let annotations = attribute.stored.map(|(_, column)| &column.annotations).or(key.map(|(_, key)| &key.annotations));
     row.extend(annotations.into_iter().flat_map(annotation_values));
+    if let Class::Stored(Relation::View(view)) = class
+        && let Some((_, column)) = (1..).zip(&view.columns).find(|(at, _)| *at == attribute.number)
+    {
+        row.extend(column.collation.iter().flat_map(|name| row! { attcollation: collation_oid(name) }));
+    }
     row.extend(match attribute.default() {
         None => Row::new(),
         Some(ColumnDefault::Expression(_)) => row! { atthasdef: true },

@@ -102,6 +102,8 @@ pub(crate) struct OutputColumn {
     pub(crate) var: Var,
     pub(crate) ty: Type,
     pub(crate) domain: Option<DomainUse>,
+    /// The name of the collation, unless it is that of the type.
+    pub(crate) collation: Option<String>,
     /// The table and column number, if the column is a plain reference.
     pub(crate) source: Option<(Oid, u16)>,
 }

@@ -121,6 +121,7 @@ fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
         indexes,
         checks,
         foreign_keys,
+        disabled_keys,
         loaded_over,
         loaded_after: _,
         locality: _,
@@ -132,6 +133,8 @@ fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
     } = table;
     // This storage no longer exists, and a restore may give its id to another.
     *loaded_over = None;
+    // Some of these keys may no longer exist either. A restored table enforces all of its keys.
+    disabled_keys.clear();
     for Column { default, ty, domain, id: _, name: _, not_null: _, missing_value: _, comment: _, annotations: _ } in
         columns
     {
@@ -206,7 +209,7 @@ fn visit_view(view: &mut View, visitor: Visitor<'_>) {
         visitor(&mut id.0);
         extensions.insert(id);
     }
-    for ViewColumn { ty, domain, name: _, comment: _ } in columns {
+    for ViewColumn { ty, domain, name: _, collation: _, comment: _ } in columns {
         visit_type(ty, domain, visitor);
     }
     for ViewType { id, names: _, literals: _, array_literals: _ } in types {

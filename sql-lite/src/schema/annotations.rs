@@ -5,7 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Storage parameters such as `fillfactor`, as names and values in the order in which they were set.
+/// Storage parameters such as `fillfactor`, or the options of a view, which do have an effect. They are names and
+/// values, in the order in which they were set.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StorageParameters(pub(crate) Vec<(String, String)>);
 

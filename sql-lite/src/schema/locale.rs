@@ -6,7 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 /// The locale of a database that was created without one.
-const DEFAULT_LOCALE: &str = "C.UTF-8";
+pub(crate) const DEFAULT_LOCALE: &str = "C.UTF-8";
+
+/// The languages whose locales in glibc differ from `C.UTF-8` in more than order: the Turkic ones convert `i` and `I`
+/// differently, and the Ethiopic ones have a further space character.
+const OTHER_CHARACTER_RULES: [&str; 6] = ["am", "az", "crh", "ku", "ti", "tr"];
 
 /// The OID, the name and the locale of each collation. `default` has the locale of the database.
 pub(crate) const COLLATIONS: [(u32, &str, Option<&str>); 6] = [
@@ -40,14 +44,40 @@ impl CaseRules {
         locale.and_then(Self::of_locale).unwrap_or_default()
     }
 
-    /// Returns the rules of a locale, or `None` if Flotilla does not have it.
+    /// Returns the name of a collation that has these rules.
+    pub(crate) const fn collation(self) -> &'static str {
+        match self {
+            Self::Database => "default",
+            Self::Unicode => "C.utf8",
+            Self::Ascii => "C",
+        }
+    }
+
+    /// Returns the rules of a locale, or `None` if Flotilla does not have them.
     pub(crate) fn of_locale(name: &str) -> Option<Self> {
         match name.to_ascii_lowercase().as_str() {
             "c" | "posix" => Some(Self::Ascii),
             "c.utf-8" | "c.utf8" => Some(Self::Unicode),
-            _ => None,
+            // The modifier `iqtelif` selects a Turkic alphabet.
+            name => language_of(name)
+                .filter(|language| !OTHER_CHARACTER_RULES.contains(language) && !name.ends_with("@iqtelif"))
+                .map(|_| Self::Unicode),
         }
     }
+}
+
+/// Returns the language of a locale for UTF-8, such as `en` for `en_US.UTF-8` or `sr` for `sr_RS.utf8@latin`. Returns
+/// `None` for any other name, including `C.UTF-8`.
+pub(crate) fn language_of(locale: &str) -> Option<&str> {
+    let (name, modifier) = locale.split_once('@').unwrap_or((locale, ""));
+    let (name, encoding) = name.split_once('.')?;
+    let (language, territory) = name.split_once('_')?;
+    let has_letters = |text: &str, min: usize, max: usize| {
+        (min..=max).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphabetic())
+    };
+    let is_utf8 = ["utf-8", "utf8"].iter().any(|known| known.eq_ignore_ascii_case(encoding));
+    let is_valid = has_letters(language, 2, 3) && has_letters(territory, 2, 2) && has_letters(modifier, 0, 16);
+    (is_utf8 && is_valid).then_some(language)
 }
 
 /// `LC_COLLATE` and `LC_CTYPE` of a database. They never change, because indexes depend on them.

@@ -28,12 +28,12 @@ pub(crate) use self::annotations::{
 pub(crate) use self::defaults::{Defaults, DefaultsKind};
 pub(crate) use self::expression::{Fragment, StoredExpr};
 pub(crate) use self::extension::Extension;
-pub(crate) use self::locale::{COLLATIONS, CaseRules, Locale, collation_oid};
+pub(crate) use self::locale::{COLLATIONS, CaseRules, DEFAULT_LOCALE, Locale, collation_oid, language_of};
 pub(crate) use self::locality::{Regions, SurvivalGoal, TableLocality};
 pub(crate) use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
 pub(crate) use self::objects::{
     Database, Descriptor, Epochs, Header, Oid, Schema, Sequence, SequenceOwner, StorageId, View, ViewColumn,
-    ViewLiterals, ViewOptions, ViewSource,
+    ViewLiterals, ViewSource,
 };
 pub(crate) use self::reads::Reads;
 pub(crate) use self::snapshot::{

@@ -42,6 +42,7 @@ fn table_bytes(table: &Table) -> usize {
         + table.foreign_keys.iter().map(|key| text_bytes(key.comment.as_deref())).sum::<usize>()
         + table.annotations.parameters.size_bytes()
         + table.foreign_keys.len() * 2 * PART_BYTES
+        + table.disabled_keys.len() * 2 * size_of::<u32>()
         + table.homing.iter().flat_map(|homing| &homing.regions).map(|it| size_of::<String>() + it.len()).sum::<usize>()
 }
 
@@ -78,5 +79,10 @@ fn view_bytes(view: &View) -> usize {
     let literals: usize =
         view.literals.iter().chain(of_types).map(|(text, value)| PART_BYTES + text.len() + value.len()).sum();
     let comments: usize = view.columns.iter().map(|column| text_bytes(column.comment.as_deref())).sum();
-    view.query.len() + comments + columns * PART_BYTES / 2 + literals + view.types.len() * 2 * PART_BYTES
+    view.query.len()
+        + view.options.size_bytes()
+        + comments
+        + columns * PART_BYTES / 2
+        + literals
+        + view.types.len() * 2 * PART_BYTES
 }

@@ -1,5 +1,7 @@
 //! The descriptor of a table: its columns, indexes and constraints.
 
+use std::collections::BTreeSet;
+
 use flotilla_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +31,10 @@ pub(crate) struct Table {
     pub(crate) checks: Vec<Check>,
     /// The foreign keys from this table to others.
     pub(crate) foreign_keys: Vec<ForeignKey>,
+    /// The foreign keys, from or to this table, that a change of its rows neither checks nor acts on. These are the
+    /// keys that existed at `DISABLE TRIGGER ALL`, and some may have been dropped since.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) disabled_keys: BTreeSet<Oid>,
     /// The lowest row id for new rows. It is zero unless the table was restored, with row ids from another counter.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) row_id_offset: i64,

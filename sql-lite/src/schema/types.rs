@@ -191,6 +191,7 @@ impl Domain {
             indexes: Vec::new(),
             checks: Vec::new(),
             foreign_keys: Vec::new(),
+            disabled_keys: BTreeSet::new(),
             row_id_offset: 0,
             loaded_over: None,
             loaded_after: None,

@@ -11,7 +11,7 @@ use flotilla_system::auth::{self, is_builtin};
 
 use super::shared::Shared;
 use crate::catalog::TxnCatalog;
-use crate::context::{Environment, Identity, LaterCatalog};
+use crate::context::{Environment, Identity, LaterCatalog, SessionState};
 use crate::error::{Result, SqlError, SqlState, error};
 
 impl Shared {
@@ -57,6 +57,10 @@ impl Shared {
     /// Changes a setting, as `SessionSettings::set` does. Before a role is rejected, the roles are read again, so that
     /// a new role or membership works on all nodes at once.
     pub(super) async fn set(&self, name: &str, value: Option<&str>, is_local: bool, is_started: bool) -> Result<()> {
+        if let Some(text) = value.filter(|_| name.eq_ignore_ascii_case("seed")) {
+            let invalid = |_| error!(INVALID_PARAMETER_VALUE, "invalid value for parameter \"seed\": \"{text}\"");
+            return self.set_seed(text.trim().parse().map_err(invalid)?);
+        }
         let set = || {
             let roles = self.roles();
             self.settings.lock().set(name, value, is_local, is_started, &self.memory, &roles)

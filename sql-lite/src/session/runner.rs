@@ -295,7 +295,7 @@ impl Runner {
 
     /// Implements `COMMIT` and `ROLLBACK`. With `chain`, begins a block with the same modes.
     async fn end_block(&mut self, commits: bool, chain: bool, request: &mut Request<'_>) -> Result<&'static str> {
-        let (modes, as_of) = (self.session.current_settings().modes(), self.txn.as_ref().and_then(|txn| txn.as_of));
+        let chained = self.txn.as_ref().filter(|_| chain).map(|txn| (txn.chained_modes(&self.session), txn.as_of));
         if commits {
             // The block ends even if the commit fails. As an implicit transaction, it is then rolled back by `fail`
             // instead of being marked as failed.
@@ -304,8 +304,9 @@ impl Runner {
         } else {
             self.roll_back().await;
         }
-        if chain {
-            self.txn.insert(SqlTransaction::begin(&self.session, Block::Explicit)).as_of = as_of;
+        if let Some((modes, as_of)) = chained {
+            let txn = self.txn.insert(SqlTransaction::begin(&self.session, Block::Explicit));
+            (txn.first_modes, txn.as_of) = (modes, as_of);
             self.session.settings.lock().set_modes(modes);
         }
         Ok(if commits { "COMMIT" } else { "ROLLBACK" })

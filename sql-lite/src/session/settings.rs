@@ -104,10 +104,9 @@ impl SessionSettings {
         // The modes have a fixed size, and `BEGIN` must work when no memory is left.
         if !Settings::is_transaction_mode(name) {
             current.charge(name, budget)?;
-            // As in PostgreSQL, a custom setting remains defined after the transaction that introduced it commits.
-            if !is_local || self.lasting.get(name).is_none() {
+            if !is_local {
                 let mut lasting = Settings::clone(&self.lasting);
-                apply(&mut lasting, if is_local { "" } else { &value })?;
+                apply(&mut lasting, &value)?;
                 lasting.charge(name, budget)?;
                 self.lasting = Arc::new(lasting);
             }

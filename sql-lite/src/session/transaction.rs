@@ -186,6 +186,8 @@ pub(super) struct SqlTransaction {
     pub(super) as_of: Option<Timestamp>,
     /// The settings that a rollback restores.
     pub(super) settings_before: SessionSettings,
+    /// The modes before any `BEGIN` or `SET TRANSACTION`: the session's defaults, or those that `AND CHAIN` has kept.
+    pub(super) first_modes: TransactionModes,
     pub(super) work: Option<Work>,
     /// Set by a statement that cannot run in a block, so that the rest of a pipeline does not join its transaction.
     pub(super) commits_at_once: bool,
@@ -204,12 +206,22 @@ impl SqlTransaction {
         Self {
             block,
             as_of: None,
+            first_modes: settings_before.current().modes(),
             settings_before,
             work: None,
             commits_at_once: false,
             savepoints: Vec::new(),
             statement_start: None,
             unrecoverable: None,
+        }
+    }
+
+    /// Returns the modes that `AND CHAIN` passes on. As in PostgreSQL, an error has undone those that were chosen since
+    /// the last savepoint, or else since the start of the block.
+    pub(super) fn chained_modes(&self, session: &Shared) -> TransactionModes {
+        match self.block {
+            Block::Failed => self.savepoints.last().map_or(self.first_modes, |last| last.settings.current().modes()),
+            Block::Implicit | Block::Explicit => session.current_settings().modes(),
         }
     }
 

@@ -93,9 +93,20 @@ pub(crate) fn to_stored(
     ty: impl Into<DeclaredType>,
     env: &Environment,
 ) -> Result<StoredExpr> {
-    let declared @ DeclaredType { ty, domain } = ty.into();
+    to_stored_with_alias(node, table, None, ty.into(), env)
+}
+
+/// Like [`to_stored`], for an expression that may refer to the table by an alias.
+pub(super) fn to_stored_with_alias(
+    node: &NodeEnum,
+    table: &Table,
+    alias: Option<&str>,
+    declared: DeclaredType,
+    env: &Environment,
+) -> Result<StoredExpr> {
+    let DeclaredType { ty, domain } = declared;
     let mut binder = Binder { trace: Some(Trace::default()), ..Binder::new(None, env) };
-    binder.enter_table(Some((table, None)))?;
+    binder.enter_table(Some((table, alias)))?;
     binder.standalone(node, Some(ty), "stored expressions")?;
     let (trace, out) = (binder.trace.take().unwrap_or_default(), Text::new(EXPRESSION_BYTES_MAX, env));
     let purpose = Purpose::Stored(table);

@@ -11,6 +11,7 @@ use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
 use crate::functions::NAME_SUBSCRIPT;
 use crate::plan::{Call, Expr, ExprKind, Var};
+use crate::schema::CaseRules;
 use crate::value::{CastContext, Category, Type};
 
 /// Returns whether a list entry stands for several columns, as `t.*` and `(f(x)).*` do.
@@ -141,11 +142,29 @@ impl Binder<'_> {
 
     /// Binds the entries of a row constructor or of `VALUES`, which may still be unknown.
     pub(crate) fn expr_list(&mut self, nodes: &[Node], what: &str) -> Result<Vec<Expr>> {
+        self.collated_list(nodes, what, &mut |_, _| ())
+    }
+
+    /// Like [`Self::expr_list`], and passes the position and the collation of each value to `note`.
+    pub(crate) fn collated_list(
+        &mut self,
+        nodes: &[Node],
+        what: &str,
+        note: &mut dyn FnMut(usize, CaseRules),
+    ) -> Result<Vec<Expr>> {
         let mut values = Vec::with_capacity(nodes.len());
         for node in nodes {
             match ast::content(node)? {
-                node if is_star(node) => values.extend(self.expand_star(node)?.into_iter().map(|(_, value)| value)),
-                node => values.push(self.expr(node)?),
+                node if is_star(node) => {
+                    for (_, value) in self.expand_star(node)? {
+                        note(values.len(), self.vars.inherited_case_rules(&value));
+                        values.push(value);
+                    }
+                }
+                node => {
+                    values.push(self.expr(node)?);
+                    note(values.len() - 1, self.collations.last);
+                }
             }
             check_list_length(values.len(), what)?;
         }

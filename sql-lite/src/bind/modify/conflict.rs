@@ -10,7 +10,7 @@ use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
 use crate::bind::query::table_item;
 use crate::bind::scope::Clause;
-use crate::bind::stored::bind_with_alias;
+use crate::bind::stored::bind_as_stored;
 use crate::error::{Result, SqlError, error};
 use crate::introspection::check_collation;
 use crate::plan::{ConflictUpdate, Expr, OnConflict, Var, conjuncts};
@@ -69,9 +69,9 @@ impl Binder<'_> {
     fn infer(&self, target: &TargetTable<'_>, clause: &InferClause) -> Result<Vec<usize>> {
         let keys = clause.index_elems.iter().map(|node| self.conflict_key(target, expect_node!(node, IndexElem)?));
         let keys = keys.collect::<Result<Vec<_>>>().map_err(|error| error.at(clause.location))?;
-        let table = Some((&**target.table(), target.alias));
+        let table = (&**target.table(), target.alias);
         let condition = ast::optional(&clause.where_clause)
-            .map(|node| bind_with_alias(node, table, Some(Type::BOOL), "index predicates", self.env))
+            .map(|node| bind_as_stored(node, table, Some(Type::BOOL), "index predicates", self.env))
             .transpose()?;
         let given = conjuncts(condition);
         let matches = |position: &usize| {
@@ -101,7 +101,7 @@ impl Binder<'_> {
         check_collation(&key.collation, self.env)?;
         let table = target.table();
         if let Some(node) = ast::optional(&key.expr) {
-            return bind_with_alias(node, Some((table, target.alias)), None, "index expressions", self.env);
+            return bind_as_stored(node, (&**table, target.alias), None, "index expressions", self.env);
         }
         let missing = || error!(UNDEFINED_COLUMN, "column \"{}\" does not exist", key.name);
         let position = table.position_by_name(&key.name).ok_or_else(missing)?;

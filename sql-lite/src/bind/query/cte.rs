@@ -134,6 +134,9 @@ impl Binder<'_> {
         let types: Vec<_> = initial.targets.iter().map(|target| known(target.expr.ty)).collect();
         let columns = initial.targets.iter().zip(&types).map(|(target, ty)| self.vars.add_column(&target.name, *ty));
         let mut columns: Vec<_> = columns.collect();
+        for (column, target) in columns.iter().zip(&initial.targets) {
+            self.vars.set_case_rules(column.var, target.case_rules);
+        }
         rename_columns(&mut columns, &node.aliascolnames, format_args!("WITH query \"{}\"", node.ctename))?;
 
         let (id, depth) = (self.ctes.next_id(), self.scope.levels.len());

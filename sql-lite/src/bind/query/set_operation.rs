@@ -13,6 +13,7 @@ use crate::bind::expr::check_comparable;
 use crate::bind::scope::Clause;
 use crate::error::{Result, error};
 use crate::plan::{Branch, Plan, SetOperator, ValueRows};
+use crate::schema::CaseRules;
 use crate::value::{Type, common_type};
 
 /// The inputs of a set operation, converted to the types of its columns.
@@ -110,9 +111,14 @@ impl Binder<'_> {
     pub(super) fn values(&mut self, lists: &[Node]) -> Result<(Plan, Vec<Column>)> {
         self.scope.current().clause = Clause::Scalar("VALUES");
         let (mut untyped, mut domains) = (ValueRows::default(), None);
+        let mut case_rules: Vec<CaseRules> = Vec::new();
+        let mut combine_rules = |position: usize, own: CaseRules| match case_rules.get_mut(position) {
+            Some(common) => *common = own.max(*common),
+            None => case_rules.push(own),
+        };
         self.for_each_row(lists, &mut |binder, list| {
             binder.add_row(&mut untyped, |binder| {
-                let row = binder.expr_list(&expect_node!(list, List)?.items, "VALUES lists")?;
+                let row = binder.collated_list(&expect_node!(list, List)?.items, "VALUES lists", &mut combine_rules)?;
                 // A column has a domain if all of its values have it.
                 let of_row = || row.iter().map(|value| binder.vars.domain_of(value));
                 let common: &mut Vec<_> = domains.get_or_insert_with(|| of_row().collect());
@@ -131,8 +137,9 @@ impl Binder<'_> {
         rows.shrink_to_fit();
         let columns: Vec<_> =
             types.iter().zip(1..).map(|(ty, n)| self.vars.add_column(&format!("column{n}"), *ty)).collect();
-        for (column, domain) in columns.iter().zip(domains.unwrap_or_default()) {
+        for ((column, domain), rules) in columns.iter().zip(domains.unwrap_or_default()).zip(case_rules) {
             self.vars.set_domain(column.var, domain);
+            self.vars.set_case_rules(column.var, rules);
         }
         Ok((Plan::Values { vars: vars_of(&columns), rows }, columns))
     }

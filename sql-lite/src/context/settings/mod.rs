@@ -10,11 +10,13 @@ mod kind;
 mod syntax;
 mod table;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_system::auth;
 use flotilla_types::{Isolation, Timestamp};
+use parking_lot::Mutex;
 use rpds::RedBlackTreeMapSync;
 
 pub(crate) use self::identity::Identity;
@@ -33,7 +35,7 @@ const SETTING_BYTES_MAX: usize = 64 << 10;
 /// The memory of a change apart from its value: a copy of the fields, and of a path in each map, in bytes.
 const CHANGE_BYTES: usize = 2 << 10;
 /// As in PostgreSQL, `SHOW ALL` and `pg_settings` leave these out.
-const UNLISTED: [&str; 4] = ["default_with_oids", "is_superuser", "role", "session_authorization"];
+const UNLISTED: [&str; 5] = ["default_with_oids", "is_superuser", "role", "seed", "session_authorization"];
 /// Only administrators may read these.
 const CONFIDENTIAL: [&str; 1] = ["data_directory"];
 
@@ -82,6 +84,9 @@ pub(crate) struct Settings {
     changed: RedBlackTreeMapSync<String, (String, Source)>,
     /// The memory of the entries of `changed`. It is released with the last clone that has the entry.
     memory: RedBlackTreeMapSync<String, Reservation>,
+    /// The first [`CHANGED_MAX`] custom names that the session has set, with their memory. All clones share them,
+    /// because in PostgreSQL such a setting stays defined, and empty, after a rollback or `RESET ALL`.
+    custom_names: Arc<Mutex<BTreeMap<String, Reservation>>>,
 }
 
 /// Where the value of a setting comes from. A later one takes precedence.
@@ -166,6 +171,7 @@ impl Default for Settings {
             modes: None,
             changed: RedBlackTreeMapSync::default(),
             memory: RedBlackTreeMapSync::default(),
+            custom_names: Arc::default(),
         }
     }
 }
@@ -196,10 +202,12 @@ impl Settings {
 
     /// Returns the value of a setting as it is shown, or `None` if there is no such setting.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
-        match Definition::find(name) {
-            Some(definition) => Some(self.value(definition).to_owned()),
-            None => self.changed.get(&name.to_ascii_lowercase()).map(|(value, _)| value.clone()),
+        if let Some(definition) = Definition::find(name) {
+            return Some(self.value(definition).to_owned());
         }
+        let key = name.to_ascii_lowercase();
+        let value = self.changed.get(&key).map(|(value, _)| value.clone());
+        value.or_else(|| self.custom_names.lock().contains_key(&key).then(String::new))
     }
 
     /// Like [`Self::get`], for `SHOW` and `current_setting`. Fails with SQLSTATE 42501 if the setting is confidential.
@@ -303,13 +311,21 @@ impl Settings {
     }
 
     /// Charges the current value of a setting to `budget`, for as long as these settings or a clone have that value.
+    /// The name of a custom setting stays defined and charged until the session ends.
     pub(crate) fn charge(&mut self, name: &str, budget: &MemoryBudget) -> Result<()> {
         let key = name.to_ascii_lowercase();
         let names = if key == "search_path" { self.search_path.len() } else { 0 };
         // Both maps have the name, and a typed field may have a copy of the value.
         let value_bytes = self.changed.get(&key).map_or(0, |(value, _)| value.len());
         let bytes = 2 * (key.len() + value_bytes + names * size_of::<String>());
-        self.memory.insert_mut(key, budget.reserve_bytes(CHANGE_BYTES + bytes)?);
+        let memory = budget.reserve_bytes(CHANGE_BYTES + bytes)?;
+        if !Self::is_defined(name) {
+            let mut known = self.custom_names.lock();
+            if known.len() < CHANGED_MAX && !known.contains_key(&key) {
+                known.insert(key.clone(), budget.reserve_bytes(key.len() + 2 * size_of::<(String, Reservation)>())?);
+            }
+        }
+        self.memory.insert_mut(key, memory);
         Ok(())
     }
 

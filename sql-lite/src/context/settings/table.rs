@@ -91,6 +91,8 @@ const fn reported(name: &'static str, default: &'static str, kind: Kind, summary
 
 /// The name of a role. `Settings::set` checks and stores it, because that needs the roles.
 const ROLE: Kind = Kind::Text(|_, name| Ok(name.to_owned()));
+/// What PostgreSQL shows for `seed`. The session applies a new value to its generator, and does not keep it.
+const NO_VALUE: &str = "unavailable";
 const LOCALE: Kind = Kind::Text(locale);
 /// A switch that drivers or `pg_dump` set, for a feature that Flotilla does not have.
 const NO_EFFECT: Kind = Kind::Bool(|_, _| ());
@@ -236,6 +238,7 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Text(search_path),
         "The schemas in which unqualified names are looked up.",
     ),
+    setting("seed", NO_VALUE, Kind::Text(|_, _| Ok(NO_VALUE.to_owned())), "Seeds random(), as setseed() does."),
     reported("server_encoding", "UTF8", Kind::Fixed, "The character set of stored text."),
     reported("server_version", "15.0", Kind::Fixed, "The PostgreSQL version that Flotilla follows."),
     setting("server_version_num", "150000", Kind::Fixed, "The same version as a number."),

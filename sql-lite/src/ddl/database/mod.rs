@@ -10,8 +10,11 @@ use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DefElem, DropdbStmt};
 
 use super::editor::Editor;
 use super::{roles, tree};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::{CaseRules, Database, Descriptor, Header, Locale, Oid, Privilege, Schema, TEMPLATE_DATABASE};
+use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
+use crate::schema::{
+    CaseRules, DEFAULT_LOCALE, Database, Descriptor, Header, Locale, Oid, Privilege, Schema, TEMPLATE_DATABASE,
+    language_of,
+};
 
 /// The time for which `DROP DATABASE` waits for the users of the database, as in PostgreSQL.
 const DROP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +27,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
     let (mut owner, mut uses_template) = (editor.env().user.to_string(), true);
     let options: Vec<_> = tree::options(&statement.options)?.into_iter().filter(|it| it.arg.is_some()).collect();
     let regions = regions::parse(None, &options)?;
-    let locale = locale(&options)?;
+    let (locale, warning) = locale(&options)?;
     for option in options {
         let value = tree::option_text(option)?;
         match (option.defname.as_str(), value.to_lowercase().as_str()) {
@@ -55,6 +58,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatedbStmt) ->
     let database = Database { header: Header::new(id, Oid::NONE, &statement.dbname, owner), regions, locale };
     editor.put(Descriptor::Database(Arc::new(database)));
     editor.put(Descriptor::Schema(Arc::new(Schema { header: Header::of_public_schema(schema, id) })));
+    editor.result.notices.extend(warning.map(|content| Notice { severity: Severity::Warning, content }));
     Ok(())
 }
 
@@ -72,28 +76,27 @@ fn check_template_is_empty(editor: &Editor<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the locale that the options of `CREATE DATABASE` ask for. Fails for one that orders text by other rules than
-/// code points, because queries would then return other results than in PostgreSQL.
-fn locale(options: &[&DefElem]) -> Result<Locale> {
-    let mut locale = Locale::default();
-    for name in LOCALE_OPTIONS {
-        let Some(option) = options.iter().find(|option| option.defname == name) else { continue };
-        let value = tree::option_text(option)?;
-        let value = match CaseRules::of_locale(&value) {
-            Some(CaseRules::Ascii) => "C".to_owned(),
-            Some(_) => value,
-            None => {
-                let hint = "Use 'C.UTF-8' or 'C', or omit the option. Text is then ordered by code points.";
-                return Err(SqlError::unsupported(format_args!("the locale \"{value}\"")).with_hint(hint));
-            }
-        };
-        match name {
-            "lc_collate" => locale.collate = value,
-            "lc_ctype" => locale.ctype = value,
-            _ => locale = Locale { collate: value.clone(), ctype: value },
-        }
+/// Returns the locale for the options of `CREATE DATABASE`, and a warning if they ask for the order of a language. The
+/// database then has the order of code points, and its catalog says so (ADR 0096).
+fn locale(options: &[&DefElem]) -> Result<(Locale, Option<SqlError>)> {
+    let value = |name: &str| -> Result<String> {
+        let option = [name, "locale"].into_iter().find_map(|name| options.iter().find(|it| it.defname == name));
+        option.map_or_else(|| Ok(DEFAULT_LOCALE.to_owned()), |option| tree::option_text(option))
+    };
+    let checked = |name: String| match CaseRules::of_locale(&name) {
+        Some(CaseRules::Ascii) => Ok("C".to_owned()),
+        Some(_) => Ok(name),
+        None => Err(SqlError::unsupported(format_args!("the locale \"{name}\""))
+            .with_hint("Use 'C.UTF-8' or 'C', or omit the option. Text is then ordered by code points.")),
+    };
+    let (collate, ctype) = (value("lc_collate")?, checked(value("lc_ctype")?)?);
+    if language_of(&collate).is_none() {
+        return Ok((Locale { collate: checked(collate)?, ctype }, None));
     }
-    Ok(locale)
+    let warning = error!(WARNING, "text will be ordered by code points, and not as in the locale \"{collate}\"")
+        .with_detail(format!("The database has LC_COLLATE '{DEFAULT_LOCALE}', in which \"Z\" comes before \"a\"."))
+        .with_hint("Check the queries that sort text, or compare it with < or >.");
+    Ok((Locale { collate: DEFAULT_LOCALE.to_owned(), ctype }, Some(warning)))
 }
 
 pub(super) fn check_database_name(editor: &Editor<'_>, name: &str) -> Result<()> {

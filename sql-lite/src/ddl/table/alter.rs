@@ -45,6 +45,9 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTabl
             AlterTableType::AtAttachPartition | AlterTableType::AtDetachPartition => {
                 return Err(SqlError::unsupported("table partitioning"));
             }
+            AlterTableType::AtColumnDefault if matches!(editor.snapshot().relation(id), Some(Relation::View(_))) => {
+                return Err(SqlError::unsupported("a default for a column of a view"));
+            }
             _ if sets_options(command) => Box::pin(change_options(editor, id, group)).await?,
             kind if annotations::handles(kind) => annotations::apply(editor, id, command)?,
             _ => apply(editor, &editor.named_table(name)?, command).await?,
@@ -98,7 +101,8 @@ fn lock_mode(command: &AlterTableCmd, isolation: Isolation) -> LockMode {
         (Kind::AtSetStatistics | Kind::AtSetOptions | Kind::AtResetOptions, _)
         | (Kind::AtClusterOn | Kind::AtDropCluster, _) => LockMode::ShareUpdateExclusive,
         (Kind::AtValidateConstraint, _) if isolation == Isolation::ReadCommitted => LockMode::ShareUpdateExclusive,
-        (Kind::AtValidateConstraint, _) => LockMode::ShareRowExclusive,
+        (Kind::AtValidateConstraint | Kind::AtEnableTrigAll | Kind::AtDisableTrigAll, _)
+        | (Kind::AtEnableTrigUser | Kind::AtDisableTrigUser, _) => LockMode::ShareRowExclusive,
         (Kind::AtAddConstraint, Some(NodeEnum::Constraint(added))) if added.pktable.is_some() => {
             LockMode::ShareRowExclusive
         }
@@ -119,6 +123,7 @@ fn phase(command: &AlterTableCmd) -> u8 {
         (_, Some(NodeEnum::Constraint(constraint))) if constraint.pktable.is_some() => 5,
         (Kind::AtValidateConstraint, _) => 6,
         (Kind::AtSetRelOptions | Kind::AtResetRelOptions, _) => 7,
+        (Kind::AtEnableTrigAll | Kind::AtDisableTrigAll, _) => 8,
         (kind, _) if annotations::handles(kind) => 8,
         _ => 4,
     }
@@ -168,6 +173,9 @@ async fn apply(editor: &mut Editor<'_>, table: &Arc<Table>, command: &AlterTable
             Err(error) => editor.skip_or_fail(command.missing_ok, error),
         },
         (Kind::AtValidateConstraint, _) => validate_constraint(editor, table, &command.name).await,
+        (kind @ (Kind::AtEnableTrigAll | Kind::AtDisableTrigAll), _) => {
+            constraint::set_enabled(editor, table, kind == Kind::AtEnableTrigAll)
+        }
         (other, _) => Err(SqlError::unsupported(format!("ALTER TABLE with {}", tree::keywords(&other, "At")))),
     }
 }

@@ -24,7 +24,7 @@ pub(super) const fn handles(kind: AlterTableType) -> bool {
     use AlterTableType::*;
     matches!(kind, AtSetStatistics | AtSetOptions | AtResetOptions | AtSetStorage | AtSetCompression)
         || matches!(kind, AtClusterOn | AtDropCluster | AtReplicaIdentity | AtSetLogged | AtSetUnLogged)
-        || matches!(kind, AtEnableTrigAll | AtEnableTrigUser | AtDisableTrigAll | AtDisableTrigUser)
+        || matches!(kind, AtEnableTrigUser | AtDisableTrigUser)
         || matches!(kind, AtDropOids | AtDisableRowSecurity | AtNoForceRowSecurity)
         || matches!(kind, AtSetTableSpace | AtSetAccessMethod)
 }
@@ -70,22 +70,12 @@ fn change_table(editor: &Editor<'_>, table: &mut Table, command: &AlterTableCmd)
         (Kind::AtDropCluster, _) => table.indexes.iter_mut().for_each(|index| index.annotations.is_clustered = false),
         (_, Some(NodeEnum::ReplicaIdentityStmt(identity))) => set_replica_identity(editor, table, identity)?,
         (Kind::AtSetAccessMethod, _) => tree::reject(&[(command.name != "heap", "a table access method")])?,
-        (Kind::AtDisableTrigAll, _) => check_has_no_foreign_keys(editor, table)?,
         (_, Some(value)) => change_column(table, command, value)?,
         (Kind::AtSetStatistics, None) => return Err(SqlError::unsupported("SET STATISTICS DEFAULT")),
-        // No table has triggers, OIDs or row security.
+        // No table has user triggers, OIDs or row security.
         _ => {}
     }
     Ok(())
-}
-
-/// In PostgreSQL, `DISABLE TRIGGER ALL` also stops the checks of foreign keys, which here always hold.
-fn check_has_no_foreign_keys(editor: &Editor<'_>, table: &Table) -> Result<()> {
-    if table.foreign_keys.is_empty() && editor.snapshot().foreign_keys_to(table.header.id).next().is_none() {
-        return Ok(());
-    }
-    Err(SqlError::unsupported("disabling the checks of foreign keys")
-        .with_hint("Instead of --disable-triggers, restore with PGOPTIONS='-c session_replication_role=replica'."))
 }
 
 fn change_column(table: &mut Table, command: &AlterTableCmd, value: &NodeEnum) -> Result<()> {

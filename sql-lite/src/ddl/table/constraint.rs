@@ -333,6 +333,22 @@ pub(super) fn alter(editor: &mut Editor<'_>, table: &Table, id: Oid, change: &At
     editor.edit_table(table.header.id, |table| table.foreign_keys[position].deferral = deferral).map(drop)
 }
 
+/// Runs `ENABLE TRIGGER ALL` or `DISABLE TRIGGER ALL`, which decide whether changes of `table` check the foreign keys
+/// from and to it, and run their actions. As in PostgreSQL, enabling them does not check the existing rows.
+pub(super) fn set_enabled(editor: &mut Editor<'_>, table: &Table, is_enabled: bool) -> Result<()> {
+    let mut keys = editor.snapshot().foreign_keys_around(table);
+    if !keys.is_empty() {
+        editor.check_admin(&format!("enable or disable the foreign keys of table \"{}\"", table.header.name))?;
+    }
+    if is_enabled {
+        keys.clear();
+    }
+    if keys != table.disabled_keys {
+        editor.edit_table(table.header.id, |table| table.disabled_keys = keys)?;
+    }
+    Ok(())
+}
+
 /// Fails if checks of `key` wait for the commit. They hold values of the types that its columns have now.
 pub(super) fn check_no_pending(editor: &Editor<'_>, altered: &Table, key: &ForeignKey) -> Result<()> {
     if editor.context.deferred.has_pending(key.id) {

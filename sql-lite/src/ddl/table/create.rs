@@ -1,5 +1,6 @@
 //! `CREATE TABLE`, `CREATE TABLE AS` and `SELECT INTO`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use pg_query::NodeEnum;
@@ -94,6 +95,7 @@ async fn begin_table(editor: &mut Editor<'_>, header: Header, annotations: Table
         indexes,
         checks,
         foreign_keys,
+        disabled_keys: BTreeSet::new(),
         row_id_offset,
         loaded_over,
         loaded_after: None,
@@ -155,9 +157,7 @@ async fn create_from_query(
             names.get(number).copied().unwrap_or(&output.name),
             DeclaredType { ty: output.ty, domain: output.domain },
         )?;
-        let source =
-            output.source.and_then(|(table, column)| editor.snapshot().table(table)?.column(ColumnId(column)).ok());
-        if let Some(collation) = source.and_then(|source| source.annotations.collation.clone()) {
+        if let Some(collation) = output.collation.clone() {
             editor.edit_table(id, |table| table.columns[position].annotations.collation = Some(collation))?;
         }
     }

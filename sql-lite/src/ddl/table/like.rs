@@ -57,6 +57,7 @@ impl Like {
             (Some(Relation::View(view)), _) => {
                 let columns = (1..).zip(&view.columns).map(|(number, it)| Column {
                     comment: it.comment.clone(),
+                    annotations: ColumnAnnotations { collation: it.collation.clone(), ..ColumnAnnotations::default() },
                     ..plain((number, (&it.name, it.declared())))
                 });
                 (columns.collect(), None)

@@ -18,7 +18,7 @@ use super::row::index_codec;
 use crate::context::Environment;
 use crate::error::Result;
 use crate::exec::ExecContext;
-use crate::schema::{Oid, ReferentialAction, Table};
+use crate::schema::{ForeignKey, Oid, ReferentialAction, Table};
 use crate::value::Datum;
 
 /// The events that the changes of one statement have caused.
@@ -31,7 +31,7 @@ pub(super) struct KeyChanges {
     tables: SmallVec<[TableKeys; 1]>,
 }
 
-/// The foreign keys of a table that has been changed.
+/// The foreign keys of a table that has been changed, without the disabled ones.
 struct TableKeys {
     table: Oid,
     to_parents: Vec<Reference>,
@@ -84,11 +84,11 @@ impl KeyChanges {
 
     /// Returns the position of `table` in `tables`, and finds its foreign keys if necessary.
     fn position_of(&mut self, table: &Arc<Table>, needs_children: bool, context: &ExecContext) -> Result<usize> {
-        let id = table.header.id;
+        let (id, is_enabled) = (table.header.id, |key: &ForeignKey| !table.disabled_keys.contains(&key.id));
         let position = self.tables.iter().position(|keys| keys.table == id).unwrap_or(self.tables.len());
         if position == self.tables.len() {
-            let references =
-                table.foreign_keys.iter().map(|key| Reference::new(table, key, &context.catalog.snapshot()));
+            let keys = table.foreign_keys.iter().filter(|key| is_enabled(key));
+            let references = keys.map(|key| Reference::new(table, key, &context.catalog.snapshot()));
             self.tables.push(TableKeys {
                 table: id,
                 to_parents: references.collect::<Result<_>>()?,
@@ -97,7 +97,8 @@ impl KeyChanges {
         }
         if needs_children && self.tables[position].from_children.is_none() {
             let snapshot = context.catalog.snapshot();
-            let references = snapshot.foreign_keys_to(id).map(|(child, key)| Reference::new(child, key, &snapshot));
+            let keys = snapshot.foreign_keys_to(id).filter(|(_, key)| is_enabled(key));
+            let references = keys.map(|(child, key)| Reference::new(child, key, &snapshot));
             self.tables[position].from_children = Some(references.collect::<Result<_>>()?);
         }
         Ok(position)

@@ -292,6 +292,20 @@ fn styled(expr: &StoredExpr, table: &Table, pretty: bool, env: &Environment) -> 
     expression(expr, table, env).map(|sql| if pretty { simplify(&sql) } else { sql })
 }
 
+/// Returns the name of the trigger that stands for the disabled foreign keys of `table`, if it has any.
+pub(crate) fn disabled_trigger(table: &Table, env: &Environment) -> Option<String> {
+    let disabled = &table.disabled_keys;
+    let exists = !disabled.is_empty() && !env.snapshot.foreign_keys_around(table).is_disjoint(disabled);
+    exists.then(|| format!("RI_ConstraintTrigger_{}", table.header.id))
+}
+
+/// Returns the result of `pg_get_triggerdef` for the trigger of [`disabled_trigger`], which has its table's OID `id`.
+pub(super) fn trigger(id: Oid, env: &Environment) -> Option<String> {
+    let table = env.snapshot.table(id).filter(|_| is_in_database(id, env))?;
+    let (name, table) = (disabled_trigger(table, env)?, relation_name(id, env));
+    Some(format!("CREATE CONSTRAINT TRIGGER \"{name}\" AFTER INSERT OR DELETE OR UPDATE ON {table} FOR EACH ROW"))
+}
+
 fn relation_name(id: Oid, env: &Environment) -> String {
     env.object_name(BaseType::Regclass, id.0).unwrap_or_else(|| id.to_string())
 }

@@ -4,7 +4,7 @@
 
 use std::f64::consts::LN_2;
 
-use rand::{RngCore, SeedableRng};
+use rand::RngCore;
 
 use crate::error::{Result, SqlError, error};
 use crate::functions::Args;
@@ -121,13 +121,6 @@ pub(super) fn random(args: Args<'_>) -> Result<Datum> {
 
 /// Makes the session's later calls of [`random`] return the numbers that PostgreSQL returns for this seed.
 pub(super) fn set_seed(args: Args<'_>) -> Result<Datum> {
-    let seed = args[0].as_float()?;
-    if !(-1.0..=1.0).contains(&seed) {
-        return Err(error!(INVALID_PARAMETER_VALUE, "setseed parameter {seed} is out of allowed range [-1,1]"));
-    }
-    if let Some(rng) = args.env.session.seeded_rng() {
-        let seed = (seed * ((1_u64 << RANDOM_BITS) - 1) as f64) as i64;
-        *rng.lock() = Some(SeedableRng::seed_from_u64(seed.cast_unsigned()));
-    }
+    args.env.session.set_seed(args[0].as_float()?)?;
     Ok("".into())
 }

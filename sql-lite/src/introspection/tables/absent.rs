@@ -9,12 +9,7 @@ const FUNCTION_COUNTERS: Columns = columns! {
 
 pub(super) const TABLES: &[VirtualTable] = tables! {
     PG_CATALOG:
-    // Triggers, rules, row security and security labels
-    2620 pg_trigger = no_rows {
-        oid tgrelid tgparentid: OID, tgname: NAME, tgfoid: OID, tgtype: INT2, tgenabled: CHAR, tgisinternal: BOOL,
-        tgconstrrelid tgconstrindid tgconstraint: OID, tgdeferrable tginitdeferred: BOOL, tgnargs: INT2,
-        tgattr: INT2VECTOR, tgargs: BYTEA, tgqual: PG_NODE_TREE, tgoldtable tgnewtable: NAME,
-    }
+    // Event triggers, rules, row security and security labels
     3466 pg_event_trigger = no_rows {
         oid: OID, evtname evtevent: NAME, evtowner evtfoid: OID, evtenabled: CHAR, evttags: [TEXT],
     }

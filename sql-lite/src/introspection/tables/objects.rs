@@ -19,6 +19,11 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
         attcollation: OID, attacl: [ACLITEM], attoptions attfdwoptions: [TEXT], attmissingval: ANYARRAY,
     }
     2604 pg_attrdef = relations::pg_attrdef [adrelid: Id] { oid adrelid: OID, adnum: INT2, adbin: PG_NODE_TREE }
+    2620 pg_trigger = relations::pg_trigger [tgrelid: Id] {
+        oid tgrelid tgparentid: OID, tgname: NAME, tgfoid: OID, tgtype: INT2, tgenabled: CHAR, tgisinternal: BOOL,
+        tgconstrrelid tgconstrindid tgconstraint: OID, tgdeferrable tginitdeferred: BOOL, tgnargs: INT2,
+        tgattr: INT2VECTOR, tgargs: BYTEA, tgqual: PG_NODE_TREE, tgoldtable tgnewtable: NAME,
+    }
     2610 pg_index = relations::pg_index [indrelid: Id, indexrelid: Part] {
         indexrelid indrelid: OID, indnatts indnkeyatts: INT2, indisunique indnullsnotdistinct indisprimary
         indisexclusion indimmediate indisclustered indisvalid indcheckxmin indisready indislive indisreplident: BOOL,

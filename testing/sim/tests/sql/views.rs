@@ -63,13 +63,13 @@ fn view_options_are_set_reset_and_listed() {
         let query = "SELECT id, v FROM cards";
         for (statement, options) in [
             (format!("CREATE OR REPLACE VIEW own WITH (security_barrier) AS {query}"), "{security_barrier=true}"),
-            ("ALTER TABLE own SET (security_barrier = off)".to_owned(), "{security_barrier=false}"),
+            ("ALTER TABLE own SET (security_barrier = off)".to_owned(), "{security_barrier=off}"),
             (format!("CREATE OR REPLACE VIEW own AS {query}"), "NULL"),
             (
                 "ALTER VIEW own SET (security_barrier = 1, security_invoker = 'yes')".to_owned(),
-                "{security_barrier=true,security_invoker=true}",
+                "{security_barrier=1,security_invoker=yes}",
             ),
-            ("ALTER VIEW own RESET (security_barrier)".to_owned(), "{security_invoker=true}"),
+            ("ALTER VIEW own RESET (security_barrier)".to_owned(), "{security_invoker=yes}"),
         ] {
             sql.run(&root, &statement);
             let listed = sql.run(&root, "SELECT reloptions FROM pg_class WHERE relname = 'own'");

@@ -82,3 +82,23 @@ fn the_region_column_takes_only_regions_and_stays_out_of_the_catalog() {
         assert_eq!(sql.run(&a, "SELECT * FROM t WHERE v = 1"), ["1 1 asia"]);
     });
 }
+
+#[test]
+fn like_copies_the_region_column_and_the_keys_but_not_the_homing() {
+    with_stack(|| {
+        let mut sql = with_regions(1);
+        let a = sql.connect(EU);
+        sql.run(&a, &format!("CREATE TABLE t (k int PRIMARY KEY, v int UNIQUE, {REGION}) {BY_ROW}"));
+        sql.run(&a, "CREATE TABLE plain (LIKE t INCLUDING ALL)");
+        sql.run(&a, &format!("CREATE TABLE homed (LIKE t INCLUDING ALL) {BY_ROW}"));
+        for table in ["plain", "homed"] {
+            assert_eq!(sql.run(&a, &format!("INSERT INTO {table} VALUES (1, 1) RETURNING region")), ["eu"]);
+            for duplicate in ["(1, 2, 'us')", "(2, 1, 'asia')"] {
+                assert_eq!(sql.error(&a, &format!("INSERT INTO {table} VALUES {duplicate}")), "23505", "{table}");
+            }
+            check_table(&mut sql, &a, table);
+        }
+        sql.run(&a, "INSERT INTO plain VALUES (2, 2, 'mars')");
+        assert_eq!(sql.error(&a, "INSERT INTO homed VALUES (2, 2, 'mars')"), "23514");
+    });
+}
