@@ -38,6 +38,14 @@ const SCRIPTS: &[(&str, &str)] = &[
         "Asynchronous notification \"c\" with payload \"hi\" received from server process with PID n.\n\
          Asynchronous notification \"c\" received from server process with PID n.",
     ),
+    // The commands of `pg_dump --create`, which forbid all others.
+    (
+        r#"printf '%s\n' '\restrict k' "CREATE DATABASE \"a b\" LOCALE 'en_US.UTF-8';" '\unrestrict k' \
+             '\encoding SQL_ASCII' "\\connect -reuse-previous=on \"dbname='a b'\"" '\restrict k' \
+             'SELECT current_database();' '\i other' | sql 2>&1 | grep -e ^WARNING -e '^a b' -e error"#,
+        "WARNING:  text will be ordered by code points, and not as in the locale \"en_US.UTF-8\"\na b\n\
+         <stdin>:8: error: backslash commands are restricted; only \\unrestrict is allowed",
+    ),
     (r"echo '\i c' >c; sql -f c 2>&1", "c:1: error: scripts are nested more than 16 deep"),
     (
         "sql -e 'DROP TABLE IF EXISTS u' -e BEGIN 2>&1",
@@ -100,6 +108,7 @@ CREATE INDEX film_words ON public.film USING gin (words);
 CREATE ROLE bob;
 GRANT SELECT ON TABLE public.taxes TO readers, bob;
 SELECT nope FROM pg_class;
+CREATE DATABASE english LOCALE = 'en_US.UTF-8';
 ";
 
 #[tokio::test]
@@ -124,9 +133,10 @@ async fn check_lists_what_a_node_would_reject_and_leaves_no_files() {
         "d:9: depends on line 4: function tax(integer) does not exist",
         "d:13: index access method \"gin\" is not supported",
         "d:16: column \"nope\" does not exist (SQLSTATE 42703)",
+        "d:17: warning: text will be ordered by code points, and not as in the locale \"en_US.UTF-8\"",
     ];
     assert_eq!((status, &findings[..]), (1, &expected[..]), "{printed}");
-    assert!(printed.contains("11 statements: 4 accepted, 5 rejected, 2 dependent"), "{printed}");
+    assert!(printed.contains("12 statements: 5 accepted, 5 rejected, 2 dependent"), "{printed}");
     let (status, printed) = check("PGDMP").await;
     assert!(status == 2 && printed.contains("pg_restore"), "{printed}");
 }

@@ -33,6 +33,12 @@ pub(super) enum Command {
     Help,
     Connect(Option<String>),
     Include(PathBuf),
+    /// Forbids all other commands until `Unrestrict` with the same key. A dump protects itself in this way against
+    /// commands that a malicious server has put into it.
+    Restrict(String),
+    Unrestrict(String),
+    /// Selects an encoding that needs no conversion, and so has no effect. A dump has this before some `\connect`s.
+    Encoding,
     /// `None` toggles the setting, here and in `Timing`.
     Expanded(Option<bool>),
     Timing(Option<bool>),
@@ -54,7 +60,14 @@ impl Command {
         Ok(match (name, argument) {
             (r"\q" | r"\quit", _) => Self::Quit,
             (r"\?", _) => Self::Help,
-            (r"\c" | r"\connect", _) => Self::Connect(argument.map(|name| unquote(name).to_owned())),
+            (r"\c" | r"\connect", _) => match database_name(argument.unwrap_or_default()) {
+                (name, "") => Self::Connect(name),
+                _ => return Err(Error::usage(format!("{name} takes only the name of a database"))),
+            },
+            (r"\restrict", Some(key)) => Self::Restrict(key.to_owned()),
+            (r"\unrestrict", Some(key)) => Self::Unrestrict(key.to_owned()),
+            (r"\restrict" | r"\unrestrict", None) => return Err(Error::usage(format!("{name} needs a key"))),
+            (r"\encoding", Some(encoding)) if ["UTF8", "SQL_ASCII"].contains(&encoding) => Self::Encoding,
             (r"\i" | r"\include", Some(path)) if path != "-" => Self::Include(unquote(path).into()),
             (r"\i" | r"\include", _) => return Err(Error::usage(format!("{name} needs the name of a file"))),
             (r"\x", _) => Self::Expanded(argument.map(switch).transpose()?),
@@ -71,6 +84,40 @@ impl Command {
             (r"\copy", _) => return Err(Error::usage(r"\copy is not supported; use COPY with STDIN or STDOUT")),
             _ => return Err(Error::usage(format!(r"unknown command {name}; \? lists the commands"))),
         })
+    }
+}
+
+/// Returns the database in the arguments of `\connect`, or `None` for the current one, and the further arguments.
+/// `pg_dump` writes an unusual name as a connection string: `-reuse-previous=on "dbname='a b'"`.
+pub(super) fn database_name(mut arguments: &str) -> (Option<String>, &str) {
+    if arguments.starts_with("-reuse-previous") {
+        arguments = arguments.split_once(char::is_whitespace).unwrap_or_default().1.trim_start();
+    }
+    let (argument, rest) = first_argument(arguments);
+    let name = match argument.strip_prefix("dbname=") {
+        Some(value) => {
+            let value = value.strip_prefix('\'').and_then(|value| value.strip_suffix('\'')).unwrap_or(value);
+            value.split(r"\\").map(|part| part.replace('\\', "")).collect::<Vec<_>>().join(r"\")
+        }
+        None if argument == "-" => String::new(),
+        None => argument,
+    };
+    (Some(name).filter(|name| !name.is_empty()), rest.trim())
+}
+
+/// Splits off the first argument, without its quotes. Within them, a quote is written twice.
+fn first_argument(arguments: &str) -> (String, &str) {
+    let Some(quote) = arguments.chars().next().filter(|first| ['"', '\''].contains(first)) else {
+        let (word, rest) = arguments.split_once(char::is_whitespace).unwrap_or((arguments, ""));
+        return (word.trim_end_matches(';').to_owned(), rest);
+    };
+    let (mut argument, mut rest) = (String::new(), &arguments[1..]);
+    loop {
+        let (part, after) = rest.split_once(quote).unwrap_or((rest, ""));
+        argument.push_str(part);
+        let Some(after) = after.strip_prefix(quote) else { return (argument, after) };
+        argument.push(quote);
+        rest = after;
     }
 }
 
@@ -97,6 +144,20 @@ mod tests {
         assert_eq!(parse("\\i 'my file.sql'\r"), Ok(Command::Include("my file.sql".into())));
         assert_eq!(parse(r#"\d "My Table";"#), Ok(Command::Describe("\"My Table\"".to_owned())));
         assert_eq!(parse(r"\x OFF"), Ok(Command::Expanded(Some(false))));
-        assert!([r"\x maybe", r"\i", r"\dx"].into_iter().all(|line| parse(line).is_err()));
+        assert!([r"\x maybe", r"\i", r"\dx", r"\c shop ann"].into_iter().all(|line| parse(line).is_err()));
+    }
+
+    #[test]
+    fn connect_names_a_database_in_any_of_psqls_forms() {
+        for (arguments, name, rest) in [
+            ("shop ann", Some("shop"), "ann"),
+            ("\"A \"\"b\"\"\" ann", Some("A \"b\""), "ann"),
+            (r#"-reuse-previous=on "dbname='it\'s \\ x'""#, Some(r"it's \ x"), ""),
+            ("'a b'", Some("a b"), ""),
+            ("- ann", None, "ann"),
+            ("", None, ""),
+        ] {
+            assert_eq!(database_name(arguments), (name.map(str::to_owned), rest), "{arguments}");
+        }
     }
 }

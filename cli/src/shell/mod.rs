@@ -71,6 +71,7 @@ async fn connect_and_run(args: &SqlArgs) -> Result<(), Error> {
         terminal: None,
         shows_timing: args.timing,
         script_depth: 0,
+        restriction: None,
     };
     shell.run(args).await?;
     shell.session.close().await;
@@ -85,6 +86,8 @@ struct Shell {
     terminal: Option<Terminal>,
     shows_timing: bool,
     script_depth: usize,
+    /// The key of `\restrict`, while that is in effect.
+    restriction: Option<String>,
 }
 
 impl Shell {
@@ -160,6 +163,8 @@ impl Shell {
         self.script_depth += 1;
         let outcome = Box::pin(self.run_script(&mut script)).await;
         self.script_depth -= 1;
+        // A script that has failed does not reach its `\unrestrict`. Nothing more of the same input runs.
+        self.restriction.take_if(|_| outcome.is_err());
         outcome.map_err(|error| script.locate(error))
     }
 
@@ -188,7 +193,17 @@ impl Shell {
 
     async fn run_command(&mut self, command: Command) -> Outcome {
         let state = |is_on| if is_on { "on" } else { "off" };
+        if self.restriction.is_some() && !matches!(command, Command::Unrestrict(_)) {
+            return Err(Error::usage(r"backslash commands are restricted; only \unrestrict is allowed"));
+        }
         match command {
+            Command::Restrict(key) => self.restriction = Some(key),
+            Command::Unrestrict(key) => {
+                if self.restriction.take_if(|expected| *expected == key).is_none() {
+                    return Err(Error::usage(r"\unrestrict needs the key of the preceding \restrict"));
+                }
+            }
+            Command::Encoding => {}
             Command::Quit => return Ok(Break(())),
             Command::Include(path) => return self.run_file(&path).await,
             Command::Help => self.printer.message(HELP)?,

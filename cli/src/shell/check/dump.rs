@@ -6,6 +6,8 @@ use std::path::Path;
 
 use flotilla_sql_lite::Splitter;
 
+use crate::shell::command::database_name;
+
 /// The limits on the data of one `COPY` that is checked, in rows and in bytes.
 pub(super) const SAMPLE_ROWS: usize = 100;
 const SAMPLE_BYTES: usize = 256 << 10;
@@ -114,27 +116,12 @@ fn ending_at(last_line: u64, sql: String) -> Statement {
 fn command(text: &str, line: u64) -> Option<Item> {
     let (name, arguments) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     match name {
-        r"\c" | r"\connect" => database_name(arguments.trim_start()).map(Item::Connect),
+        r"\c" | r"\connect" => database_name(arguments.trim_start()).0.map(Item::Connect),
         r"\i" | r"\include" | r"\ir" | r"\include_relative" | r"\gexec" | r"\copy" => {
             Some(Item::Unchecked { line, command: name.to_owned() })
         }
         _ => None,
     }
-}
-
-/// Returns the database in the arguments of `\connect`. `pg_dump` writes an unusual name as a connection string:
-/// `-reuse-previous=on "dbname='a b'"`.
-fn database_name(mut arguments: &str) -> Option<String> {
-    if arguments.starts_with("-reuse-previous") {
-        arguments = arguments.split_once(char::is_whitespace)?.1.trim_start();
-    }
-    let argument = match arguments.strip_prefix('"') {
-        Some(quoted) => quoted.replace("\"\"", "\0").split('"').next()?.replace('\0', "\""),
-        None => arguments.split_whitespace().next()?.trim_end_matches(';').to_owned(),
-    };
-    let Some(value) = argument.strip_prefix("dbname=") else { return Some(argument).filter(|name| name != "-") };
-    let value = value.strip_prefix('\'').and_then(|value| value.strip_suffix('\'')).unwrap_or(value);
-    Some(value.replace(r"\\", "\0").replace('\\', "").replace('\0', "\\"))
 }
 
 struct Lines<'a> {
@@ -197,18 +184,5 @@ mod tests {
             statement(114, "SELECT\n2", None),
         ];
         assert_eq!(items, expected);
-    }
-
-    #[test]
-    fn connect_names_a_database_in_any_of_psqls_forms() {
-        for (arguments, name) in [
-            ("shop ann", Some("shop")),
-            ("\"A \"\"b\"\"\" ann", Some("A \"b\"")),
-            (r#"-reuse-previous=on "dbname='it\'s \\ x'""#, Some(r"it's \ x")),
-            ("- ann", None),
-            ("", None),
-        ] {
-            assert_eq!(database_name(arguments).as_deref(), name, "{arguments}");
-        }
     }
 }

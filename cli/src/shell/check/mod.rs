@@ -101,7 +101,13 @@ impl<W: Write> Check<W> {
         // Rows are not kept, because a sample of them would violate the foreign keys that are added later.
         let is_data = is_insert || statement.data.is_some();
         self.findings.count_statement(is_data);
-        let Err(error) = self.trials.statement(statement, !is_data).await? else { return Ok(()) };
+        let error = match self.trials.statement(statement, !is_data).await? {
+            Ok(None) => return Ok(()),
+            Ok(Some(warning)) => {
+                return Ok(self.findings.note(statement.line, &format!("warning: {}", warning.message))?);
+            }
+            Err(error) => error,
+        };
         if is_data && error.state == "23503" {
             return Ok(());
         }
@@ -139,7 +145,7 @@ impl<W: Write> Check<W> {
                 continue;
             };
             match self.trials.attempt(&candidate, None, false).await? {
-                Ok(()) => {
+                Ok(_) => {
                     kept[group].fill(true);
                     best = candidate;
                 }
@@ -150,7 +156,7 @@ impl<W: Write> Check<W> {
                 }
             }
         }
-        Ok(self.trials.attempt(&best, None, true).await?.ok().map(|()| errors))
+        Ok(self.trials.attempt(&best, None, true).await?.ok().map(|_| errors))
     }
 }
 

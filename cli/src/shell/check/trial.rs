@@ -14,9 +14,11 @@ const DEFAULT_DATABASE: &str = "flotilla";
 /// an enum, or finds the session's memory full of uncommitted descriptors.
 const NEEDS_COMMIT: [&str; 3] = ["25001", "55P04", "53200"];
 const CONTROL_KEYWORDS: [&str; 8] = ["BEGIN", "START", "COMMIT", "END", "ROLLBACK", "ABORT", "SAVEPOINT", "RELEASE"];
+/// The SQLSTATE of a warning without a more specific one.
+const WARNING: &str = "01000";
 
-/// The server's response to a statement: `Err` if it has rejected it.
-pub(super) type Verdict = Result<(), Report>;
+/// The server's response to a statement: `Err` if it has rejected it, and otherwise its last warning, if any.
+pub(super) type Verdict = Result<Option<Report>, Report>;
 
 pub(super) struct Trials {
     target: Target,
@@ -67,7 +69,10 @@ impl Trials {
             } else {
                 self.in_savepoint(sql, data, keeps).await
             };
-            let Err(report) = result? else { return Ok(Ok(())) };
+            let report = match result? {
+                Ok(warning) => return Ok(Ok(warning)),
+                Err(report) => report,
+            };
             if NEEDS_COMMIT.contains(&report.state.as_str()) && self.is_own_transaction {
                 self.commit().await?;
                 if !keeps {
@@ -109,7 +114,7 @@ impl Trials {
 
     /// Runs a statement that is not from the dump. The check cannot continue if it fails.
     async fn execute(&mut self, sql: &str) -> Result<(), Error> {
-        run(&mut self.connection, sql, None).await?.map_err(|report| report.into_error(sql))
+        run(&mut self.connection, sql, None).await?.map(drop).map_err(|report| report.into_error(sql))
     }
 }
 
@@ -126,7 +131,7 @@ fn quoted(name: &str) -> String {
 async fn run(connection: &mut Connection, sql: &str, data: Option<&[u8]>) -> Result<Verdict, Error> {
     let lost = |error: io::Error| Error::usage(format!("the connection to the temporary node was lost: {error}"));
     connection.send(Request::Query(sql)).await.map_err(lost)?;
-    let mut verdict = Ok(());
+    let mut verdict = Ok(None);
     loop {
         match connection.receive().await.map_err(lost)? {
             Event::CopyIn { .. } => {
@@ -135,6 +140,7 @@ async fn run(connection: &mut Connection, sql: &str, data: Option<&[u8]>) -> Res
             }
             Event::Error(report) if report.is_fatal() => return Err(report.into_error(sql)),
             Event::Error(report) => verdict = Err(report),
+            Event::Notice(report) if report.state == WARNING => verdict = verdict.map(|_| Some(report)),
             Event::Ready => return Ok(verdict),
             _ => {}
         }
