@@ -86,7 +86,7 @@ fn work_that_cannot_yield_is_limited() {
         let cases = [
             ("54000", format!("SELECT ARRAY[{}]", list("repeat('x', 10000000) = ''", 40))),
             ("54000", "SELECT repeat('x', 10000000) ^@ ALL (string_to_array(repeat('x', 40), NULL))".into()),
-            ("54000", "SELECT repeat('ab', 100000) ~ '[ab]*a[ab]{250}[ab]{250}c'".into()),
+            ("00000", "SELECT repeat('ab', 100000) ~ '[ab]*a[ab]{250}[ab]{250}c'".into()),
             ("54000", "SELECT regexp_count(repeat('A', 20000), '.*[^A-Z]|[A-Z]|z{200}')".into()),
             ("00000", "SELECT regexp_replace(repeat('a ', 10000), '\\s+', '', 'g')".into()),
             ("2201B", "SELECT regexp_match('a', '(a{255}){255}')".into()),

@@ -4,15 +4,19 @@
 //! and a Unicode class such as `\w` would take hundreds of states. The DFAs of a pattern with either one therefore give
 //! up at the first byte beyond ASCII. The caller then uses the NFA.
 //!
-//! In the worst case, a byte needs a new DFA state, which takes a step for each NFA state. Every byte is charged that
-//! much, because the count must not depend on what the thread has cached.
+//! The first use of a transition takes up to one step for each NFA state. The count must not depend on what the
+//! thread has cached, so each byte of a short text is charged that much. For a long text, the DFAs start with empty
+//! caches, and only the first use of each transition is charged that much. They give up if those charges are high,
+//! because the NFA counts only the states that it visits.
 
 use std::ops::Range;
 
+use regex_automata::hybrid::LazyStateID;
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{self, NFA, WhichCaptures};
 use regex_automata::{Anchored, Input, MatchKind};
 use regex_syntax::hir::{Class, Hir, Look, Repetition};
+use rustc_hash::FxHashSet;
 
 use super::syntax::{Anchor, Node, WordAnchor};
 use crate::error::SqlError;
@@ -20,6 +24,11 @@ use crate::functions::limit::WorkLimit;
 
 /// Limits each NFA, and separately the states that each DFA caches.
 const BYTES_MAX: usize = 512 << 10;
+/// A text is long if one pass could take more steps than this. It also limits the steps that one DFA spends on the new
+/// transitions for such a text.
+const TRANSITION_STEPS_MAX: usize = 8 << 20;
+/// The steps for a byte of a long text whose transition has been used before.
+const KNOWN_TRANSITION_STEPS: usize = 2;
 
 /// The reason why a search has no result.
 pub(super) enum Failure {
@@ -52,6 +61,12 @@ impl Dfas {
         let expression = translate(tree, &mut is_ascii_only)?;
         let search = Scanner::build(compile(&expression, false)?, MatchKind::LeftmostFirst, is_ascii_only)?;
         Some(Self { expression, is_ascii_only, search, bounds: None })
+    }
+
+    /// Forgets the charges for the previous text. Call this before the first search in each text.
+    pub(super) fn start_text(&mut self) {
+        let others = self.bounds.iter_mut().flatten().flat_map(|(backward, forward)| [backward, forward]);
+        others.chain([&mut self.search]).for_each(|scanner| scanner.used = None);
     }
 
     pub(super) fn has_match(&mut self, text: &str, limit: &mut WorkLimit<'_>) -> Result<bool, Failure> {
@@ -124,6 +139,33 @@ fn compile(expression: &Hir, is_reverse: bool) -> Option<NFA> {
 struct Scanner {
     dfa: DFA,
     cache: Cache,
+    /// Present if the current text is long.
+    used: Option<UsedTransitions>,
+}
+
+/// The transitions that a DFA has computed for the current text.
+#[derive(Default)]
+struct UsedTransitions {
+    /// The state and the class of the byte, for those that are still cached.
+    cached: FxHashSet<(LazyStateID, u8)>,
+    /// The number of times that the cache had been cleared when `cached` was last valid.
+    clear_count: usize,
+    /// The steps that have been charged for computing them.
+    steps: usize,
+}
+
+impl UsedTransitions {
+    /// Returns the steps for reading `byte` in `state`, or `None` if new transitions have cost too much.
+    fn charge(&mut self, dfa: &DFA, cache: &Cache, state: LazyStateID, byte: u8) -> Option<usize> {
+        if self.clear_count != cache.clear_count() {
+            self.clear_count = cache.clear_count();
+            self.cached.clear();
+        }
+        let is_new = self.cached.insert((state, dfa.byte_classes().get(byte)));
+        let steps = if is_new { dfa.get_nfa().states().len() } else { 0 };
+        self.steps += steps;
+        (self.steps <= TRANSITION_STEPS_MAX).then_some(steps + KNOWN_TRANSITION_STEPS)
+    }
 }
 
 impl Scanner {
@@ -131,15 +173,18 @@ impl Scanner {
         let config = DFA::config().match_kind(kind).cache_capacity(BYTES_MAX).skip_cache_capacity_check(true);
         let config = (0x80..=0xff).filter(|_| is_ascii_only).fold(config, |config, byte| config.quit(byte, true));
         let dfa = DFA::builder().configure(config).build_from_nfa(nfa).ok()?;
-        Some(Self { cache: dfa.create_cache(), dfa })
+        Some(Self { cache: dfa.create_cache(), dfa, used: None })
     }
 
     /// Reads the span of `input` in the direction of the automaton. Returns the last offset at which it has matched, or
     /// the first if `input` asks for the earliest. This replaces the searches of `regex-automata`, which can be neither
     /// counted nor interrupted.
     fn scan(&mut self, input: &Input<'_>, limit: &mut WorkLimit<'_>) -> Result<Option<usize>, Failure> {
-        let (Self { dfa, cache }, text) = (self, input.haystack());
+        let (Self { dfa, cache, used }, text) = (self, input.haystack());
         let (is_reverse, byte_steps) = (dfa.get_nfa().is_reverse(), dfa.get_nfa().states().len());
+        if used.is_none() && text.len().saturating_mul(byte_steps) > TRANSITION_STEPS_MAX {
+            (*cache, *used) = (dfa.create_cache(), Some(UsedTransitions::default()));
+        }
         let (state, mut position, last) = if is_reverse {
             (dfa.start_state_reverse(cache, input), input.end(), input.start())
         } else {
@@ -147,9 +192,13 @@ impl Scanner {
         };
         let (mut state, mut found) = (state.map_err(|_| Failure::GaveUp)?, None);
         loop {
-            limit.add(byte_steps)?;
             // A match shows only after the next byte, on which an anchor can depend.
-            let next = match text.get(position.wrapping_sub(usize::from(is_reverse))) {
+            let byte = text.get(position.wrapping_sub(usize::from(is_reverse)));
+            limit.add(match (used.as_mut(), byte) {
+                (Some(used), Some(byte)) => used.charge(dfa, cache, state, *byte).ok_or(Failure::GaveUp)?,
+                _ => byte_steps,
+            })?;
+            let next = match byte {
                 Some(byte) => dfa.next_state(cache, state, *byte),
                 None => dfa.next_eoi_state(cache, state),
             };

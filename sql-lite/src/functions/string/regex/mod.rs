@@ -95,6 +95,9 @@ impl<'a> Search<'a> {
         let pattern = Pattern::cached(source, flags)?;
         // A cached pattern counts as compiled again, because the count must not depend on what the thread ran before.
         env.add_work(pattern.nfa.state_count() * COMPILE_STEPS)?;
+        if let Some(dfas) = &pattern.dfas {
+            dfas.borrow_mut().start_text();
+        }
         let limit = WorkLimit::new("the regular expression search", env);
         Ok(Self { pattern, text, next: Some(0), visits: Visits::default(), limit })
     }
