@@ -3,6 +3,7 @@
 //! A `cidr` is cast to `inet` implicitly, so it has its own overloads only where the result differs.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use super::declared::*;
 use super::{Args, Function};
@@ -23,7 +24,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("-", &[INET, INT8], INET, |args| add(&args[0], -i128::from(args[1].as_int()?))),
     Function::scalar("-", &[INET, INET], INT8, difference),
     Function::scalar("abbrev", &[INET], TEXT, |args| map(args, |a| a.to_text(BaseType::Inet))),
-    Function::scalar("abbrev", &[CIDR], TEXT, |args| map(args, abbreviate)),
+    Function::scalar("abbrev", &[CIDR], TEXT, |args| Ok(abbreviate(args[0].as_inet()?)?.into())),
     Function::scalar("broadcast", &[INET], INET, |args| map(args, |a| a.with_bits(a.bits() | a.host_mask()))),
     Function::scalar("family", &[INET], INT4, |args| map(args, |a| if a.width() == 32 { 4_i32 } else { 6 })),
     Function::scalar("host", &[INET], TEXT, |args| map(args, Inet::address_text)),
@@ -106,30 +107,45 @@ fn merge(args: Args<'_>) -> Result<Datum> {
     Ok(a.with_prefix(shared.min(a.prefix().min(b.prefix()).into()).into()).map(Inet::network).into())
 }
 
-/// Returns the text of a network without the bytes, or for IPv6 the groups, that lie after its prefix.
-fn abbreviate(network: Inet) -> String {
+/// Returns the text of a network without the bytes, or for IPv6 the groups, that lie after its prefix. Fails with
+/// SQLSTATE 0A000 if PostgreSQL 15 returns a text that is not this network.
+fn abbreviate(network: Inet) -> Result<String> {
     let (octets, prefix) = (network.octets(), usize::from(network.prefix()));
     let dotted = |octets: &[u8]| octets.iter().map(u8::to_string).collect::<Vec<_>>().join(".");
     if network.width() == 32 {
-        return format!("{}/{prefix}", dotted(&octets[..prefix.div_ceil(8).max(1)]));
+        return Ok(format!("{}/{prefix}", dotted(&octets[..prefix.div_ceil(8).max(1)])));
     }
     let groups = octets.chunks(2).take(prefix.div_ceil(16).max(2)).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
     let groups: Vec<u16> = groups.collect();
     let hex = |groups: &[u16]| groups.iter().map(|group| format!("{group:x}")).collect::<Vec<_>>().join(":");
     let embedded_v4 = || dotted(&octets[12..prefix.div_ceil(8).max(14)]);
+    let unsupported = || {
+        SqlError::unsupported(format_args!("abbrev of the network {network}"))
+            .with_hint("PostgreSQL returns a wrong address for this network. Cast it to text instead.")
+    };
     let text = match groups[..] {
+        [0, 0, 0, 0, 0, 0, 0, last @ (0x100..)] if last & 0xff != 1 => return Err(unsupported()),
         [0, 0, 0, 0, 0, 0, 1..=0xffff, ..] => format!("::{}", embedded_v4()),
         [0, 0, 0, 0, 0, 0xffff, _, ..] => format!("::ffff:{}", embedded_v4()),
-        _ => {
-            let zeros_at =
-                |start: usize| start..start + groups[start..].iter().take_while(|group| **group == 0).count();
-            match (0..groups.len()).rev().map(zeros_at).max_by_key(ExactSizeIterator::len) {
-                Some(zeros) if !zeros.is_empty() => {
-                    format!("{}::{}", hex(&groups[..zeros.start]), hex(&groups[zeros.end..]))
-                }
-                _ => hex(&groups),
-            }
-        }
+        _ => match omitted_groups(&groups) {
+            omitted if omitted.is_empty() => hex(&groups),
+            omitted if groups[omitted.clone()].iter().any(|group| *group != 0) => return Err(unsupported()),
+            omitted => format!("{}::{}", hex(&groups[..omitted.start]), hex(&groups[omitted.end..])),
+        },
     };
-    format!("{text}/{prefix}")
+    Ok(format!("{text}/{prefix}"))
+}
+
+/// Returns the groups that PostgreSQL's `abbrev` replaces by `::`. They should be the longest run of zeros. But
+/// PostgreSQL adds the length of a run that is not the longest so far to the next, so they can include other groups.
+fn omitted_groups(groups: &[u16]) -> Range<usize> {
+    let (mut longest, mut counted, mut position) = (0..0, None::<Range<usize>>, 0);
+    for run in groups.chunk_by(|a, b| a == b) {
+        if run[0] == 0 {
+            counted.get_or_insert(position..position).end += run.len();
+            longest = counted.take_if(|counted| counted.len() > longest.len()).unwrap_or(longest);
+        }
+        position += run.len();
+    }
+    longest
 }

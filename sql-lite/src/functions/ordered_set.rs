@@ -3,12 +3,14 @@
 //! The sorted value is their last argument. The executor sorts the rows, on disk if necessary, leaves out NULLs, and
 //! announces the number of rows first. The states therefore keep only the values that the result needs.
 
+use std::sync::Arc;
+
 use super::aggregate::aggregate;
 use super::declared::*;
 use super::{Accumulator, Args, Body, Declared, Function};
 use crate::context::Environment;
 use crate::error::{Result, error};
-use crate::value::{Datum, Type, to_text};
+use crate::value::{Array, Datum, Type, to_text};
 
 const FLOAT8_ARRAY: Declared = Declared::Exact(Type::FLOAT8.array());
 const INTERVAL_ARRAY: Declared = Declared::Exact(Type::INTERVAL.array());
@@ -134,7 +136,8 @@ impl Accumulator for Percentiles {
     fn result(&self, _: &Environment) -> Result<Datum> {
         let Datum::Array(array) = &self.fractions else { return self.value_at(&self.fractions) };
         let values = array.elements.iter().map(|fraction| self.value_at(fraction)).collect::<Result<Vec<_>>>()?;
-        super::limit::collect_values(values).map(Datum::array)
+        let elements = super::limit::collect_values(values)?;
+        Ok(Datum::Array(Arc::new(Array { elements, lower_bound: array.lower_bound })))
     }
 
     fn size_bytes(&self) -> usize {

@@ -31,8 +31,8 @@ def large_offset(difference, _):
 
 
 def invalid_datetime(difference, _):
-    """Both reject the text of a date or a time, but blame different parts of it."""
-    return {difference.expected.sqlstate, difference.actual.sqlstate} <= {"22007", "22008", "22009", "22023"}
+    """Both reject the text of a date, a time or an interval, but blame different parts of it."""
+    return {difference.expected.sqlstate, difference.actual.sqlstate} <= {"22007", "22008", "22009", "22015", "22023"}
 
 
 def repeated_field(difference, _):

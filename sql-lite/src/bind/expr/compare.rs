@@ -49,7 +49,10 @@ impl Binder<'_> {
     /// Applies any binary operator to values or rows.
     pub(super) fn apply(&mut self, name: &str, left: Operand, right: Operand) -> Result<Expr> {
         match (comparison(name), left, right) {
-            (Some(op), Operand::Row(left), Operand::Row(right)) => self.compare_rows(op, left, right),
+            (Some(op), Operand::Row(left), Operand::Row(right)) => {
+                let test = self.compare_rows(op, left, right)?;
+                self.single_valued(test, "row comparison operator")
+            }
             (_, left, right) => {
                 let (left, right) = (self.operand_value(left)?, self.operand_value(right)?);
                 self.binary(name, left, right)
@@ -58,6 +61,7 @@ impl Binder<'_> {
     }
 
     pub(crate) fn compare(&mut self, op: Comparison, left: Expr, right: Expr) -> Result<Expr> {
+        self.check_set_beside_null([&left, &right].into_iter())?;
         let (left, right) = self.comparable(op, left, right)?;
         Ok(Expr::compare(op, left, right))
     }

@@ -25,7 +25,10 @@ impl Binder<'_> {
         let left = self.operand(left)?;
         match (expr.kind(), right) {
             (AExprKind::AexprIn, NodeEnum::List(list)) => self.in_list(name, left, &list.items),
-            (kind, NodeEnum::List(bounds)) => self.between(kind, left, &bounds.items),
+            (kind, NodeEnum::List(bounds)) => {
+                let test = self.between(kind, left, &bounds.items)?;
+                self.single_valued(test, "argument of AND")
+            }
             (AExprKind::AexprOpAny | AExprKind::AexprOpAll, _) => {
                 let (left, array) = (self.operand_value(left)?, self.expr(right)?);
                 self.quantified(name, expr.kind() == AExprKind::AexprOpAll, left, array)
@@ -129,7 +132,7 @@ impl Binder<'_> {
         let name = if negates { "=" } else { name };
         let tests = items.into_iter().map(|item| self.apply(name, left.clone(), item)).collect::<Result<_>>()?;
         let test = if negates || op == Comparison::Equal { any(tests) } else { all(tests) };
-        Ok(lets.around(if negates { test.negate() } else { test }))
+        self.single_valued(lets.around(if negates { test.negate() } else { test }), "argument of IN")
     }
 
     fn quantified(&mut self, name: &str, all: bool, left: Expr, array: Expr) -> Result<Expr> {

@@ -42,6 +42,8 @@ impl Binder<'_> {
             node => vec![self.expr(node)?],
         };
         check_width(values.len(), columns.len())?;
+        let values = values.into_iter().map(|value| self.single_valued(value, "row comparison operator"));
+        let values = values.collect::<Result<Vec<_>>>()?;
         // The test runs for each row. Most operands stay inside it, where the optimizer can make them join keys.
         let mut lets = Lets::default();
         let once = |value| if is_repeatable(&value) { value } else { self.share(value, &mut lets) };

@@ -248,11 +248,14 @@ impl Binder<'_> {
 
     pub(super) fn limit(&mut self, select: &SelectStmt) -> Result<Limit> {
         let mut bind = |node, clause| ast::optional(node).map(|node| self.row_count(node, clause)).transpose();
-        Ok(Limit {
-            offset: bind(&select.limit_offset, "OFFSET")?,
-            count: bind(&select.limit_count, "LIMIT")?,
-            with_ties: select.limit_option() == LimitOption::WithTies,
-        })
+        let (offset, count) = (bind(&select.limit_offset, "OFFSET")?, bind(&select.limit_count, "LIMIT")?);
+        let with_ties = select.limit_option() == LimitOption::WithTies;
+        let is_null = matches!(ast::optional(&select.limit_count), Some(NodeEnum::AConst(it)) if it.val.is_none());
+        if with_ties && is_null {
+            let message = "row count cannot be null in FETCH FIRST ... WITH TIES clause";
+            return Err(error!(INVALID_ROW_COUNT_IN_LIMIT_CLAUSE, "{message}"));
+        }
+        Ok(Limit { offset, count, with_ties })
     }
 
     /// Binds the argument of a clause that is evaluated once, and so cannot use the columns of its own query.

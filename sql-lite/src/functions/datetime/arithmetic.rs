@@ -54,7 +54,8 @@ pub(super) fn timestamp_difference(args: Args<'_>) -> Result<Datum> {
     if !(is_finite_timestamp(a) && is_finite_timestamp(b)) {
         return Err(error!(DATETIME_FIELD_OVERFLOW, "cannot subtract infinite timestamps"));
     }
-    let micros = i128::from(a) - i128::from(b);
+    // PostgreSQL 15 returns a meaningless interval after this overflow. Later versions fail with the same error.
+    let micros = i128::from(a.checked_sub(b).ok_or_else(|| error!(DATETIME_FIELD_OVERFLOW, "interval out of range"))?);
     Ok(Interval::checked(0, micros / WIDE_DAY, micros % WIDE_DAY)?.into())
 }
 

@@ -46,9 +46,12 @@ pub(super) fn make_timestamp(args: Args<'_>) -> Result<Datum> {
 pub(super) fn make_timestamptz(args: Args<'_>) -> Result<Datum> {
     let Some(name) = args.values.get(6) else { return timestamp(args, args.env.time_zone()) };
     let name = name.as_str()?;
-    let zone = TimeZone::lookup(name)?;
+    if name.starts_with(|c: char| c.is_ascii_digit()) {
+        return Err(error!(INVALID_PARAMETER_VALUE, "invalid input syntax for type numeric time zone: \"{name}\"")
+            .with_hint("Numeric time zones must have \"-\" or \"+\" as first character."));
+    }
     // A bare offset counts east of UTC here, as in a literal, and not west, as in a POSIX rule.
-    timestamp(args, &if name.starts_with(['+', '-']) { TimeZone::fixed(-zone.offset(0)) } else { zone })
+    timestamp(args, &TimeZone::from_offset(name).unwrap_or_else(|| TimeZone::lookup(name))?)
 }
 
 fn timestamp(args: Args<'_>, zone: &TimeZone) -> Result<Datum> {

@@ -27,7 +27,7 @@ enum Field {
 impl Field {
     fn parse(name: &str, ty: BaseType) -> Result<Self> {
         let name = name.to_ascii_lowercase();
-        Ok(match name.as_str() {
+        Ok(match Unit::significant_part(&name) {
             "epoch" => Self::Epoch,
             "julian" | "j" => Self::Julian,
             "dow" => Self::DayOfWeek,
@@ -35,8 +35,8 @@ impl Field {
             "isodow" => Self::IsoDayOfWeek,
             "isoyear" => Self::IsoYear,
             "timezone" => Self::Offset,
-            "timezone_hour" => Self::OffsetHour,
-            "timezone_minute" => Self::OffsetMinute,
+            "timezone_h" => Self::OffsetHour,
+            "timezone_m" => Self::OffsetMinute,
             _ => Self::Unit(Unit::parse(&name).ok_or_else(|| unrecognized(&name, ty))?),
         })
     }
@@ -81,7 +81,10 @@ fn field(name: &str, value: &Datum, ty: BaseType, zone: &TimeZone) -> Result<Opt
         Ok(field.is_monotonic().then_some(if is_negative { Numeric::NegativeInfinity } else { Numeric::Infinity }))
     };
     let number = match *value {
-        Datum::Date(days) if !is_finite_date(days) => return infinite(days < 0),
+        Datum::Date(days) if !is_finite_date(days) => match date_field(field, Local { days: 0, time: 0 }) {
+            Some(_) => return infinite(days < 0),
+            None => None,
+        },
         Datum::Timestamp(at) if !is_finite_timestamp(at) => return infinite(at < 0),
         Datum::Date(days) => date_field(field, Local { days: days.into(), time: 0 }),
         Datum::Time(time) => time_field(field, time),

@@ -93,7 +93,13 @@ fn follow(args: Args<'_>) -> Result<Option<View<'_>>> {
         let Some(next) = next else { return Ok(None) };
         view = next;
     }
-    Ok(Some(view))
+    Ok(Some(match (view, view.kind()) {
+        // PostgreSQL keeps the whitespace before a whole `json` value that is a scalar.
+        (View::Text(_), Kind::Number | Kind::Boolean | Kind::String | Kind::Null) if path.is_empty() => {
+            View::Text(args.values[0].as_str()?.trim_ascii_end())
+        }
+        _ => view,
+    }))
 }
 
 fn parse_index(step: &str) -> Option<i64> {

@@ -11,7 +11,7 @@ use crate::value::{Datum, Json};
 /// A JSON value, or a part of one.
 #[derive(Clone, Copy)]
 pub(super) enum View<'a> {
-    /// `json`, without surrounding whitespace.
+    /// `json`, without surrounding whitespace. Only a scalar that an empty path selects can have some before it.
     Text(&'a str),
     Binary(&'a Json),
 }
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
             Self::Binary(Json::Bool(_)) => Kind::Boolean,
             Self::Binary(Json::Array(_)) => Kind::Array,
             Self::Binary(Json::Object(_)) => Kind::Object,
-            Self::Text(text) => match text.bytes().next() {
+            Self::Text(text) => match text.trim_ascii_start().bytes().next() {
                 Some(b'n') => Kind::Null,
                 Some(b'"') => Kind::String,
                 Some(b't' | b'f') => Kind::Boolean,
@@ -120,7 +120,7 @@ impl<'a> View<'a> {
     pub(super) fn to_text(self) -> Result<Datum> {
         Ok(match (self, self.kind()) {
             (_, Kind::Null) => Datum::Null,
-            (Self::Text(text), Kind::String) => Datum::text(unquote(text)?),
+            (Self::Text(text), Kind::String) => Datum::text(unquote(text.trim_ascii_start())?),
             (Self::Text(text), _) => text.into(),
             (Self::Binary(Json::String(text)), _) => text.as_str().into(),
             (Self::Binary(json), _) => json.to_string().into(),

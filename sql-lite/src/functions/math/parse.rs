@@ -1,7 +1,8 @@
 //! `to_number` (PostgreSQL manual, section 9.8), with the separators of the locale "C".
 //!
 //! Each pattern of the template consumes about one character of the input. A character that does not fit its pattern is
-//! skipped, and whatever follows the end of the template is ignored.
+//! skipped, and whatever follows the end of the template is ignored. As in PostgreSQL, the pattern of a digit skips
+//! only one byte of a multibyte character.
 
 use crate::error::{Result, SqlError, error};
 use crate::functions::Args;
@@ -22,7 +23,7 @@ fn patterns(mut template: &str) -> Result<Vec<&'static str>> {
         match (first, pattern) {
             ('"', _) => is_quoted = !is_quoted,
             ('\\', _) if is_quoted || template.starts_with('"') => {
-                template = skip_character(template);
+                template = template.strip_prefix(|_| true).unwrap_or(template);
                 patterns.push("");
             }
             (_, "V" | "RN" | "EEEE") => {
@@ -52,13 +53,15 @@ fn check_signs(patterns: &[&str]) -> Result<()> {
     Err(error!(SYNTAX_ERROR, "{message}"))
 }
 
-fn skip_character(text: &str) -> &str {
-    text.strip_prefix(|_| true).unwrap_or(text)
+/// Skips a character, or one byte if `text` starts within a character.
+fn skip_character(text: &[u8]) -> &[u8] {
+    let length = text.first().map_or(0, |byte| byte.leading_ones().max(1));
+    text.get(length as usize..).unwrap_or_default()
 }
 
 /// Skips a character that cannot be a part of a number.
-fn skip_other(text: &str) -> &str {
-    text.strip_prefix(|c: char| !c.is_ascii_digit() && !".,+-".contains(c)).unwrap_or(text)
+fn skip_other(text: &[u8]) -> &[u8] {
+    if matches!(text, [b'0'..=b'9' | b'.' | b',' | b'+' | b'-', ..]) { text } else { skip_character(text) }
 }
 
 /// The number as far as it has been read.
@@ -76,22 +79,22 @@ impl Number {
     }
 
     /// Reads one of `signs` at the start of `input`. Returns the rest, or `None` if there is no such sign.
-    fn read_sign<'a>(&mut self, input: &'a str, signs: &[char]) -> Option<&'a str> {
-        let rest = input.strip_prefix(signs)?;
-        self.is_negative = Some(!input.starts_with('+'));
+    fn read_sign<'a>(&mut self, input: &'a [u8], signs: &[u8]) -> Option<&'a [u8]> {
+        let (sign, rest) = input.split_first().filter(|(sign, _)| signs.contains(sign))?;
+        self.is_negative = Some(*sign != b'+');
         Some(rest)
     }
 
     /// Reads the input for a digit or the point of the template `patterns`, which has `decimals` digits after its
     /// point, if it has one. Returns the rest.
-    fn read<'a>(&mut self, input: &'a str, is_digit: bool, patterns: &[&str], decimals: Option<usize>) -> &'a str {
-        let mut input = input.strip_prefix(' ').unwrap_or(input);
+    fn read<'a>(&mut self, input: &'a [u8], is_digit: bool, patterns: &[&str], decimals: Option<usize>) -> &'a [u8] {
+        let mut input = input.strip_prefix(b" ").unwrap_or(input);
         if is_digit && self.is_negative.is_none() && !self.has_digits() {
-            let signs: &[char] = if patterns.contains(&"PR") { &['-', '+', '<'] } else { &['-', '+'] };
+            let signs: &[u8] = if patterns.contains(&"PR") { b"-+<" } else { b"-+" };
             input = self.read_sign(input, signs).unwrap_or(input);
         }
-        let (rest, mut is_read) = (skip_character(input), true);
-        match (input.chars().next(), &mut self.fraction) {
+        let (rest, mut is_read) = (input.get(1..).unwrap_or_default(), true);
+        match (input.first().copied().map(char::from), &mut self.fraction) {
             (Some('0'..='9'), Some(fraction)) if Some(fraction.len()) == decimals => return rest,
             (Some(digit @ '0'..='9'), fraction) => fraction.as_mut().unwrap_or(&mut self.whole).push(digit),
             (Some('.'), None) if decimals.is_some() => self.fraction = Some(String::new()),
@@ -100,8 +103,8 @@ impl Number {
         let has_fixed_sign = ["MI", "PL", "SG"].iter().any(|sign| patterns.contains(sign));
         let signed = match (is_read, patterns.contains(&"S")) {
             _ if self.is_negative.is_some() || !self.has_digits() => None,
-            (true, true) => self.read_sign(rest, &['-', '+']),
-            (false, false) if has_fixed_sign => self.read_sign(input, &['-', '+']),
+            (true, true) => self.read_sign(rest, b"-+"),
+            (false, false) if has_fixed_sign => self.read_sign(input, b"-+"),
             _ => None,
         };
         signed.unwrap_or(rest)
@@ -109,7 +112,7 @@ impl Number {
 }
 
 pub(super) fn to_number(args: Args<'_>) -> Result<Datum> {
-    let (mut input, template) = (args[0].as_str()?, args[1].as_str()?);
+    let (mut input, template) = (args[0].as_str()?.as_bytes(), args[1].as_str()?);
     if template.is_empty() {
         return Ok(Datum::Null);
     }
@@ -125,12 +128,12 @@ pub(super) fn to_number(args: Args<'_>) -> Result<Datum> {
     for pattern in &patterns {
         input = match *pattern {
             "9" | "0" | "." => number.read(input, *pattern != ".", &patterns, decimals),
-            "," | "G" => input.strip_prefix(',').unwrap_or(input),
+            "," | "G" => input.strip_prefix(b",").unwrap_or(input),
             "L" => skip_other(input),
             "TH" if decimals.is_none() && number.is_negative != Some(true) => skip_other(skip_other(input)),
-            "MI" => number.read_sign(input, &['-']).unwrap_or_else(|| skip_other(input)),
-            "PL" => number.read_sign(input, &['+']).unwrap_or_else(|| skip_other(input)),
-            "SG" => number.read_sign(input, &['-', '+']).unwrap_or_else(|| skip_other(input)),
+            "MI" => number.read_sign(input, b"-").unwrap_or_else(|| skip_other(input)),
+            "PL" => number.read_sign(input, b"+").unwrap_or_else(|| skip_other(input)),
+            "SG" => number.read_sign(input, b"-+").unwrap_or_else(|| skip_other(input)),
             "" => skip_character(input),
             _ => input,
         };

@@ -18,7 +18,7 @@ use super::aggregate::content;
 use super::declared::*;
 use super::limit::{append, collect_values};
 use super::{Args, Function, RowSet};
-use crate::error::{Result, error};
+use crate::error::{Result, SqlError, error};
 use crate::value::{BaseType, Datum, Type, cast, check_value_size};
 
 pub(super) const FUNCTIONS: &[Function] = &[
@@ -193,6 +193,10 @@ fn left(args: Args<'_>) -> Result<Datum> {
 
 fn right(args: Args<'_>) -> Result<Datum> {
     let (text, count) = (args[0].as_str()?, args[1].as_int()?);
+    // PostgreSQL overflows when it negates this count, and returns the whole text.
+    if count == i64::from(i32::MIN) {
+        return Err(SqlError::unsupported(format_args!("the length {count} in the function right")));
+    }
     Ok(split_at_char(text, clamp(if count < 0 { -count } else { char_count(text) - count })).1.into())
 }
 

@@ -165,7 +165,10 @@ fn years_and_months(years: &str, months: &str) -> Parsed<Number> {
 fn parse_iso(text: &str) -> Parsed<Sum> {
     const DATE: [(char, Unit); 4] = [('Y', Unit::Year), ('M', Unit::Month), ('D', Unit::Day), ('W', Unit::Week)];
     const TIME: [(char, Unit); 3] = [('H', Unit::Hour), ('M', Unit::Minute), ('S', Unit::Second)];
-    if text.is_empty() {
+    // A time without designators ends the text.
+    let is_continued =
+        text.split_inclusive('T').skip(1).any(|time| time.strip_suffix('T').is_some_and(lacks_designators));
+    if text.is_empty() || is_continued {
         return Err(Invalid::Syntax);
     }
     let mut sum = Sum::default();
@@ -176,11 +179,15 @@ fn parse_iso(text: &str) -> Parsed<Sum> {
     Ok(sum)
 }
 
+fn lacks_designators(part: &str) -> bool {
+    part.ends_with(|c: char| c.is_ascii_digit() || c == '.')
+}
+
 /// Adds numbers that have designators, or else stand for the first three `units`. Those are joined by `separator`, or
 /// written as one number in the basic format.
 fn add_iso_part(sum: &mut Sum, part: &str, separator: char, units: &[(char, Unit)]) -> Parsed<()> {
     let mut text = part;
-    if !part.ends_with(|c: char| c.is_ascii_digit() || c == '.') {
+    if !lacks_designators(part) {
         while !text.is_empty() {
             let number = take_iso_number(&mut text)?;
             let (_, unit) = units.iter().find(|(letter, _)| text.starts_with(*letter)).ok_or(Invalid::Syntax)?;

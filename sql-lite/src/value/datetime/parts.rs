@@ -186,7 +186,7 @@ impl<'a> Parts<'a> {
         }
         let (digits, offset) = text.split_once('-').filter(|_| !self.has(part::TIME)).ok_or(Invalid::Syntax)?;
         self.read_offset(-1, offset)?;
-        if prefix == Some(Keyword::JulianPrefix) {
+        if prefix == Some(Keyword::JulianPrefix) && !self.is_time_only {
             self.read_julian_day(digits)?;
             return self.claim(part::TIME);
         }

@@ -25,7 +25,7 @@ impl TimeWithZone {
 
     /// Returns the offset that `zone` has at a time of the day `days`, with that time.
     pub(super) fn in_zone(micros: i64, days: i64, zone: &TimeZone) -> Option<Self> {
-        Self::checked(micros, zone.offset(zone.timestamp(super::Local { days, time: micros }).ok()?))
+        Self::checked(micros, zone.offset_at_local(super::Local { days, time: micros }))
     }
 
     /// Returns the microseconds since midnight in UTC, which are negative or exceed a day if the date differs there.

@@ -21,11 +21,16 @@ pub(crate) enum Unit {
 }
 
 impl Unit {
+    /// Returns the first ten characters of the name of a unit or a field. PostgreSQL ignores the rest.
+    pub(crate) fn significant_part(name: &str) -> &str {
+        name.get(..10).unwrap_or(name)
+    }
+
     /// Looks up a name in lower case.
     pub(crate) fn parse(name: &str) -> Option<Self> {
-        Some(match name {
-            "us" | "usec" | "usecs" | "usecond" | "useconds" | "microsecond" | "microseconds" => Self::Microsecond,
-            "ms" | "msec" | "msecs" | "msecond" | "mseconds" | "millisecond" | "milliseconds" => Self::Millisecond,
+        Some(match Self::significant_part(name) {
+            "us" | "usec" | "usecs" | "usecond" | "useconds" | "microsecon" => Self::Microsecond,
+            "ms" | "msec" | "msecs" | "msecond" | "mseconds" | "millisecon" => Self::Millisecond,
             "s" | "sec" | "secs" | "second" | "seconds" => Self::Second,
             "m" | "min" | "mins" | "minute" | "minutes" => Self::Minute,
             "h" | "hr" | "hrs" | "hour" | "hours" => Self::Hour,

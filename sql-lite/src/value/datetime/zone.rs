@@ -85,6 +85,17 @@ impl TimeZone {
         Self::abbreviated(name).map_or_else(|| Self::named(name), Ok)
     }
 
+    /// Parses an offset east of UTC as in a literal, such as `+2`, `-08:30` or `-0830`. Returns `None` for other texts.
+    pub(crate) fn from_offset(text: &str) -> Option<Result<Self>> {
+        let is_compact = text.len() > 3 && !text.contains(':');
+        let seconds = parse_offset(text).filter(|_| text.starts_with(['+', '-']))?;
+        let (hours, minutes) = (seconds / 3600 / 100, seconds / 3600 % 100);
+        let seconds = if is_compact { (hours * 60 + minutes) * 60 } else { seconds };
+        let is_valid = seconds.abs() < 16 * 3600 && minutes.abs() < 60;
+        let out_of_range = || error!(INVALID_PARAMETER_VALUE, "numeric time zone \"{text}\" out of range");
+        Some(is_valid.then(|| Self::fixed(seconds)).ok_or_else(out_of_range))
+    }
+
     pub(super) fn abbreviated(name: &str) -> Option<Self> {
         let rules = match ABBREVIATIONS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) {
             Some((_, minutes)) => Rules::Fixed(minutes * 60),
@@ -190,18 +201,22 @@ impl TimeZone {
         Local::at(at, self.offset(at))
     }
 
-    /// Returns the timestamp at a local time. A time that a transition skips has the offset from before the transition,
-    /// and a time that it repeats has the offset from after it (PostgreSQL manual, appendix B.2).
+    /// Returns the timestamp at a local time.
     pub(crate) fn timestamp(&self, local: Local) -> Result<i64> {
-        let offset = match &self.rules {
+        checked_timestamp(local.micros() - i128::from(self.offset_at_local(local) * SECOND))
+    }
+
+    /// Returns the offset at a local time, in seconds east of UTC. A time that a transition skips has the offset from
+    /// before the transition, and one that it repeats has the offset from after it (PostgreSQL manual, appendix B.2).
+    pub(super) fn offset_at_local(&self, local: Local) -> i64 {
+        match &self.rules {
             Rules::Fixed(offset) => *offset,
             Rules::Varying(zone) => offset_at_local(zone, local),
             Rules::Abbreviation(zone) => {
                 let at = local.micros() - i128::from(offset_at_local(zone, local) * SECOND);
                 abbreviation_offset(&self.name, zone, equivalent(at))
             }
-        };
-        checked_timestamp(local.micros() - i128::from(offset * SECOND))
+        }
     }
 
     /// Returns the timestamp at which the local time in `other` is what it is in this zone at `at`. Keeps infinities.
@@ -243,7 +258,8 @@ fn parse_offset(text: &str) -> Option<i64> {
     let mut parts = text.strip_prefix(['+', '-']).unwrap_or(text).split(':');
     let mut seconds = 0;
     for (scale, part) in [3600, 60, 1].into_iter().zip(&mut parts) {
-        let value = part.parse::<u16>().ok().filter(|value| scale == 3600 || *value < 60)?;
+        let value =
+            part.parse::<u16>().ok().filter(|value| !part.starts_with('+') && (scale == 3600 || *value < 60))?;
         seconds += i64::from(value) * scale;
     }
     parts.next().is_none().then_some(if text.starts_with('-') { -seconds } else { seconds })

@@ -35,7 +35,7 @@ impl RangeOffset {
     }
 
     /// Returns the limit for a row whose sort key is `current`. Fails with SQLSTATE 22013 if the offset is negative or
-    /// NaN, and with 22008 if a timestamp or an interval is out of range.
+    /// NaN, with 22008 if a timestamp or an interval is out of range, and with 0A000 if adding to a time overflows.
     pub(super) fn limit(&self, current: &Datum, env: &Environment) -> Result<Limit> {
         if current.is_null() {
             return Ok(Limit::Value(Datum::Null));
@@ -55,6 +55,10 @@ impl RangeOffset {
                 let sum = if subtracts { value.sub(size) } else { value.add(size) };
                 let widest = if widest < 0.0 { Numeric::NegativeInfinity } else { Numeric::Infinity };
                 sum.ok().map(|sum| if sum == Numeric::NaN && *value != Numeric::NaN { widest } else { sum }.into())
+            }
+            // PostgreSQL does not notice this overflow, and returns the wrong rows.
+            (Datum::Time(_) | Datum::TimeWithZone(_), Datum::Interval(size)) if size.micros > i64::MAX - 2 * DAY => {
+                return Err(SqlError::unsupported("a RANGE offset of more than 292,000 years for a time of day"));
             }
             (Datum::Time(time), Datum::Interval(size)) => moved(*time, size.micros).map(Datum::Time),
             (Datum::TimeWithZone(time), Datum::Interval(size)) => {
