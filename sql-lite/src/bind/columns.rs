@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::functions::{CallKind, resolve};
+use crate::functions::{CallKind, Declared, resolve};
 use crate::plan::{Call, Expr, ExprKind, Node, Plan, SubqueryKind, Var, Vars};
 use crate::schema::{CaseRules, DeclaredType, DomainUse, Oid};
 use crate::value::{BaseType, Datum, DefaultFormat, Type};
@@ -128,6 +128,7 @@ impl Variables {
             ExprKind::Case { branches, otherwise } => {
                 self.common_domain(branches.iter().map(|(_, result)| result).chain([&**otherwise]))
             }
+            ExprKind::Call(call) => self.result_domain(call),
             ExprKind::Array(elements) => self.common_domain(elements).map(array_of_domain),
             ExprKind::Subscript { array, .. } => self.domain_of(array).and_then(element_of_domain),
             ExprKind::Slice { array, .. } => self.domain_of(array).filter(|domain| domain.is_array),
@@ -147,7 +148,7 @@ impl Variables {
         domains.all(|domain| domain == Some(first)).then_some(first)
     }
 
-    /// Returns the domain of the result of a function that passes on the values of its argument.
+    /// Returns the domain of the result of a function that passes on the values of its arguments.
     pub(super) fn result_domain(&self, call: &Call) -> Option<DomainUse> {
         match (call.function.name, &call.args[..]) {
             ("array_agg", [element]) if !element.ty.is_array => self.domain_of(element).map(array_of_domain),
@@ -155,6 +156,9 @@ impl Variables {
                 self.domain_of(value)
             }
             ("unnest", [array]) => self.domain_of(array).and_then(element_of_domain),
+            (_, args) if call.function.result == Declared::Array => {
+                element_domain(call.function.parameters, args.iter().map(|arg| self.declared(arg))).map(array_of_domain)
+            }
             _ => None,
         }
     }
@@ -183,6 +187,38 @@ impl Variables {
 
     pub(super) fn into_vars(self) -> Vars {
         self.vars
+    }
+}
+
+/// Returns the domain of the elements on which a function or an operator for arrays works. There is one if all of its
+/// polymorphic arguments, apart from untyped literals, are of that domain or arrays of it.
+pub(super) fn element_domain(
+    parameters: &[Declared],
+    args: impl IntoIterator<Item = DeclaredType>,
+) -> Option<DomainUse> {
+    if !parameters.contains(&Declared::Array) {
+        return None;
+    }
+    let mut domains = parameters.iter().zip(args).filter_map(|(parameter, arg)| match parameter {
+        _ if arg.ty == Type::UNKNOWN => None,
+        Declared::Array => Some(arg.domain.and_then(element_of_domain)),
+        Declared::Element => Some(arg.domain),
+        _ => None,
+    });
+    let first = domains.next()??;
+    domains.all(|domain| domain == Some(first)).then_some(first)
+}
+
+/// Returns the domain of the parameter at `position`, given the result of [`element_domain`].
+pub(super) fn parameter_domain(
+    parameters: &[Declared],
+    position: usize,
+    element: Option<DomainUse>,
+) -> Option<DomainUse> {
+    match parameters.get(position)? {
+        Declared::Array => element.map(array_of_domain),
+        Declared::Element => element,
+        _ => None,
     }
 }
 

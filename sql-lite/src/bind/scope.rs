@@ -16,6 +16,8 @@ use crate::schema::Oid;
 pub(crate) struct Item {
     /// The qualifier of its columns. `None` for a join without an alias, and for the inputs of one with an alias.
     pub(super) name: Option<String>,
+    /// The relation, if it is one.
+    pub(super) relation: Option<Oid>,
     /// The schema of a relation without an alias.
     pub(super) schema: Option<Oid>,
     pub(super) columns: Vec<Column>,

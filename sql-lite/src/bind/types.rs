@@ -51,11 +51,16 @@ impl Binder<'_> {
         let Some(view) = self.relations.current_view() else {
             let declared = resolve_type(name, self.env)?;
             if let Some(used) = declared.user_type().and_then(|id| self.new_view_type(id)) {
-                used.names.insert(parts);
+                let is_array = declared.domain.map_or(declared.ty.is_array, |domain| domain.is_array);
+                let names =
+                    if is_array && name.array_bounds.is_empty() { &mut used.array_names } else { &mut used.names };
+                names.insert(parts);
             }
             return Ok(declared);
         };
-        let Some(used) = view.types.iter().find(|used| used.names.contains(&parts)) else {
+        let Some(used) =
+            view.types.iter().find(|used| used.names.contains(&parts) || used.array_names.contains(&parts))
+        else {
             // The reader's search path must not put another type in the place of a built-in one.
             let mut built_in = name.clone();
             if parts.len() == 1 {
@@ -64,7 +69,8 @@ impl Binder<'_> {
             }
             return resolve_type(&built_in, self.env);
         };
-        resolve_user_type(NamedType { descriptor: self.env.user_type(used.id)?, is_array: false }, name)
+        let is_array = used.array_names.contains(&parts);
+        resolve_user_type(NamedType { descriptor: self.env.user_type(used.id)?, is_array }, name)
     }
 
     /// Returns whether the statement's expressions will be part of a view, a table or a domain.
@@ -112,6 +118,13 @@ impl Binder<'_> {
             return Err(error!(CANNOT_COERCE, "cannot cast type {from} to {to}"));
         };
         self.with_domain(expr, to.domain)
+    }
+
+    /// Converts an untyped literal or parameter to `domain`, whose underlying type is `ty` apart from its modifier.
+    pub(super) fn read_as_domain(&mut self, expr: Expr, ty: Type, domain: DomainUse) -> Result<Expr> {
+        let modifier = self.env.user_type(domain.id)?.declared().ty.modifier;
+        let expr = self.coerce(expr, Type { modifier, ..ty }, CastContext::Assignment)?;
+        self.with_domain(expr, Some(domain))
     }
 
     /// Makes `domain` the domain of `expr`, which must have its underlying type, and adds the check of its constraints.

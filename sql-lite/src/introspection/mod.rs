@@ -38,7 +38,8 @@ mod user_types;
 pub(crate) use self::built_in::operator_class;
 pub(crate) use self::keys::{Key, NamePrefix, RelationProperty};
 pub(crate) use self::names::{
-    check_collation, find_relation, resolve_absent_type, resolve_relation, resolve_type, resolve_user_type,
+    check_collation, find_relation, relation_of_row_type, resolve_absent_type, resolve_relation, resolve_type,
+    resolve_user_type,
 };
 use self::objects::Class;
 pub(crate) use self::oid_aliases::{object_name, object_oid};

@@ -54,6 +54,12 @@ pub(crate) fn resolve_type(name: &TypeName, env: &Environment) -> Result<Declare
     resolved.map_err(|error| error.at(name.location))
 }
 
+/// Returns the table or view whose row type `name` is, or `None` if it is any other type or none.
+pub(crate) fn relation_of_row_type(name: &TypeName, env: &Environment) -> Option<Oid> {
+    let TypeEntry::Row(class) = TypeEntry::by_path(&strings(&name.names), env)? else { return None };
+    (name.array_bounds.is_empty() && name.typmods.is_empty()).then(|| class.id())
+}
+
 /// Applies the rest of `name` to the enum or domain that it refers to.
 pub(crate) fn resolve_user_type(found: NamedType<'_>, name: &TypeName) -> Result<DeclaredType> {
     if name.setof || name.pct_type {

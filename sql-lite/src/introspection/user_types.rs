@@ -176,11 +176,13 @@ pub(super) fn column_properties(declared: DeclaredType, env: &Environment) -> Ro
     } else {
         Row::new()
     };
-    [type_properties(domain.base, env), domain_name(header, env), collation_name(domain, env), nullability].concat()
+    let collation = collation_name(domain.collation.as_deref(), env);
+    [type_properties(domain.base, env), domain_name(header, env), collation, nullability].concat()
 }
 
-fn collation_name(domain: &Domain, env: &Environment) -> Row {
-    let Some(name) = domain.collation.as_deref().filter(|name| *name != "default") else { return Row::new() };
+/// Returns the columns with which `information_schema` names a declared collation. It omits the default one.
+pub(super) fn collation_name(collation: Option<&str>, env: &Environment) -> Row {
+    let Some(name) = collation.filter(|name| *name != "default") else { return Row::new() };
     row! { collation_catalog: env.database_name(), collation_schema: "pg_catalog", collation_name: name }
 }
 
@@ -199,7 +201,8 @@ pub(super) fn domains(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
         let data_type =
             if base.user_type().is_some() { "USER-DEFINED".to_owned() } else { base.without_modifier().name(env) };
         let own = row! { data_type: data_type, domain_default: default_of(domain, env)?, dtd_identifier: "1" };
-        Ok([domain_name(header, env), type_properties(domain.base, env), collation_name(domain, env), own].concat())
+        let collation = collation_name(domain.collation.as_deref(), env);
+        Ok([domain_name(header, env), type_properties(domain.base, env), collation, own].concat())
     });
     rows.collect()
 }

@@ -212,7 +212,7 @@ fn visit_view(view: &mut View, visitor: Visitor<'_>) {
     for ViewColumn { ty, domain, name: _, collation: _, comment: _ } in columns {
         visit_type(ty, domain, visitor);
     }
-    for ViewType { id, names: _, literals: _, array_literals: _ } in types {
+    for ViewType { id, names: _, array_names: _, literals: _, array_literals: _ } in types {
         visitor(&mut id.0);
     }
     for ViewSource { relation, name: _, columns: _, used: _, needs_primary_key: _ } in sources {

@@ -73,6 +73,8 @@ pub(crate) struct ViewType {
     pub(crate) id: Oid,
     /// The names by which the query calls it, each with its schema if it has one.
     pub(crate) names: BTreeSet<Vec<String>>,
+    /// The same for the names of its array type that need no brackets, such as `_mood`.
+    pub(crate) array_names: BTreeSet<Vec<String>>,
     /// The value of each literal of the type, and of each literal of its array type, as text in `DefaultFormat`.
     pub(crate) literals: BTreeMap<String, String>,
     pub(crate) array_literals: BTreeMap<String, String>,
@@ -123,7 +125,13 @@ impl DeclaredType {
 
 impl ViewType {
     pub(crate) const fn new(id: Oid) -> Self {
-        Self { id, names: BTreeSet::new(), literals: BTreeMap::new(), array_literals: BTreeMap::new() }
+        Self {
+            id,
+            names: BTreeSet::new(),
+            array_names: BTreeSet::new(),
+            literals: BTreeMap::new(),
+            array_literals: BTreeMap::new(),
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use super::expr::{Term, child, is_function_cast, terms};
 use super::text::Text;
 use super::{Casts, Deparser, Purpose, VIEW_BYTES_MAX};
 use crate::bind::ast::{self, expect_node};
+use crate::bind::columns::{element_domain, parameter_domain};
 use crate::bind::expr::INTERVAL_PARTS;
 use crate::bind::query::frame_option as option;
 use crate::error::{Result, SqlError};
@@ -184,6 +185,7 @@ impl<'a> Deparser<'a, '_> {
         // The arguments for a variadic parameter of one type become an array.
         let is_packed = function.is_variadic && !takes_any(function, args.len()) && !node.func_variadic;
         let (single, packed) = args.split_at(if is_packed { function.parameters.len() - 1 } else { args.len() });
+        let element = element_domain(function.parameters, args.iter().map_while(|(term, _)| self.type_of(*term).ok()));
         self.separated(single.iter().enumerate(), ", ", |this, (position, &(term, target))| match term {
             Term::Node(NodeEnum::NamedArgExpr(named)) => {
                 let position = INTERVAL_PARTS.iter().position(|part| *part == named.name);
@@ -193,7 +195,10 @@ impl<'a> Deparser<'a, '_> {
             _ if node.func_variadic && position + 1 == args.len() => {
                 this.enclosed("VARIADIC ", "", |this| this.argument((term, target.map(Type::array)), Casts::Shown))
             }
-            _ => this.argument((term, target), Casts::Shown),
+            _ => match target.zip(parameter_domain(function.parameters, position, element)) {
+                Some((ty, domain)) => this.domain_argument(term, ty, domain),
+                None => this.argument((term, target), Casts::Shown),
+            },
         })?;
         if is_packed {
             self.text(if single.is_empty() { "VARIADIC ARRAY[" } else { ", VARIADIC ARRAY[" })?;

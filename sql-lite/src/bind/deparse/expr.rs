@@ -14,7 +14,7 @@ use crate::bind::expr::is_star;
 use crate::error::{Result, SqlError};
 use crate::introspection::NamedType;
 use crate::plan::Var;
-use crate::schema::{DeclaredType, Fragment, Oid, quote_identifier, quote_literal};
+use crate::schema::{DeclaredType, DomainUse, Fragment, Oid, quote_identifier, quote_literal};
 use crate::value::{BaseType, Category, Datum, DefaultFormat, Type, listed_context, to_text};
 
 /// An expression in the syntax tree, or one that results from the expansion of `*`.
@@ -127,6 +127,15 @@ impl<'a> Deparser<'a, '_> {
         }
     }
 
+    /// Writes an argument that has `domain`, or an untyped literal that takes it. `ty` is the underlying type.
+    pub(super) fn domain_argument(&mut self, term: Term<'a>, ty: Type, domain: DomainUse) -> Result<()> {
+        if self.type_of(term)?.ty == Type::UNKNOWN {
+            self.cast(term, DeclaredType { ty, domain: Some(domain) }, Casts::Shown)
+        } else {
+            self.term(term, Casts::Shown)
+        }
+    }
+
     /// Writes an expression for a context that takes any type. An untyped literal gets the type `text`.
     pub(super) fn literal_as_text(&mut self, term: Term<'a>, casts: Casts) -> Result<()> {
         if self.type_of(term)?.ty == Type::UNKNOWN {
@@ -190,7 +199,29 @@ impl<'a> Deparser<'a, '_> {
     }
 
     fn list(&mut self, open: &str, entries: Vec<Term<'a>>) -> Result<()> {
-        self.enclosed(open, ")", |this| this.separated(entries, ", ", |this, entry| this.term(entry, Casts::Shown)))
+        self.enclosed(open, ")", |this| {
+            this.separated(entries, ", ", |this, entry| {
+                this.term(entry, Casts::Shown)?;
+                this.keep_row_whole(entry)
+            })
+        })
+    }
+
+    /// Appends a cast to the list entry that was just written, if that is a whole row. Without it, `t.*` would stand
+    /// for the columns of `t` when the text is read again.
+    pub(super) fn keep_row_whole(&mut self, entry: Term<'a>) -> Result<()> {
+        let (Term::Node(node), Purpose::View) = (entry, self.purpose) else { return Ok(()) };
+        match node {
+            NodeEnum::ColumnRef(reference) if self.trace.value(node)?.var.is_none() => {
+                let name = self.whole_row_range(reference, node)?.row_type_name(self.binder.env);
+                self.text(&format!("::{name}"))
+            }
+            // Such a cast is not written.
+            NodeEnum::TypeCast(cast) if self.type_of(entry)?.ty == Type::RECORD => {
+                self.keep_row_whole(child(&cast.arg)?)
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn null_test(&mut self, operand: Term<'a>, wants_null: bool) -> Result<()> {
@@ -202,8 +233,9 @@ impl<'a> Deparser<'a, '_> {
         match (self.trace.value(node)?.var, self.purpose) {
             (Some(var), _) => self.column(var),
             (None, Purpose::View) => {
-                let name = ast::strings(&reference.fields).pop().ok_or_else(ast::malformed)?;
-                self.whole_row(name, self.trace.used_by(node).next())
+                let name = self.whole_row_range(reference, node)?.name.as_deref().ok_or_else(ast::malformed)?;
+                let text = format!("{}.*", quote_identifier(name));
+                self.text(&text)
             }
             (None, Purpose::Stored(table)) => self.enclosed("ROW(", ")", |this| {
                 this.separated(table.visible_columns(), ", ", |this, (position, _)| this.column(Var(position)))

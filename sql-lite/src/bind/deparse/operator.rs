@@ -7,9 +7,10 @@ use super::expr::{Term, child, element_of, terms};
 use super::query::OutputNames;
 use super::{Casts, Columns, Deparser};
 use crate::bind::ast;
+use crate::bind::columns::{element_domain, parameter_domain};
 use crate::bind::expr::{comparison, operand_types};
 use crate::error::Result;
-use crate::functions::{CallKind, resolve};
+use crate::functions::{CallKind, Declared, resolve};
 use crate::schema::DeclaredType;
 use crate::value::{CastContext, Type, cast_context, common_type};
 
@@ -82,12 +83,17 @@ impl<'a> Deparser<'a, '_> {
     /// Writes the operands of the operator `name`, each after its text in `before`, and a closing parenthesis.
     fn infix(&mut self, name: &str, before: [&str; 2], left: Term<'a>, right: Term<'a>) -> Result<()> {
         let (left_type, right_type) = self.types_for(name, left, right)?;
-        for (before, operand, ty, other) in
-            [(before[0], left, left_type, right_type), (before[1], right, right_type, left_type)]
-        {
-            self.text(before)?;
-            // Text can be concatenated with a value of any type, which then keeps its domain.
-            if name == "||" && other == Type::TEXT && ty != Type::TEXT && !ty.is_array {
+        let parameters =
+            [left_type, right_type].map(|ty| if ty.is_array { Declared::Array } else { Declared::Element });
+        // An operator such as `jsonb ?| text[]` is not polymorphic.
+        let element = element_domain(&parameters, [self.type_of(left)?, self.type_of(right)?])
+            .filter(|_| left_type.array() == right_type.array());
+        for (position, operand, ty, other) in [(0, left, left_type, right_type), (1, right, right_type, left_type)] {
+            self.text(before[position])?;
+            if let Some(domain) = parameter_domain(&parameters, position, element) {
+                self.domain_argument(operand, ty, domain)?;
+            } else if name == "||" && other == Type::TEXT && ty != Type::TEXT && !ty.is_array {
+                // Text can be concatenated with a value of any type, which then keeps its domain.
                 self.term(operand, Casts::Shown)?;
             } else {
                 self.converted(operand, ty, Casts::Shown)?;
@@ -112,12 +118,14 @@ impl<'a> Deparser<'a, '_> {
         }
         self.enclosed("(ROW(", &format!(") {name} "), |this| {
             this.separated(&pairs, ", ", |this, &(left, right)| {
-                this.converted(left, this.types_for(name, left, right)?.0, Casts::Shown)
+                this.converted(left, this.types_for(name, left, right)?.0, Casts::Shown)?;
+                this.keep_row_whole(left)
             })
         })?;
         self.enclosed("ROW(", "))", |this| {
             this.separated(&pairs, ", ", |this, &(left, right)| {
-                this.converted(right, this.types_for(name, left, right)?.1, Casts::Shown)
+                this.converted(right, this.types_for(name, left, right)?.1, Casts::Shown)?;
+                this.keep_row_whole(right)
             })
         })
     }

@@ -194,6 +194,7 @@ impl<'a> Deparser<'a, '_> {
             self.converted(term, literal_type, Casts::Shown)?;
         } else {
             self.term(term, Casts::Shown)?;
+            self.keep_row_whole(term)?;
         }
         let has_name = match self.as_column(term)? {
             Some(var) => self.find_column(var)?.1 == name,
@@ -233,7 +234,8 @@ impl<'a> Deparser<'a, '_> {
             let entries = this.expanded(&expect_node!(row, List)?.items)?.into_iter().zip(columns);
             this.enclosed("(", ")", |this| {
                 this.separated(entries, ",", |this, (entry, (_, column))| {
-                    this.converted(entry, this.type_of(*column)?, Casts::Hidden)
+                    this.converted(entry, this.type_of(*column)?, Casts::Hidden)?;
+                    this.keep_row_whole(entry)
                 })
             })
         })

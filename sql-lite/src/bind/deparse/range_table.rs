@@ -11,15 +11,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{Alias, JoinExpr, SelectStmt};
+use pg_query::protobuf::{Alias, ColumnRef, JoinExpr, SelectStmt};
 
 use super::{Columns, Deparser};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::Column;
+use crate::context::Environment;
 use crate::error::{Result, SqlError};
 use crate::plan::Var;
 use crate::schema::{Oid, Relation, quote_identifier};
-use crate::value::{NAME_BYTES_MAX, truncate};
+use crate::value::{BaseType, FormatContext, NAME_BYTES_MAX, truncate};
 
 /// The range table of one query. A join comes after its inputs.
 #[derive(Default)]
@@ -39,6 +40,8 @@ pub(super) struct RangeEntry {
     /// The qualifier that the original text uses, and the one to write. Both are `None` for a join without an alias.
     original_name: Option<String>,
     pub(super) name: Option<String>,
+    /// The relation, if it is one.
+    relation: Option<Oid>,
     pub(super) columns: Vec<RangeColumn>,
     system_columns: Vec<Column>,
     /// For a join, the names in `USING`.
@@ -83,6 +86,14 @@ impl QueryLevel {
 }
 
 impl RangeEntry {
+    /// Returns the name of the type of its whole row.
+    pub(super) fn row_type_name(&self, env: &Environment) -> String {
+        // A row type has the OID of its relation, except for a few system catalogs.
+        let name =
+            |id: Oid| [BaseType::Regtype, BaseType::Regclass].iter().find_map(|kind| env.object_name(*kind, id.0));
+        self.relation.and_then(name).unwrap_or_else(|| "record".to_owned())
+    }
+
     fn column_name(&self, var: Var) -> Option<&str> {
         let own = self.columns.iter().find(|column| column.var == Some(var)).map(|column| &column.name);
         own.or_else(|| Some(&self.system_columns.iter().find(|column| column.var == var)?.name)).map(String::as_str)
@@ -183,6 +194,7 @@ impl<'a> Deparser<'a, '_> {
         let mut range = RangeEntry {
             original_name: original.map(str::to_owned),
             name: Some(self.unique_entry_name(preferred.unwrap_or("unnamed_subquery"))),
+            relation,
             columns,
             system_columns: item.system_columns.clone(),
             lists_columns: matches!(node, NodeEnum::RangeFunction(_)) || (relation.is_none() && !aliases.is_empty()),
@@ -287,14 +299,14 @@ impl<'a> Deparser<'a, '_> {
         self.text(&format!("{prefix}{}", quote_identifier(name)))
     }
 
-    /// Writes a reference to the whole row of the range that the original text calls `name`, and that has `var`.
-    pub(super) fn whole_row(&mut self, name: &str, var: Option<Var>) -> Result<()> {
+    /// Returns the range to whose whole row `reference`, which is the content of `node`, refers.
+    pub(super) fn whole_row_range(&self, reference: &ColumnRef, node: &NodeEnum) -> Result<&RangeEntry> {
+        let name = ast::strings(&reference.fields).pop().ok_or_else(ast::malformed)?;
+        let var = self.trace.used_by(node).next();
         let has_var = |range: &RangeEntry| var.is_none_or(|var| range.column_name(var).is_some());
         let mut named = self.visible_ranges().filter(|range| range.original_name.as_deref() == Some(name));
         let first = named.next();
-        let range = first.into_iter().chain(named).find(|range| has_var(range)).or(first);
-        let name = range.and_then(|range| range.name.as_deref()).ok_or_else(ast::malformed)?;
-        self.text(&format!("{}.*", quote_identifier(name)))
+        first.into_iter().chain(named).find(|range| has_var(range)).or(first).ok_or_else(ast::malformed)
     }
 
     /// Returns the names of the ranges that a locking clause applies to. `named` is empty if it has no `OF`.

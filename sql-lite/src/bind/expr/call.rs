@@ -4,7 +4,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{FuncCall, Node, SqlValueFunction, TypeName};
 
 use super::coerce::can_coerce;
-use crate::bind::columns::is_same_call;
+use crate::bind::columns::{element_domain, is_same_call, parameter_domain};
 use crate::bind::scope::Clause;
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
@@ -73,8 +73,13 @@ impl Binder<'_> {
 
     fn converted_call(&mut self, resolved: Resolved, args: Vec<Expr>) -> Result<(Call, Type)> {
         let function = self.for_collation(resolved.function);
-        let args =
-            args.into_iter().zip(resolved.arguments).map(|(arg, ty)| self.coerce(arg, ty, CastContext::Implicit));
+        let element = element_domain(function.parameters, args.iter().map(|arg| self.vars.declared(arg)));
+        let args = args.into_iter().zip(resolved.arguments).enumerate().map(|(position, (arg, ty))| {
+            match parameter_domain(function.parameters, position, element) {
+                Some(domain) if arg.ty == Type::UNKNOWN => self.read_as_domain(arg, ty, domain),
+                _ => self.coerce(arg, ty, CastContext::Implicit),
+            }
+        });
         Ok((Call::new(function, args.collect::<Result<_>>()?), resolved.result))
     }
 

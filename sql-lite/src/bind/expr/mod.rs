@@ -144,9 +144,12 @@ impl Binder<'_> {
 
     fn type_cast(&mut self, cast: &TypeCast) -> Result<Expr> {
         let name = cast.type_name.as_ref().ok_or_else(ast::malformed)?;
-        let declared = self.cast_target(name).map_err(|error| error.at(name.location))?;
-        let ty = declared.ty;
         let node = ast::child(&cast.arg)?;
+        let declared = match self.cast_target(name) {
+            Err(_) if self.is_own_row_type(node, name) => Type::RECORD.into(),
+            target => target.map_err(|error| error.at(name.location))?,
+        };
+        let ty = declared.ty;
         if let (NodeEnum::AArrayExpr(array), true, Some(element)) = (node, ty.is_array, ty.element()) {
             let elements = self.array_elements(array)?;
             let array = Expr::new(ExprKind::Array(self.coerce_all(elements, element, CastContext::Explicit)?), ty);

@@ -1,7 +1,7 @@
 //! References to columns, whole rows, the fields of records and the elements of arrays.
 
 use pg_query::NodeEnum;
-use pg_query::protobuf::{AIndices, ColumnRef, Node, RowExpr};
+use pg_query::protobuf::{AIndices, ColumnRef, Node, RowExpr, TypeName};
 
 use super::{is_null, is_repeatable, null_if};
 use crate::bind::columns::Column;
@@ -10,6 +10,7 @@ use crate::bind::scope::{Item, unique_column, unqualified_columns};
 use crate::bind::{Binder, ast};
 use crate::error::{Result, SqlError, error};
 use crate::functions::NAME_SUBSCRIPT;
+use crate::introspection::relation_of_row_type;
 use crate::plan::{Call, Expr, ExprKind, Var};
 use crate::schema::CaseRules;
 use crate::value::{CastContext, Category, Type};
@@ -77,6 +78,16 @@ impl Binder<'_> {
     fn references(&mut self, columns: Vec<Column>, level: usize, location: i32) -> Result<Vec<(String, Expr)>> {
         self.limits.add_columns(columns.len())?;
         Ok(columns.into_iter().map(|column| (column.name, self.reference(column.var, level, location))).collect())
+    }
+
+    /// Returns whether `node` is `t.*` for a relation whose row type is `name`. Such a cast changes nothing, and the
+    /// definition of a view has it where `t.*` would otherwise be expanded.
+    pub(super) fn is_own_row_type(&self, node: &NodeEnum, name: &TypeName) -> bool {
+        let NodeEnum::ColumnRef(reference) = node else { return false };
+        let relation = self.item(&ast::strings(&reference.fields)).ok().and_then(|(_, item)| item.relation);
+        // The name was checked when the view was created, and the relation may have been renamed since.
+        let is_in_view = self.relations.current_view().is_some();
+        is_star(node) && relation.is_some() && (is_in_view || relation == relation_of_row_type(name, self.env))
     }
 
     fn whole_row(&mut self, qualifier: &[&str], location: i32) -> Result<Expr> {

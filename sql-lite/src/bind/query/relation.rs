@@ -136,7 +136,7 @@ impl Binder<'_> {
         let id = source.map_or_else(|| resolve_relation(node, self.env), |source| Ok(source.relation))?;
         let (plan, mut item) = self.relation_item(id, node)?;
         self.trace_relation(node, id);
-        item.name = Some(node.relname.clone());
+        (item.name, item.relation) = (Some(node.relname.clone()), Some(id));
         let number = |column: &Column| ColumnId(self.vars.source(column.var).map_or(0, |(_, number)| number));
         let columns: Vec<_> = item.columns.iter().map(|column| (number(column), column.clone())).collect();
         let vars = columns.iter().map(|(id, column)| (*id, column.var)).collect();

@@ -88,6 +88,8 @@ pub(in crate::introspection) fn columns(classes: &[Class<'_>], env: &Environment
                 is_updatable: yes_or_no(class.table().is_some()),
             });
             row.extend(user_types::column_properties(attribute.declared(), env));
+            let collation = attribute.stored.and_then(|(_, column)| column.annotations.collation.as_deref());
+            row.extend(user_types::collation_name(collation, env));
             row.extend(default_properties(&attribute, env)?);
             rows.push(row);
         }
