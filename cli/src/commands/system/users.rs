@@ -179,12 +179,15 @@ fn report(output: &mut Output<'_>, changed: bool, done: String, unchanged: Strin
 
 /// Returns `user` with the memberships and grants of all roles that it inherits from.
 fn with_inherited(user: &v1::Role, roles: &[v1::Role]) -> v1::Role {
-    let (mut result, mut found, mut pending) = (user.clone(), BTreeSet::new(), user.member_of.clone());
+    let parents = |role: &v1::Role| -> Vec<String> {
+        role.member_of.iter().filter(|parent| !role.no_inherit || *parent == "admin").cloned().collect()
+    };
+    let (mut result, mut found, mut pending) = (user.clone(), BTreeSet::new(), parents(user));
     while let Some(name) = pending.pop() {
         if let Some(role) = roles.iter().find(|role| role.name == name)
             && found.insert(name)
         {
-            pending.extend_from_slice(&role.member_of);
+            pending.extend(parents(role));
             result.read.extend_from_slice(&role.read);
             result.write.extend_from_slice(&role.write);
         }
@@ -218,4 +221,22 @@ fn object(role: &v1::Role) -> Value {
         "read": spans(&role.read),
         "write": spans(&role.write),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_noinherit_role_passes_on_only_admin() {
+        let role = |name: &str, no_inherit, member_of: &[&str]| v1::Role {
+            name: name.to_owned(),
+            no_inherit,
+            member_of: member_of.iter().map(|&name| name.to_owned()).collect(),
+            ..v1::Role::default()
+        };
+        let roles = [role("admin", false, &[]), role("readers", false, &[]), role("team", true, &["admin", "readers"])];
+        assert_eq!(with_inherited(&role("ann", false, &["team"]), &roles).member_of, ["admin", "team"]);
+        assert!(with_inherited(&role("bob", true, &["team"]), &roles).member_of.is_empty());
+    }
 }

@@ -277,6 +277,7 @@ fn role_message(name: &str, role: &Role) -> v1::Role {
         member_of: role.member_of.iter().cloned().collect(),
         read: span_messages(&role.read),
         write: span_messages(&role.write),
+        no_inherit: role.no_inherit,
     }
 }
 

@@ -54,6 +54,7 @@ impl Binder<'_> {
         };
         let types: Vec<_> = args.iter().map(|arg| arg.ty).collect();
         let resolved = resolve_in(name, &types, CallKind::Function, env, &is_visible)?;
+        resolved.check_polymorphic_type(&types)?;
         self.extensions.extend(env.extension_of(resolved.function).filter(|_| !is_in_view).map(|it| it.header.id));
         self.converted_call(resolved, args)
     }
@@ -73,6 +74,9 @@ impl Binder<'_> {
 
     fn converted_call(&mut self, resolved: Resolved, args: Vec<Expr>) -> Result<(Call, Type)> {
         let function = self.for_collation(resolved.function);
+        if function.is_strict && matches!(function.body, Body::Scalar(_)) {
+            self.check_set_beside_null(args.iter())?;
+        }
         let element = element_domain(function.parameters, args.iter().map(|arg| self.vars.declared(arg)));
         let args = args.into_iter().zip(resolved.arguments).enumerate().map(|(position, (arg, ty))| {
             match parameter_domain(function.parameters, position, element) {
