@@ -160,7 +160,7 @@ impl Txn {
     /// Records that a scan does not wait for the uncertainty limit, and starts the poll that lowers it, unless
     /// that would cross a WAN.
     pub(super) fn defer_limit(&mut self) {
-        self.clock_poll = self.clock_poll.take().or_else(|| self.router.join_clock_poll_if_near());
+        self.start_clock_poll();
         self.has_deferred_limit = true;
     }
 

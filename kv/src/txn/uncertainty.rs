@@ -38,6 +38,14 @@ impl Txn {
         !self.reads.is_empty()
     }
 
+    /// Starts to lower the uncertainty limit with a clock poll, and does not wait for it. Use this if a conflict of a
+    /// later read would be costly. Has no effect before the first operation, or if the poll would cross a WAN.
+    pub fn start_clock_poll(&mut self) {
+        if self.clock_poll.is_none() && self.timestamps.is_some() && !self.is_certain() {
+            self.clock_poll = self.router.join_clock_poll_if_near();
+        }
+    }
+
     /// Moves the read timestamp up to the uncertainty limit of all keys, and returns it. No later read moves it or
     /// conflicts. This waits for a clock poll, or for up to the maximum clock offset if that fails. For as long as the
     /// transaction takes no locks, it is then exempt from the maximum age, like a historical one.

@@ -332,6 +332,13 @@ impl Transaction {
         self.0.has_streamed.load(Ordering::Relaxed)
     }
 
+    /// Starts a clock poll in the background, after which concurrent commits are no longer uncertain.
+    pub(crate) async fn start_clock_poll(&self) {
+        if let Some(txn) = &mut self.0.state.lock().await.txn {
+            txn.start_clock_poll();
+        }
+    }
+
     /// Makes the next [`Self::begin_statement`] start another attempt of the current statement.
     pub(crate) async fn repeat_statement(&self) {
         self.0.state.lock().await.is_repeating = true;

@@ -246,6 +246,10 @@ impl SqlTransaction {
             }
             slot => {
                 let mut work = Work::begin(session, self.as_of, limits).await?;
+                // Only the client can retry a block whose later statement finds an uncertain version.
+                if self.block == Block::Explicit {
+                    work.catalog.txn().start_clock_poll().await;
+                }
                 for savepoint in &mut self.savepoints {
                     savepoint.mark = Some(work.mark().await?);
                 }

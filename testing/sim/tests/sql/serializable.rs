@@ -47,6 +47,21 @@ fn a_select_does_not_wait_for_uncommitted_rows_and_keeps_its_snapshot() {
     });
 }
 
+#[test]
+fn a_block_keeps_its_snapshot_beside_a_commit_within_the_maximum_clock_offset() {
+    with_stack(|| {
+        let (mut sql, reader, writer) = warehouses(false);
+        for (before, level) in LEVELS[1..].iter().enumerate() {
+            let (query, expected) = ("SELECT ytd FROM w WHERE id = 1", [before.to_string()]);
+            sql.run(&reader, &format!("BEGIN ISOLATION LEVEL {level}"));
+            assert_eq!(sql.run(&reader, query), expected);
+            sql.cluster.run_for(SECOND / 20);
+            sql.run(&writer, "UPDATE w SET ytd = ytd + 1 WHERE id = 1");
+            assert_eq!(sql.run(&reader, &format!("{query}; COMMIT")), expected, "{level}");
+        }
+    });
+}
+
 /// A read, a concurrent write, and whether that invalidates the read.
 const CASES: [(&str, &str, bool); 16] = [
     ("SELECT extra FROM w", "UPDATE w SET ytd = ytd + 1", false),
