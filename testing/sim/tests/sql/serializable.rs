@@ -84,17 +84,19 @@ const CASES: [(&str, &str, bool); 16] = [
 
 #[test]
 fn a_write_invalidates_only_the_reads_of_its_columns() {
+    const LOCK: &str = "SELECT * FROM orders WHERE id = -1 FOR UPDATE";
     with_stack(|| {
         // A one-phase commit, a parallel commit, a commit after a flush, and a refresh in the middle.
-        for (shares_range, more) in [(true, ""), (false, ""), (false, FLUSH), (true, "SELECT * FROM large")] {
+        for (shares_range, more) in [(true, ""), (false, ""), (false, FLUSH), (true, LOCK)] {
             let (mut sql, a, b) = warehouses(shares_range);
+            sql.run(&b, "INSERT INTO orders VALUES (-1)");
             // The flush writes much, so it runs only one case of each kind.
             let step = if more == FLUSH { 10 } else { 1 };
             for (id, (read, write, conflicts)) in CASES.into_iter().enumerate().step_by(step) {
                 sql.run(&a, &format!("BEGIN; {read}"));
                 sql.run(&b, write);
-                // The scan pushes the insert below, and the new row is within the uncertainty interval.
-                sql.run(&b, "SELECT * FROM orders; INSERT INTO large VALUES ('')");
+                // The scan pushes the insert below, and `LOCK` finds a version above its snapshot.
+                sql.run(&b, "SELECT * FROM orders; UPDATE orders SET w = NULL WHERE id = -1");
                 let result = sql.try_run(&a, &format!("{more}; INSERT INTO orders VALUES ({id}); COMMIT"));
                 let code = result.err().map(|error| error.state.code());
                 assert_eq!(code, conflicts.then_some("40001"), "{read}, {write}, {more}; one range: {shares_range}");

@@ -112,6 +112,6 @@ fn the_initial_database_and_schema_become_those_of_the_backup() {
         let mut target = source.another();
         target.restore(RestoreTarget::Cluster, None);
         target.connect("flotilla");
-        assert_eq!(target.run(NAMES), ["flotilla", "other", "postgres", "template1"]);
+        assert_eq!(target.run(NAMES), ["flotilla", "other", "postgres", "template1", "public"]);
     });
 }
