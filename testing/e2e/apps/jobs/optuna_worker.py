@@ -16,4 +16,6 @@ def objective(trial):
 
 study = optuna.load_study(study_name="parabola", storage=sys.argv[1])
 study.optimize(objective, n_trials=int(sys.argv[2]))
-assert study.best_value == min(trial.value for trial in study.trials if trial.value is not None)
+# Another worker may complete a better trial between the two reads.
+best_so_far = min(trial.value for trial in study.trials if trial.value is not None)
+assert study.best_value <= best_so_far
