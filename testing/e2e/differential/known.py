@@ -19,6 +19,12 @@ def overflow_in_postgres(difference, _):
     return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed
 
 
+def date_of_timetz(difference, _):
+    """The date in the text of a `timetz` is out of range. PostgreSQL then ignores the time zone."""
+    is_listed = re.match(r"SELECT CAST\(' *\d{4,}-.* AS timetz", str(difference.statement))
+    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed and "field value" in difference.actual.message
+
+
 def no_overflow(difference, _):
     """`avg` and `width_bucket` return a result where one of PostgreSQL's intermediate values overflows."""
     is_listed = re.match(r'SELECT "?(avg|width_bucket)', str(difference.statement))
@@ -35,13 +41,28 @@ def invalid_datetime(difference, _):
     return {difference.expected.sqlstate, difference.actual.sqlstate} <= {"22007", "22008", "22009", "22015", "22023"}
 
 
+def invalid_number(difference, _):
+    """The text of a number is both malformed and out of range, and each system reports another of the two errors."""
+    is_literal = str(difference.statement).startswith("SELECT CAST('")
+    return {difference.expected.sqlstate, difference.actual.sqlstate} == {"22003", "22P02"} and is_literal
+
+
 def repeated_field(difference, _):
     """A template has the weekday or the fraction of a second twice. PostgreSQL compares the two in different units."""
     messages = difference.expected.message + difference.actual.message
     return re.search(r'conflicting values for "(day|dy|i?d|ff.|ms|us)"', messages, re.IGNORECASE)
 
 
-CHECKS = [evaluation_order, overflow_in_postgres, no_overflow, large_offset, invalid_datetime, repeated_field]
+CHECKS = [
+    evaluation_order,
+    overflow_in_postgres,
+    date_of_timetz,
+    no_overflow,
+    large_offset,
+    invalid_datetime,
+    invalid_number,
+    repeated_field,
+]
 KNOWN = {check.__name__: check for check in CHECKS}
 
 

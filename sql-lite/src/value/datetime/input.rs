@@ -76,6 +76,10 @@ fn parse(text: &str, ty: BaseType, context: &dyn FormatContext) -> Parsed<Datum>
             return Ok(Datum::Time(parts.time()));
         }
         let days = parts.days().unwrap_or_else(|| context.time_zone().local(context.transaction_time()).days);
+        // PostgreSQL ignores the zone for such a date, and returns an offset of zero.
+        if zone.varies() && checked_date(days).is_err() {
+            return Err(Invalid::Field);
+        }
         return TimeWithZone::in_zone(parts.time(), days, zone).map(Datum::from).ok_or(Invalid::Offset);
     }
     let (local, zone) = match (parts.special, ty) {
