@@ -35,7 +35,7 @@ def fetch_sources(workspace):
     return sources
 
 
-def run_suite(server, folder, selection):
+def run_suite(server, folder, arguments):
     """Returns the error message of each test that was not skipped, or None if it has passed."""
     workspace = Workspace(folder)
     workspace.use_python("sqlalchemy", "pytest>=8,<10", "psycopg[binary]>=3.2,<4", "greenlet", "typing-extensions")
@@ -45,7 +45,9 @@ def run_suite(server, folder, selection):
         database = Database(dsn)
         database.query("CREATE SCHEMA test_schema; CREATE SCHEMA test_schema_2")
         pytest = ["env", "--chdir", sources, "pytest", "test/dialect/test_suite.py", "-p", "without_extensions"]
-        options = ["--dburi", database.url("postgresql+psycopg"), "--junitxml", report, "-k", selection]
+        options = ["--dburi", database.url("postgresql+psycopg"), "--junitxml", report, "-k", arguments.select]
+        if not arguments.materialized_views:
+            options += ["-p", "without_materialized_views"]
         _, output = workspace.attempt(*pytest, *options, "--maxfail=0", "--tb=line", timeout=SUITE_TIMEOUT_SECONDS)
     require(report.exists(), f"pytest wrote no report:\n{output[-4000:]}")
     outcomes = {}
@@ -69,9 +71,9 @@ def expected_reason(name, message):
 def run(arguments, stores):
     start, folder = time.monotonic(), pathlib.Path(stores).resolve()
     with servers.postgres(arguments.postgres_dsn) as postgres:
-        reference = run_suite(postgres, folder / "postgres", arguments.select)
+        reference = run_suite(postgres, folder / "postgres", arguments)
     with servers.flotilla(arguments.dsn, stores) as dsns:
-        outcomes = run_suite(dsns[0], folder / "flotilla", arguments.select)
+        outcomes = run_suite(dsns[0], folder / "flotilla", arguments)
     tests = [name for name, message in reference.items() if not message]
     require(tests, "no test passes on PostgreSQL")
     failures = {name: message for name in tests if (message := outcomes.get(name, "the test did not run"))}
@@ -93,6 +95,7 @@ def main():
     parser.add_argument("--dsn", help="use this running Flotilla instead of starting a cluster")
     parser.add_argument("--postgres-dsn", help="use this running PostgreSQL instead of starting one")
     parser.add_argument("--select", default="", help="run only the tests that match this expression of pytest -k")
+    parser.add_argument("--materialized-views", action="store_true", help="let the suite use materialized views")
     return run_script(parser, run, "compliance")
 
 
