@@ -141,7 +141,7 @@ async fn show_ranges(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
             match range.split_expiry {
                 _ if range.span.start < span.start => Datum::Null,
                 SplitExpiry::NONE => Datum::Null,
-                SplitExpiry::NEVER => Datum::Timestamp(i64::MAX),
+                // A permanent split gives the year 2554. Drivers such as psycopg cannot decode `infinity`.
                 SplitExpiry(nanos) => Datum::Timestamp((nanos / 1000) as i64),
             },
         ]);

@@ -78,7 +78,7 @@ fn manual_splits_last_until_they_expire_or_are_ended() {
         assert_eq!(sql.error(&a, "ALTER TABLE t SPLIT AT VALUES (50) WITH EXPIRATION '2001-01-01'"), "22023");
         sql.cluster.run_for(Duration::from_secs(10));
         let shown = sql.try_run(&a, "SHOW RANGES FROM TABLE t").unwrap().rows();
-        let is_permanent: Vec<_> = shown.iter().map(|row| row[5] == "infinity").collect();
+        let is_permanent: Vec<_> = shown.iter().map(|row| row[5].starts_with("2554-")).collect();
         assert_eq!(is_permanent, [false, true, true, false, true], "a split is extended, but never shortened");
 
         wait_for_ranges(&mut sql, initial + 3);
