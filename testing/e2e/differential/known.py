@@ -1,4 +1,4 @@
-"""The differences that are accepted. In none of them do both systems return rows."""
+"""The differences that are accepted. Only in `cube_root` do both systems return rows."""
 
 import re
 
@@ -47,6 +47,20 @@ def invalid_number(difference, _):
     return {difference.expected.sqlstate, difference.actual.sqlstate} == {"22003", "22P02"} and is_literal
 
 
+def cube_root(difference, _):
+    """The last digit of a cube root can differ. It is not ignored once the number is part of a text or an array."""
+    statement = str(difference.statement)
+    if difference.kind != "OTHER ROWS" or not re.search(r'cbrt|\|\|/', statement):
+        return False
+    rounded = lambda outcome: re.sub(r"\d+\.\d{12,}", lambda number: f"{float(number[0]):.11g}", str(outcome.rows))
+    return rounded(difference.expected) == rounded(difference.actual)
+
+
+def mean_time(difference, _):
+    """Flotilla does not read the abbreviations of the local mean times that zones had long ago, such as `MMT`."""
+    return difference.kind == "22007 INSTEAD OF SUCCESS" and re.search(r' [A-FH-Z]MT"$', difference.actual.message)
+
+
 def repeated_field(difference, _):
     """A template has the weekday or the fraction of a second twice. PostgreSQL compares the two in different units."""
     messages = difference.expected.message + difference.actual.message
@@ -61,6 +75,8 @@ CHECKS = [
     large_offset,
     invalid_datetime,
     invalid_number,
+    cube_root,
+    mean_time,
     repeated_field,
 ]
 KNOWN = {check.__name__: check for check in CHECKS}
