@@ -66,8 +66,12 @@ impl GcTtls {
     /// Returns the TTL of a range with `span`: the longest one of its keys, because it has a single GC threshold.
     ///
     /// A historical read of a table also reads the catalog, which therefore keeps its versions as long as any table.
+    /// The log of an etcd keyspace is rewritten many times a second and only read at the present, so it keeps few.
     #[must_use]
     pub fn of(&self, span: &KeySpan, cluster_ttl: Duration) -> Duration {
+        if keys::is_in_etcd_log(span) {
+            return cluster_ttl.min(GcTtl::MIN);
+        }
         let catalog = keys::SQL_CATALOG;
         let starts_below_tables = span.start < catalog || span.start.as_bytes().starts_with(catalog.as_bytes());
         if starts_below_tables && catalog < span.end && !self.0.is_empty() {

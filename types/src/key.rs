@@ -10,6 +10,7 @@
 //! | `03` | cluster metadata |
 //! | `08` | SQL tables |
 //! | `0c` | coordination: sessions, locks, queues and topics |
+//! | `0e` | the keyspaces of the etcd API |
 //! | `10 00 00 00 00` | application keys |
 
 use std::fmt;
@@ -97,7 +98,8 @@ impl Key {
             Some(0x02) => Keyspace::Meta2,
             Some(0x03..=0x07) => Keyspace::System,
             Some(0x08..=0x0b) => Keyspace::Sql,
-            Some(0x0c..=0x0f) => Keyspace::Coordination,
+            Some(0x0c..=0x0d) => Keyspace::Coordination,
+            Some(0x0e..=0x0f) => Keyspace::Etcd,
             Some(_) => Keyspace::User,
         }
     }
@@ -152,6 +154,7 @@ impl fmt::Display for Key {
             (Keyspace::System, [0x03, body @ ..]) => ("/system/", body),
             (Keyspace::Sql, [0x08, body @ ..]) => ("/sql/", body),
             (Keyspace::Coordination, [0x0c, body @ ..]) => ("/coordination/", body),
+            (Keyspace::Etcd, [0x0e, body @ ..]) => ("/etcd/", body),
             (Keyspace::User, [0x10, 0, 0, 0, 1]) => return f.write_str("UserMax"),
             (Keyspace::User, [0x10, 0, 0, 0, 0, body @ ..]) => ("/user/", body),
             (_, all) => ("", all),
@@ -184,6 +187,8 @@ pub enum Keyspace {
     Sql,
     /// The state of sessions, locks, groups, barriers, queues and topics.
     Coordination,
+    /// The keys, leases and logs of the etcd API.
+    Etcd,
     /// Application keys, accessed through the KV API.
     User,
 }
@@ -206,6 +211,8 @@ pub mod keys {
     pub const SQL_TEMPORARY: Key = Key(bytes::Bytes::from_static(b"\x08\x2c\x60"));
     /// The first key of the coordination keyspace.
     pub const COORDINATION: Key = Key(bytes::Bytes::from_static(b"\x0c"));
+    /// The first key of the etcd API's keyspaces.
+    pub const ETCD: Key = Key(bytes::Bytes::from_static(b"\x0e"));
     /// The first key of the user keyspace.
     pub const USER: Key = Key(bytes::Bytes::from_static(b"\x10"));
 
@@ -278,6 +285,43 @@ pub mod keys {
     pub fn lock_name(key: &Key) -> Option<&str> {
         let body = key.0.strip_prefix(COORDINATION.as_bytes())?;
         str::from_utf8(body.strip_prefix(b"lock/")?.strip_suffix(b"\0holder")?).ok()
+    }
+
+    /// The part of an etcd keyspace that holds its keys and values.
+    pub const ETCD_DATA: &[u8] = b"data/";
+    /// The prefix of the rows that hold an etcd keyspace's keys. Grants refer to these rows.
+    pub const ETCD_KEYS: &[u8] = b"data/key/";
+    /// The last part of an etcd keyspace, which holds its log. It is never read at an old timestamp.
+    pub const ETCD_LOG: &[u8] = b"log/";
+    /// The row that follows the newest entry of an etcd keyspace's log. Only the leases come after it.
+    pub const ETCD_HEAD: &[u8] = b"log/head";
+
+    /// Returns the key that consists of `parts` in the etcd keyspace `name`, which contains no zero byte.
+    #[must_use]
+    pub fn etcd(name: &str, parts: &[&[u8]]) -> Key {
+        let mut bytes = [ETCD.as_bytes(), name.as_bytes(), b"\0"].concat();
+        parts.iter().for_each(|part| bytes.extend_from_slice(part));
+        Key::new(bytes)
+    }
+
+    /// Returns the span of all rows of the etcd keyspace `name`.
+    #[must_use]
+    pub fn etcd_span(name: &str) -> KeySpan {
+        KeySpan::prefix(etcd(name, &[]))
+    }
+
+    /// Divides a key that was built by [`etcd`] into the name of the keyspace and the rest.
+    #[must_use]
+    pub fn etcd_parts(key: &Key) -> Option<(&str, &[u8])> {
+        let body = key.0.strip_prefix(ETCD.as_bytes())?;
+        let end = body.iter().position(|byte| *byte == 0).filter(|end| *end > 0)?;
+        Some((str::from_utf8(&body[..end]).ok()?, &body[end + 1..]))
+    }
+
+    /// Returns whether all of `span` is in the log of one etcd keyspace.
+    #[must_use]
+    pub fn is_in_etcd_log(span: &KeySpan) -> bool {
+        etcd_parts(&span.start).is_some_and(|(name, rest)| rest >= ETCD_LOG && span.end <= etcd_span(name).end)
     }
 
     /// Returns whether the ranges on both sides of `boundary` may be merged. The initial boundaries stay. So do all

@@ -1,7 +1,7 @@
 //! The rules that the simulator can omit, in order to show that its checks notice (docs/design/simulation.md, "Omitted
 //! rules").
 
-/// A condition that read leases, local limits or best-effort locks rely on. A node always follows all of them.
+/// A condition that read leases, local limits, best-effort locks or the etcd API rely on. A node follows all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SafetyRule {
     /// A grant ends no later than its leader's lease.
@@ -46,11 +46,23 @@ pub enum SafetyRule {
     OwnKeyFirst,
     /// A locking read of absent keys is recorded at its transaction's write timestamp.
     AbsentUpToWrite,
+    /// An etcd sequencer appends to the log only if the head is still the one that it wrote.
+    EtcdCompareHead,
+    /// A linearizable etcd read first reads the head of the log.
+    EtcdReadHead,
+    /// A process that skips part of an etcd log makes its watchers read that part from storage.
+    EtcdWatchGap,
+    /// An etcd progress notification waits until the stream has sent all earlier events.
+    EtcdProgressAfterEvents,
+    /// The events of an etcd keyspace's compact revision remain.
+    EtcdCompactRevision,
+    /// The keepalive of an etcd lease is stored before it is acknowledged.
+    EtcdStoreKeepalive,
 }
 
 impl SafetyRule {
     /// All rules.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 27] = [
         Self::WithinLease,
         Self::NewestGrant,
         Self::BootCount,
@@ -72,6 +84,12 @@ impl SafetyRule {
         Self::LimitPerStatement,
         Self::OwnKeyFirst,
         Self::AbsentUpToWrite,
+        Self::EtcdCompareHead,
+        Self::EtcdReadHead,
+        Self::EtcdWatchGap,
+        Self::EtcdProgressAfterEvents,
+        Self::EtcdCompactRevision,
+        Self::EtcdStoreKeepalive,
     ];
 
     /// Returns the name of the rule on the simulator's command line.
@@ -99,6 +117,12 @@ impl SafetyRule {
             Self::LimitPerStatement => "limit-per-statement",
             Self::OwnKeyFirst => "own-key-first",
             Self::AbsentUpToWrite => "absent-up-to-write",
+            Self::EtcdCompareHead => "etcd-compare-head",
+            Self::EtcdReadHead => "etcd-read-head",
+            Self::EtcdWatchGap => "etcd-watch-gap",
+            Self::EtcdProgressAfterEvents => "etcd-progress-after-events",
+            Self::EtcdCompactRevision => "etcd-compact-revision",
+            Self::EtcdStoreKeepalive => "etcd-store-keepalive",
         }
     }
 }

@@ -107,7 +107,9 @@ impl Reservoir {
         let requests: Vec<_> = self.requests.iter().map(|(_, keys)| keys).filter(|keys| keys.overlaps(span)).collect();
         let newest = requests.last()?;
         let all = Bounds::of(&requests);
-        let candidates = all.starts.iter().filter_map(|key| split_key(span, key));
+        // All appends to an etcd log write its head, so no split can divide their load.
+        let is_divisible = !flotilla_types::keys::is_in_etcd_log(span);
+        let candidates = all.starts.iter().filter(|_| is_divisible).filter_map(|key| split_key(span, key));
         let qualified = candidates.map(|key| (all.divide(&key), key)).filter(|(division, _)| {
             division.is_balanced(SMALLER_SIDE_PERCENT_MIN)
                 && division.spanning * 100 <= requests.len() * SPANNING_PERCENT_MAX

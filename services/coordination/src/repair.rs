@@ -16,7 +16,7 @@ use crate::queue::{self, Queue};
 use crate::rows::Rows;
 use crate::{Coordinator, Name, Result, barrier, group, lock, topic};
 
-const ALL_ROWS: KeySpan = KeySpan { start: keys::COORDINATION, end: keys::USER };
+const ALL_ROWS: KeySpan = KeySpan { start: keys::COORDINATION, end: keys::ETCD };
 /// Maximum number of rows that one step checks, and their size. The tasks of that many index entries fit into one read.
 const PAGE_LIMITS: (usize, u64) = (30, 1 << 20);
 
@@ -86,7 +86,7 @@ impl Coordinator {
         if !lost.iter().any(|span| span.overlaps(&ALL_ROWS)) {
             return Ok(RepairStep { changes: 0, resume: None });
         }
-        let span = KeySpan { start: from.unwrap_or(keys::COORDINATION), end: keys::USER };
+        let span = KeySpan { start: from.unwrap_or(keys::COORDINATION), end: keys::ETCD };
         let page = self.scan(&span, None, PAGE_LIMITS, deadline).await?;
         let mut objects = BTreeMap::<(String, Name), Vec<Key>>::new();
         for row in &page.rows {

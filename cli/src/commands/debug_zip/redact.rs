@@ -51,6 +51,7 @@ impl Redactor {
             Keyspace::System => "system",
             Keyspace::Sql => "sql",
             Keyspace::Coordination => "coordination",
+            Keyspace::Etcd => "etcd",
             Keyspace::User => "user",
         };
         format!("/{keyspace}/<{}>", pseudonyms.of(key.as_bytes()))

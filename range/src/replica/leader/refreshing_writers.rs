@@ -23,7 +23,10 @@ impl RefreshingWriters {
     /// Records that a transaction locks or writes `key`, if its refresh can fail.
     pub(super) fn record(&mut self, header: &TxnHeader, key: &Key, now: Timestamp) {
         // The gateway retries one-shots and coordination requests itself, and lock handovers wait on watches.
-        if !header.has_unlocked_reads || header.meta.is_one_shot() || key.keyspace() == Keyspace::Coordination {
+        if !header.has_unlocked_reads
+            || header.meta.is_one_shot()
+            || matches!(key.keyspace(), Keyspace::Coordination | Keyspace::Etcd)
+        {
             return;
         }
         self.0.retain(|(_, at)| now.since(*at) < RETENTION);

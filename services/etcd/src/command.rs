@@ -1,0 +1,174 @@
+//! The requests that an endpoint sends to the sequencer, and their results.
+
+use flotilla_types::budget::Consumer;
+use prost::{Message, Oneof};
+
+use crate::protocol::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseLeasesResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, PutRequest,
+    PutResponse, ResponseHeader, TxnRequest, TxnResponse,
+};
+use crate::{Code, EtcdError};
+
+/// A request that its endpoint has validated and authorized.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Command {
+    #[prost(oneof = "Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    pub(crate) operation: Option<Operation>,
+    /// Empty without authentication.
+    #[prost(string, tag = "10")]
+    pub(crate) user: String,
+    /// Whether the user may write all keys, and therefore revoke and inspect the leases of others.
+    #[prost(bool, tag = "11")]
+    pub(crate) writes_all_keys: bool,
+    /// Whether this repeats a command that was [`Outcome::Large`]. It is then the only one in its message.
+    #[prost(bool, tag = "12")]
+    pub(crate) is_large: bool,
+    /// The time until the client's deadline when the command was sent. The sequencer starts no command after it.
+    #[prost(uint64, tag = "13")]
+    pub(crate) timeout_ms: u64,
+}
+
+impl Command {
+    pub(crate) fn consumer(&self) -> Consumer {
+        if self.user.is_empty() { Consumer::Node } else { Consumer::user(&self.user, false) }
+    }
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(crate) enum Operation {
+    #[prost(message, tag = "1")]
+    Put(PutRequest),
+    #[prost(message, tag = "2")]
+    Delete(DeleteRangeRequest),
+    #[prost(message, tag = "3")]
+    Txn(TxnRequest),
+    #[prost(message, tag = "4")]
+    Compact(CompactionRequest),
+    #[prost(message, tag = "5")]
+    Grant(LeaseGrantRequest),
+    #[prost(message, tag = "6")]
+    Revoke(LeaseRevokeRequest),
+    #[prost(message, tag = "7")]
+    KeepAlive(LeaseKeepAliveRequest),
+    #[prost(message, tag = "8")]
+    TimeToLive(LeaseTimeToLiveRequest),
+    #[prost(message, tag = "9")]
+    Leases(LeaseLeasesRequest),
+}
+
+impl Operation {
+    /// Returns whether the operation may be sent again although it may have taken effect.
+    pub(crate) const fn is_idempotent(&self) -> bool {
+        matches!(self, Self::KeepAlive(_) | Self::TimeToLive(_) | Self::Leases(_))
+    }
+}
+
+/// The result of a command. The header of a response lacks the id of the endpoint.
+#[derive(Clone, PartialEq, Oneof)]
+pub(crate) enum Outcome {
+    #[prost(message, tag = "1")]
+    Put(PutResponse),
+    #[prost(message, tag = "2")]
+    Delete(DeleteRangeResponse),
+    #[prost(message, tag = "3")]
+    Txn(TxnResponse),
+    #[prost(message, tag = "4")]
+    Compact(CompactionResponse),
+    #[prost(message, tag = "5")]
+    Grant(LeaseGrantResponse),
+    #[prost(message, tag = "6")]
+    Revoke(LeaseRevokeResponse),
+    #[prost(message, tag = "7")]
+    KeepAlive(LeaseKeepAliveResponse),
+    #[prost(message, tag = "8")]
+    TimeToLive(LeaseTimeToLiveResponse),
+    #[prost(message, tag = "9")]
+    Leases(LeaseLeasesResponse),
+    #[prost(message, tag = "10")]
+    Rejected(Rejection),
+    #[prost(string, tag = "11")]
+    Unavailable(String),
+    #[prost(message, tag = "12")]
+    Ambiguous(()),
+    /// The command had no effect, because its result or its changes would delay the others of its message.
+    #[prost(message, tag = "13")]
+    Large(()),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Rejection {
+    #[prost(enumeration = "Code", tag = "1")]
+    code: i32,
+    #[prost(string, tag = "2")]
+    message: String,
+}
+
+impl From<EtcdError> for Outcome {
+    fn from(error: EtcdError) -> Self {
+        match error {
+            EtcdError::Rejected { code, message } => {
+                Self::Rejected(Rejection { code: code.into(), message: message.into_owned() })
+            }
+            EtcdError::Unavailable(reason) => Self::Unavailable(reason),
+            EtcdError::Ambiguous => Self::Ambiguous(()),
+        }
+    }
+}
+
+impl Outcome {
+    /// Returns the header of a response, or `None` for an error.
+    pub(crate) const fn header_mut(&mut self) -> Option<&mut Option<ResponseHeader>> {
+        match self {
+            Self::Put(PutResponse { header, .. })
+            | Self::Delete(DeleteRangeResponse { header, .. })
+            | Self::Txn(TxnResponse { header, .. })
+            | Self::Compact(CompactionResponse { header, .. })
+            | Self::Grant(LeaseGrantResponse { header, .. })
+            | Self::Revoke(LeaseRevokeResponse { header, .. })
+            | Self::KeepAlive(LeaseKeepAliveResponse { header, .. })
+            | Self::TimeToLive(LeaseTimeToLiveResponse { header, .. })
+            | Self::Leases(LeaseLeasesResponse { header, .. }) => Some(header),
+            Self::Rejected(_) | Self::Unavailable(_) | Self::Ambiguous(()) | Self::Large(()) => None,
+        }
+    }
+
+    /// Returns the error of a failed command. The caller did not expect any other outcome, so it counts as unknown.
+    pub(crate) fn into_error(self) -> EtcdError {
+        match self {
+            Self::Rejected(rejection) => EtcdError::rejected(rejection.code(), rejection.message),
+            Self::Unavailable(reason) => EtcdError::Unavailable(reason),
+            _ => EtcdError::Ambiguous,
+        }
+    }
+}
+
+/// A message to the node that should run a keyspace's sequencer. It starts the sequencer if necessary.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct PeerRequest {
+    #[prost(string, tag = "1")]
+    pub(crate) keyspace: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) commands: Vec<Command>,
+    /// Set in the heartbeat that each endpoint sends once a second.
+    #[prost(message, optional, tag = "3")]
+    pub(crate) member: Option<Member>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct PeerResponse {
+    /// One for each command.
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) results: Vec<CommandResult>,
+    /// For a heartbeat, the endpoints that have recently sent one, starting with one on the sequencer's node. Empty if
+    /// the sequencer is not running.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) members: Vec<Member>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct CommandResult {
+    #[prost(oneof = "Outcome", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    pub(crate) outcome: Option<Outcome>,
+}

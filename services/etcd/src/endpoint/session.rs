@@ -1,0 +1,261 @@
+//! The KV, Watch and Lease services for one client: validation, authorization, and the choice of where a request runs.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_types::KeySpan;
+use futures::stream::BoxStream;
+
+use super::Endpoint;
+use crate::command::{Command, Operation, Outcome};
+use crate::eval::{Context, EvalError, Evaluator, ResultMemory, operations, validate, visit_txns};
+use crate::log::{Current, Log, Retries};
+use crate::protocol::request_op::Request;
+use crate::protocol::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseLeasesResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
+};
+use crate::watch::{self, StreamContext};
+use crate::{Access, Caller, KeyRange, Result};
+
+/// A `serializable` read first updates a view that is older than this, but waits only briefly for that.
+const STALENESS_MAX: Duration = Duration::from_millis(50);
+const STALE_READ_WAIT: Duration = Duration::from_millis(250);
+/// The largest response that gRPC clients in Go accept, in bytes. The caller's share of memory is usually lower.
+const RESULT_BYTES_MAX: usize = i32::MAX as usize;
+
+/// The API of one endpoint for one client. Cloning is cheap.
+///
+/// The methods behave as etcd's. Each fails with etcd's error for an invalid request, with the caller's error if it
+/// lacks a grant, and with `Unavailable` if the keyspace is not available until `deadline`. A write can also fail with
+/// `Ambiguous`. Dropping the future of a write leaves its outcome unknown.
+#[derive(Clone)]
+pub struct Session {
+    pub(super) endpoint: Endpoint,
+    caller: Arc<dyn Caller>,
+}
+
+/// Returns the response of a command, or its error.
+macro_rules! run {
+    ($session:expr, $kind:ident($request:expr), $deadline:expr) => {
+        match $session.submit(Operation::$kind($request), $deadline).await? {
+            Outcome::$kind(response) => Ok(response),
+            other => Err(other.into_error()),
+        }
+    };
+}
+
+#[allow(clippy::missing_errors_doc, reason = "all methods have the errors that the type describes")]
+impl Session {
+    pub(super) fn new(endpoint: Endpoint, caller: Arc<dyn Caller>) -> Self {
+        Self { endpoint, caller }
+    }
+
+    /// Reads keys. Needs read access to the range.
+    pub async fn range(&self, request: &RangeRequest, deadline: Duration) -> Result<RangeResponse> {
+        validate::range(request)?;
+        self.check(Access::Read, &request.key, &request.range_end)?;
+        let mut retries = Retries::new(self.log(), deadline);
+        loop {
+            let attempt = async {
+                let current = self.read_view(request.serializable, request.revision, deadline).await?;
+                let response = self.evaluator(&current, deadline).range(request).await?;
+                Ok::<_, EvalError>(RangeResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
+            };
+            match attempt.await {
+                Ok(response) => return Ok(response),
+                Err(error) => retries.wait(error.into()).await?,
+            }
+        }
+    }
+
+    /// Writes a key. Needs write access to it, and read access for `prev_kv`.
+    pub async fn put(&self, request: PutRequest, deadline: Duration) -> Result<PutResponse> {
+        validate::put(&request)?;
+        self.check_write(&request.key, &Bytes::new(), request.prev_kv)?;
+        run!(self, Put(request), deadline)
+    }
+
+    /// Deletes any number of keys in one revision. Needs write access to the range, and read access for `prev_kv`.
+    pub async fn delete_range(&self, request: DeleteRangeRequest, deadline: Duration) -> Result<DeleteRangeResponse> {
+        validate::delete(&request)?;
+        self.check_write(&request.key, &request.range_end, request.prev_kv)?;
+        run!(self, Delete(request), deadline)
+    }
+
+    /// Runs a transaction. Needs the access of all comparisons and of both branches.
+    pub async fn txn(&self, request: TxnRequest, deadline: Duration) -> Result<TxnResponse> {
+        validate::txn(&request)?;
+        let TxnKind { writes, is_serializable } = self.check_txn(&request)?;
+        if writes {
+            return run!(self, Txn(request), deadline);
+        }
+        let mut retries = Retries::new(self.log(), deadline);
+        loop {
+            let attempt = async {
+                let current = self.read_view(is_serializable, 0, deadline).await?;
+                let response = self.evaluator(&current, deadline).txn(&request).await?;
+                Ok::<_, EvalError>(TxnResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
+            };
+            match Box::pin(attempt).await {
+                Ok(response) => return Ok(response),
+                Err(error) => retries.wait(error.into()).await?,
+            }
+        }
+    }
+
+    /// Discards the history before a revision. Needs write access to all keys.
+    pub async fn compact(&self, request: CompactionRequest, deadline: Duration) -> Result<CompactionResponse> {
+        self.caller.check(Access::Write, &self.all_keys())?;
+        run!(self, Compact(request), deadline)
+    }
+
+    /// Creates a lease. This and all other lease methods need write access to some key.
+    pub async fn lease_grant(&self, request: LeaseGrantRequest, deadline: Duration) -> Result<LeaseGrantResponse> {
+        self.caller.check_any(Access::Write, &self.all_keys())?;
+        run!(self, Grant(request), deadline)
+    }
+
+    /// Ends a lease, and deletes its keys in one revision. The caller must have created it, or be able to write all keys.
+    pub async fn lease_revoke(&self, request: LeaseRevokeRequest, deadline: Duration) -> Result<LeaseRevokeResponse> {
+        self.caller.check_any(Access::Write, &self.all_keys())?;
+        run!(self, Revoke(request), deadline)
+    }
+
+    /// Restarts the TTL of a lease. This is one message of etcd's stream.
+    pub async fn lease_keep_alive(
+        &self,
+        request: LeaseKeepAliveRequest,
+        deadline: Duration,
+    ) -> Result<LeaseKeepAliveResponse> {
+        self.caller.check_any(Access::Write, &self.all_keys())?;
+        run!(self, KeepAlive(request), deadline)
+    }
+
+    /// Describes a lease. Only a caller that may revoke it can list its keys.
+    pub async fn lease_time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+        deadline: Duration,
+    ) -> Result<LeaseTimeToLiveResponse> {
+        self.caller.check_any(Access::Write, &self.all_keys())?;
+        if request.keys {
+            self.caller.check_any(Access::Read, &self.all_keys())?;
+        }
+        let mut response: LeaseTimeToLiveResponse = run!(self, TimeToLive(request), deadline)?;
+        response.keys.retain(|key| self.caller.allows(Access::Read, &KeySpan::point(self.log().name().key_row(key))));
+        Ok(response)
+    }
+
+    /// Lists the ids of all leases.
+    pub async fn lease_leases(&self, deadline: Duration) -> Result<LeaseLeasesResponse> {
+        self.caller.check_any(Access::Write, &self.all_keys())?;
+        run!(self, Leases(LeaseLeasesRequest {}), deadline)
+    }
+
+    /// Opens a watch stream. Each watcher needs read access to its range, and is cancelled within a second of losing it.
+    ///
+    /// The watchers continue after `requests` has ended. With `requires_leader`, the stream fails with `NO_LEADER` when
+    /// this process has been unable to read the log for five seconds. An error ends the stream.
+    pub fn watch(
+        &self,
+        requests: BoxStream<'static, WatchRequest>,
+        requires_leader: bool,
+    ) -> BoxStream<'static, Result<WatchResponse>> {
+        let (state, caller) = (&self.endpoint.0, Arc::clone(&self.caller));
+        let (log, budget, member_id) = (self.log().clone(), state.budget.clone(), state.member.id);
+        watch::open(StreamContext { log, caller, budget, member_id, requires_leader }, requests)
+    }
+
+    pub(super) fn log(&self) -> &Log {
+        self.endpoint.log()
+    }
+
+    fn all_keys(&self) -> KeySpan {
+        self.log().name().grant_span(&KeyRange::ALL)
+    }
+
+    fn check(&self, access: Access, key: &Bytes, range_end: &Bytes) -> Result<()> {
+        let range = Some(KeyRange::of(key, range_end)).filter(|range| !range.is_empty());
+        self.caller
+            .check(access, &self.log().name().grant_span(&range.unwrap_or_else(|| KeyRange::of(key, &Bytes::new()))))
+    }
+
+    fn check_write(&self, key: &Bytes, range_end: &Bytes, also_reads: bool) -> Result<()> {
+        self.check(Access::Write, key, range_end)?;
+        if also_reads { self.check(Access::Read, key, range_end) } else { Ok(()) }
+    }
+
+    fn check_txn(&self, request: &TxnRequest) -> Result<TxnKind> {
+        let mut txns = Vec::new();
+        visit_txns(request, &mut |txn| txns.push(txn));
+        let (mut writes, mut reads, mut stale_reads) = (false, 0, 0);
+        for txn in txns {
+            txn.compare.iter().try_for_each(|compare| self.check(Access::Read, &compare.key, &compare.range_end))?;
+            for operation in operations(txn) {
+                writes |= matches!(operation, Request::RequestPut(_) | Request::RequestDeleteRange(_));
+                match operation {
+                    Request::RequestRange(range) => {
+                        self.check(Access::Read, &range.key, &range.range_end)?;
+                        (reads, stale_reads) = (reads + 1, stale_reads + u32::from(range.serializable));
+                    }
+                    Request::RequestPut(put) => self.check_write(&put.key, &Bytes::new(), put.prev_kv)?,
+                    Request::RequestDeleteRange(delete) => {
+                        self.check_write(&delete.key, &delete.range_end, delete.prev_kv)?
+                    }
+                    Request::RequestTxn(_) => {}
+                }
+            }
+        }
+        // A transaction without keys still reveals the revision, and makes this process read the head.
+        if !writes && reads == 0 && request.compare.is_empty() {
+            self.caller.check_any(Access::Read, &self.all_keys())?;
+        }
+        Ok(TxnKind { writes, is_serializable: reads > 0 && stale_reads == reads })
+    }
+
+    /// Returns the view for a read of `revision`, which is 0 for the current one.
+    async fn read_view(&self, is_serializable: bool, revision: i64, deadline: Duration) -> Result<Current> {
+        let log = self.log();
+        let required = revision.max(self.endpoint.0.acknowledged_revision.load(Ordering::Relaxed));
+        let stale =
+            is_serializable.then(|| log.current().ok()).flatten().filter(|stale| stale.head.revision >= required);
+        match stale {
+            None => log.sync(deadline).await,
+            Some(stale) if log.staleness() <= STALENESS_MAX => Ok(stale),
+            Some(stale) => Ok(log.sync(deadline.min(log.mono() + STALE_READ_WAIT)).await.unwrap_or(stale)),
+        }
+    }
+
+    fn evaluator<'a>(&'a self, current: &'a Current, deadline: Duration) -> Evaluator<'a> {
+        let memory =
+            ResultMemory::new(self.endpoint.0.budget.clone(), self.caller.consumer().clone(), RESULT_BYTES_MAX);
+        Evaluator::new(&Context::for_read(self.log(), current), memory, deadline)
+    }
+
+    async fn submit(&self, operation: Operation, deadline: Duration) -> Result<Outcome> {
+        let state = &self.endpoint.0;
+        let uses_lease_keys = matches!(operation, Operation::Revoke(_) | Operation::TimeToLive(_));
+        let command = Command {
+            operation: Some(operation),
+            user: self.caller.consumer().name().unwrap_or_default().to_owned(),
+            writes_all_keys: uses_lease_keys && self.caller.allows(Access::Write, &self.all_keys()),
+            ..Command::default()
+        };
+        let mut outcome = state.forwarder.submit(command, deadline).await?;
+        if let Some(Some(header)) = outcome.header_mut() {
+            header.member_id = state.member.id;
+            state.acknowledged_revision.fetch_max(header.revision, Ordering::Relaxed);
+        }
+        Ok(outcome)
+    }
+}
+
+struct TxnKind {
+    writes: bool,
+    is_serializable: bool,
+}

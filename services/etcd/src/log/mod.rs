@@ -1,0 +1,330 @@
+//! A process's access to the log of one keyspace.
+//!
+//! The [`Log`] keeps a view of the newest entries, which three sources advance: linearizable reads, a watch on the
+//! stored log, and the sequencer if it runs in this process. All of them deliver committed heads with the entries that
+//! lead there, so their order does not matter. A view that is too far behind starts again from the newest checkpoint.
+
+mod history;
+mod interests;
+mod stored;
+mod view;
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use flotilla_kv::{Backoff, Router, ScanRequest, WatchCursor, WatchRequest};
+use flotilla_types::{KeySpan, Row, SafetyRule, Timestamp};
+use futures::FutureExt;
+use futures::channel::oneshot;
+use parking_lot::Mutex;
+
+pub(crate) use self::interests::Interests;
+pub(crate) use self::stored::{LogPosition, StoredHead, StoredLog, fenced};
+pub(crate) use self::view::Current;
+use self::view::{View, end_of};
+use crate::batcher::Batcher;
+use crate::records::{Entry, Head, State, decode};
+use crate::snapshot::{CheckpointData, Snapshot};
+use crate::{EtcdConfig, EtcdError, KeyspaceName, Result};
+
+/// Time limit for one update of the view.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+const FOLLOW_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The number of pages that the read of the head returns with it. More entries take further reads.
+const SYNC_PAGES: usize = 8;
+
+/// Cloning is cheap, and clones share the view.
+#[derive(Clone)]
+pub(crate) struct Log(Arc<Shared>);
+
+struct Shared {
+    stored: StoredLog,
+    config: EtcdConfig,
+    memory: Mutex<Memory>,
+    /// The linearizable reads that wait for the next read of the head.
+    readers: Batcher<oneshot::Sender<Result<()>>>,
+}
+
+#[derive(Default)]
+struct Memory {
+    /// `None` until the first successful read of a keyspace that is serving.
+    view: Option<View>,
+    /// The monotonic time at which the view was last known to be current.
+    current_at: Option<Duration>,
+    interests: Interests,
+    /// The snapshots from which lists are being read in pages, each with the monotonic time of its creation.
+    retained: VecDeque<(Snapshot, Duration)>,
+}
+
+impl Log {
+    pub(crate) fn new(router: Router, name: KeyspaceName, config: EtcdConfig) -> Self {
+        let stored = StoredLog { router, name };
+        Self(Arc::new(Shared { stored, config, memory: Mutex::default(), readers: Batcher::new(1) }))
+    }
+
+    pub(crate) fn stored(&self) -> &StoredLog {
+        &self.0.stored
+    }
+
+    pub(crate) fn router(&self) -> &Router {
+        &self.0.stored.router
+    }
+
+    pub(crate) fn name(&self) -> &KeyspaceName {
+        &self.0.stored.name
+    }
+
+    pub(crate) fn config(&self) -> &EtcdConfig {
+        &self.0.config
+    }
+
+    pub(crate) fn mono(&self) -> Duration {
+        self.router().clock().mono()
+    }
+
+    /// Returns the view, which may be stale.
+    pub(crate) fn current(&self) -> Result<Current> {
+        let memory = self.0.memory.lock();
+        memory.view.as_ref().map(|view| view.current().clone()).ok_or_else(not_read)
+    }
+
+    /// Returns the time since the view was last known to be current.
+    pub(crate) fn staleness(&self) -> Duration {
+        let current_at = self.0.memory.lock().current_at;
+        current_at.map_or(Duration::MAX, |at| self.mono().saturating_sub(at))
+    }
+
+    /// Calls `function` with the watchers and the head of the view, which does not advance meanwhile.
+    pub(crate) fn with_interests<T>(&self, function: impl FnOnce(&mut Interests, Option<&Head>) -> T) -> T {
+        let memory = &mut *self.0.memory.lock();
+        function(&mut memory.interests, memory.view.as_ref().map(|view| &view.current().head))
+    }
+
+    /// Returns a view that includes every write that was acknowledged before this call. Concurrent calls share one
+    /// read, which starts after all of them.
+    pub(crate) async fn sync(&self, deadline: Duration) -> Result<Current> {
+        if !self.router().follows(SafetyRule::EtcdReadHead) && self.staleness() < Duration::from_secs(1) {
+            return self.current();
+        }
+        let (sender, receiver) = oneshot::channel();
+        if self.0.readers.push(sender)? {
+            self.router().tasks().spawn(self.clone().serve_readers().boxed());
+        }
+        match self.router().before(deadline, receiver).await {
+            Some(Ok(result)) => result.and_then(|()| self.current()),
+            _ => Err(EtcdError::unavailable("the head of its log could not be read in time")),
+        }
+    }
+
+    /// Repeats [`Self::sync`] until the deadline while the keyspace is unavailable.
+    pub(crate) async fn sync_with_retries(&self, deadline: Duration) -> Result<Current> {
+        let mut retries = Retries::new(self, deadline);
+        loop {
+            match self.sync(deadline).await {
+                Err(error) => retries.wait(error).await?,
+                current => return current,
+            }
+        }
+    }
+
+    async fn serve_readers(self) {
+        while let Some(readers) = self.0.readers.take(|_| true) {
+            let result = self.read_to_head(self.mono() + SYNC_TIMEOUT).await;
+            for reader in readers {
+                // The reader may have given up.
+                let _ = reader.send(result.clone());
+            }
+        }
+    }
+
+    /// Reads the head and the entries that the view lacks, normally with one request.
+    async fn read_to_head(&self, deadline: Duration) -> Result<()> {
+        let (stored, began) = (self.stored(), self.mono());
+        let known = self.0.memory.lock().view.as_ref().map(|view| view.current().head);
+        let head_key = self.name().head_key();
+        // A scan of several ranges may have to wait for the clock, so it is cheaper to read the head first.
+        let next_entry = known.map(|head| self.name().entry_row(head.id, head.revision)).filter(|entry| {
+            self.router().cached_leader(&head_key).is_some_and(|(range, _)| range.span.contains(entry))
+        });
+        let span = KeySpan { start: next_entry.unwrap_or_else(|| head_key.clone()), end: head_key.next() };
+        let bytes_max = (SYNC_PAGES * self.config().page_bytes) as u64;
+        let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max, at: None };
+        let mut chunk = self.router().scan(request, deadline).await?;
+        let (row, read_at) = match chunk.rows.pop_if(|row| row.key == head_key) {
+            Some(row) => (Some(row), chunk.timestamp),
+            None => self.router().get(head_key, deadline).await.map(|found| (found.row, found.timestamp))?,
+        };
+        let head = StoredHead::from_row(&row.ok_or_else(|| EtcdError::unavailable("it is being created"))?)?;
+        check_serving(stored.state(&head.head, deadline).await?)?;
+        let same_log = known.filter(|known| known.has_same_log(&head.head));
+        let entries = chunk.rows.iter().filter(|_| same_log.is_some()).map(|row| decode(row).map(Arc::new));
+        let mut entries = entries.collect::<Result<Vec<_>>>()?;
+        if !self.apply(head, &entries) {
+            let position = LogPosition { id: head.head.id, at: read_at };
+            // Starting from the checkpoint discards the cached rows, so the view first tries to read all that it lacks.
+            let is_complete = match same_log {
+                Some(known) => {
+                    let (bounds, bytes_max) = ((known.revision, head.head.revision), self.config().log_bytes);
+                    self.complete(&mut entries, &position, bounds, bytes_max, deadline).await?
+                }
+                None => false,
+            };
+            if !is_complete {
+                let bounds = (head.head.checkpoint.revision, head.head.revision);
+                entries.retain(|entry| entry.after >= bounds.0);
+                self.complete(&mut entries, &position, bounds, usize::MAX, deadline).await?;
+            }
+            if !self.apply(head, &entries) {
+                return Err(EtcdError::unavailable("its log lacks entries after the last checkpoint"));
+            }
+        }
+        let memory = &mut *self.0.memory.lock();
+        memory.current_at = memory.current_at.max(Some(began));
+        memory.view.iter_mut().for_each(|view| view.record_read(read_at));
+        Ok(())
+    }
+
+    /// Extends `entries` until they lead from the first of `bounds` to the second. Returns `false` if one is missing,
+    /// or if they would take more than `bytes_max`.
+    async fn complete(
+        &self,
+        entries: &mut Vec<Arc<Entry>>,
+        position: &LogPosition,
+        (after, until): (i64, i64),
+        bytes_max: usize,
+        deadline: Duration,
+    ) -> Result<bool> {
+        if end_of(after, entries).is_none() {
+            entries.clear();
+        }
+        let (mut end, mut bytes) = (entries.last().map_or(after, |entry| entry.last_revision()), 0);
+        while end < until && bytes <= bytes_max {
+            let page = self.stored().entries(position, (end, until), self.config().page_bytes, deadline).await?;
+            let Some(page_end) = end_of(end, &page).filter(|page_end| *page_end > end) else { break };
+            bytes += page.iter().map(|entry| entry.memory_bytes()).sum::<usize>();
+            end = page_end;
+            entries.extend(page);
+        }
+        Ok(end == until)
+    }
+
+    /// Advances the view to a committed head of a keyspace that is serving. Returns `false` if `entries` leads there
+    /// neither from the view nor from the head's checkpoint.
+    pub(crate) fn apply(&self, head: StoredHead, entries: &[Arc<Entry>]) -> bool {
+        let (config, Memory { view, interests, retained, .. }) = (self.config(), &mut *self.0.memory.lock());
+        if view.as_mut().is_some_and(|view| view.has_seen(&head) || view.extend(head, entries, config, interests)) {
+            return true;
+        }
+        let data =
+            CheckpointData::new(self.router().clone(), self.name().clone(), head.head.checkpoint, config.page_bytes);
+        let Some(restarted) = View::new(data, head, entries, config) else { return false };
+        if let Some(old) = view.replace(restarted)
+            && self.router().follows(SafetyRule::EtcdWatchGap)
+        {
+            interests.notify_all(old.current().head.revision + 1);
+        }
+        retained.clear();
+        true
+    }
+
+    /// Records that the view was current at the monotonic time `at`.
+    pub(crate) fn confirm(&self, at: Duration) {
+        let mut memory = self.0.memory.lock();
+        memory.current_at = memory.current_at.max(Some(at));
+    }
+
+    /// Advances the view as soon as the log grows, for as long as this process has watchers and `is_needed` holds.
+    pub(crate) async fn follow(&self, is_needed: impl Fn() -> bool) -> Infallible {
+        let has_watchers = || self.with_interests(|interests, _| interests.watchers() > 0);
+        loop {
+            poll_fn(|context| {
+                self.with_interests(|interests, _| {
+                    interests.wake_on_first_watcher(context.waker());
+                    if interests.watchers() > 0 { Poll::Ready(()) } else { Poll::Pending }
+                })
+            })
+            .await;
+            if is_needed()
+                && let Err(error) = self.follow_while(&|| has_watchers() && is_needed()).await
+            {
+                tracing::debug!(keyspace = %self.name(), %error, "cannot follow the log of an etcd keyspace; retrying");
+            }
+            if has_watchers() {
+                self.router().clock().sleep(FOLLOW_RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn follow_while(&self, is_needed: &impl Fn() -> bool) -> Result<()> {
+        let Current { head, read_at, .. } = self.sync(self.mono() + SYNC_TIMEOUT).await?;
+        let head_key = self.name().head_key();
+        let span = KeySpan { start: self.name().entry_row(head.id, 0), end: head_key.next() };
+        let request = WatchRequest { span, after: Some(WatchCursor::after(read_at)), previous_values: false };
+        let mut watch = self.router().watch(request, Duration::ZERO).await?;
+        // An entry and its head have the same timestamp, and the key of the entry is lower.
+        let mut entry = None;
+        while is_needed() {
+            for event in watch.next().await?.events {
+                let flotilla_types::Change { key, value: Some(value), timestamp, .. } = event.change else { continue };
+                let row = Row { key, value, timestamp };
+                if row.key != head_key {
+                    entry = Some(Arc::new(decode::<Entry>(&row)?));
+                    continue;
+                }
+                let next = StoredHead::from_row(&row)?;
+                check_serving(next.head.state())?;
+                if !next.head.has_same_log(&head) || !self.apply(next, entry.take().as_slice()) {
+                    return Err(EtcdError::unavailable("its log has started again"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Paces the attempts of a read.
+pub(crate) struct Retries<'a> {
+    log: &'a Log,
+    backoff: Backoff,
+    deadline: Duration,
+}
+
+impl<'a> Retries<'a> {
+    pub(crate) const fn new(log: &'a Log, deadline: Duration) -> Self {
+        Self { log, backoff: Backoff::new(Duration::from_millis(10), Duration::from_millis(500)), deadline }
+    }
+
+    /// Waits before the next attempt, or returns `error` if there should be none.
+    pub(crate) async fn wait(&mut self, error: EtcdError) -> Result<()> {
+        if matches!(error, EtcdError::Unavailable(_)) {
+            self.log.router().back_off(&mut self.backoff).await;
+            if self.log.mono() < self.deadline {
+                return Ok(());
+            }
+        }
+        Err(error)
+    }
+}
+
+fn not_read() -> EtcdError {
+    EtcdError::unavailable("its log has not been read yet")
+}
+
+pub(crate) fn check_serving(state: State) -> Result<()> {
+    Err(EtcdError::unavailable(match state {
+        State::Serving => return Ok(()),
+        State::Importing => "an import has not finished; see `flotilla etcd ls`",
+        State::Dropping => "it is being dropped; see `flotilla etcd ls`",
+        State::Restored => "it is being prepared after a restore",
+        State::Recovered => "it is being repaired after a recovery",
+    }))
+}
+
+/// Returns the age of `timestamp` by this process's clock.
+pub(crate) fn age(router: &Router, timestamp: Timestamp) -> Duration {
+    router.clock().physical().since(timestamp)
+}

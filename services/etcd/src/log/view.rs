@@ -1,0 +1,133 @@
+//! The end of the log in memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use flotilla_types::Timestamp;
+
+use super::{Interests, LogPosition, StoredHead};
+use crate::EtcdConfig;
+use crate::records::{Entry, Head};
+use crate::snapshot::{CheckpointData, Overlay, Snapshot};
+
+/// A head, with the keys as of its revision. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Current {
+    pub(crate) head: Head,
+    pub(crate) snapshot: Snapshot,
+    /// A recent timestamp at which the store has all entries up to the head, unless they were compacted.
+    pub(crate) read_at: Timestamp,
+}
+
+impl Current {
+    pub(crate) const fn position(&self) -> LogPosition {
+        LogPosition { id: self.head.id, at: self.read_at }
+    }
+}
+
+pub(super) struct View {
+    current: Current,
+    head_timestamp: Timestamp,
+    /// Consecutive entries up to the head, with their memory. They include all after the head's checkpoint.
+    entries: VecDeque<(Arc<Entry>, usize)>,
+    entries_bytes: usize,
+}
+
+impl View {
+    /// Creates a view from the entries after the head's checkpoint. Returns `None` if `entries` lacks any of them.
+    pub(super) fn new(
+        data: CheckpointData,
+        stored: StoredHead,
+        entries: &[Arc<Entry>],
+        config: &EtcdConfig,
+    ) -> Option<Self> {
+        let (data, revision) = (Arc::new(data.with_cache(config.cache_bytes)), stored.head.checkpoint.revision);
+        let snapshot = Snapshot { revision, data, overlay: Overlay::default() };
+        let current = Current { head: stored.head, snapshot, read_at: stored.timestamp };
+        let mut view = Self { current, head_timestamp: stored.timestamp, entries: VecDeque::new(), entries_bytes: 0 };
+        view.extend(stored, entries, config, &mut Interests::default()).then_some(view)
+    }
+
+    pub(super) const fn current(&self) -> &Current {
+        &self.current
+    }
+
+    pub(super) fn has_seen(&self, stored: &StoredHead) -> bool {
+        stored.timestamp <= self.head_timestamp
+    }
+
+    pub(super) fn record_read(&mut self, at: Timestamp) {
+        self.current.read_at = self.current.read_at.max(at);
+    }
+
+    /// Advances to a later head. Returns `false`, and changes nothing, if `entries` does not lead there from this one.
+    pub(super) fn extend(
+        &mut self,
+        stored: StoredHead,
+        entries: &[Arc<Entry>],
+        config: &EtcdConfig,
+        interests: &mut Interests,
+    ) -> bool {
+        let (head, revision) = (stored.head, self.current.snapshot.revision);
+        let entries = &entries[entries.partition_point(|entry| entry.after < revision)..];
+        let continues =
+            head.has_same_log(&self.current.head) && head.checkpoint.revision >= self.current.head.checkpoint.revision;
+        if !continues || end_of(revision, entries) != Some(head.revision) {
+            return false;
+        }
+        for entry in entries {
+            let (snapshot, bytes) = (&mut self.current.snapshot, entry.memory_bytes());
+            entry.revisions.iter().for_each(|revision| snapshot.overlay.apply(revision));
+            interests.notify(entry);
+            self.entries.push_back((Arc::clone(entry), bytes));
+            self.entries_bytes += bytes;
+        }
+        (self.current.head, self.current.snapshot.revision) = (head, head.revision);
+        self.head_timestamp = stored.timestamp;
+        self.record_read(stored.timestamp);
+        if head.checkpoint != self.current.snapshot.data.checkpoint() {
+            self.move_to_checkpoint(config);
+        }
+        let unapplied_bytes = self.current.snapshot.overlay.memory_bytes();
+        while self.entries_bytes > config.log_bytes + unapplied_bytes
+            && let Some((entry, bytes)) = self.entries.front()
+            && entry.after < head.checkpoint.revision
+        {
+            self.entries_bytes -= bytes;
+            self.entries.pop_front();
+        }
+        true
+    }
+
+    fn move_to_checkpoint(&mut self, config: &EtcdConfig) {
+        let (checkpoint, old) = (self.current.head.checkpoint, &self.current.snapshot);
+        let overlay_of = |after: i64, until: i64| {
+            let entries = self.entries_after(after).take_while(|entry| entry.after < until);
+            Overlay::of(entries.flat_map(|entry| &entry.revisions))
+        };
+        // A bulk deletion is applied in steps, during which the rows change and the checkpoint's revision does not.
+        let data = if old.overlay.bulk_deletes().is_empty() {
+            old.data.advance(checkpoint, &overlay_of(old.data.checkpoint().revision, checkpoint.revision))
+        } else {
+            old.data.at(checkpoint).with_cache(config.cache_bytes)
+        };
+        let overlay = overlay_of(checkpoint.revision, i64::MAX);
+        self.current.snapshot = Snapshot { revision: old.revision, data: Arc::new(data), overlay };
+    }
+
+    /// Returns whether the view has the entry that contains `revision`, or will have it.
+    pub(super) fn covers(&self, revision: i64) -> bool {
+        revision > self.entries.front().map_or(self.current.head.revision, |(entry, _)| entry.after)
+    }
+
+    /// Returns the entries that have a revision above `after`.
+    pub(super) fn entries_after(&self, after: i64) -> impl Iterator<Item = &Arc<Entry>> {
+        let first = self.entries.partition_point(|(entry, _)| entry.last_revision() <= after);
+        self.entries.range(first..).map(|(entry, _)| entry)
+    }
+}
+
+/// Returns the last revision of `entries`, or `None` unless they follow `after` and each other without a gap.
+pub(super) fn end_of(after: i64, entries: &[Arc<Entry>]) -> Option<i64> {
+    entries.iter().try_fold(after, |end, entry| (entry.after == end).then(|| entry.last_revision()))
+}

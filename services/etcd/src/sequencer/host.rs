@@ -1,0 +1,153 @@
+//! Starts a keyspace's sequencer on this node when commands arrive for it, and passes them on.
+//!
+//! Endpoints send their commands and heartbeats to the leaseholder of the head, so the sequencer follows that lease, and
+//! its appends need no extra hop. Safety does not depend on this: a sequencer on any node would be correct.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_types::StoreId;
+use flotilla_types::budget::Budget;
+use futures::FutureExt;
+use futures::channel::{mpsc, oneshot};
+use parking_lot::Mutex;
+
+use super::batch::{Read, Work};
+use super::{Pending, Sequencer};
+use crate::command::{Command, Outcome};
+use crate::log::Log;
+use crate::protocol::Member;
+use crate::{EtcdError, KeyRange, Result};
+
+/// Maximum number of commands that wait for the sequencer.
+const QUEUE_MAX: usize = 16_384;
+/// The time after its last heartbeat for which an endpoint is listed, and the limit on their number.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMBERS_MAX: usize = 1024;
+/// The time without heartbeats after which a sequencer stops and frees its memory.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// This process's part in one keyspace.
+pub(crate) struct Host {
+    pub(crate) log: Log,
+    pub(super) budget: Budget,
+    /// `None` on a dedicated gateway.
+    store: Option<StoreId>,
+    state: Mutex<HostState>,
+}
+
+#[derive(Default)]
+struct HostState {
+    /// Closed once the sequencer has stopped.
+    queue: Option<mpsc::Sender<Pending>>,
+    is_serving: bool,
+    /// The monotonic time of the last start or heartbeat.
+    needed_at: Duration,
+    /// The endpoints, with the time of their last heartbeat and whether they are on this node.
+    members: BTreeMap<u64, (Member, Duration, bool)>,
+}
+
+impl Host {
+    pub(crate) fn new(log: Log, budget: Budget, store: Option<StoreId>) -> Self {
+        Self { log, budget, store, state: Mutex::default() }
+    }
+
+    /// Returns whether the sequencer runs here, and therefore keeps the view current.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.state.lock().is_serving
+    }
+
+    pub(super) fn set_serving(&self, is_serving: bool) {
+        self.state.lock().is_serving = is_serving;
+    }
+
+    pub(super) fn is_needed(&self) -> bool {
+        self.log.mono().saturating_sub(self.state.lock().needed_at) < IDLE_TIMEOUT
+    }
+
+    /// Records the heartbeat of an endpoint, and returns all endpoints. Returns none until the sequencer is running.
+    pub(crate) fn heartbeat(self: &Arc<Self>, member: Member, is_local: bool) -> Vec<Member> {
+        let (now, mut state) = (self.log.mono(), self.state.lock());
+        self.queue(&mut state);
+        state.needed_at = now;
+        state.members.retain(|_, (_, seen_at, _)| now.saturating_sub(*seen_at) < MEMBER_TIMEOUT);
+        if state.members.len() < MEMBERS_MAX {
+            state.members.insert(member.id, (member, now, is_local));
+        }
+        let mut members: Vec<_> = state.members.values().filter(|_| state.is_serving).collect();
+        members.sort_by_key(|(_, _, is_local)| !is_local);
+        members.into_iter().map(|(member, ..)| member.clone()).collect()
+    }
+
+    /// Runs a command. The result is `Ambiguous` if the deadline passes first.
+    pub(crate) async fn submit(self: &Arc<Self>, command: Command, deadline: Duration) -> Outcome {
+        let is_large = command.is_large;
+        let work = Work::Command(command);
+        if is_large {
+            Box::pin(self.count_ahead(&work, deadline)).await;
+        }
+        let (reply, outcome) = oneshot::channel();
+        if let Err(error) = self.enqueue(Pending { work, deadline, reply: Some(reply) }) {
+            return error.into();
+        }
+        self.log.router().before(deadline, outcome).await.and_then(Result::ok).unwrap_or(Outcome::Ambiguous(()))
+    }
+
+    fn enqueue(self: &Arc<Self>, pending: Pending) -> Result<()> {
+        self.queue(&mut self.state.lock()).try_send(pending).map_err(|error| {
+            if error.is_full() {
+                EtcdError::TOO_MANY_REQUESTS
+            } else {
+                EtcdError::unavailable("its sequencer has stopped")
+            }
+        })
+    }
+
+    /// Caches the number of keys in the ranges of `work`, so that the sequencer does not have to read all of them.
+    async fn count_ahead(&self, work: &Work, deadline: Duration) {
+        let mut ranges = Vec::new();
+        work.visit_reads(&mut |read| match read {
+            Read::Keys(key, range_end) if !range_end.is_empty() => ranges.push(KeyRange::of(key, range_end)),
+            _ => {}
+        });
+        for range in ranges {
+            // The sequencer meets the same error, if it needs the count.
+            if self.log.count_at_newest_checkpoint(&range, deadline).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the queue of the sequencer, after starting one if there is none.
+    fn queue<'a>(self: &Arc<Self>, state: &'a mut HostState) -> &'a mut mpsc::Sender<Pending> {
+        state.queue.take_if(|queue| queue.is_closed());
+        state.queue.get_or_insert_with(|| {
+            let (queue, receiver) = mpsc::channel(QUEUE_MAX);
+            state.needed_at = self.log.mono();
+            self.log.router().tasks().spawn_detached(Arc::clone(self).run(receiver).boxed());
+            queue
+        })
+    }
+
+    async fn run(self: Arc<Self>, mut queue: mpsc::Receiver<Pending>) {
+        let error = match self.check_leaseholder().await {
+            Ok(()) => Sequencer::run(&self, &mut queue).await,
+            Err(error) => error,
+        };
+        // The commands have not started, so their endpoints may send them to the next sequencer.
+        let error =
+            if error == EtcdError::Ambiguous { EtcdError::unavailable("its log cannot be written") } else { error };
+        queue.close();
+        while let Ok(pending) = queue.try_recv() {
+            pending.respond(error.clone().into());
+        }
+    }
+
+    async fn check_leaseholder(&self) -> Result<()> {
+        let (key, deadline) = (self.log.name().head_key(), self.log.mono() + LOOKUP_TIMEOUT);
+        let leaseholder = self.log.router().leaseholder_by(&key, deadline).await?;
+        if Some(leaseholder) == self.store { Ok(()) } else { Err(EtcdError::unavailable("its sequencer is moving")) }
+    }
+}

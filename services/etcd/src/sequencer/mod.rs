@@ -1,0 +1,381 @@
+//! The single writer of a keyspace.
+//!
+//! The sequencer takes the commands that have queued up, evaluates them in order, and appends their changes to the log
+//! with one conditional write, which takes one consensus round. It responds afterwards, and has one append in flight.
+//! The condition is that the head is still its own. A batch that changes nothing reads the head instead, because a
+//! sequencer that has been replaced would otherwise return stale results.
+//!
+//! After a failed append the sequencer stops, and the next command starts a new one. All of its state is in the store.
+
+mod batch;
+pub(crate) mod checkpoint;
+mod host;
+pub(crate) mod leases;
+mod maintenance;
+mod reset;
+pub(crate) mod takeover;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use flotilla_types::Purpose;
+use futures::channel::{mpsc, oneshot};
+use futures::future::{BoxFuture, RemoteHandle};
+use futures::{FutureExt, StreamExt};
+use prost::Message;
+
+pub(crate) use self::batch::SMALL_RESULT_BYTES_MAX;
+use self::batch::{Append, Batch, Conditions, Work};
+pub(crate) use self::host::Host;
+use self::leases::Leases;
+use self::maintenance::Maintenance;
+use crate::command::Outcome;
+use crate::eval::EvalError;
+use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
+use crate::records::{Checkpoint, Entry, Head};
+use crate::{EtcdError, Result};
+
+/// The interval at which leases are checked. It must be well below the time that counts as a stall.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// Limits on one batch: its commands, and the leases that it expires.
+const COMMANDS_MAX: usize = 1024;
+const EXPIRIES_MAX: usize = 256;
+/// Time limits for the reads of one batch, which all other commands wait for, and for its append.
+const EVALUATION_TIMEOUT: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how long puts are rejected after a full disk has rejected one.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
+/// For how long a node that has become unreachable counts as a disruption.
+const NODE_LOSS_WINDOW: Duration = Duration::from_secs(1);
+/// Maximum number of commands that wait for a checkpoint.
+const LARGE_WRITES_MAX: usize = 64;
+
+/// Work with the client that waits for it.
+struct Pending {
+    work: Work,
+    /// The work must not start after this time.
+    deadline: Duration,
+    /// Dropping it reports that the outcome is unknown.
+    reply: Option<oneshot::Sender<Outcome>>,
+}
+
+impl Pending {
+    fn respond(self, outcome: Outcome) {
+        if let Some(reply) = self.reply {
+            // The client may have gone.
+            let _ = reply.send(outcome);
+        }
+    }
+
+    fn is_abandoned(&self, now: Duration) -> bool {
+        now >= self.deadline || self.reply.as_ref().is_some_and(oneshot::Sender::is_canceled)
+    }
+}
+
+/// The state of the checkpoints, of which one runs at a time.
+struct Checkpoints {
+    running: Option<RemoteHandle<Result<Checkpoint>>>,
+    /// The newest one. The next head names it.
+    newest: Checkpoint,
+    /// Whether this sequencer has made `newest`, and no attempt has failed since.
+    is_own: bool,
+    /// The monotonic time before which only a large backlog starts another one.
+    not_before: Duration,
+}
+
+struct Sequencer<'a> {
+    host: &'a Host,
+    log: &'a Log,
+    /// The last head that this sequencer has written.
+    head: Head,
+    leases: Leases,
+    waiting: VecDeque<Pending>,
+    /// The work that must be evaluated directly on a checkpoint.
+    large_writes: VecDeque<Pending>,
+    checkpoints: Checkpoints,
+    maintenance: Maintenance,
+    running_maintenance: Option<RemoteHandle<Maintenance>>,
+    next_maintenance_at: Duration,
+    disk_full_until: Duration,
+}
+
+impl<'a> Sequencer<'a> {
+    /// Takes over and serves the commands from `queue`. Returns why it has stopped.
+    async fn run(host: &'a Host, queue: &mut mpsc::Receiver<Pending>) -> EtcdError {
+        let keyspace = host.log.name();
+        let mut sequencer = match Box::pin(Self::start(host)).await {
+            Ok(sequencer) => sequencer,
+            Err(error) => {
+                tracing::debug!(%keyspace, %error, "cannot start the sequencer of an etcd keyspace");
+                return error;
+            }
+        };
+        let Head { epoch, revision, .. } = sequencer.head;
+        tracing::info!(%keyspace, epoch, revision, "this node is now the sequencer of an etcd keyspace");
+        metrics::counter!("flotilla_etcd_takeovers_total").increment(1);
+        host.set_serving(true);
+        let Err(error) = Box::pin(sequencer.serve(queue)).await;
+        host.set_serving(false);
+        tracing::info!(%keyspace, epoch, reason = %error, "this node is no longer the sequencer of an etcd keyspace");
+        sequencer.report_gauges(0, 0);
+        for pending in sequencer.waiting.drain(..).chain(sequencer.large_writes.drain(..)) {
+            pending.respond(EtcdError::unavailable("its sequencer has stopped").into());
+        }
+        error
+    }
+
+    async fn start(host: &'a Host) -> Result<Self> {
+        let log = &host.log;
+        let head = takeover::take_over(log.stored()).await?;
+        let deadline = log.mono() + APPEND_TIMEOUT;
+        log.sync(deadline).await?;
+        Ok(Self {
+            host,
+            log,
+            head,
+            leases: Leases::load(log.stored(), head.lease_clock, deadline).await?,
+            waiting: VecDeque::new(),
+            large_writes: VecDeque::new(),
+            checkpoints: Checkpoints {
+                running: None,
+                newest: head.checkpoint,
+                is_own: false,
+                not_before: Duration::ZERO,
+            },
+            maintenance: Maintenance::default(),
+            running_maintenance: None,
+            next_maintenance_at: Duration::ZERO,
+            disk_full_until: Duration::ZERO,
+        })
+    }
+
+    async fn serve(&mut self, queue: &mut mpsc::Receiver<Pending>) -> Result<std::convert::Infallible> {
+        let mut tick = self.log.router().clock().sleep(Duration::ZERO);
+        loop {
+            if self.wait(queue, &mut tick).await {
+                tick = self.log.router().clock().sleep(TICK_INTERVAL);
+                self.on_tick()?;
+            }
+            let batch = self.waiting.drain(..self.waiting.len().min(COMMANDS_MAX)).collect();
+            self.run_batch(batch, false).await?;
+            // A second bulk deletion would have to wait for the first, and all other commands with it.
+            if !self.large_writes.is_empty() && self.current()?.snapshot.overlay.bulk_deletes().is_empty() {
+                Box::pin(self.run_large_write()).await?;
+            }
+            self.start_checkpoint_if_due()?;
+        }
+    }
+
+    /// Waits for commands, a finished checkpoint or `tick`, and returns whether that has elapsed.
+    async fn wait(&mut self, queue: &mut mpsc::Receiver<Pending>, tick: &mut BoxFuture<'static, ()>) -> bool {
+        poll_fn(|context| {
+            while self.waiting.len() < COMMANDS_MAX
+                && let Poll::Ready(Some(pending)) = queue.poll_next_unpin(context)
+            {
+                self.waiting.push_back(pending);
+            }
+            let finished = self.checkpoints.running.as_mut().map(|running| running.poll_unpin(context));
+            let has_checkpoint = matches!(finished, Some(Poll::Ready(_)));
+            if let Some(Poll::Ready(result)) = finished {
+                self.finish_checkpoint(result);
+            }
+            let has_ticked = tick.poll_unpin(context).is_ready();
+            if has_ticked || has_checkpoint || !self.waiting.is_empty() {
+                Poll::Ready(has_ticked)
+            } else {
+                Poll::Pending
+            }
+        })
+        .await
+    }
+
+    fn on_tick(&mut self) -> Result<()> {
+        if !self.host.is_needed() {
+            return Err(EtcdError::unavailable("no endpoint uses this sequencer"));
+        }
+        let (now, peers) = (self.log.mono(), self.log.router().peers());
+        self.leases
+            .tick(now, peers.iter().any(|peer| peer.unreachable_for.is_some_and(|time| time < NODE_LOSS_WINDOW)));
+        self.queue_expiries();
+        if let Some(finished) = self.running_maintenance.as_mut().and_then(FutureExt::now_or_never) {
+            (self.maintenance, self.running_maintenance) = (finished, None);
+            self.next_maintenance_at = now + self.log.config().maintenance_interval;
+        }
+        if self.running_maintenance.is_none() && now >= self.next_maintenance_at {
+            self.running_maintenance = Some(self.spawn(self.maintenance.run(self.log.clone())));
+        }
+        self.log.release_old_snapshots();
+        self.report_gauges(self.leases.ids().len(), self.current()?.snapshot.overlay.memory_bytes());
+        Ok(())
+    }
+
+    fn queue_expiries(&mut self) {
+        let is_queued =
+            |id: i64| self.large_writes.iter().any(|pending| matches!(pending.work, Work::Expire(it) if it == id));
+        let expired: Vec<_> = self.leases.expired().filter(|id| !is_queued(*id)).take(EXPIRIES_MAX).collect();
+        let expire = |id| Pending { work: Work::Expire(id), deadline: Duration::MAX, reply: None };
+        self.waiting.extend(expired.into_iter().map(expire));
+    }
+
+    fn report_gauges(&self, leases: usize, backlog_bytes: usize) {
+        let keyspace = [("keyspace", self.log.name().to_string())];
+        metrics::gauge!("flotilla_etcd_leases", &keyspace).set(leases as f64);
+        metrics::gauge!("flotilla_etcd_backlog_bytes", &keyspace).set(backlog_bytes as f64);
+    }
+
+    /// Runs a task that ends when its handle is dropped.
+    fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> RemoteHandle<T> {
+        let (task, handle) = task.boxed().remote_handle();
+        self.log.router().tasks().spawn_detached(task.boxed());
+        handle
+    }
+
+    /// Returns the view, which is ahead of this sequencer's head only if another has taken over.
+    fn current(&self) -> Result<Current> {
+        Some(self.log.current()?).filter(|current| current.head == self.head).ok_or_else(fenced)
+    }
+
+    /// Evaluates and appends as many of `batch` as fit into one entry, and puts the rest back.
+    async fn run_batch(&mut self, mut batch: VecDeque<Pending>, may_be_large: bool) -> Result<()> {
+        let current = match self.current() {
+            Ok(current) => current,
+            Err(error) => {
+                self.waiting.append(&mut batch);
+                return Err(error);
+            }
+        };
+        let now = self.log.mono();
+        self.leases.tick(now, false);
+        let is_backlogged = current.snapshot.overlay.memory_bytes() >= self.log.config().backlog_bytes;
+        let conditions = Conditions { may_be_large, is_backlogged, is_disk_full: now < self.disk_full_until };
+        let mut evaluation = Batch::new(self.log, &current, &self.leases, &self.host.budget, conditions);
+        if let Some(revision) = self.maintenance.compact_to.take() {
+            // A client may have compacted further meanwhile.
+            let _ = evaluation.compact(revision);
+        }
+        let deadline = now + EVALUATION_TIMEOUT;
+        evaluation.prefetch(&Vec::from_iter(batch.iter().map(|pending| &pending.work)), deadline).await;
+        let mut evaluated = Vec::with_capacity(batch.len());
+        while !evaluation.is_full()
+            && let Some(pending) = batch.pop_front()
+        {
+            if pending.is_abandoned(self.log.mono()) {
+                pending.respond(EtcdError::unavailable("the request has waited too long for the sequencer").into());
+                continue;
+            }
+            let is_small = matches!(&pending.work, Work::Command(command) if !command.is_large);
+            match evaluation.evaluate(&pending.work, deadline).await {
+                Ok(outcome) => evaluated.push((pending, outcome)),
+                Err(EvalError::ResultTooLarge | EvalError::NeedsCheckpoint) if is_small => {
+                    pending.respond(Outcome::Large(()))
+                }
+                Err(EvalError::NeedsCheckpoint) if self.large_writes.len() < LARGE_WRITES_MAX => {
+                    self.large_writes.push_back(pending);
+                }
+                // An error such as a missing lease is a result that the head must confirm.
+                Err(error) => evaluated.push((pending, EtcdError::from(error).into())),
+            }
+        }
+        batch.into_iter().rev().for_each(|pending| self.waiting.push_front(pending));
+        let append = evaluation.finish();
+        let result = self.commit(append, !evaluated.is_empty()).await;
+        let failure = match &result {
+            Ok(()) => None,
+            Err(EtcdError::Ambiguous) => Some(EtcdError::Ambiguous),
+            Err(EtcdError::Unavailable(reason)) => Some(EtcdError::unavailable(reason)),
+            Err(error) => Some(EtcdError::Unavailable(error.to_string())),
+        };
+        for (pending, outcome) in evaluated {
+            pending.respond(failure.clone().map_or(outcome, Outcome::from));
+        }
+        if result == Err(EtcdError::NO_SPACE) {
+            // The endpoints send the commands again, and only the puts among them then fail.
+            self.disk_full_until = self.log.mono() + DISK_FULL_PAUSE;
+            return Ok(());
+        }
+        result
+    }
+
+    /// Appends a batch. If there is nothing to store, only confirms the head, and that only if the batch has results.
+    async fn commit(&mut self, append: Append, has_results: bool) -> Result<()> {
+        let Append { head, entry, lease_changes, writes, adds_data, _results } = append;
+        let (began, stored) = (self.log.mono(), self.log.stored());
+        let (head, deadline) = (Head { checkpoint: self.checkpoints.newest, ..head }, began + APPEND_TIMEOUT);
+        if head == self.head && lease_changes.is_empty() && !self.leases.should_store_clock(head.lease_clock) {
+            if has_results {
+                let found = stored.read_head(deadline).await?.filter(|found| found.head == head).ok_or_else(fenced)?;
+                check_serving(stored.state(&found.head, deadline).await?)?;
+            }
+            return Ok(());
+        }
+        let head = Head { index: head.index + 1, lease_clock: self.leases.now(), ..head };
+        let purpose = if adds_data { Purpose::Data } else { Purpose::Liveness };
+        let writer =
+            StoredLog { router: stored.router.for_purpose(purpose).waiting_for_storage(), name: stored.name.clone() };
+        let timestamp = writer.replace_head(Some(&self.head), &head, writes, deadline).await?;
+        // A recovery may have left this sequencer's head in place, and lost the data rows of its checkpoint.
+        check_serving(stored.state(&head, deadline).await.map_err(|_| EtcdError::Ambiguous)?)
+            .map_err(|_| EtcdError::Ambiguous)?;
+        metrics::counter!("flotilla_etcd_appends_total").increment(1);
+        metrics::counter!("flotilla_etcd_revisions_total").increment(head.revision.abs_diff(self.head.revision));
+        self.head = head;
+        // The decoded entry refers to one buffer, and not to those of all its requests.
+        let entry = entry.map(|entry| Arc::new(Entry::decode(entry).expect("the entry was just encoded")));
+        self.log.apply(StoredHead { head, timestamp }, entry.as_slice());
+        self.log.confirm(began);
+        lease_changes.into_iter().for_each(|(id, lease)| self.leases.set(id, lease));
+        Ok(())
+    }
+
+    /// Applies the whole log, and then runs one write whose changes are too large to be evaluated on an overlay.
+    async fn run_large_write(&mut self) -> Result<()> {
+        let Some(pending) = self.large_writes.front() else { return Ok(()) };
+        let is_abandoned = pending.is_abandoned(self.log.mono());
+        while !is_abandoned && self.head.checkpoint.revision < self.head.revision {
+            self.start_checkpoint();
+            let result = self.checkpoints.running.as_mut().expect("a checkpoint is running").await;
+            let has_failed = result.is_err();
+            self.finish_checkpoint(result);
+            if has_failed {
+                return Ok(());
+            }
+            self.run_batch(VecDeque::new(), false).await?;
+        }
+        let batch = self.large_writes.drain(..1).collect();
+        self.run_batch(batch, true).await
+    }
+
+    fn start_checkpoint_if_due(&mut self) -> Result<()> {
+        let (overlay, config) = (self.current()?.snapshot.overlay, self.log.config());
+        let Checkpoints { newest, is_own, not_before, .. } = self.checkpoints;
+        let has_waited = self.log.mono() >= not_before;
+        let is_large = overlay.memory_bytes() >= config.checkpoint_bytes || !overlay.bulk_deletes().is_empty();
+        // An idle keyspace needs checkpoints too, because their timestamps must stay above the GC threshold.
+        let is_old = || self.maintenance.gc_ttl.is_some_and(|ttl| age(self.log.router(), newest.timestamp()) > ttl / 8);
+        if (is_large && is_own) || (has_waited && (newest.revision < self.head.revision || is_old())) {
+            self.start_checkpoint();
+        }
+        Ok(())
+    }
+
+    fn start_checkpoint(&mut self) {
+        if self.checkpoints.running.is_none() {
+            let previous = Some(self.checkpoints.newest).filter(|_| self.checkpoints.is_own);
+            self.checkpoints.running = Some(self.spawn(checkpoint::advance(self.log.clone(), previous)));
+        }
+    }
+
+    fn finish_checkpoint(&mut self, result: Result<Checkpoint>) {
+        let not_before = self.log.mono() + self.log.config().checkpoint_interval;
+        let label = if result.is_ok() { "ok" } else { "failed" };
+        metrics::counter!("flotilla_etcd_checkpoints_total", "result" => label).increment(1);
+        if let Err(error) = &result {
+            tracing::debug!(keyspace = %self.log.name(), %error, "a checkpoint of an etcd keyspace has failed; retrying");
+        }
+        let (is_own, newest) = (result.is_ok(), result.unwrap_or(self.checkpoints.newest));
+        self.checkpoints = Checkpoints { running: None, newest, is_own, not_before };
+    }
+}
