@@ -27,6 +27,7 @@ x-server-environment: &server-environment
   FLOTILLA_CERTS_DIR: /certs
   FLOTILLA_LISTEN: 0.0.0.0:26257
   FLOTILLA_SQL_LISTEN: 0.0.0.0:5432
+  FLOTILLA_ETCD_LISTEN: 0.0.0.0:2379
   FLOTILLA_HTTP: 0.0.0.0:26280
 
 x-admin: &admin
@@ -44,6 +45,7 @@ services:
       - >-
         exec flotilla start
         --advertise $$HOSTNAME:26257 --peer-advertise $$HOSTNAME:26258 --http-advertise $$HOSTNAME:26280
+        --etcd-advertise $$HOSTNAME:2379
     environment:
       <<: *server-environment
       FLOTILLA_PEER_LISTEN: 0.0.0.0:26258
@@ -69,7 +71,7 @@ services:
   gateway:
     <<: *server
     entrypoint: [sh, -c]
-    command: ["exec flotilla gateway --advertise $$HOSTNAME:26257"]
+    command: ["exec flotilla gateway --advertise $$HOSTNAME:26257 --etcd-advertise $$HOSTNAME:2379"]
     environment: *server-environment
     # An anonymous volume for the SQL statements that spill to disk.
     volumes: [/var/tmp]

@@ -21,7 +21,7 @@ LABEL org.opencontainers.image.title="Flotilla" \
 ENV PATH=/usr/local/bin:/usr/bin
 # Numeric, so that Kubernetes can verify runAsNonRoot.
 USER 65532:65532
-# gRPC clients, SQL clients, peers, HTTP.
-EXPOSE 26257 5432 26258 26280
+# gRPC clients, SQL clients, etcd clients, peers, HTTP.
+EXPOSE 26257 5432 2379 26258 26280
 ENTRYPOINT ["flotilla"]
 CMD ["--help"]

@@ -247,6 +247,30 @@ groups:
           summary: "More than 5% of the SQL statements fail because of a conflict or with an unknown outcome."
           runbook_url: docs/guides/runbook.md#flotillasqlconflicts
 
+  - name: flotilla-etcd
+    rules:
+      # Single failures are normal while leaders move, and the sequencer retries them.
+      - alert: FlotillaEtcdCheckpointsFailing
+        expr: |
+          sum without (result) (rate(flotilla_etcd_checkpoints_total{result="failed"}[5m]))
+            > 0.5 * sum without (result) (rate(flotilla_etcd_checkpoints_total[5m]))
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Most checkpoints of the etcd keyspaces on {{ $labels.instance }} fail."
+          runbook_url: docs/guides/runbook.md#flotillaetcdcheckpointsfailing
+
+      # A checkpoint starts at a backlog of 2 MiB or less.
+      - alert: FlotillaEtcdBacklogHigh
+        expr: flotilla_etcd_backlog_bytes > 8 * 1024 * 1024
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Checkpoints of the etcd keyspace {{ $labels.keyspace }} are {{ $value | humanize1024 }}B behind."
+          runbook_url: docs/guides/runbook.md#flotillaetcdbackloghigh
+
   - name: flotilla-storage
     rules:
       - alert: FlotillaRaftLogStalled

@@ -387,6 +387,36 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaSqlConflicts"}', value: 1}
 
+  - name: FlotillaEtcdCheckpointsFailing
+    interval: 1m
+    input_series:
+      - series: flotilla_etcd_checkpoints_total{job="flotilla", instance="a", result="ok"}
+        values: 0+100x30 3000x15
+      - series: flotilla_etcd_checkpoints_total{job="flotilla", instance="a", result="failed"}
+        values: 0+5x30 160+10x15
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 30m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="FlotillaEtcdCheckpointsFailing", instance="a"}', value: 1}
+
+  - name: FlotillaEtcdBacklogHigh
+    interval: 1m
+    input_series:
+      - series: flotilla_etcd_backlog_bytes{job="flotilla", instance="a", keyspace="default"}
+        values: 2000000x5 20000000x5 2000000x5 20000000x15
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="FlotillaEtcdBacklogHigh", instance="a"}', value: 1}
+
   - name: FlotillaRaftLogStalled
     interval: 1m
     input_series:

@@ -9,7 +9,11 @@ services:
     extends: { file: ../common.yaml, service: node }
     hostname: node1
     volumes: ["node1-data:/var/lib/flotilla", "node1-certs:/certs:ro"]
-    ports: ["127.0.0.1:26257:26257", "127.0.0.1:${SQL_PORT1:-5432}:5432", "127.0.0.1:26280:26280"]
+    ports:
+      - "127.0.0.1:26257:26257"
+      - "127.0.0.1:${SQL_PORT1:-5432}:5432"
+      - "127.0.0.1:${ETCD_PORT1:-2379}:2379"
+      - "127.0.0.1:26280:26280"
 
   certs:
     extends: { file: ../common.yaml, service: certs }

@@ -13,17 +13,27 @@ services:
     <<: *node
     hostname: node1
     volumes: ["node1-data:/var/lib/flotilla", "node1-certs:/certs:ro"]
-    ports: ["127.0.0.1:26257:26257", "127.0.0.1:${SQL_PORT1:-5432}:5432", "127.0.0.1:26280:26280"]
+    ports:
+      - "127.0.0.1:26257:26257"
+      - "127.0.0.1:${SQL_PORT1:-5432}:5432"
+      - "127.0.0.1:${ETCD_PORT1:-2379}:2379"
+      - "127.0.0.1:26280:26280"
   node2:
     <<: *node
     hostname: node2
     volumes: ["node2-data:/var/lib/flotilla", "node2-certs:/certs:ro"]
-    ports: ["127.0.0.1:26357:26257", "127.0.0.1:${SQL_PORT2:-5433}:5432"]
+    ports:
+      - "127.0.0.1:26357:26257"
+      - "127.0.0.1:${SQL_PORT2:-5433}:5432"
+      - "127.0.0.1:${ETCD_PORT2:-22379}:2379"
   node3:
     <<: *node
     hostname: node3
     volumes: ["node3-data:/var/lib/flotilla", "node3-certs:/certs:ro"]
-    ports: ["127.0.0.1:26457:26257", "127.0.0.1:${SQL_PORT3:-5434}:5432"]
+    ports:
+      - "127.0.0.1:26457:26257"
+      - "127.0.0.1:${SQL_PORT3:-5434}:5432"
+      - "127.0.0.1:${ETCD_PORT3:-32379}:2379"
 
   certs:
     extends: { file: ../common.yaml, service: certs }

@@ -43,7 +43,11 @@ services:
     hostname: us-gateway
     environment: { FLOTILLA_JOIN: *join, FLOTILLA_LOCALITY: "region=us" }
     volumes: ["us-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26257:26257", "127.0.0.1:${SQL_PORT1:-5432}:5432", "127.0.0.1:26280:26280"]
+    ports:
+      - "127.0.0.1:26257:26257"
+      - "127.0.0.1:${SQL_PORT1:-5432}:5432"
+      - "127.0.0.1:${ETCD_PORT1:-2379}:2379"
+      - "127.0.0.1:26280:26280"
 
   eu-node1:
     <<: *eu
@@ -66,7 +70,10 @@ services:
     hostname: eu-gateway
     environment: { FLOTILLA_JOIN: *join, FLOTILLA_LOCALITY: "region=eu" }
     volumes: ["eu-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26357:26257", "127.0.0.1:${SQL_PORT2:-5433}:5432"]
+    ports:
+      - "127.0.0.1:26357:26257"
+      - "127.0.0.1:${SQL_PORT2:-5433}:5432"
+      - "127.0.0.1:${ETCD_PORT2:-22379}:2379"
 
   asia-node1:
     <<: *asia
@@ -89,7 +96,10 @@ services:
     hostname: asia-gateway
     environment: { FLOTILLA_JOIN: *join, FLOTILLA_LOCALITY: "region=asia" }
     volumes: ["asia-gateway-certs:/certs:ro"]
-    ports: ["127.0.0.1:26457:26257", "127.0.0.1:${SQL_PORT3:-5434}:5432"]
+    ports:
+      - "127.0.0.1:26457:26257"
+      - "127.0.0.1:${SQL_PORT3:-5434}:5432"
+      - "127.0.0.1:${ETCD_PORT3:-32379}:2379"
 
   certs:
     extends: { file: ../common.yaml, service: certs }

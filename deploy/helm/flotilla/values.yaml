@@ -66,7 +66,13 @@ nodes:
   # For the headless Service, which gives each node its DNS name.
   serviceAnnotations: {}
 
-# The Service through which clients in this Kubernetes cluster reach the nodes, on 26257 (gRPC) and 5432 (SQL).
+etcd:
+  # The keyspaces that nodes and gateways serve with etcd's API, and the port of each. `default: null` closes that port.
+  keyspaces:
+    default: 2379
+
+# The Service through which clients in this Kubernetes cluster reach the nodes, on 26257 (gRPC), 5432 (SQL) and the
+# ports of etcd.keyspaces.
 service:
   annotations: {}
 
@@ -85,7 +91,7 @@ gateways:
   priorityClassName: ""
   podAnnotations: {}
   podLabels: {}
-  # Has the ports 26257 (gRPC) and 5432 (SQL).
+  # Has the ports 26257 (gRPC), 5432 (SQL) and those of etcd.keyspaces.
   service:
     type: ClusterIP
     annotations: {}
@@ -146,7 +152,7 @@ bench:
 # Limits incoming connections to the pods of this release and the following NetworkPolicy peers.
 networkPolicy:
   enabled: false
-  # May connect to the client ports: 26257 for gRPC, and 5432 for SQL.
+  # May connect to the client ports: 26257 for gRPC, 5432 for SQL, and those of etcd.keyspaces.
   clients: []
   # May connect to the peer port, 26258: the nodes and gateways of other releases.
   peers: []

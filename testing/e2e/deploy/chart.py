@@ -30,6 +30,8 @@ def check_values(kubernetes):
         three_zones,
         *(values_options("regions/common", f"regions/{region}") for region in ("eu", "us", "ap")),
         [*three_zones, "--set=tls.mode=insecure,bench.enabled=true,networkPolicy.enabled=true,cli.enabled=true"],
+        [*three_zones, "--set=networkPolicy.enabled=true,etcd.keyspaces.patroni=2381"],
+        [*three_zones, "--set=networkPolicy.enabled=true,etcd.keyspaces.default=null"],
     ]
     # A violation of the Pod Security Standard in a pod template is only a warning.
     dry_run = ["apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--filename=-"]
@@ -45,7 +47,11 @@ def check_values(kubernetes):
     for kind in ("Certificate", "PodMonitor", "PrometheusRule"):
         require(f"\nkind: {kind}\n" in rendered, f"the chart rendered no {kind}")
 
-    for invalid, message in [(f"{issuers}=nodes", "different issuers"), ("nodes.memroy=1Gi", "memroy")]:
+    for invalid, message in [
+        (f"{issuers}=nodes", "different issuers"),
+        ("nodes.memroy=1Gi", "memroy"),
+        ("etcd.keyspaces.patroni=2379", "different ports"),
+    ]:
         done = kubernetes.run(["helm", "template", NAME, CHART, f"--set={invalid}"], check=False)
         require(done.returncode != 0 and message in done.stderr, f"the chart accepted {invalid}: {done.stderr}")
     return len(variants)

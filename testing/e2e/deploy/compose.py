@@ -17,7 +17,7 @@ import time
 import urllib.request
 
 from cluster import BINARY, Failed, require, run_script, wait_for
-from engine import Engine, check_sql, debian_root, run
+from engine import Engine, check_etcd, check_sql, debian_root, run
 from project import Project
 from region_loss import RegionLoss
 from workload import PREFIX, Workload
@@ -66,6 +66,14 @@ def check_published_sql(project, cli):
     require(project.rows("sql", "--execute", "SELECT 1 AS n") == [{"n": 1}], "the cli service cannot run SQL")
 
 
+def check_published_etcd(project, cli):
+    """Checks that an etcd port is published with each client port."""
+    addresses = project.published(2379)
+    require(len(addresses) == len(project.published()), f"etcd's API is published only at {addresses}")
+    for address in addresses:
+        check_etcd(cli, address)
+
+
 def check_small_manifest(engine, manifest, directory):
     """Checks that a manifest starts, serves each published port, and keeps its CAs and data when it is recreated."""
     print(f"{manifest} ...", flush=True)
@@ -81,7 +89,9 @@ def check_small_manifest(engine, manifest, directory):
         for address in project.published():
             done = run([BINARY, "kv", "get", "greeting", "--certs-dir", certs, "--host", address])
             require(done.stdout == "hello\n", f"{address} returned {done.stdout!r}")
-        check_published_sql(project, ["env", f"FLOTILLA_CERTS_DIR={certs}", BINARY])
+        as_root = ["env", f"FLOTILLA_CERTS_DIR={certs}", BINARY]
+        check_published_sql(project, as_root)
+        check_published_etcd(project, as_root)
 
 
 def served_certificate(address, name, ca_file):
@@ -115,6 +125,8 @@ class Scenario:
         cli("grant", "read,write", "--prefix", PREFIX, "--to", "app")
         self.project.export_certificate("app", self.certs)
         check_published_sql(self.project, self.workload.cli)
+        cli("grant", "read,write", "--etcd", "default", "--to", "app")
+        check_published_etcd(self.project, self.workload.cli)
         cli(*Workload.split_command(12))
         self.workload.load(self.records)
         self.settle()

@@ -48,6 +48,11 @@ def check_sql(cli, address):
     require(output == "n\n42\n", f"SQL at {address} returned {output!r}")
 
 
+def check_etcd(cli, address):
+    """Writes and reads a key at an etcd port, as the user and in the network namespace of the command `cli`."""
+    run([*cli[:-1], sys.executable, pathlib.Path(__file__).with_name("etcd_port.py"), address])
+
+
 def run(command, timeout=300, check=True, **options):
     """Runs a command and captures its output as text. Raises `Failed` if it times out or, with `check`, fails."""
     command = [str(word) for word in command]

@@ -12,7 +12,7 @@ import sys
 
 from chart import NAME, Release, create_namespace
 from cluster import BINARY, Failed, flotilla, require, run_script, wait_for
-from engine import check_sql
+from engine import check_etcd, check_sql
 from kube import ON_CLIENTS, ZONES, Kubernetes
 from region_loss import RegionLoss
 from workload import PREFIX, Workload
@@ -81,8 +81,10 @@ class Scenario:
     def load(self):
         self.admin("user", "create", "app")
         self.admin("grant", "read,write", "--prefix", PREFIX, "--to", "app")
+        self.admin("grant", "read,write", "--etcd", "default", "--to", "app")
         for address in self.workload.addresses:
             check_sql(self.workload.cli, address.replace(":26257", ":5432"))
+            check_etcd(self.workload.cli, address.replace(":26257", ":2379"))
         self.admin(*Workload.split_command(12))
         self.workload.load(self.records)
 

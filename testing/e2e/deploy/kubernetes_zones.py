@@ -16,7 +16,7 @@ import threading
 
 from chart import NAME, Release, check_values, create_namespace
 from cluster import BENCH, BINARY, Failed, require, run_script, wait_for
-from engine import check_sql, run
+from engine import check_etcd, check_sql, run
 from kube import ON_CLIENTS, ZONES, Kubernetes
 from workload import PREFIX, Workload
 
@@ -68,9 +68,11 @@ class Scenario:
         cli("user", "create", "app")
         for prefix in (PREFIX, BENCH_PREFIX):
             cli("grant", "read,write", "--prefix", prefix, "--to", "app")
+        cli("grant", "read,write", "--etcd", "default", "--to", "app")
         self.release.export_certificate("app", self.directory / "app")
         for client_address in (NODES, GATEWAYS, address(PODS[0])):
             check_sql(self.workload.cli, client_address.replace(":26257", ":5432"))
+            check_etcd(self.workload.cli, client_address.replace(":26257", ":2379"))
         require(cli("sql", "--execute", "SELECT 1 AS n") == [{"n": 1}], "the CLI pod cannot run SQL")
         cli(*Workload.split_command(12))
         self.workload.load(self.arguments.records)

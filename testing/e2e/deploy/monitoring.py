@@ -20,6 +20,7 @@ import urllib.parse
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
+import etcd_port
 from cluster import BENCH, ROOT, Cluster, Failed, reserve_address, run_script, wait_for
 from engine import run
 
@@ -41,6 +42,7 @@ class Deployment(contextlib.ExitStack):
         self.cluster = Cluster(directory, tls_users=["root", "metrics"])
         self.directory, self.certs, self.nodes = self.cluster.stores, self.cluster.certs, self.cluster.nodes
         self.gateway, self.prometheus = None, reserve_address()
+        self.etcd = self.nodes[0].settings["FLOTILLA_ETCD_LISTEN"] = reserve_address()
 
     def start_tool(self, name, command):
         with open(self.directory / f"{name}.log", "ab") as log:
@@ -91,6 +93,15 @@ class Deployment(contextlib.ExitStack):
         if "division by zero" not in done.stderr:
             raise Failed(f"the gateway does not run SQL: {done.stdout}{done.stderr}")
 
+    def write_etcd_key(self):
+        """Writes a key beside a watcher, so that the metrics of the etcd API exist and change."""
+        create = {"create_request": {"key": etcd_port.KEY}}
+        with etcd_port.post(self.etcd, self.certs, "root", "watch", create) as watch:
+            watch.readline()
+            if problem := etcd_port.put_and_get(self.etcd, self.certs, "root"):
+                raise Failed(problem)
+            watch.readline()
+
     def scrape(self, address):
         context = ssl.create_default_context(cafile=self.certs / "ca.crt")
         context.load_cert_chain(self.certs / "client.metrics.crt", self.certs / "client.metrics.key")
@@ -133,6 +144,9 @@ def check_healthy(deployment):
     wait_for(growing, lambda: deployment.run_sql() or deployment.holds(growing), 120, pause=1)
     growing = "sum(rate(flotilla_txn_lock_wait_seconds_count[20s])) > 0"
     wait_for(growing, lambda: deployment.cause_lock_wait() or deployment.holds(growing), 120, pause=1)
+    for counter in ("watch_events", "checkpoints"):
+        growing = f"sum(rate(flotilla_etcd_{counter}_total[20s])) > 0"
+        wait_for(growing, lambda: deployment.write_etcd_key() or deployment.holds(growing), 120, pause=1)
     processes = [*deployment.nodes, deployment.gateway]
     for process in processes:
         run(["promtool", "check", "metrics"], input=deployment.scrape(process.http))

@@ -12,7 +12,7 @@ import pathlib
 import sys
 
 from cluster import BIN_DIR, BINARY, ROOT, Failed, require, run_script, wait_for
-from engine import SUITE, Engine, check_sql, debian_root, run
+from engine import SUITE, Engine, check_etcd, check_sql, debian_root, run
 from workload import PREFIX, Workload
 
 NODES = ["east1", "central1", "west1"]
@@ -53,6 +53,7 @@ class Machine:
 
     def start(self):
         settings = {"JOIN": JOIN, "LOCALITY": f"dc={self.name.rstrip('0123456789').removesuffix('-gateway')}"}
+        settings["ETCD_ADVERTISE"] = f"{self.name}:2379"
         if self.unit == "flotilla":
             ports = {"ADVERTISE": 26257, "PEER_ADVERTISE": 26258, "HTTP_ADVERTISE": 26280}
             settings |= {option: f"{self.name}:{port}" for option, port in ports.items()} | {"DISK_RESERVE": "256MiB"}
@@ -125,6 +126,7 @@ def run_all(_arguments, directory):
         for machine in [*nodes, gateway]:
             machine.wait_until_ready()
             check_sql(site.cli, f"{machine.ip}:5432")
+            check_etcd(site.cli, f"{machine.ip}:2379")
         site.admin(gateway, "user", "create", "app")
         site.admin(gateway, "grant", "read,write", "--prefix", PREFIX, "--to", "app")
         site.admin(gateway, *Workload.split_command(6))

@@ -1,6 +1,7 @@
 {{- if .Values.gateways.replicas }}
 {{- $name := printf "%s-gateway" (include "flotilla.name" .) }}
 {{- $selector := printf "%s\napp.kubernetes.io/component: gateway" (include "flotilla.selector" .) }}
+{{- $address := .Values.gateways.advertise | default (include "flotilla.gatewayAddress" .) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -52,9 +53,9 @@ spec:
             - {name: FLOTILLA_LOCALITY, value: "region={{ .Values.region }}"}
             - {name: FLOTILLA_JOIN, value: {{ include "flotilla.join" . | quote }}}
             - {name: FLOTILLA_LISTEN, value: "0.0.0.0:26257"}
-            - name: FLOTILLA_ADVERTISE
-              value: {{ .Values.gateways.advertise | default (include "flotilla.gatewayAddress" .) | quote }}
+            - {name: FLOTILLA_ADVERTISE, value: {{ quote $address }}}
             - {name: FLOTILLA_SQL_LISTEN, value: "0.0.0.0:5432"}
+            {{- include "flotilla.etcdEnv" (list . (regexReplaceAll ":[0-9]+$" $address "")) | indent 12 }}
             - {name: FLOTILLA_HTTP, value: "0.0.0.0:26280"}
             # Keeps serving until the Service has stopped sending new connections.
             - {name: FLOTILLA_DRAIN_WAIT, value: 5s}
@@ -64,6 +65,7 @@ spec:
           ports:
             - {name: client, containerPort: 26257}
             - {name: sql, containerPort: 5432}
+            {{- include "flotilla.etcdContainerPorts" . | indent 12 }}
             - {name: http, containerPort: 26280}
           {{- include "flotilla.readinessProbe" . | nindent 10 }}
           {{- include "flotilla.resources" .Values.gateways | nindent 10 }}
@@ -91,6 +93,7 @@ spec:
   ports:
     - {name: client, port: 26257, targetPort: client}
     - {name: sql, port: 5432, targetPort: sql}
+    {{- include "flotilla.etcdServicePorts" . | indent 4 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

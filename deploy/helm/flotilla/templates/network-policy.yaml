@@ -10,7 +10,7 @@ spec:
   podSelector: {{ toJson $release.podSelector }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 26257}, {port: 5432}]
+    - ports: [{port: 26257}, {port: 5432}{{ range .Values.etcd.keyspaces }}, {port: {{ int . }}}{{ end }}]
       from: {{ prepend .Values.networkPolicy.clients $release | toJson }}
     - ports: [{port: 26258}]
       from: {{ prepend .Values.networkPolicy.peers $release | toJson }}

@@ -75,6 +75,7 @@ spec:
             - {name: FLOTILLA_PEER_LISTEN, value: "0.0.0.0:26258"}
             - {name: FLOTILLA_PEER_ADVERTISE, value: "{{ $host }}:26258"}
             - {name: FLOTILLA_SQL_LISTEN, value: "0.0.0.0:5432"}
+            {{- include "flotilla.etcdEnv" (list $ $host) | indent 12 }}
             - {name: FLOTILLA_HTTP, value: "0.0.0.0:26280"}
             - {name: FLOTILLA_HTTP_ADVERTISE, value: "{{ $host }}:26280"}
             # Keeps serving until the Service has stopped sending new connections.
@@ -94,6 +95,7 @@ spec:
           ports:
             - {name: client, containerPort: 26257}
             - {name: sql, containerPort: 5432}
+            {{- include "flotilla.etcdContainerPorts" $ | indent 12 }}
             - {name: peer, containerPort: 26258}
             - {name: http, containerPort: 26280}
           {{- include "flotilla.readinessProbe" $ | nindent 10 }}

@@ -19,6 +19,7 @@ spec:
   ports:
     - {name: client, port: 26257, targetPort: client}
     - {name: sql, port: 5432, targetPort: sql}
+    {{- include "flotilla.etcdServicePorts" . | indent 4 }}
     - {name: peer, port: 26258, targetPort: peer}
     - {name: http, port: 26280, targetPort: http}
 ---
@@ -39,3 +40,4 @@ spec:
   ports:
     - {name: client, port: 26257, targetPort: client}
     - {name: sql, port: 5432, targetPort: sql}
+    {{- include "flotilla.etcdServicePorts" . | indent 4 }}
