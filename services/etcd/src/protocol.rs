@@ -5,7 +5,8 @@
 use std::fmt;
 
 pub use etcdserverpb::*;
-pub use mvccpb::{Event, KeyValue, event::EventType};
+pub use mvccpb::event::EventType;
+pub use mvccpb::*;
 pub use v3electionpb::*;
 pub use v3lockpb::*;
 

@@ -63,7 +63,7 @@ fn size(request: &impl Message) -> Result<()> {
 
 fn nested(request: &TxnRequest, length_max: usize, depth_left: usize, ops_left: &mut usize) -> Result<()> {
     let lengths = [request.compare.len(), request.success.len(), request.failure.len()];
-    let (longest, total) = (lengths.into_iter().max().unwrap_or_default(), lengths.into_iter().sum());
+    let (longest, total) = (lengths.into_iter().max().unwrap_or_default(), lengths.into_iter().sum::<usize>());
     if longest > length_max || total > *ops_left || depth_left == 0 {
         return Err(EtcdError::TOO_MANY_OPS);
     }

@@ -51,7 +51,7 @@ pub(super) struct Leases {
 
 impl Leases {
     /// Creates an empty table whose clock continues from `now` at the monotonic time `mono`.
-    pub(super) const fn new(now: u64, mono: Duration) -> Self {
+    pub(super) fn new(now: u64, mono: Duration) -> Self {
         let (by_id, by_deadline, counts) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
         Self { by_id, by_deadline, counts, now, ticked_at: mono, disrupted_at: now }
     }
