@@ -63,6 +63,10 @@ pub(crate) enum TargetError {
     Missing,
     #[error("a key that was never written was found")]
     Unexpected,
+    #[error("a key that no other client writes has changed")]
+    Changed,
+    #[error("a watch did not respond in time")]
+    NoEvent,
 }
 
 impl From<tokio_postgres::Error> for TargetError {
@@ -113,9 +117,8 @@ impl TargetError {
             Self::Etcd(etcd_client::Error::GRpcStatus(status)) => {
                 status.code() == Code::ResourceExhausted && status.message().contains("too many requests")
             }
-            Self::Etcd(_) | Self::Sql(_) | Self::RolledBack | Self::Address(_) | Self::Missing | Self::Unexpected => {
-                false
-            }
+            Self::Etcd(_) | Self::Sql(_) | Self::RolledBack | Self::Address(_) => false,
+            Self::Missing | Self::Unexpected | Self::Changed | Self::NoEvent => false,
         }
     }
 
@@ -131,6 +134,8 @@ impl TargetError {
             Self::RolledBack => "ROLLED_BACK".to_owned(),
             Self::Missing => "MISSING".to_owned(),
             Self::Unexpected => "UNEXPECTED".to_owned(),
+            Self::Changed => "CHANGED".to_owned(),
+            Self::NoEvent => "NO_EVENT".to_owned(),
         }
     }
 }

@@ -81,6 +81,22 @@ fn versus_compares_both_systems_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow; run by `make test-scenarios`"]
+fn etcd_api_compares_every_workload() {
+    let dir = tempfile::tempdir().unwrap();
+    let quick = ["--rounds", "1", "--clients", "4", "--duration", "1s", "--warm-up", "100ms", "--keys", "1000"];
+    let options = [&["versus", "etcd-api", "--stores", dir.path().to_str().unwrap()][..], &quick].concat();
+    let (output, report) = bench(&options, &dir.path().join("report.json"));
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
+    let lines: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("ratio workload=")).collect();
+    let cells: Vec<&str> = lines.iter().map(|line| line.split_once(" clients=4 ").unwrap().0).collect();
+    let mixed = ["get-during-puts kind=get", "get-during-puts kind=put"];
+    assert_eq!(cells, ["get kind=get", "put kind=put", mixed[0], mixed[1], "update kind=transact", "watch kind=event"]);
+    assert_eq!(report["series"].as_array().unwrap().len(), 2 * 5, "two systems and five workloads");
+}
+
+#[test]
 fn servers_exit_when_the_benchmark_is_killed() {
     for signal in ["KILL", "TERM"] {
         let dir = tempfile::tempdir().unwrap();

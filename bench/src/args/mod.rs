@@ -22,7 +22,8 @@ pub(crate) use scenario::{
 };
 pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
 pub(crate) use versus::{
-    Baseline, LargeSuite, SqlIsolation, SqlWorkload, VersusEtcd, VersusPostgres, VersusPostgresLarge, VersusWorkload,
+    ApiWorkload, Baseline, EtcdServer, LargeSuite, SqlIsolation, SqlWorkload, VersusEtcd, VersusEtcdApi,
+    VersusPostgres, VersusPostgresLarge, VersusWorkload,
 };
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,

@@ -14,6 +14,8 @@ use super::scenario::{LocalArgs, TimedArgs};
 pub(crate) enum Baseline {
     /// Compare gets, scans and puts with a three-node etcd cluster.
     Etcd(VersusEtcd),
+    /// Compare Flotilla's etcd port with a three-node etcd cluster, using the same etcd client for both.
+    EtcdApi(VersusEtcdApi),
     /// Compare pgbench, sysbench, TPC-C and a large join with a PostgreSQL primary that has two synchronous standbys.
     Postgres(VersusPostgres),
     /// Compare loads, schema changes, bulk changes and queries on a large table, and TPC-H, with the same PostgreSQL.
@@ -71,6 +73,102 @@ pub(crate) enum VersusWorkload {
     Zipf,
     /// Puts of one key.
     HotKey,
+}
+
+/// Options of `flotilla-bench versus etcd-api`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct VersusEtcdApi {
+    /// Workloads to measure, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = ApiWorkload::value_variants().to_vec())]
+    #[serde(skip)]
+    pub(crate) workloads: Vec<ApiWorkload>,
+    /// Systems to start and measure, comma-separated. Ratios are reported only with both.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = EtcdServer::value_variants().to_vec())]
+    #[serde(skip)]
+    pub(crate) systems: Vec<EtcdServer>,
+    /// Number of rounds. Each round measures every workload at every client count.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Numbers of concurrent clients to measure, comma-separated. There is about one connection per client.
+    #[arg(long, default_value = "1,64", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) clients: Vec<u32>,
+    /// Number of keys that gets and puts access.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// Value size of gets and puts in bytes. Values are incompressible.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    pub(crate) value_size: u32,
+    /// Value size of the workloads update and watch in bytes.
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(8..=1 << 16))]
+    pub(crate) object_size: u32,
+    /// Puts per second of all clients together in the workload watch.
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    pub(crate) watch_rate: u32,
+    /// Random seed. The same seed selects the same keys.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Path of the `etcd` binary.
+    #[arg(long, value_name = "FILE", default_value = "etcd")]
+    #[serde(skip)]
+    pub(crate) etcd: PathBuf,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+impl VersusEtcdApi {
+    /// Returns the workloads and client counts of one round, in the order in which they are measured.
+    pub(crate) fn cells(&self) -> Vec<(ApiWorkload, u32)> {
+        let workloads = ApiWorkload::value_variants().iter().filter(|workload| self.workloads.contains(workload));
+        workloads.flat_map(|workload| self.clients.iter().map(|clients| (*workload, *clients))).collect()
+    }
+}
+
+/// The workloads of `flotilla-bench versus etcd-api`, in the order of a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ApiWorkload {
+    /// Linearizable gets of uniformly distributed keys.
+    Get,
+    /// Puts of uniformly distributed keys.
+    Put,
+    /// The same gets, beside one additional client that puts for every four that get.
+    GetDuringPuts,
+    /// Transactions as kube-apiserver sends them: put a key if its mod revision is unchanged, and else get it.
+    Update,
+    /// The time from a put to its event, at a fixed rate. Each client watches its own keys through every node.
+    Watch,
+}
+
+impl ApiWorkload {
+    /// Returns the workload's name on the command line.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Get => "get",
+            Self::Put => "put",
+            Self::GetDuringPuts => "get-during-puts",
+            Self::Update => "update",
+            Self::Watch => "watch",
+        }
+    }
+}
+
+/// The systems that serve etcd's API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum EtcdServer {
+    Etcd,
+    Flotilla,
+}
+
+impl EtcdServer {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Etcd => "etcd",
+            Self::Flotilla => "flotilla",
+        }
+    }
 }
 
 /// Options of `flotilla-bench versus postgres`.

@@ -28,7 +28,7 @@ pub(crate) async fn start(program: &Path, dir: &Path) -> Result<Servers, BenchEr
             ("--quota-backend-bytes", (8_u64 << 30).to_string()),
         ];
         // etcd serves its metrics on the client port.
-        let ports = Ports { http: node.client.clone(), ..node.clone() };
+        let ports = Ports { http: node.client.clone(), etcd: node.client.clone(), ..node.clone() };
         (ports, pairs.into_iter().flat_map(|(option, value)| [option.to_owned(), value]).collect())
     });
     let mut servers = Servers::start(Side::Etcd.name(), Program::new(program), nodes, dir)?;
@@ -46,9 +46,13 @@ pub(crate) async fn restart(servers: &mut Servers) -> Result<(), BenchError> {
     wait_for_leader(servers).await
 }
 
-/// Waits until a write succeeds, which shows that the cluster has a leader.
-async fn wait_for_leader(servers: &mut Servers) -> Result<(), BenchError> {
-    let client = Etcd::open(&servers.args()).await?;
-    let writes = || async { client.write("ready".into(), "yes".into()).await.is_ok() };
-    Ok(servers.wait_until("a write succeeds", writes).await?)
+/// Waits until a write succeeds through each node, which shows that all of them know the leader.
+pub(super) async fn wait_for_leader(servers: &mut Servers) -> Result<(), BenchError> {
+    let args = servers.etcd_args();
+    for address in &args.host {
+        let client = Etcd::open_one(address, &args).await?;
+        let writes = || async { client.write("ready".into(), "yes".into()).await.is_ok() };
+        servers.wait_until("a write succeeds", writes).await?;
+    }
+    Ok(())
 }

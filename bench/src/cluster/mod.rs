@@ -95,13 +95,14 @@ struct Layout {
     /// `None` for an insecure cluster.
     certs_dir: Option<PathBuf>,
     environment: Vec<(&'static str, PathBuf)>,
+    serves_etcd: bool,
 }
 
 impl Layout {
     /// Describes insecure nodes that connect to each other directly.
     fn new(ports: Vec<Ports>) -> Self {
         let peers = ports.iter().map(|node| node.peer.clone()).collect();
-        Self { ports, peers, certs_dir: None, environment: Vec::new() }
+        Self { ports, peers, certs_dir: None, environment: Vec::new(), serves_etcd: false }
     }
 
     /// Starts a proxy for each node, and describes nodes that connect to each other through the links of `mesh`.
@@ -149,6 +150,16 @@ impl LocalArgs {
     /// Starts a cluster like [`LocalArgs::start`], and waits until every node accepts SQL connections.
     pub(crate) async fn start_sql(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
         self.launch(name, dir, &[], Layout::new(free_ports_with_sql(NODES)?)).await
+    }
+
+    /// Starts three nodes with default cluster settings, and waits until each of them serves etcd's API.
+    pub(crate) async fn start_with_etcd_port(&self, dir: &Path) -> Result<Servers, BenchError> {
+        let layout = Layout { serves_etcd: true, ..Layout::new(free_ports()?) };
+        // etcd does not raise the priority of its log writer either.
+        let mut servers = self.initialise("flotilla", dir, &["--raft-log-priority", "normal"], layout, &[]).await?;
+        etcd::wait_for_leader(&mut servers).await?;
+        wait_until_settled(&mut servers).await?;
+        Ok(servers)
     }
 
     /// Starts a cluster like [`LocalArgs::start_sql`] without jemalloc's thread caches. The nodes are slower, but their
@@ -238,7 +249,7 @@ impl LocalArgs {
         layout: Layout,
         settings: &[(&str, &str)],
     ) -> Result<Servers, BenchError> {
-        let Layout { ports, peers, certs_dir, environment } = layout;
+        let Layout { ports, peers, certs_dir, environment, serves_etcd } = layout;
         let all = peers.join(",");
         let security =
             certs_dir.as_ref().map_or("--insecure".to_owned(), |dir| format!("--certs-dir={}", dir.display()));
@@ -251,7 +262,8 @@ impl LocalArgs {
             // The nodes share one disk, and three default reserves would take too much of it.
             let words = own.iter().chain(&peers).chain(&["--disk-reserve", "256MiB"]).chain(options);
             let sql = node.sql.iter().map(|address| format!("--sql-listen={address}"));
-            (node.clone(), words.map(|word| (*word).to_owned()).chain(sql).collect())
+            let etcd = serves_etcd.then(|| format!("--etcd-listen={}", node.etcd));
+            (node.clone(), words.map(|word| (*word).to_owned()).chain(sql).chain(etcd).collect())
         });
         let mut servers = Servers::start(name, Program { environment, ..Program::new(self.program()?) }, nodes, dir)?;
         servers.certs_dir = certs_dir;

@@ -36,6 +36,8 @@ pub(crate) struct Ports {
     pub(crate) http: String,
     /// `None` if the node does not serve SQL.
     pub(crate) sql: Option<String>,
+    /// Address of etcd's API, if the node is started with it.
+    pub(crate) etcd: String,
     /// Sockets that are bound to these addresses but do not listen. They keep the kernel from assigning the ports to
     /// other sockets while the node is not running. The node can bind them too, because both set `SO_REUSEADDR`.
     pub(super) _reservations: Arc<[TcpSocket]>,
@@ -62,7 +64,14 @@ fn reserve_ports() -> std::io::Result<Ports> {
         sockets.push(socket);
         Ok(address)
     };
-    Ok(Ports { client: next()?, peer: next()?, http: next()?, sql: Some(next()?), _reservations: sockets.into() })
+    Ok(Ports {
+        client: next()?,
+        peer: next()?,
+        http: next()?,
+        sql: Some(next()?),
+        etcd: next()?,
+        _reservations: sockets.into(),
+    })
 }
 
 /// The processes of one cluster. Dropping the value kills them.
@@ -171,6 +180,12 @@ impl Servers {
             timeout: TIMEOUT,
             disk: None,
         }
+    }
+
+    /// Returns the options like [`Servers::args`], with the addresses of etcd's API.
+    pub(crate) fn etcd_args(&self) -> ClusterArgs {
+        let running = self.nodes.iter().filter(|node| node.child.is_some());
+        ClusterArgs { host: running.map(|node| node.ports.etcd.clone()).collect(), ..self.args() }
     }
 
     /// Returns the SQL addresses of the nodes that have one.

@@ -38,6 +38,8 @@ pub(crate) enum OpKind {
     Transact,
     /// An interactive transaction with random steps.
     Interactive,
+    /// A put, until its event reaches a watcher.
+    Event,
     // The transactions of TPC-C.
     NewOrder,
     Payment,
@@ -47,7 +49,7 @@ pub(crate) enum OpKind {
 }
 
 impl OpKind {
-    pub(crate) const ALL: [Self; 15] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::Get,
         Self::Put,
         Self::Insert,
@@ -58,6 +60,7 @@ impl OpKind {
         Self::Check,
         Self::Transact,
         Self::Interactive,
+        Self::Event,
         Self::NewOrder,
         Self::Payment,
         Self::OrderStatus,
@@ -77,6 +80,7 @@ impl OpKind {
             Self::Check => "check",
             Self::Transact => "transact",
             Self::Interactive => "interactive",
+            Self::Event => "event",
             Self::NewOrder => "new_order",
             Self::Payment => "payment",
             Self::OrderStatus => "order_status",

@@ -47,8 +47,8 @@ pub(crate) trait Workload<C = Client>: Send + Sync + 'static {
         Duration::ZERO
     }
 
-    /// Returns the number of extra clients that check invariants. They are numbered after the load clients and are not
-    /// rate-limited.
+    /// Returns the number of extra clients that check invariants or add background load. They are numbered after the
+    /// load clients and are not rate-limited.
     fn checker_clients(&self) -> u32 {
         0
     }

@@ -14,6 +14,6 @@ mod postgres;
 
 pub(crate) use api::{Target, open_each, require_found};
 pub(crate) use coordination::{Contender, EtcdContender, Watcher};
-pub(crate) use etcd::Etcd;
+pub(crate) use etcd::{Etcd, EtcdWatch};
 pub(crate) use plain::Plain;
 pub(crate) use postgres::{Access, Postgres, Session};

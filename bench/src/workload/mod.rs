@@ -7,6 +7,7 @@ pub(crate) mod bank;
 pub(crate) mod consistency;
 pub(crate) mod counter;
 pub(crate) mod keys;
+pub(crate) mod kubernetes;
 pub(crate) mod kv;
 pub(crate) mod load;
 pub(crate) mod sweep;

@@ -3,6 +3,7 @@
 //! multiples of PostgreSQL's time.
 
 mod etcd;
+mod etcd_api;
 mod postgres;
 
 use std::path::Path;
@@ -16,6 +17,7 @@ use crate::error::{BenchError, ServerError};
 pub(crate) async fn run(baseline: &Baseline) -> Result<bool, BenchError> {
     match baseline {
         Baseline::Etcd(args) => etcd::run(args).await,
+        Baseline::EtcdApi(args) => etcd_api::run(args).await,
         Baseline::Postgres(args) => postgres::run(args).await,
         Baseline::PostgresLarge(args) => postgres::large::run(args).await,
     }
