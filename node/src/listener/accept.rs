@@ -37,6 +37,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT_FACTOR: u32 = 3;
 /// The first byte of the HTTP/2 preface. It distinguishes gRPC from Raft on a plaintext peer port.
 const HTTP2_FIRST_BYTE: u8 = b'P';
+/// The start of the HTTP/2 preface. It distinguishes HTTP/2 from the HTTP/1 methods that have the same first byte.
+const HTTP2_METHOD: &[u8; 3] = b"PRI";
 
 /// A bound port. [`Sockets::bind`](super::Sockets::bind) creates it.
 pub struct Listener {
@@ -238,7 +240,11 @@ impl Acceptor {
             backlog: Arc::clone(&self.backlog),
         };
         let write_timeout = self.handshake_timeout.saturating_mul(WRITE_TIMEOUT_FACTOR);
-        Ok(Connection { stream: Stream::new(transport, trust, write_timeout, Arc::clone(slot) as _), is_raft, control })
+        let mut stream = Stream::new(transport, trust, write_timeout, Arc::clone(slot) as _);
+        // ALPN is not consulted, because some clients of both versions offer none.
+        let is_http1 =
+            self.port == Port::Etcd && !stream.starts_with(HTTP2_METHOD).await.map_err(|_| Rejection::Disconnected)?;
+        Ok(Connection { stream, is_raft, is_http1, control })
     }
 
     /// Records a rejection, and explains it to the client.
@@ -262,9 +268,11 @@ impl Acceptor {
                 self.rejections.record(Reason::Protocol, remote, cause);
                 explain_in_text(socket, cause).await
             }
-            Rejection::Mismatch(socket, first) => {
+            Rejection::Mismatch(socket, _) => {
                 self.rejections.record(Reason::Protocol, remote, "the client does not use TLS");
-                if self.port != Port::Http && first == HTTP2_FIRST_BYTE {
+                let mut start = [0; HTTP2_METHOD.len()];
+                let length = socket.peek(&mut start).await?;
+                if self.port != Port::Http && HTTP2_METHOD.starts_with(&start[..length]) {
                     return explain_to_grpc_client(socket).await;
                 }
                 explain_in_text(socket, "this port requires TLS; use https://").await
@@ -280,6 +288,7 @@ const fn label(port: Port) -> &'static str {
         Port::Peer => "peer",
         Port::Http => "http",
         Port::Sql => "sql",
+        Port::Etcd => "etcd",
     }
 }
 

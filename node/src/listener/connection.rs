@@ -87,6 +87,8 @@ pub struct Connection {
     pub stream: Stream,
     /// Whether the caller selected the Raft protocol: by ALPN, or without TLS by its first byte.
     pub is_raft: bool,
+    /// Whether the caller uses HTTP/1 on the etcd port, which also serves HTTP/2.
+    pub is_http1: bool,
     /// The link to the listener.
     pub control: Control,
 }

@@ -83,7 +83,7 @@ pub struct Sockets {
     /// `None` with `--insecure`.
     tls: Option<Arc<Tls>>,
     budget: FileBudget,
-    /// The client port and the SQL port share one limit.
+    /// The client, SQL and etcd ports share one limit.
     client_slots: Arc<slots::Slots>,
     handshake_timeout: Duration,
     dialer: Dialer,
@@ -128,11 +128,17 @@ impl Sockets {
     /// Fails if the address cannot be resolved or bound.
     pub async fn bind(&self, port: Port, address: &str) -> io::Result<Listener> {
         let slots = match port {
-            Port::Client | Port::Sql => Arc::clone(&self.client_slots),
+            Port::Client | Port::Sql | Port::Etcd => Arc::clone(&self.client_slots),
             Port::Peer => accept::slots(port, self.budget.peers, self.tls.is_some()),
             Port::Http => accept::slots(port, self.budget.http, self.tls.is_some()),
         };
         Listener::bind(address, port, slots, self.tls.clone(), self.handshake_timeout).await
+    }
+
+    /// Returns whether connections use TLS.
+    #[must_use]
+    pub const fn is_secure(&self) -> bool {
+        self.tls.is_some()
     }
 
     /// Returns the dialer for connections to the peer ports of nodes.

@@ -14,7 +14,7 @@ const GSS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30];
 /// `peek` cannot wait for more bytes than are there, so a partial request is checked again after this time.
 const PARTIAL_REQUEST_PAUSE: Duration = Duration::from_millis(10);
 /// The protocol has no pings. TCP keepalive ends the session of a client that has vanished, and so frees its locks.
-const KEEPALIVE: TcpKeepalive =
+pub(super) const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(10)).with_retries(3);
 
 /// Responds to the client's requests for encryption, and returns whether a TLS handshake follows.

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_security::rustls::{self, AlertDescription};
-use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tokio_rustls::TlsStream;
@@ -28,6 +30,8 @@ pub(super) type Transport = Either<TcpStream, Box<TlsStream<BufReader<TcpStream>
 /// message.
 pub struct Stream {
     transport: Transport,
+    /// The bytes that [`Stream::starts_with`] has read. Reads return them first.
+    peeked: Bytes,
     trust: Option<Arc<Trust>>,
     write_timeout: Duration,
     /// Runs while a write is blocked.
@@ -42,7 +46,24 @@ impl Stream {
         write_timeout: Duration,
         reservation: Reservation,
     ) -> Self {
-        Self { transport, trust, write_timeout, write_timer: None, _reservation: reservation }
+        Self { transport, peeked: Bytes::new(), trust, write_timeout, write_timer: None, _reservation: reservation }
+    }
+
+    /// Returns whether the input starts with `prefix`, without consuming it. Call it before any read.
+    pub(super) async fn starts_with(&mut self, prefix: &[u8]) -> io::Result<bool> {
+        let mut start = vec![0; prefix.len()];
+        self.read_exact(&mut start).await?;
+        self.peeked = start.into();
+        Ok(self.peeked == prefix)
+    }
+
+    /// Makes the kernel detect that the other end has vanished, for a protocol that has no pings.
+    pub(super) fn set_keepalive(&self, keepalive: &TcpKeepalive) -> io::Result<()> {
+        let socket = match &self.transport {
+            Either::Left(socket) => socket,
+            Either::Right(tls) => tls.get_ref().0.get_ref(),
+        };
+        SockRef::from(socket).set_tcp_keepalive(keepalive)
     }
 
     /// Returns the version of TLS and the cipher suite, such as `TLSv1.3` and `TLS_AES_256_GCM_SHA384`, or `None` if
@@ -94,6 +115,11 @@ impl AsyncRead for Stream {
             let message = "the certificate of this connection has expired, is revoked, or its CA is no longer trusted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, message)));
         }
+        if !self.peeked.is_empty() {
+            let length = self.peeked.len().min(to.remaining());
+            to.put_slice(&self.peeked.split_to(length));
+            return Poll::Ready(Ok(()));
+        }
         match ready!(Pin::new(&mut self.transport).poll_read(context, to)) {
             // The other end closed the socket without a TLS close_notify. That is an ordinary end of the stream here,
             // because every protocol on top delimits its messages and so detects truncation.
@@ -117,6 +143,17 @@ fn is_revocation_alert(error: &io::Error) -> bool {
 impl AsyncWrite for Stream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_with_timeout(context, |transport, context| transport.poll_write(context, bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_with_timeout(context, |transport, context| match transport.get_mut() {
+            Either::Left(socket) => Pin::new(socket).poll_write_vectored(context, parts),
+            Either::Right(tls) => Pin::new(tls).poll_write_vectored(context, parts),
+        })
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

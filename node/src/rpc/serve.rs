@@ -1,4 +1,4 @@
-//! The gRPC server of the client port.
+//! The gRPC server of the client port and of the etcd ports. The latter also accept HTTP/1.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::TryFutureExt as _;
+use futures::future::Either;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tonic::body::Body;
 
 use super::buffers::{Buffers, Responses};
 use super::{CONNECTION_WINDOW, PINGS, STREAM_WINDOW};
-use crate::listener::{Connection, Listener, http2};
+use crate::listener::{Connection, Listener, http1, http2};
 
 /// Maximum concurrent streams per connection, including those whose responses the client has not read. The client
 /// queues further RPCs. The listener applies a much lower limit until the connection has authenticated.
@@ -59,8 +60,13 @@ where
             request.extensions_mut().insert(Arc::clone(&shared));
             handler(request).map_ok(tracked.tracker())
         };
+        let requests = if connection.is_http1 {
+            Either::Left(http1::serve_streams(connection, handler))
+        } else {
+            Either::Right(http2::serve(connection, settings, PINGS, handler))
+        };
         tokio::select! {
-            () = http2::serve(connection, settings, PINGS, handler) => {}
+            () = requests => {}
             () = responses.supervise() => tracing::warn!(%remote, "closed a connection that has many stalled streams"),
             () = memory.must_close() => {}
             () = close_before_expiry => {}

@@ -28,6 +28,8 @@ pub enum Port {
     Http,
     /// The PostgreSQL protocol. A certificate is optional, and must come from the client CA.
     Sql,
+    /// The etcd API, as gRPC and as JSON. A certificate is optional, and must come from the client CA.
+    Etcd,
 }
 
 /// A protocol of the peer port.
@@ -106,6 +108,7 @@ impl NodeTls {
             Port::Peer => &current.peer_port,
             Port::Http => &current.http_port,
             Port::Sql => &current.sql_port,
+            Port::Etcd => &current.etcd_port,
         })
     }
 
@@ -193,6 +196,7 @@ struct Configs {
     peer_port: Arc<ServerConfig>,
     http_port: Arc<ServerConfig>,
     sql_port: Arc<ServerConfig>,
+    etcd_port: Arc<ServerConfig>,
     to_grpc: Arc<ClientConfig>,
     to_raft: Arc<ClientConfig>,
 }
@@ -212,6 +216,7 @@ impl Configs {
             peer_port: server_config(&identity, &nodes, &[ALPN_GRPC, ALPN_RAFT])?,
             http_port: server_config(&identity, &clients, &[ALPN_HTTP])?,
             sql_port: server_config(&identity, &clients, &[ALPN_SQL])?,
+            etcd_port: server_config(&identity, &clients, &[ALPN_GRPC, ALPN_HTTP])?,
             to_grpc: client::build(Arc::clone(&servers), Some(Arc::clone(&identity)), ALPN_GRPC)?,
             to_raft: client::build(servers, Some(Arc::clone(&identity)), ALPN_RAFT)?,
             certificates: certificates.concat(),

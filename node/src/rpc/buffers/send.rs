@@ -45,6 +45,31 @@ pub(crate) enum Reserved {
     UntilDropped,
 }
 
+/// An HTTP extension of a response whose frames must not be divided into pieces. A frame that is not written within the
+/// stall timeout then ends the response, even if the client is reading it.
+#[derive(Clone, Copy)]
+pub(crate) struct WholeFrames;
+
+/// The encoded messages of a response, for a caller that sends them in another format.
+pub(crate) struct Encoded(Source);
+
+impl Encoded {
+    /// Takes the body of `response`. The body that replaces it must hold no more than one frame of its own. Returns
+    /// `None` if the request was rejected before it was charged to a user.
+    pub(crate) fn take(response: &mut Response<Body>) -> Option<Self> {
+        let memory = response.extensions().get::<Arc<Rpc>>()?.memory.reservation();
+        let may_idle = unbuffered::install_body(response);
+        let reserved = response.extensions_mut().insert(Reserved::UntilDropped);
+        let body = std::mem::replace(response.body_mut(), Body::empty());
+        Some(Self(Source { body, rest: Bytes::new(), memory, reserved, may_idle, is_whole: true, _rpc: None }))
+    }
+
+    /// Returns the next frame. Its memory is counted until the next call.
+    pub(crate) fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.poll_piece(context)
+    }
+}
+
 /// The responses of one connection that have not been written completely.
 pub(crate) struct Responses {
     connection: Arc<ConnectionMemory>,
@@ -67,11 +92,12 @@ impl Responses {
                 return response;
             }
             let reserved = response.extensions().get().copied();
+            let is_whole = response.extensions().get::<WholeFrames>().is_some();
             let client = rpc.as_ref().map(|rpc| rpc.memory.clone());
             let client = client.unwrap_or_else(|| responses.connection.client(&Consumer::Node));
             response.map(|body| {
                 let memory = client.reservation();
-                let source = Source { body, rest: Bytes::new(), memory, reserved, may_idle, _rpc: rpc };
+                let source = Source { body, rest: Bytes::new(), memory, reserved, may_idle, is_whole, _rpc: rpc };
                 let delivery = Arc::new_cyclic(|delivery| Delivery {
                     key: responses.deliveries.lock().insert(Weak::clone(delivery)),
                     responses: Arc::clone(&responses),
@@ -190,6 +216,8 @@ struct Source {
     reserved: Option<Reserved>,
     /// Whether the body holds no memory between two messages. If so, only `rest` is reserved.
     may_idle: bool,
+    /// Whether each frame of `body` is one piece.
+    is_whole: bool,
     _rpc: Option<Arc<Rpc>>,
 }
 
@@ -212,6 +240,9 @@ impl Source {
             if self.reserved != Some(Reserved::UntilDropped) && bytes > PIECE_BYTES {
                 self.memory.resize(bytes.max(self.memory.bytes()));
             }
+        }
+        if self.is_whole {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.rest)))));
         }
         let piece = Bytes::copy_from_slice(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
         self.rest.advance(piece.len());
