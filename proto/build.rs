@@ -21,6 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/v1/recovery.proto",
                 "proto/flotilla/v1/backup.proto",
                 "proto/flotilla/v1/diagnostics.proto",
+                "proto/flotilla/v1/etcd.proto",
                 "proto/flotilla/v1/auth.proto",
                 "proto/flotilla/v1/watch.proto",
                 "proto/flotilla/v1/coordination.proto",
@@ -43,6 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/internal/v1/recovery.proto",
                 "proto/flotilla/internal/v1/console.proto",
                 "proto/flotilla/internal/v1/backup.proto",
+                "proto/flotilla/internal/v1/etcd.proto",
             ],
             &["proto"],
         )?;

@@ -14,6 +14,7 @@
 //! - [`run::Gateway`] does the same for a gateway, which runs the router and the services without a store.
 //! - [`listener`] accepts the connections of all ports, and applies TLS and the connection limits.
 //! - [`rpc`] has the public gRPC services and admission control.
+//! - `etcd` serves the etcd v3 API on ports of its own.
 //! - [`auth::Authenticator`] decides who a request is from, and whether that user may send it.
 //! - [`store::Store`] owns the data directory, and the threads that drive Raft and write to disk.
 //! - [`peer::Peers`] holds the connections to other nodes.
@@ -38,6 +39,7 @@ pub mod clock;
 pub mod cluster;
 pub mod config;
 mod console;
+mod etcd;
 #[cfg(test)]
 mod fixture;
 pub mod listener;
@@ -55,6 +57,8 @@ pub mod stderr;
 pub mod store;
 pub mod system;
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::etcd::json::fuzz as etcd_fuzz;
 pub use self::observability::process::count_allocations_with;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::pg::fuzz as pg_fuzz;

@@ -262,6 +262,7 @@ fn start(
             peers = %node.peer_address(),
             http = node.http_address().map(tracing::field::display),
             sql = node.sql_address().map(tracing::field::display),
+            etcd = etcd_ports(&node.etcd_addresses()),
             console = node.http_address().map(|address| console_url(address, is_secure)),
             version = env!("CARGO_PKG_VERSION"),
             "node is listening"
@@ -321,6 +322,7 @@ fn gateway(runtime: &Runtime, args: GatewayArgs) -> ExitCode {
             clients = %gateway.client_address(),
             http = gateway.http_address().map(tracing::field::display),
             sql = gateway.sql_address().map(tracing::field::display),
+            etcd = etcd_ports(&gateway.etcd_addresses()),
             console = gateway.http_address().map(|address| console_url(address, is_secure)),
             version = env!("CARGO_PKG_VERSION"),
             "gateway is listening"
@@ -355,6 +357,12 @@ fn set_up_process(process: &ProcessArgs, memory: &MemoryBudget) -> Result<Promet
 
 fn console_url(address: std::net::SocketAddr, is_secure: bool) -> String {
     format!("{}://{address}/", if is_secure { "https" } else { "http" })
+}
+
+/// Formats the etcd ports like the value of `--etcd-listen`, or returns `None` if there are none.
+fn etcd_ports(ports: &[(flotilla_etcd::KeyspaceName, std::net::SocketAddr)]) -> Option<String> {
+    let ports: Vec<_> = ports.iter().map(|(keyspace, address)| format!("{keyspace}={address}")).collect();
+    (!ports.is_empty()).then(|| ports.join(","))
 }
 
 /// Raises the soft limit on open files to the hard limit. The usual soft limit of 1,024 is too low, because every SST

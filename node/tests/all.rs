@@ -14,6 +14,7 @@ mod console;
 mod coordination;
 mod coordination_sdk;
 mod debug_zip;
+mod etcd;
 mod fixture;
 mod gateway;
 mod kv;

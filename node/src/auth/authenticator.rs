@@ -47,6 +47,20 @@ impl Authenticator {
         self.check_rule(rules::rule(request.uri().path()), request)
     }
 
+    /// Like [`Self::check`], for the etcd port. Its clients send a token without a scheme, in one of two headers.
+    pub(crate) fn check_etcd<B: Send>(
+        &self,
+        mut request: Request<B>,
+    ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
+        let headers = request.headers_mut();
+        if let Some(token) = headers.remove("token").or_else(|| headers.remove(AUTHORIZATION)) {
+            let with_scheme = || HeaderValue::from_bytes(&[b"Bearer ", token.as_bytes()].concat()).ok();
+            let completed = if bearer_token(&token).is_some() { None } else { with_scheme() };
+            headers.insert(AUTHORIZATION, completed.unwrap_or(token));
+        }
+        self.check_rule(rules::etcd_rule(request.uri().path()), request)
+    }
+
     /// Like [`Self::check`], for a caller that has looked up the rule of the request's path.
     pub(super) fn check_rule<B: Send>(
         &self,

@@ -62,6 +62,12 @@ pub(crate) enum Missing {
         access: &'static str,
         keys: String,
     },
+    /// Like `Grant`, in an etcd keyspace.
+    EtcdGrant {
+        access: &'static str,
+        keyspace: String,
+        keys: String,
+    },
     Monitor,
     Admin,
     /// The role `admin`, for a transaction of high priority.
@@ -81,6 +87,10 @@ impl Missing {
         match self {
             Self::AnyGrant => format!("has no grant on any key: {}", grant("read,write")),
             Self::Grant { access, keys } => format!("has no {access} grant on {keys}: {}", grant(access)),
+            Self::EtcdGrant { access, keyspace, keys } => format!(
+                "has no {access} grant on {keys} of the etcd keyspace {keyspace}: an administrator can run `flotilla \
+                 grant {access} --etcd {keyspace} --to {user}`"
+            ),
             Self::Monitor => role("monitor"),
             Self::Admin => role("admin"),
             Self::HighPriority => "needs the role admin for priority HIGH: use NORMAL or LOW".to_owned(),

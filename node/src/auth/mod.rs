@@ -1,4 +1,4 @@
-//! Authentication and authorization of requests on the client and HTTP ports, and the audit log.
+//! Authentication and authorization of requests on the client, etcd and HTTP ports, and the audit log.
 //!
 //! ```text
 //!  request head ─► rule of its path ─► credentials ─► role ─► handler ─► keys of each operation ─► KV router
@@ -22,6 +22,7 @@ pub mod audit;
 mod authenticator;
 mod browser;
 mod denial;
+mod etcd;
 mod http;
 mod operation;
 mod principal;
@@ -33,6 +34,7 @@ pub use self::authenticator::Authenticator;
 pub use self::browser::AllowedHosts;
 pub(crate) use self::browser::check_site;
 pub(crate) use self::denial::Denial;
+pub(crate) use self::etcd::{EtcdCaller, EtcdStream};
 pub(crate) use self::http::{TOKEN_COOKIE, check_http};
 pub(crate) use self::operation::Operation;
 pub(crate) use self::principal::Principal;

@@ -71,7 +71,7 @@ impl Access {
     }
 }
 
-fn show(key: &[u8]) -> String {
+pub(super) fn show(key: &[u8]) -> String {
     let ellipsis = if key.len() > SHOWN_KEY_BYTES { "..." } else { "" };
     format!("'{}{ellipsis}'", key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii())
 }

@@ -203,10 +203,15 @@ impl Principal {
     /// Checks that the user may execute `operation` now. Completes immediately on success. Otherwise it may reread the
     /// catalog of users and grants, and audits a denial.
     pub(crate) async fn authorize(&self, operation: &impl Operation) -> Result<(), Denial> {
-        let check = || self.check(operation, &*self.privileges()?);
+        let check = || self.check_cached(operation);
         let Err(denial) = check() else { return Ok(()) };
         // Box the rare path, which would otherwise enlarge the future of every operation.
         Box::pin(confirm(&self.0.catalog, denial, check, self.0.remote, self.0.path)).await
+    }
+
+    /// Checks `operation` against the cached catalog, and does not audit a denial.
+    pub(super) fn check_cached(&self, operation: &impl Operation) -> Result<(), Denial> {
+        self.check(operation, &*self.privileges()?)
     }
 
     fn check(&self, operation: &impl Operation, privileges: &Privileges) -> Result<(), Denial> {
@@ -232,7 +237,7 @@ impl Principal {
         self.auditor().deny(self.0.path, message, None);
     }
 
-    fn audited(&self, denial: Denial) -> Denial {
+    pub(super) fn audited(&self, denial: Denial) -> Denial {
         audit::denial(&denial, self.0.remote, self.0.path);
         denial
     }

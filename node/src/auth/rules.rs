@@ -51,9 +51,9 @@ pub(super) struct Rule {
 }
 
 macro_rules! rules {
-    ($($path:literal => $permission:ident,)*) => {
+    ($function:ident, $paths:ident: $($path:literal => $permission:ident,)*) => {
         /// Returns the rule of `path`, or `None` if requests for it must be rejected.
-        pub(super) fn rule(path: &str) -> Option<Rule> {
+        pub(super) fn $function(path: &str) -> Option<Rule> {
             match path {
                 $($path => Some(Rule { path: $path, permission: Permission::$permission }),)*
                 _ => None,
@@ -61,11 +61,12 @@ macro_rules! rules {
         }
 
         #[cfg(test)]
-        const PATHS: &[&str] = &[$($path),*];
+        const $paths: &[&str] = &[$($path),*];
     };
 }
 
 rules! {
+    rule, PATHS:
     "/flotilla.v1.Kv/Get" => Grant,
     "/flotilla.v1.Kv/Put" => Grant,
     "/flotilla.v1.Kv/Delete" => Grant,
@@ -165,6 +166,12 @@ rules! {
 
     "/flotilla.v1.Diagnostics/Collect" => Admin,
 
+    "/flotilla.v1.EtcdKeyspaces/List" => Monitor,
+    "/flotilla.v1.EtcdKeyspaces/Delete" => Admin,
+    "/flotilla.v1.EtcdKeyspaces/PrepareImport" => Admin,
+    "/flotilla.v1.EtcdKeyspaces/ImportBatch" => Admin,
+    "/flotilla.v1.EtcdKeyspaces/FinishImport" => Admin,
+
     "/flotilla.v1.Nodes/CanStop" => Monitor,
     "/flotilla.v1.Nodes/Remaining" => Monitor,
     "/flotilla.v1.Nodes/Drain" => Admin,
@@ -222,6 +229,40 @@ rules! {
     "/api/statements" => Admin,
 }
 
+// The etcd port serves only these paths, and the other ports serve none of etcd's.
+rules! {
+    etcd_rule, ETCD_PATHS:
+    "/etcdserverpb.KV/Range" => Grant,
+    "/etcdserverpb.KV/Put" => Grant,
+    "/etcdserverpb.KV/DeleteRange" => Grant,
+    "/etcdserverpb.KV/Txn" => Grant,
+    "/etcdserverpb.KV/Compact" => Grant,
+    "/etcdserverpb.Watch/Watch" => Grant,
+    "/etcdserverpb.Lease/LeaseGrant" => Grant,
+    "/etcdserverpb.Lease/LeaseRevoke" => Grant,
+    "/etcdserverpb.Lease/LeaseKeepAlive" => Grant,
+    "/etcdserverpb.Lease/LeaseTimeToLive" => Grant,
+    "/etcdserverpb.Lease/LeaseLeases" => Grant,
+    "/v3lockpb.Lock/Lock" => Grant,
+    "/v3lockpb.Lock/Unlock" => Grant,
+    "/v3electionpb.Election/Campaign" => Grant,
+    "/v3electionpb.Election/Proclaim" => Grant,
+    "/v3electionpb.Election/Leader" => Grant,
+    "/v3electionpb.Election/Observe" => Grant,
+    "/v3electionpb.Election/Resign" => Grant,
+
+    "/etcdserverpb.Maintenance/Alarm" => User,
+    "/etcdserverpb.Maintenance/Defragment" => User,
+
+    // As in etcd 3.5. Clients such as Patroni look for members before they log in. No response has keys.
+    "/etcdserverpb.Cluster/MemberList" => Open,
+    "/etcdserverpb.Maintenance/Status" => Open,
+    "/etcdserverpb.Auth/AuthStatus" => Open,
+    "/etcdserverpb.Auth/Authenticate" => Open,
+    "/grpc.health.v1.Health/Check" => Open,
+    "/grpc.health.v1.Health/Watch" => Open,
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -239,14 +280,22 @@ mod tests {
             tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
         ];
+        assert_correspond(PATHS, &sets);
+        assert_correspond(
+            ETCD_PATHS,
+            &[flotilla_etcd::protocol::DESCRIPTOR_SET, tonic_health::pb::FILE_DESCRIPTOR_SET],
+        );
+    }
+
+    fn assert_correspond(paths: &[&str], sets: &[&[u8]]) {
         let mut rpcs = BTreeSet::new();
-        for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
+        for file in sets.iter().flat_map(|set| FileDescriptorSet::decode(*set).unwrap().file) {
             for service in &file.service {
                 let prefix = format!("/{}.{}", file.package(), service.name());
                 rpcs.extend(service.method.iter().map(|method| format!("{prefix}/{}", method.name())));
             }
         }
-        let ruled: BTreeSet<_> = PATHS.iter().filter(|path| path.contains('.')).map(ToString::to_string).collect();
+        let ruled: BTreeSet<_> = paths.iter().filter(|path| path.contains('.')).map(ToString::to_string).collect();
         let differences: Vec<_> = rpcs.symmetric_difference(&ruled).collect();
         assert!(differences.is_empty(), "RPCs without a rule, or rules without an RPC: {differences:?}");
     }
@@ -263,8 +312,8 @@ mod tests {
     #[test]
     fn guide_lists_every_rule() {
         let guide = include_str!("../../../docs/guides/security.md");
-        for path in PATHS {
-            let needs = match rule(path).unwrap().permission {
+        for path in PATHS.iter().chain(ETCD_PATHS) {
+            let needs = match rule(path).or_else(|| etcd_rule(path)).unwrap().permission {
                 Permission::Open => "nothing",
                 Permission::User | Permission::OwnAccount => "any user",
                 Permission::Grant => "grants",

@@ -9,8 +9,8 @@ use flotilla_types::Locality;
 use humantime::parse_duration;
 
 use super::{
-    ConfigError, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs, ShutdownArgs, SpillArgs,
-    check_address, check_serving, join_addresses,
+    ConfigError, EtcdArgs, EtcdPortConfig, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs,
+    ShutdownArgs, SpillArgs, check_address, check_serving, etcd, join_addresses,
 };
 use crate::listener::ConnectionLimits;
 use crate::rpc::AdmissionConfig;
@@ -42,6 +42,9 @@ pub struct GatewayArgs {
     /// Address on which to serve SQL with the PostgreSQL protocol, such as 127.0.0.1:5432. Default: no SQL.
     #[arg(long, env = "FLOTILLA_SQL_LISTEN", value_name = "ADDR", help_heading = "Network")]
     pub sql_listen: Option<String>,
+    /// The ports of the etcd API.
+    #[command(flatten)]
+    pub etcd: EtcdArgs,
     /// Address of the HTTP server for /metrics, /healthz and /readyz.
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
@@ -82,6 +85,8 @@ pub struct GatewayConfig {
     pub http: Option<String>,
     /// Address of the SQL server. `None` disables it.
     pub sql_listen: Option<String>,
+    /// The ports of the etcd API, at most one for each keyspace.
+    pub etcd: Vec<EtcdPortConfig>,
     /// Whether the HTTP server offers CPU profiles.
     pub profiling: bool,
     /// Failure domains of this gateway, largest first.
@@ -120,6 +125,7 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
             advertise: args.advertise,
             http: Some(args.http),
             sql_listen: args.sql_listen,
+            etcd: args.etcd.into_ports()?,
             profiling: args.process.profiling,
             locality: args.locality,
             memory,
@@ -150,6 +156,7 @@ impl GatewayConfig {
             advertise: None,
             http: Some(any),
             sql_listen: None,
+            etcd: Vec::new(),
             profiling: false,
             locality: Locality::default(),
             memory: MemoryBudget::for_gateway(4 << 30),
@@ -176,6 +183,7 @@ impl GatewayConfig {
         check_address("listen", &self.listen, 0)?;
         self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
         self.sql_listen.iter().try_for_each(|given| check_address("sql-listen", given, 0))?;
+        etcd::check_ports(&self.etcd)?;
         self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
         self.join.iter().try_for_each(|given| check_address("join", given, 1))
     }

@@ -11,6 +11,7 @@
 //! - compactions, and the few snapshots in transit;
 //! - the state of connections and streams, and the locks of open transactions;
 //! - the unreplicated locks of the store's ranges, which are limited to 1/64 of the budget and to 64 MiB;
+//! - the log and the cached rows of each etcd keyspace in use, which [`MemoryBudget::etcd_keyspace`] limits;
 //! - range requests and their results, which `store::RangeMemory` limits.
 //!
 //! If the process nears its budget nevertheless, the watchdog in `run` cancels the largest consumers.
@@ -210,6 +211,13 @@ impl MemoryBudget {
             requests,
             ..Self::for_node(total)
         }
+    }
+
+    /// Returns the memory for one etcd keyspace that has a port or its sequencer in this process. It is not a share,
+    /// because a process without such a keyspace needs none.
+    #[must_use]
+    pub fn etcd_keyspace(&self) -> usize {
+        (self.total / 16).clamp(16 * MIB, 256 * MIB)
     }
 
     /// Logs the shares, and exports them as `flotilla_memory_budget_bytes`.

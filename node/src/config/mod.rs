@@ -4,6 +4,7 @@
 //! a [`NodeConfig`] validates the options, alone and in combination, before the node touches the disk or the network.
 //! [`GatewayArgs`] and [`GatewayConfig`] do the same for `flotilla gateway`, and share the groups of options.
 
+mod etcd;
 mod gateway;
 mod listener;
 mod memory;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
+use flotilla_etcd::KeyspaceName;
 use flotilla_kv::TxnConfig;
 use flotilla_proto::convert::port;
 use flotilla_range::event::ShardId;
@@ -31,6 +33,7 @@ use flotilla_types::{Locality, VersionRange};
 use humantime::parse_duration;
 use thiserror::Error;
 
+pub use self::etcd::{EtcdArgs, EtcdPortConfig, KeyspaceAddress};
 pub use self::gateway::{GatewayArgs, GatewayConfig};
 pub use self::listener::ListenerArgs;
 pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
@@ -81,6 +84,9 @@ pub struct StartArgs {
     /// Address on which to serve SQL with the PostgreSQL protocol, such as 127.0.0.1:5432. Default: no SQL.
     #[arg(long, env = "FLOTILLA_SQL_LISTEN", value_name = "ADDR", help_heading = "Network")]
     pub sql_listen: Option<String>,
+    /// The ports of the etcd API.
+    #[command(flatten)]
+    pub etcd: EtcdArgs,
     /// Address of the HTTP server for /metrics, /healthz and /readyz.
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
@@ -207,6 +213,8 @@ pub struct NodeConfig {
     pub http: Option<String>,
     /// Address of the SQL server. `None` disables it.
     pub sql_listen: Option<String>,
+    /// The ports of the etcd API, at most one for each keyspace.
+    pub etcd: Vec<EtcdPortConfig>,
     /// Advertised address of the HTTP server. `None` advertises the bound `http` address.
     pub http_advertise: Option<String>,
     /// Whether the HTTP server offers CPU profiles.
@@ -345,6 +353,20 @@ pub enum ConfigError {
         /// The rejected address.
         given: String,
     },
+    /// An option has two addresses for one etcd keyspace.
+    #[error("--{option} has two addresses for the keyspace {keyspace}: remove one, or write it as KEYSPACE=ADDR")]
+    EtcdDuplicate {
+        /// Name of the option, without the leading dashes.
+        option: &'static str,
+        /// The keyspace.
+        keyspace: KeyspaceName,
+    },
+    /// Two etcd keyspaces have this listen address.
+    #[error("--etcd-listen has the address {0} for two keyspaces: give each a port of its own")]
+    EtcdSharedPort(String),
+    /// This etcd keyspace has an advertised address but no port.
+    #[error("--etcd-advertise names the keyspace {0}, which has no --etcd-listen: use the same KEYSPACE= in both")]
+    EtcdNotListening(KeyspaceName),
     /// The node would advertise a wildcard address such as `0.0.0.0`, to which other machines cannot connect.
     #[error("--{option} {given} is a wildcard address: set --{advertise} to an address that others can reach")]
     Unspecified {
@@ -377,6 +399,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             peer_advertise: args.peer_advertise,
             http: Some(args.http),
             sql_listen: args.sql_listen,
+            etcd: args.etcd.into_ports()?,
             http_advertise: args.http_advertise,
             profiling: args.process.profiling,
             join: join_addresses(&args.join),
@@ -431,6 +454,7 @@ impl NodeConfig {
             peer_advertise: None,
             http: Some(any),
             sql_listen: None,
+            etcd: Vec::new(),
             http_advertise: None,
             profiling: false,
             join: Vec::new(),
@@ -495,6 +519,7 @@ impl NodeConfig {
         check_address("peer-listen", &self.peer_listen, 0)?;
         self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
         self.sql_listen.iter().try_for_each(|given| check_address("sql-listen", given, 0))?;
+        etcd::check_ports(&self.etcd)?;
         self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
         self.peer_advertise.iter().try_for_each(|given| check_address("peer-advertise", given, 1))?;
         self.http_advertise.iter().try_for_each(|given| check_address("http-advertise", given, 1))?;

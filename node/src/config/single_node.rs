@@ -55,6 +55,7 @@ impl TryFrom<SingleNodeArgs> for NodeConfig {
             check_loopback("peer-listen", &config.peer_listen)?;
             config.http.iter().try_for_each(|given| check_loopback("http", given))?;
             config.sql_listen.iter().try_for_each(|given| check_loopback("sql-listen", given))?;
+            config.etcd.iter().try_for_each(|port| check_loopback("etcd-listen", &port.listen))?;
         }
         Ok(config)
     }
@@ -96,7 +97,7 @@ mod tests {
 
     #[test]
     fn only_loopback_is_insecure_by_default() {
-        for option in ["listen", "peer-listen", "http", "sql-listen"] {
+        for option in ["listen", "peer-listen", "http", "sql-listen", "etcd-listen"] {
             let listen = |rest: &str| parse(&format!("--advertise a:1 --peer-advertise a:2 --{option} {rest}"));
             for given in ["0.0.0.0:1", "[::]:1", "192.0.2.1:1", "localhost.example:1"] {
                 assert_eq!(listen(given).unwrap_err(), ConfigError::NotLoopback { option, given: given.to_owned() });

@@ -15,13 +15,14 @@ impl NodeConfig {
     pub(crate) fn summary(&self) -> ConfigSummary {
         summary!(self: store certs_dir connections listen advertise peer_listen peer_advertise http http_advertise
             sql_listen profiling join single_node locality memory drain_wait sql_drain_timeout fault reserve_bytes
-            liveness max_offset gc.interval txn read_pool raft_log_priority admission versions http_allow_hosts spill)
+            liveness max_offset gc.interval txn read_pool raft_log_priority admission versions http_allow_hosts spill
+            etcd)
     }
 }
 
 impl GatewayConfig {
     pub(crate) fn summary(&self) -> ConfigSummary {
         summary!(self: certs_dir connections listen advertise http sql_listen profiling join locality memory drain_wait
-            sql_drain_timeout max_offset txn admission http_allow_hosts spill)
+            sql_drain_timeout max_offset txn admission http_allow_hosts spill etcd)
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_coordination::Coordinator;
+use flotilla_etcd::Etcd;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_range::raftstore::RangeStatus;
@@ -47,6 +48,8 @@ pub trait NodeContext: Send + Sync + 'static {
     fn coordinator(&self) -> Option<Coordinator>;
     /// Returns the SQL engine, or `None` if the store is not open yet. It exists whether or not there is a SQL port.
     fn sql_engine(&self) -> Option<Engine>;
+    /// Returns the access to etcd keyspaces, or `None` if the store is not open yet. It exists without an etcd port too.
+    fn etcd(&self) -> Option<Etcd>;
     /// Returns the access to backups, or `None` on a gateway or if the store is not open yet.
     fn backups(&self) -> Option<NodeBackups>;
     /// Returns the cached users, roles and grants. The cache exists before the store does.

@@ -41,6 +41,7 @@ use flotilla_proto::v1::auth_server::AuthServer;
 use flotilla_proto::v1::backups_server::BackupsServer;
 use flotilla_proto::v1::barriers_server::BarriersServer;
 use flotilla_proto::v1::diagnostics_server::DiagnosticsServer;
+use flotilla_proto::v1::etcd_keyspaces_server::EtcdKeyspacesServer;
 use flotilla_proto::v1::groups_server::GroupsServer;
 use flotilla_proto::v1::kv_server::KvServer;
 use flotilla_proto::v1::locks_server::LocksServer;
@@ -59,27 +60,32 @@ use tonic::service::interceptor::InterceptedService;
 use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
+pub(crate) use admission::{Admission, Admitted, Method, client_timeout};
 pub use buffers::Buffers;
-pub(crate) use buffers::{ClientMemory, Reservation};
+pub(crate) use buffers::{
+    ClientMemory, Decoded, Messages, RequestBody, Reservation, into_http_response, single_response,
+};
+pub(crate) use buffers::{ConnectionMemory, Encoded, Rpc, SharedTranscoder, Transcoder, WholeFrames};
 pub use context::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 pub(crate) use driver::locate as locate_driver;
+pub(crate) use health::HealthService;
 pub use placement::whatif::plan_topology;
 pub use router::GrpcRouter;
+pub(crate) use router::begin_rpc;
 pub use serve::serve;
+pub(crate) use users::AuthService;
 
 use admin::AdminService;
 use admin::backup::BackupService;
 use admin::diagnostics::DiagnosticsService;
+use admin::etcd::EtcdKeyspacesService;
 use admin::nodes::NodesService;
 use admin::recovery::RecoveryService;
 use admin::system::SystemService;
-use admission::Admission;
 use coordination::CoordinationService;
 use driver::DriverRouter;
-use health::HealthService;
 use kv::KvService;
 use placement::PlacementService;
-use users::AuthService;
 use watch::WatchService;
 
 use crate::auth::{Authenticator, Principal};
@@ -118,8 +124,9 @@ pub struct Services {
     pub(crate) shared: SharedServices,
 }
 
-/// The handlers that the web console calls directly, for requests that the HTTP port has authorized.
+/// What the web console and the etcd ports call directly, for requests that they have authorized.
 pub(crate) struct SharedServices {
+    pub(crate) admission: Admission,
     pub(crate) auth: Arc<AuthService>,
     pub(crate) placement: PlacementService,
 }
@@ -144,7 +151,8 @@ pub async fn services(
     let auth = Arc::new(AuthService::new(admission.clone()));
     let users = AuthServer::from_arc(Arc::clone(&auth)).max_decoding_message_size(users::REQUEST_BYTES_MAX);
     let driver = |forwards| DriverRouter { admission: admission.clone(), forwards };
-    let shared = SharedServices { auth, placement: PlacementService { driver: driver(true) } };
+    let shared =
+        SharedServices { admission: admission.clone(), auth, placement: PlacementService { driver: driver(true) } };
     let nodes = |forwards| NodesServer::new(NodesService { driver: driver(forwards) });
     let backups = |forwards| {
         BackupsServer::new(BackupService { driver: driver(forwards) }).max_decoding_message_size(KEYS_REQUEST_MAX)
@@ -168,6 +176,7 @@ pub async fn services(
     let (placement, nodes, backups) = (placement(true), nodes(true), backups(true));
     let (buffers, router_catalog) = (admission.buffers.clone(), Arc::clone(admission.context.catalog()));
     let diagnostics = DiagnosticsServer::new(DiagnosticsService::new(admission.clone(), render_metrics));
+    let etcd_keyspaces = EtcdKeyspacesServer::new(EtcdKeyspacesService { admission: admission.clone() });
     let watches = WatchesServer::new(WatchService { admission: admission.clone() });
     let coordination = Arc::new(CoordinationService { admission: admission.clone() });
     let admin = AdminServer::new(AdminService { admission });
@@ -193,6 +202,7 @@ pub async fn services(
         .add_service(BarriersServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(SMALL_REQUEST_MAX))
         .add_service(QueuesServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(max))
         .add_service(TopicsServer::from_arc(Arc::clone(&coordination)).max_decoding_message_size(max))
+        .add_service(etcd_keyspaces.max_decoding_message_size(max))
         .add_service(diagnostics)
         .add_service(health)
         .add_service(reflection)

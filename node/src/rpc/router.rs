@@ -40,26 +40,23 @@ struct Services {
     catalog: Arc<CatalogCache>,
 }
 
-impl Services {
-    /// Charges a request, and its connection if that is new, to the shares of its user.
-    fn begin_rpc(&self, request: &Request<Incoming>) -> Result<Arc<Rpc>, Status> {
-        let extensions = request.extensions();
-        let connection = extensions.get::<Arc<ConnectionInfo>>().zip(extensions.get::<Arc<ConnectionMemory>>());
-        let (info, memory) = connection.ok_or_else(|| internal("a request has no connection"))?;
-        let consumer = extensions.get::<Principal>().map_or_else(|| self.consumer_of(info), Principal::consumer);
-        let full = |cause| overloaded(&format!("too many connections, {cause} (--connections-max)"), RETRY_AFTER);
-        info.charge_to(&consumer).map_err(full)?;
-        memory.begin_rpc(&consumer)
-    }
+/// Charges a request, and its connection if that is new, to the shares of its user.
+pub(crate) fn begin_rpc(request: &Request<Incoming>, catalog: &CatalogCache) -> Result<Arc<Rpc>, Status> {
+    let extensions = request.extensions();
+    let connection = extensions.get::<Arc<ConnectionInfo>>().zip(extensions.get::<Arc<ConnectionMemory>>());
+    let (info, memory) = connection.ok_or_else(|| internal("a request has no connection"))?;
+    let consumer = extensions.get::<Principal>().map_or_else(|| consumer_of(info, catalog), Principal::consumer);
+    let full = |cause| overloaded(&format!("too many connections, {cause} (--connections-max)"), RETRY_AFTER);
+    info.charge_to(&consumer).map_err(full)?;
+    memory.begin_rpc(&consumer)
+}
 
-    /// Returns the party to charge for a request that needs no credentials.
-    fn consumer_of(&self, connection: &ConnectionInfo) -> Consumer {
-        let subject = connection.certificate.as_ref().map(|certificate| certificate.subject.as_str());
-        let name = if connection.secure { subject } else { Some(ROOT) };
-        let user =
-            name.and_then(|name| Some(Consumer::user(name, self.catalog.current().privileges(name)?.is_admin())));
-        user.unwrap_or_else(|| Consumer::Unauthenticated(remote_host(connection.remote.ip())))
-    }
+/// Returns the party to charge for a request that needs no credentials.
+fn consumer_of(connection: &ConnectionInfo, catalog: &CatalogCache) -> Consumer {
+    let subject = connection.certificate.as_ref().map(|certificate| certificate.subject.as_str());
+    let name = if connection.secure { subject } else { Some(ROOT) };
+    let user = name.and_then(|name| Some(Consumer::user(name, catalog.current().privileges(name)?.is_admin())));
+    user.unwrap_or_else(|| Consumer::Unauthenticated(remote_host(connection.remote.ip())))
 }
 
 fn is_kv_path(path: &str) -> bool {
@@ -91,7 +88,7 @@ impl GrpcRouter {
             };
             // Only the paths of known RPCs get here, so the span has no text that a client chose.
             let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
-            let response = match services.begin_rpc(&request) {
+            let response = match begin_rpc(&request, &services.catalog) {
                 Ok(rpc) => {
                     let request = RequestBody::wrap(request, Arc::clone(&rpc));
                     let mut response = if is_kv_path(request.uri().path()) {

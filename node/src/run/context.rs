@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use flotilla_coordination::Coordinator;
+use flotilla_etcd::Etcd;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_range::raftstore::RangeStatus;
@@ -66,6 +67,7 @@ struct Components {
     router: Router,
     cluster: Arc<Cluster>,
     sql: Engine,
+    etcd: Etcd,
     backups: Option<NodeBackups>,
 }
 
@@ -103,17 +105,24 @@ impl NodeState {
         }
     }
 
-    /// Makes the open store, the router, the cluster, the SQL engine and backups available to the services.
+    /// Makes the open store, the router, the cluster, the SQL engine, etcd and backups available to the services.
     pub(super) fn set_components(
         &self,
         store: Option<&StoreHandle>,
         router: &Router,
         cluster: &Arc<Cluster>,
         sql: Engine,
+        etcd: Etcd,
         backups: Option<NodeBackups>,
     ) {
-        let components =
-            Components { store: store.cloned(), router: router.clone(), cluster: Arc::clone(cluster), sql, backups };
+        let components = Components {
+            store: store.cloned(),
+            router: router.clone(),
+            cluster: Arc::clone(cluster),
+            sql,
+            etcd,
+            backups,
+        };
         self.components.store(Some(Arc::new(components)));
     }
 
@@ -200,6 +209,10 @@ impl NodeContext for NodeState {
 
     fn sql_engine(&self) -> Option<Engine> {
         self.components.load().as_ref().map(|components| components.sql.clone())
+    }
+
+    fn etcd(&self) -> Option<Etcd> {
+        self.components.load().as_ref().map(|components| components.etcd.clone())
     }
 
     fn backups(&self) -> Option<NodeBackups> {

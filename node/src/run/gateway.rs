@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_etcd::KeyspaceName;
 use flotilla_kv::Router;
 use flotilla_system::nodes::last_recovery;
 use flotilla_types::{Contact, NodeId, VersionRange};
@@ -28,6 +29,7 @@ use super::{NodeError, ProcessMemory, Watchdog, first_panic, new_peers, thread_e
 use crate::clock::{NodeClock, Unverified, ticks};
 use crate::cluster::{Cluster, find_cluster};
 use crate::config::{GatewayConfig, ROLLBACK_TIMEOUT};
+use crate::etcd::EtcdPorts;
 use crate::listener::{FileBudget, Sockets, open_file_limit};
 use crate::peer::Peers;
 use crate::peer::directory::Directory;
@@ -76,10 +78,11 @@ impl Gateway {
         let budget = FileBudget::for_gateway(open_file_limit())?.within_memory(config.memory.total, config.connections);
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
         let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
-        let listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
+        let mut listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
+        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, config.advertise.as_deref()).await?;
         let sql = listeners.sql_address();
         let (client, http) = listeners.addresses();
-        sockets.log_warnings(&config.advertise);
+        sockets.log_warnings(config.advertise.iter().chain(&etcd_advertised));
         let contact = contact(&config, client, http);
         let clock = Arc::new(NodeClock::for_gateway(config.max_offset));
         clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
@@ -99,8 +102,15 @@ impl Gateway {
         peers.start_heartbeat_thread().await.map_err(thread_error)?;
         let (stop_lifecycle, failed, drain_wait) =
             (CancellationToken::new(), CancellationToken::new(), config.drain_wait);
-        let lifecycle =
-            Lifecycle { config, contact, clock, context: Arc::clone(&context), peers: Arc::clone(&peers), sql_server };
+        let lifecycle = Lifecycle {
+            config,
+            contact,
+            clock,
+            context: Arc::clone(&context),
+            peers: Arc::clone(&peers),
+            sql_server,
+            etcd: servers.etcd.clone(),
+        };
         let lifecycle = tokio::spawn(lifecycle.run(fenced, failed.clone(), stop_lifecycle.clone()));
         Ok(Self { client, http, sql, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
     }
@@ -121,6 +131,12 @@ impl Gateway {
     #[must_use]
     pub const fn sql_address(&self) -> Option<SocketAddr> {
         self.sql
+    }
+
+    /// Returns the keyspace and the bound address of each etcd port.
+    #[must_use]
+    pub fn etcd_addresses(&self) -> Vec<(KeyspaceName, SocketAddr)> {
+        self.servers.etcd.addresses()
     }
 
     /// Returns the reason why the gateway is not ready, or `None` if it is. `/readyz` reports the same.
@@ -172,6 +188,7 @@ struct Lifecycle {
     context: Arc<NodeState>,
     peers: Arc<Peers>,
     sql_server: Arc<pg::Server>,
+    etcd: EtcdPorts,
 }
 
 impl Lifecycle {
@@ -195,7 +212,8 @@ impl Lifecycle {
         tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
         let engine = self.sql_server.start_engine(&cluster, &self.peers, None);
         cluster.system().run_sql_tasks(&engine, &mut tasks, analyze_thread.handle());
-        self.context.set_components(None, &router, &cluster, engine, None);
+        let etcd = self.etcd.start(&router, &self.peers, None, &self.config.memory, &mut tasks);
+        self.context.set_components(None, &router, &cluster, engine, etcd, None);
         self.context.set_identity(id, NodeId::GATEWAY);
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {

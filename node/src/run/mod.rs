@@ -28,6 +28,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_etcd::KeyspaceName;
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{ClusterId, Contact, RangeId};
@@ -47,6 +48,7 @@ use crate::backup::NodeBackups;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 use crate::config::{ConfigError, MemoryBudget, NodeConfig};
+use crate::etcd::EtcdPorts;
 use crate::listener::{CertificateStatus, FileBudget, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::{self, Peers};
@@ -199,7 +201,8 @@ impl Node {
         let budget = FileBudget::for_node(open_file_limit())?.within_memory(config.memory.total, config.connections);
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
         let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
-        let listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
+        let mut listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
+        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, config.advertise.as_deref()).await?;
         let sql = listeners.sql_address();
         let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
         let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
@@ -223,7 +226,7 @@ impl Node {
         let addresses = [client_address, peer_listener.address()];
         let contact = contact(&config, addresses, http_address);
         let advertised = [&contact.client_address, &contact.peer_address];
-        sockets.log_warnings(advertised.into_iter().chain(&config.http_advertise));
+        sockets.log_warnings(advertised.into_iter().chain(&config.http_advertise).chain(&etcd_advertised));
         let clock = Arc::new(NodeClock::new(config.max_offset));
         clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
@@ -266,6 +269,7 @@ impl Node {
             init_handler: Arc::clone(&init_handler),
             peers: Arc::clone(&peers),
             sql_server,
+            etcd: servers.etcd.clone(),
             job_thread,
         };
         let lifecycle = tokio::spawn(lifecycle.run(opened, init_requests, progress_tx, fenced, stop_lifecycle.clone()));
@@ -307,6 +311,12 @@ impl Node {
     #[must_use]
     pub const fn sql_address(&self) -> Option<SocketAddr> {
         self.sql
+    }
+
+    /// Returns the keyspace and the bound address of each etcd port.
+    #[must_use]
+    pub fn etcd_addresses(&self) -> Vec<(KeyspaceName, SocketAddr)> {
+        self.servers.etcd.addresses()
     }
 
     /// Returns whether the node belongs to a cluster. Its store may still be opening.
@@ -455,6 +465,7 @@ struct Lifecycle {
     init_handler: Arc<InitHandler>,
     peers: Arc<Peers>,
     sql_server: Arc<pg::Server>,
+    etcd: EtcdPorts,
     /// A dedicated thread, so that jobs do not block network I/O and SQL statements do not block jobs.
     job_thread: SqlThreads,
 }
@@ -527,7 +538,9 @@ impl Lifecycle {
         member.run_jobs(&engine, &backups.service, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
         member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));
-        self.context.set_components(Some(&member.store), &member.router, &member.cluster, engine, Some(backups));
+        let store = Some(member.store.store());
+        let etcd = self.etcd.start(&member.router, &self.peers, store, &self.config.memory, &mut member.tasks);
+        self.context.set_components(Some(&member.store), &member.router, &member.cluster, engine, etcd, Some(backups));
         progress.send_replace(Progress::Member(cluster));
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let restart = OptionFuture::from(member.cluster.recovery().map(|recovery| recovery.restart_requested()));

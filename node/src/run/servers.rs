@@ -1,4 +1,4 @@
-//! The servers of the client port, the HTTP port and the SQL port, which nodes and gateways run alike.
+//! The servers of the client port, the HTTP port, the SQL port and the etcd ports, which nodes and gateways run alike.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,9 @@ use tonic::service::Routes;
 use super::NodeError;
 use super::context::NodeState;
 use crate::auth::{AllowedHosts, Authenticator};
+use crate::config::EtcdPortConfig;
 use crate::console::Console;
+use crate::etcd::{self, EtcdListener, EtcdPort, EtcdPorts};
 use crate::listener::{Listener, Port, Sockets};
 use crate::observability::http;
 use crate::pg;
@@ -34,17 +36,19 @@ pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Resu
         Port::Peer => ("peers", "peer-listen"),
         Port::Http => ("HTTP", "http"),
         Port::Sql => ("SQL", "sql-listen"),
+        Port::Etcd => ("the etcd API", "etcd-listen"),
     };
     let failed = |source| NodeError::Listen { purpose, option, address: address.to_owned(), source };
     sockets.bind(port, address).await.map_err(failed)
 }
 
-/// The ports for clients, HTTP and SQL, bound but not served yet.
+/// The ports for clients, HTTP, SQL and etcd, bound but not served yet.
 pub(super) struct Listeners {
     client: Listener,
     http: Option<Listener>,
     http_hosts: AllowedHosts,
     sql: Option<Listener>,
+    etcd: Vec<EtcdListener>,
 }
 
 impl Listeners {
@@ -58,7 +62,21 @@ impl Listeners {
         let client = listen(sockets, Port::Client, client).await?;
         let http = OptionFuture::from(http.map(|address| listen(sockets, Port::Http, address))).await.transpose()?;
         let sql = OptionFuture::from(sql.map(|address| listen(sockets, Port::Sql, address))).await.transpose()?;
-        Ok(Self { client, http, http_hosts, sql })
+        Ok(Self { client, http, http_hosts, sql, etcd: Vec::new() })
+    }
+
+    /// Binds the etcd ports, and returns their advertised addresses. `advertise` is that of the client port.
+    pub(super) async fn bind_etcd(
+        &mut self,
+        sockets: &Sockets,
+        ports: &[EtcdPortConfig],
+        advertise: Option<&str>,
+    ) -> Result<Vec<String>, NodeError> {
+        for port in ports {
+            let listener = listen(sockets, Port::Etcd, &port.listen).await?;
+            self.etcd.push(EtcdListener::new(port, listener, advertise, sockets.is_secure()));
+        }
+        Ok(self.etcd.iter().map(|port| port.advertised.clone()).collect())
     }
 
     pub(super) fn sql_address(&self) -> Option<SocketAddr> {
@@ -94,6 +112,13 @@ impl Listeners {
         if let Some(sql) = &sql {
             tasks.push(tokio::spawn(probe_sql(sql.runtime().clone(), state, stop.clone())));
         }
+        let mut etcd = EtcdPorts { ports: Vec::new(), budget: buffers.request_budget() };
+        for bound in self.etcd {
+            let port = EtcdPort::new(&bound, &shared);
+            etcd.ports.push(Arc::clone(&port));
+            tasks.push(tokio::spawn(port.serve(bound.listener, stop.clone())));
+        }
+        let forwarded = forwarded.add_service(etcd::peer_service(Arc::clone(&context)));
         let console = Console::new(context, shared);
         let forwarded = console.add_peer_service(forwarded);
         tasks.push(tokio::spawn(Arc::clone(&console).run(endpoints.metrics.clone(), stop.clone())));
@@ -102,7 +127,7 @@ impl Listeners {
             let served = http::serve(listener, self.http_hosts, endpoints, console.http_routes(), stopped);
             tasks.push(tokio::spawn(served));
         }
-        Ok((Servers { tasks, sql, buffers, stop }, forwarded))
+        Ok((Servers { tasks, sql, etcd, buffers, stop }, forwarded))
     }
 }
 
@@ -162,6 +187,7 @@ fn endpoints(
 pub(super) struct Servers {
     tasks: Vec<JoinHandle<()>>,
     pub(super) sql: Option<pg::OpenPort>,
+    pub(super) etcd: EtcdPorts,
     pub(super) buffers: Buffers,
     /// Cancelled by [`Servers::stop`].
     pub(super) stop: CancellationToken,

@@ -75,6 +75,9 @@ pub fn instructions(node: &Node, config: &NodeConfig, program: &Path) -> String 
         }
     }
     rows.push(("Key-value", format!("{program} kv put greeting hello {security} --host {client}")));
+    for (keyspace, address) in node.etcd_addresses() {
+        rows.push(("etcd", format!("{scheme}://{} (keyspace {keyspace})", connectable(address))));
+    }
     rows.extend(node.http_address().map(|http| ("Console", format!("{scheme}://{}/", connectable(http)))));
     rows.push(("Data", std::path::absolute(&config.store).as_ref().unwrap_or(&config.store).display().to_string()));
     let rows: Vec<_> = rows.iter().map(|(label, value)| format!("  {label:<12}{value}\n")).collect();

@@ -71,7 +71,8 @@ pub fn try_start_node(
     mut config: NodeConfig,
     metrics: Option<PrometheusHandle>,
 ) -> BoxFuture<'static, Result<Node, NodeError>> {
-    let optional = config.http.iter_mut().chain(&mut config.sql_listen);
+    let etcd = config.etcd.iter_mut().map(|port| &mut port.listen);
+    let optional = config.http.iter_mut().chain(&mut config.sql_listen).chain(etcd);
     ports::assign(optional.chain([&mut config.listen, &mut config.peer_listen]));
     wait_until_unlocked(&config.store);
     Node::start(config, metrics)
@@ -107,7 +108,8 @@ pub fn stop_all(nodes: Vec<Node>) -> LocalBoxFuture<'static, ()> {
 
 /// Starts a gateway on reserved ports.
 pub async fn start_gateway(mut config: GatewayConfig) -> Gateway {
-    ports::assign(config.http.iter_mut().chain(&mut config.sql_listen).chain([&mut config.listen]));
+    let etcd = config.etcd.iter_mut().map(|port| &mut port.listen);
+    ports::assign(config.http.iter_mut().chain(&mut config.sql_listen).chain(etcd).chain([&mut config.listen]));
     Gateway::start(config, None).await.unwrap()
 }
 

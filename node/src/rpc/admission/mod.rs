@@ -469,10 +469,15 @@ pub(crate) enum Method {
     Coordination,
     KeepAlive,
     Admin,
+    EtcdRange,
+    EtcdPut,
+    EtcdDelete,
+    EtcdTxn,
+    EtcdOther,
 }
 
 impl Method {
-    const ALL: [(Self, &'static str); 14] = [
+    const ALL: [(Self, &'static str); 19] = [
         (Self::Get, "get"),
         (Self::Put, "put"),
         (Self::Delete, "delete"),
@@ -487,6 +492,11 @@ impl Method {
         (Self::Coordination, "coordination"),
         (Self::KeepAlive, "keep_alive"),
         (Self::Admin, "admin"),
+        (Self::EtcdRange, "etcd_range"),
+        (Self::EtcdPut, "etcd_put"),
+        (Self::EtcdDelete, "etcd_delete"),
+        (Self::EtcdTxn, "etcd_txn"),
+        (Self::EtcdOther, "etcd_other"),
     ];
 
     pub(crate) const fn name(self) -> &'static str {
@@ -546,7 +556,7 @@ pub(crate) fn not_serving(reason: &str) -> Status {
 }
 
 /// Returns the timeout in the headers of an RPC, if there is one.
-fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
+pub(crate) fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
     let header = metadata.get("grpc-timeout").or_else(|| metadata.get(EXECUTION_TIMEOUT_HEADER));
     parse_timeout(header?.to_str().ok()?)
 }

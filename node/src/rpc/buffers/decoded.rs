@@ -2,8 +2,8 @@
 //!
 //! An empty element of a repeated field takes two bytes on the wire and hundreds in a vector, so the encoded size says
 //! little. prost has no limit of its own. This module walks the encoded message without allocating, and adds up the
-//! sizes of the vectors and strings. The message types come from the protobuf descriptors of the public API, so new
-//! RPCs and fields are covered.
+//! sizes of the vectors and strings. The message types come from the protobuf descriptors of the public API and
+//! of the etcd API, so new RPCs and fields are covered.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -20,8 +20,9 @@ const WORD_BYTES: usize = 8;
 const DEPTH_MAX: usize = 100;
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
-    let files = FileDescriptorSet::decode(flotilla_proto::v1::DESCRIPTOR_SET);
-    Schema::new(&files.expect("the build script writes a valid descriptor set"))
+    // Concatenating two encoded messages merges their repeated fields.
+    let sets = [flotilla_proto::v1::DESCRIPTOR_SET, flotilla_etcd::protocol::DESCRIPTOR_SET].concat();
+    Schema::new(&FileDescriptorSet::decode(&sets[..]).expect("the build scripts write valid descriptor sets"))
 });
 
 /// An RPC of the public API.

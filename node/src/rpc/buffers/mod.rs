@@ -49,12 +49,15 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use self::connection::Usage;
-pub(super) use self::connection::{ConnectionMemory, Rpc};
-pub(super) use self::receive::{Decoded, Messages, RequestBody};
+pub(crate) use self::connection::{ConnectionMemory, Rpc};
+pub(crate) use self::receive::{Decoded, Messages, RequestBody};
+pub(crate) use self::receive::{SharedTranscoder, Transcoder};
 pub(crate) use self::reservation::Reservation;
 use self::reservation::{Level, ReadQueue};
+pub(crate) use self::send::{Encoded, WholeFrames};
 pub(super) use self::send::{Reserved, Responses};
 pub(super) use self::unbuffered::{Unbuffered, unbuffered_response};
+pub(crate) use self::unbuffered::{into_http_response, single_response};
 use super::status::{error_status, overloaded};
 
 /// Requests that need up to this much memory are never rejected for it. They are part of the state of their RPC.
@@ -120,6 +123,12 @@ impl Buffers {
             request_bytes: metrics::gauge!("flotilla_request_memory_bytes"),
             shortages: metrics::counter!("flotilla_network_buffers_shortages_total"),
         }))
+    }
+
+    /// Returns the pool `requests`, for the results and the watchers of the etcd API. Nothing waits for this pool, so a
+    /// reservation can be released without a notification.
+    pub(crate) fn request_budget(&self) -> Budget {
+        self.0.requests.clone()
     }
 
     /// Returns the shares of `consumer`, for messages that do not belong to a gRPC connection.

@@ -12,9 +12,13 @@
 //! While a handler does not read its stream, h2 buffers up to one flow-control window of it. The handler must call
 //! [`Messages::pause`] then, which counts that window as soon as any data is waiting.
 //!
+//! The body of a request with a [`Transcoder`] is counted and supervised in the same way, and each of its messages is
+//! converted once it is complete.
+//!
 //! A client stream may be idle between messages for any time. Within a message, and until the end of any other request,
 //! the client must send [`PIECE_BYTES`] per stall timeout.
 
+use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -57,6 +61,24 @@ pub(crate) struct Decoded<M> {
     pub(crate) is_admitted: bool,
 }
 
+/// Converts the body of a request from another format into protobuf messages.
+pub(crate) trait Transcoder: Send {
+    /// Consumes `input` up to the end of a message. Returns the part that belongs to the message, and whether it is the
+    /// last. Fails if the message is too large.
+    fn split(&mut self, input: &mut Bytes) -> Result<(Bytes, bool), Status>;
+
+    /// Appends the protobuf encoding of the complete `text` to `message`.
+    fn convert(&self, text: &[u8], message: &mut Vec<u8>) -> Result<(), Status>;
+
+    /// Records that the body has ended between two messages. Returns whether it stands for one message without fields.
+    fn end(&mut self) -> bool;
+
+    fn has_ended(&self) -> bool;
+}
+
+/// The HTTP extension of a request whose body is not gRPC.
+pub(crate) type SharedTranscoder = Arc<Mutex<dyn Transcoder>>;
+
 /// Splits the body of a request into messages.
 struct Receiver<B = Incoming> {
     body: B,
@@ -65,6 +87,7 @@ struct Receiver<B = Incoming> {
     method: Option<Method>,
     is_stream: bool,
     message_bytes_max: usize,
+    transcoder: Option<SharedTranscoder>,
     /// The rest of the latest frame of `body`.
     input: Bytes,
     /// The incomplete message with its prefix, and its memory.
@@ -89,6 +112,7 @@ impl<B> Receiver<B> {
             method,
             is_stream: method.map_or_else(|| path.ends_with("/ServerReflectionInfo"), |method| method.is_stream),
             message_bytes_max: if is_open { OPEN_MESSAGE_BYTES_MAX } else { memory.pool().limits.message_bytes },
+            transcoder: None,
             input: Bytes::new(),
             partial: Vec::new(),
             memory: memory.reservation(),
@@ -116,6 +140,9 @@ impl<B> Receiver<B> {
 
     /// Consumes `input` up to the end of a message.
     fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
+        if let Some(transcoder) = self.transcoder.clone() {
+            return self.take_transcoded(&mut *transcoder.lock());
+        }
         let is_whole = |size: &usize| *size <= self.input.len();
         if self.partial.is_empty()
             && let Some(size) = self.size(&self.input)?.filter(is_whole)
@@ -135,6 +162,38 @@ impl<B> Receiver<B> {
             }
         }
         Ok(None)
+    }
+
+    /// Like [`Self::take_message`], for input in another format. `partial` then holds that input.
+    fn take_transcoded(&mut self, transcoder: &mut dyn Transcoder) -> Result<Option<Bytes>, Status> {
+        let (part, is_last) = transcoder.split(&mut self.input)?;
+        let (length, max) = (self.partial.len() + part.len(), 2 * self.message_bytes_max);
+        if length > max {
+            return Err(Status::out_of_range(format!("message is too large: the limit is {max} bytes of text")));
+        }
+        if !self.memory.append(&mut self.partial, &part, if is_last { length } else { length.next_power_of_two() }) {
+            return Err(exhausted());
+        }
+        if !is_last {
+            return Ok(None);
+        }
+        let mut message = vec![0; PREFIX_BYTES];
+        transcoder.convert(&std::mem::take(&mut self.partial), &mut message)?;
+        let length = u32::try_from(message.len() - PREFIX_BYTES).unwrap_or(u32::MAX);
+        message[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+        self.size(&message)?;
+        message.shrink_to_fit();
+        self.memory.resize(if message.len() > TINY_REQUEST_BYTES { message.len() } else { 0 });
+        Ok(Some(message.into()))
+    }
+
+    /// Returns the message that the end of the body stands for, if there is one.
+    fn take_last(&mut self) -> Result<Option<Decoded<Bytes>>, Status> {
+        if !self.partial.is_empty() {
+            return Err(truncated());
+        }
+        let is_implied = self.transcoder.as_ref().is_some_and(|transcoder| transcoder.lock().end());
+        is_implied.then(|| self.admit(Bytes::from_static(&[0; PREFIX_BYTES]))).transpose()
     }
 
     /// Reserves the memory that a complete message needs from now on.
@@ -221,6 +280,9 @@ impl Receiver {
 
     /// Returns the next message, with its prefix.
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Decoded<Bytes>>, Status>> {
+        if self.transcoder.as_ref().is_some_and(|transcoder| transcoder.lock().has_ended()) {
+            return Poll::Ready(Ok(None));
+        }
         loop {
             if let Some(message) = self.take_message()? {
                 self.set_unread(self.is_stream);
@@ -234,7 +296,7 @@ impl Receiver {
             };
             let Some(frame) = frame.transpose().map_err(|error| Status::from_error(error.into()))? else {
                 self.set_unread(false);
-                return Poll::Ready(if self.partial.is_empty() { Ok(None) } else { Err(truncated()) });
+                return Poll::Ready(self.take_last());
             };
             self.input = frame.into_data().unwrap_or_default();
             let waiting = self.waiting.map(|(since, arrived)| (since, arrived + self.input.len()));
@@ -281,7 +343,8 @@ impl RequestBody {
     /// Wraps the body of `request`, and adds `rpc` to its extensions.
     pub(crate) fn wrap(request: Request<Incoming>, rpc: Arc<Rpc>) -> Request<Self> {
         let (mut head, body) = request.into_parts();
-        let receiver = Receiver::new(head.uri.path(), body, Arc::clone(&rpc));
+        let mut receiver = Receiver::new(head.uri.path(), body, Arc::clone(&rpc));
+        receiver.transcoder = head.extensions.remove();
         head.extensions.insert(rpc);
         let receiver = if receiver.method.is_some_and(|method| method.is_stream) {
             head.extensions.insert(OwnReceiver(Arc::new(Mutex::new(Some(receiver)))));
@@ -290,6 +353,16 @@ impl RequestBody {
             Some(receiver)
         };
         Request::from_parts(head, Self { receiver, has_message: false })
+    }
+
+    /// Reads a request that has one message to its end, for a handler that does not use tonic. Returns the message
+    /// without its prefix, as a copy that does not keep h2's read buffer in memory.
+    pub(crate) async fn single_message(&mut self) -> Result<Bytes, Status> {
+        let mut message = None;
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut *self).poll_frame(context)).await {
+            message = frame?.data_ref().map(|data| Bytes::copy_from_slice(&data[PREFIX_BYTES..]));
+        }
+        message.ok_or_else(|| error_status(Reason::Invalid, "the request has no message"))
     }
 }
 
@@ -322,9 +395,22 @@ pub(crate) struct Messages<M> {
 impl<M> Messages<M> {
     /// Takes the messages of `request`. Fails if they have been taken before, or did not pass the router.
     pub(crate) fn of(request: &tonic::Request<tonic::Streaming<M>>) -> Result<Self, Status> {
-        let receiver = request.extensions().get::<OwnReceiver>().and_then(|own| own.0.lock().take());
+        Self::from_extensions(request.extensions())
+    }
+
+    /// Like [`Self::of`], for a handler that does not use tonic.
+    pub(crate) fn from_extensions(extensions: &tonic::Extensions) -> Result<Self, Status> {
+        let receiver = extensions.get::<OwnReceiver>().and_then(|own| own.0.lock().take());
         let receiver = receiver.ok_or_else(|| internal("a stream of requests has no receiver"))?;
         Ok(Self { memory: receiver.rpc.memory.clone(), receiver: Some(receiver), error: None, message: PhantomData })
+    }
+
+    /// Tells the memory watchdog that h2 may buffer data until the next read. For a handler that is not polled while its
+    /// client does not read, and so cannot call [`Self::pause`].
+    pub(crate) fn set_unread(&mut self) {
+        if let Some(receiver) = &mut self.receiver {
+            receiver.set_unread(true);
+        }
     }
 
     /// Counts the data that arrives while the handler does not read. Call it in each poll during that time. If the user

@@ -13,9 +13,11 @@ use bytes::{BufMut as _, Bytes};
 use futures::future::ready;
 use futures::stream::{self, BoxStream, Empty, Stream, StreamExt as _};
 use hyper::body::Frame;
+use hyper::header::CONTENT_TYPE;
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Response, Status};
 
 use super::Reserved;
@@ -38,6 +40,25 @@ pub(crate) fn unbuffered_response<M: Message + 'static>(
     let mut response = Response::new(stream::empty());
     response.extensions_mut().insert(OwnBody(Arc::new(Mutex::new(Body::new(Frames(frames.boxed()))))));
     response.extensions_mut().insert(Reserved::UntilEncoded);
+    response
+}
+
+/// Converts a response from [`unbuffered_response`], for a handler that does not use a tonic server.
+pub(crate) fn into_http_response<M>(response: Response<Unbuffered<M>>) -> hyper::Response<Body> {
+    let mut converted = http_response(Body::empty());
+    *converted.extensions_mut() = response.into_parts().2;
+    converted
+}
+
+/// Builds the response of an RPC that returns one message, for a handler that does not use a tonic server.
+pub(crate) fn single_response(message: &impl Message) -> Result<hyper::Response<Body>, Status> {
+    let frames = stream::iter([Ok(encode(message)?), Err(Status::ok(""))]);
+    Ok(http_response(Body::new(Frames(frames.boxed()))))
+}
+
+fn http_response(body: Body) -> hyper::Response<Body> {
+    let mut response = hyper::Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
 
