@@ -5,6 +5,7 @@
 mod backup;
 mod cert;
 mod coordination;
+mod etcd;
 mod messaging;
 mod node;
 mod placement;
@@ -23,6 +24,7 @@ use flotilla_types::{RequestId, Timestamp};
 pub(crate) use self::backup::*;
 pub use self::cert::*;
 pub(crate) use self::coordination::*;
+pub(crate) use self::etcd::*;
 pub(crate) use self::messaging::*;
 pub(crate) use self::node::*;
 pub(crate) use self::placement::*;
@@ -54,6 +56,8 @@ pub enum Command {
     Group(Group),
     /// Make processes wait for a condition or for each other.
     Barrier(Barrier),
+    /// List, drop and import the keyspaces of the etcd API.
+    Etcd(Etcd),
     /// List, drain and decommission nodes.
     Node(Node),
     /// List, split and move ranges.
@@ -66,7 +70,7 @@ pub enum Command {
     Txn(Txn),
     /// Take, list, verify and schedule backups.
     Backup(Backup),
-    /// Restore a cluster, a SQL table or a span of keys from a backup.
+    /// Restore a cluster, a SQL table, an etcd keyspace or a span of keys from a backup.
     ///
     /// Never overwrites data: the destination must be empty. Exits with status 1 if the job fails.
     Restore(Restore),
@@ -307,6 +311,9 @@ pub enum RangeCommand {
         /// List only ranges that contain application keys.
         #[arg(long)]
         user_keys: bool,
+        /// List only the ranges of this etcd keyspace.
+        #[arg(long, value_name = "KEYSPACE", conflicts_with = "user_keys")]
+        etcd: Option<String>,
         /// Maximum number of ranges; 0 for no limit.
         #[arg(long, default_value_t = 0)]
         limit: u64,
@@ -515,6 +522,7 @@ impl Command {
             Self::Topic(topic) => &topic.common,
             Self::Group(group) => &group.common,
             Self::Barrier(barrier) => &barrier.common,
+            Self::Etcd(etcd) => &etcd.common,
             Self::Node(node) => &node.common,
             Self::Range(range) => &range.common,
             Self::Placement(placement) => &placement.common,

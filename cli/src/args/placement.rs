@@ -100,20 +100,28 @@ pub enum PolicyCommand {
     /// Show the policy that applies to a key.
     Get {
         /// The key.
-        key: String,
+        #[arg(required_unless_present = "etcd")]
+        key: Option<String>,
+        /// Show the policy that applies to this etcd keyspace instead.
+        #[arg(long, value_name = "KEYSPACE", conflicts_with = "key")]
+        etcd: Option<String>,
     },
     /// Create or change the policy of a span, or change the default policy.
     ///
     /// Options that are omitted keep the values that apply to the span now. A repeatable option replaces the whole
     /// list. A locality such as dc=east selects every node that has this tier. A policy that the cluster cannot
     /// satisfy is rejected.
-    #[command(group = ArgGroup::new("target").args(["default", "from", "to", "prefix"]).required(true).multiple(true))]
+    #[command(group = ArgGroup::new("target").args(["default", "etcd", "from", "to", "prefix"]).required(true)
+        .multiple(true))]
     Set {
         /// Change the default policy, which applies to all keys that no other policy covers.
         #[arg(long, conflicts_with_all = ["from", "to", "prefix"])]
         default: bool,
         #[command(flatten)]
         span: SpanArgs,
+        /// Select this etcd keyspace, which need not exist yet.
+        #[arg(long, value_name = "KEYSPACE", conflicts_with_all = ["default", "from", "to", "prefix"])]
+        etcd: Option<String>,
         #[command(flatten)]
         options: Box<PolicyOptions>,
     },
@@ -121,6 +129,9 @@ pub enum PolicyCommand {
     Rm {
         #[command(flatten)]
         span: SpanArgs,
+        /// Select this etcd keyspace.
+        #[arg(long, value_name = "KEYSPACE", conflicts_with_all = ["from", "to", "prefix"])]
+        etcd: Option<String>,
     },
 }
 

@@ -164,23 +164,26 @@ pub struct Revoke {
 
 /// Access to a span of keys.
 #[derive(Debug, Clone, Args)]
-#[command(group = ArgGroup::new("keys").args(["prefix", "start", "all"]).required(true))]
+#[command(group = ArgGroup::new("keys").args(["prefix", "start", "all", "etcd"]).required(true).multiple(true))]
 pub struct Privilege {
     /// One of read, write and read,write. Writing does not imply reading.
     #[arg(value_parser = access)]
     pub access: Access,
     /// Select all keys with this prefix.
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "all"])]
     pub prefix: Option<String>,
     /// Select the keys from this one, inclusive, up to --end.
-    #[arg(long, value_name = "KEY", requires = "end")]
+    #[arg(long, value_name = "KEY", requires = "end", conflicts_with = "all")]
     pub start: Option<String>,
     /// The exclusive end of the keys that begin at --start.
-    #[arg(long, value_name = "KEY", conflicts_with_all = ["prefix", "all"])]
+    #[arg(long, value_name = "KEY", requires = "start", conflicts_with_all = ["prefix", "all"])]
     pub end: Option<String>,
     /// Select all application keys.
     #[arg(long)]
     pub all: bool,
+    /// Select keys of this etcd keyspace instead of application keys: all of them, or those of --prefix or --start.
+    #[arg(long, value_name = "KEYSPACE")]
+    pub etcd: Option<String>,
     #[command(flatten)]
     pub encoding: Encoding,
 }

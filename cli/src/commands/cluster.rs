@@ -59,8 +59,9 @@ pub(crate) async fn range(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     match command {
-        RangeCommand::Ls { user_keys, limit } => {
-            let span = if user_keys { keys::user_span() } else { KeySpan::ALL };
+        RangeCommand::Ls { user_keys, etcd, limit } => {
+            let span =
+                if user_keys { keys::user_span() } else { etcd.as_deref().map_or(KeySpan::ALL, keys::etcd_span) };
             list_span(client, &span, limit, output).await?;
         }
         RangeCommand::Hot { limit } => ranges::hot(client, limit, output).await?,

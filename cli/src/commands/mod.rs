@@ -7,6 +7,7 @@ mod cert;
 mod cluster;
 mod coordination;
 mod debug_zip;
+mod etcd;
 mod kv;
 mod node;
 mod placement;
@@ -24,8 +25,8 @@ use std::time::Duration;
 use flotilla_client::{Client, Discovery, Options};
 
 use crate::args::{
-    Cert, Command, DebugCommand, Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, Queue, QueueCommand,
-    Range, RangeCommand, User, UserCommand,
+    Cert, Command, DebugCommand, Etcd, EtcdCommand, Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand,
+    Queue, QueueCommand, Range, RangeCommand, User, UserCommand,
 };
 use crate::failure::{self, Failure, Outcome};
 use crate::output::{Output, print_stderr};
@@ -115,6 +116,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         &command,
         Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. })
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
+            | Command::Etcd(Etcd { command: EtcdCommand::Import(_) | EtcdCommand::Drop { .. }, .. })
             | Command::Txn(_)
             | Command::Backup(_)
             | Command::Restore(_)
@@ -146,6 +148,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Topic(topic) => coordination::topic::run(&connect().await?, topic, &mut output).await,
         Command::Group(group) => coordination::group::run(&connect().await?, group.command, &mut output).await,
         Command::Barrier(barrier) => coordination::barrier::run(&connect().await?, barrier.command, &mut output).await,
+        Command::Etcd(args) => etcd::run(&connect().await?, args.command, timeout, &mut output).await,
         Command::Node(node) => node::run(&connect().await?, &options, node.command, &mut output).await,
         Command::Recover(recover) => recover::run(&connect().await?, recover.command, &mut output).await,
         Command::Range(range) => cluster::range(&connect().await?, range.encoding, range.command, &mut output).await,

@@ -5,6 +5,7 @@
 
 mod backup;
 mod diagnostics;
+mod etcd;
 mod nodes;
 pub(crate) mod readiness;
 mod recovery;
@@ -18,6 +19,7 @@ use flotilla_types::{Key, KeySpan};
 use tonic::Streaming;
 
 pub use self::backup::{BackupKind, RestoreOptions, RestoreTarget, ScheduleOptions};
+pub use self::etcd::EtcdImport;
 pub use self::users::{Access, NewUser};
 use crate::client::Client;
 use crate::error::Error;

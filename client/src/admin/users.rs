@@ -158,7 +158,7 @@ impl Client {
     /// # Errors
     /// `ROLE_NOT_FOUND` for an unknown name, and `WRONG_STATE` for a built-in one. See also [`Error`].
     pub async fn grant(&self, access: Access, span: &Span, name: &str) -> Result<bool, Error> {
-        self.change(grant(access, span, name), |mut stub, r| async move { stub.grant(r).await }).await
+        self.change(grant(access, user_keys(span), name), |mut stub, r| async move { stub.grant(r).await }).await
     }
 
     /// Removes the keys of `span` from the direct grants of `name`. Access that it inherits from a role remains.
@@ -166,7 +166,25 @@ impl Client {
     /// # Errors
     /// The same as [`Client::grant`].
     pub async fn revoke(&self, access: Access, span: &Span, name: &str) -> Result<bool, Error> {
-        self.change(grant(access, span, name), |mut stub, r| async move { stub.revoke(r).await }).await
+        self.change(grant(access, user_keys(span), name), |mut stub, r| async move { stub.revoke(r).await }).await
+    }
+
+    /// Gives the user or role `name` access to the keys of `span` in an etcd keyspace, which need not exist yet.
+    ///
+    /// # Errors
+    /// The same as [`Client::grant`].
+    pub async fn grant_etcd(&self, access: Access, keyspace: &str, span: &Span, name: &str) -> Result<bool, Error> {
+        let request = grant(access, span.in_etcd_keyspace(keyspace).into(), name);
+        self.change(request, |mut stub, r| async move { stub.grant(r).await }).await
+    }
+
+    /// Removes the keys of `span` in an etcd keyspace from the direct grants of `name`.
+    ///
+    /// # Errors
+    /// The same as [`Client::grant`].
+    pub async fn revoke_etcd(&self, access: Access, keyspace: &str, span: &Span, name: &str) -> Result<bool, Error> {
+        let request = grant(access, span.in_etcd_keyspace(keyspace).into(), name);
+        self.change(request, |mut stub, r| async move { stub.revoke(r).await }).await
     }
 
     /// Replaces the key that signs tokens. Earlier tokens stay valid for at most `grace`, or with `None` until they
@@ -213,9 +231,12 @@ fn membership(role: &str, member: &str) -> impl FnOnce(Option<Bytes>) -> v1::Rol
     |request_id| v1::RoleMembershipRequest { request_id, role: role.to_owned(), member: member.to_owned() }
 }
 
-fn grant(access: Access, span: &Span, name: &str) -> impl FnOnce(Option<Bytes>) -> v1::GrantRequest {
+fn user_keys(span: &Span) -> v1::KeySpan {
     let logical = |key: &Bytes| keys::user(key).into_bytes();
-    let span = Some(v1::KeySpan { start: logical(&span.start), end: span.end.as_ref().map(logical) });
+    v1::KeySpan { start: logical(&span.start), end: span.end.as_ref().map(logical) }
+}
+
+fn grant(access: Access, span: v1::KeySpan, name: &str) -> impl FnOnce(Option<Bytes>) -> v1::GrantRequest {
     let (read, write) = (access != Access::Write, access != Access::Read);
-    move |request_id| v1::GrantRequest { request_id, name: name.to_owned(), read, write, span }
+    move |request_id| v1::GrantRequest { request_id, name: name.to_owned(), read, write, span: Some(span) }
 }

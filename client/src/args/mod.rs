@@ -66,7 +66,7 @@ impl SecurityArgs {
         };
         let lacks_certificate = |dir: &PathBuf| dir.is_dir() && !dir.join(format!("client.{}.crt", self.user)).exists();
         if given.is_none() && self.certs_dir.as_ref().is_some_and(lacks_certificate) && std::io::stdin().is_terminal() {
-            return password::prompt(&format!("Password for {}: ", self.user)).map(Some);
+            return password::prompt(&format!("Password for {}: ", self.user), "--password-file").map(Some);
         }
         Ok(given)
     }

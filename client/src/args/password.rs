@@ -44,9 +44,12 @@ pub(super) fn from_environment() -> Result<Option<Password>, String> {
 }
 
 /// Prompts on the terminal, without echoing the input.
-pub(super) fn prompt(prompt: &str) -> Result<Password, String> {
+///
+/// # Errors
+/// Returns a message for the user if the entry is invalid, or one that suggests `file_option` if there is no terminal.
+pub fn prompt(prompt: &str, file_option: &str) -> Result<Password, String> {
     let text = rpassword::prompt_password(prompt)
-        .map_err(|error| format!("cannot prompt for a password: {error}; use --password-file"))?;
+        .map_err(|error| format!("cannot prompt for a password: {error}; use {file_option}"))?;
     Password::new(text).map_err(|error| error.to_string())
 }
 
@@ -55,8 +58,12 @@ pub(super) fn prompt(prompt: &str) -> Result<Password, String> {
 /// # Errors
 /// Returns a message for the user if there is no terminal, or if the entries are invalid or differ.
 pub fn prompt_new(user: &str) -> Result<Password, String> {
-    let password = prompt(&format!("New password for {user}: "))?;
-    if password == prompt("Repeat it: ")? { Ok(password) } else { Err("the passwords do not match".to_owned()) }
+    let password = prompt(&format!("New password for {user}: "), "--password-file")?;
+    if password == prompt("Repeat it: ", "--password-file")? {
+        Ok(password)
+    } else {
+        Err("the passwords do not match".to_owned())
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_proto::v1;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, keys};
 
 /// Formats nanoseconds since the Unix epoch as RFC 3339 in UTC, with milliseconds.
 #[must_use]
@@ -23,10 +23,29 @@ pub fn key_span(span: &v1::KeySpan) -> KeySpan {
     KeySpan { start: Key::new(span.start.clone()), end: span.end.clone().map_or(Key::MAX, Key::new) }
 }
 
+/// Formats the span of a grant or a policy. An etcd keyspace is shown as `etcd:NAME`, and some of its keys as
+/// `etcd:NAME[START, END)`.
+#[must_use]
+pub fn span_text(span: &KeySpan) -> String {
+    let Some((name, _)) = keys::etcd_parts(&span.start) else { return span.to_string() };
+    let all = KeySpan::prefix(keys::etcd(name, &[keys::ETCD_KEYS]));
+    if *span == all || *span == keys::etcd_span(name) {
+        return format!("etcd:{name}");
+    }
+    if !all.covers(span) {
+        return span.to_string();
+    }
+    let bound = |key: &Key| match key.as_bytes().strip_prefix(all.start.as_bytes()) {
+        Some(etcd_key) => etcd_key.escape_ascii().to_string(),
+        None => "Max".to_owned(),
+    };
+    format!("etcd:{name}[{}, {})", bound(&span.start), bound(&span.end))
+}
+
 /// Formats the span of a policy. The default policy has none.
 #[must_use]
 pub fn policy_span(span: Option<&v1::KeySpan>) -> String {
-    span.map_or_else(|| "default".to_owned(), |span| key_span(span).to_string())
+    span.map_or_else(|| "default".to_owned(), |span| span_text(&key_span(span)))
 }
 
 /// Returns whether the placement driver has finished starting and has settled.

@@ -41,6 +41,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kinds of event that this version records. docs/guides/operations.md lists them too.
 pub(crate) const KINDS: &[&str] = &[
+    "etcd.dropped",
+    "etcd.imported",
+    "etcd.importing",
     "grant.added",
     "grant.removed",
     "job.adopted",

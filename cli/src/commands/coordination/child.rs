@@ -26,7 +26,7 @@ const GROUP_POLL: Duration = Duration::from_millis(20);
 const REPEAT_WINDOW: Duration = Duration::from_millis(500);
 
 /// The signals that would otherwise end this process before it has cleaned up.
-pub(super) struct Signals {
+pub(crate) struct Signals {
     listeners: Vec<(Signal, unix::Signal)>,
     /// The latest signal that [`Self::next`] has returned.
     pub(super) received: Option<Signal>,
@@ -34,7 +34,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn install() -> Result<Self, Failure> {
+    pub(crate) fn install() -> Result<Self, Failure> {
         let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         let hangup = (!ignores_hangup()).then_some(Signal::HUP);
         let listeners = [Signal::INT, Signal::TERM, Signal::QUIT].into_iter().chain(hangup).map(listen);
@@ -67,7 +67,7 @@ impl Signals {
     }
 
     /// Runs `work`, but returns [`Failure::Interrupted`] if a signal arrives first.
-    pub(super) async fn interruptible<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(crate) async fn interruptible<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::select! {
             biased;
             signal = self.next() => Err(Failure::Interrupted(status_of_signal(signal.as_raw()))),

@@ -1,7 +1,7 @@
 //! The commands for watches, locks, elections, groups, barriers, queues and topics.
 
 pub(super) mod barrier;
-mod child;
+pub(super) mod child;
 pub(super) mod group;
 pub(super) mod lock;
 pub(super) mod queue;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum as _;
-use flotilla_client::json::field::{key_span, policy_span};
+use flotilla_client::json::field::{key_span, policy_span, span_text};
 use flotilla_client::{Client, Error};
 use flotilla_proto::v1::{self, FailureDomain, LeaderMode};
 use flotilla_types::{GcTtl, keys, milliseconds};
@@ -21,14 +21,17 @@ pub(crate) async fn run(
 ) -> Result<Outcome, Failure> {
     let policies = match command {
         PolicyCommand::Ls => client.policies().await?,
-        PolicyCommand::Get { key } => {
-            let key = keys::user(&encoding.argument("<KEY>", &key)?);
+        PolicyCommand::Get { key, etcd } => {
+            let key = match etcd {
+                Some(keyspace) => keys::etcd_span(&keyspace).start,
+                None => keys::user(&encoding.argument("<KEY>", &key.unwrap_or_default())?),
+            };
             let applies = |entry: &v1::SpanPolicy| entry.span.as_ref().is_none_or(|span| key_span(span).contains(&key));
             // A span precedes the spans that it contains, so the last match is the innermost.
             client.policies().await?.into_iter().rfind(applies).into_iter().collect()
         }
-        PolicyCommand::Set { default, span, options } => {
-            let span = encoding.logical_span(&span)?;
+        PolicyCommand::Set { default, span, etcd, options } => {
+            let span = encoding.logical_span(&span)?.or_else(|| etcd.as_deref().map(keys::etcd_span));
             if span.is_none() && !default {
                 return Err(Failure::Usage("select the keys with --prefix, --from and --to, or --default".to_owned()));
             }
@@ -37,10 +40,10 @@ pub(crate) async fn run(
             response.warnings.iter().for_each(|warning| print_stderr(&format!("warning: {warning}")));
             vec![response.policy.ok_or(Error::BadResponse { message: "the policy is missing" })?]
         }
-        PolicyCommand::Rm { span } => {
-            let span = encoding.required_span(&span)?;
-            let removed = client.delete_policy(&span).await?;
-            output.result(&json!({ "span": span.to_string(), "removed": removed }), || match removed {
+        PolicyCommand::Rm { span, etcd } => {
+            let span = etcd.map_or_else(|| encoding.required_span(&span), |keyspace| Ok(keys::etcd_span(&keyspace)))?;
+            let (removed, span) = (client.delete_policy(&span).await?, span_text(&span));
+            output.result(&json!({ "span": span, "removed": removed }), || match removed {
                 true => format!("removed the policy of {span}"),
                 false => format!("no policy has exactly the span {span}; see `flotilla policy ls`"),
             })?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use flotilla_client::args::password;
-use flotilla_client::json::field::key_span;
+use flotilla_client::json::field::{key_span, span_text};
 use flotilla_client::{Access, Client, NewUser, Password, Span};
 use flotilla_proto::v1;
 use flotilla_types::{KeySpan, keys};
@@ -134,7 +134,10 @@ pub(crate) async fn grant(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let (span, what) = parse(privilege)?;
-    let changed = client.grant(privilege.access, &span, to).await?;
+    let changed = match &privilege.etcd {
+        Some(keyspace) => client.grant_etcd(privilege.access, keyspace, &span, to).await?,
+        None => client.grant(privilege.access, &span, to).await?,
+    };
     report(output, changed, format!("granted {what} to {to}"), format!("{to} already has {what}"))?;
     Ok(Outcome::Done)
 }
@@ -147,30 +150,39 @@ pub(crate) async fn revoke(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let (span, what) = parse(privilege)?;
-    let changed = client.revoke(privilege.access, &span, from).await?;
+    let changed = match &privilege.etcd {
+        Some(keyspace) => client.revoke_etcd(privilege.access, keyspace, &span, from).await?,
+        None => client.revoke(privilege.access, &span, from).await?,
+    };
     let unchanged = format!("{from} has no direct grant of {what}; see `flotilla role ls` for inherited ones");
     report(output, changed, format!("revoked {what} from {from}"), unchanged)?;
     Ok(if changed { Outcome::Done } else { Outcome::Negative })
 }
 
 /// Returns the selected keys, and a description of the privilege.
-fn parse(Privilege { access, prefix, start, end, encoding, .. }: &Privilege) -> Result<(Span, String), Failure> {
+fn parse(Privilege { access, prefix, start, end, etcd, encoding, .. }: &Privilege) -> Result<(Span, String), Failure> {
     let span = match (prefix, start, end) {
         (Some(prefix), ..) => Span::prefix(encoding.argument("--prefix", prefix)?),
         (_, Some(start), Some(end)) => {
             Span { start: encoding.argument("--start", start)?, end: Some(encoding.argument("--end", end)?) }
         }
-        // clap requires --all in this case.
+        // clap requires --all or --etcd in this case.
         _ => Span::all(),
     };
-    let end = span.end.as_deref().map_or_else(|| keys::user_span().end, keys::user);
-    let logical = KeySpan::new(keys::user(&span.start), end).map_err(|error| Failure::Usage(error.to_string()))?;
+    let KeySpan { start, end } = match etcd {
+        Some(keyspace) => span.in_etcd_keyspace(keyspace),
+        None => KeySpan {
+            start: keys::user(&span.start),
+            end: span.end.as_deref().map_or_else(|| keys::user_span().end, keys::user),
+        },
+    };
+    let logical = KeySpan::new(start, end).map_err(|error| Failure::Usage(error.to_string()))?;
     let access = match access {
         Access::Read => "read",
         Access::Write => "write",
         Access::ReadWrite => "read,write",
     };
-    Ok((span, format!("{access} on {logical}")))
+    Ok((span, format!("{access} on {}", span_text(&logical))))
 }
 
 fn report(output: &mut Output<'_>, changed: bool, done: String, unchanged: String) -> Result<(), Failure> {
@@ -211,7 +223,7 @@ fn effective_object(user: &v1::Role) -> Value {
 
 fn object(role: &v1::Role) -> Value {
     let spans = |spans: &[v1::KeySpan]| -> Vec<String> {
-        spans.iter().map(key_span).collect::<BTreeSet<_>>().iter().map(KeySpan::to_string).collect()
+        spans.iter().map(key_span).collect::<BTreeSet<_>>().iter().map(span_text).collect()
     };
     json!({
         "name": role.name,

@@ -4,6 +4,7 @@
 pub(super) mod backup;
 pub(super) mod convert;
 pub(super) mod diagnostics;
+pub(super) mod etcd;
 pub(super) mod nodes;
 pub(super) mod protect;
 pub(super) mod recovery;

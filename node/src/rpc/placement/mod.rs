@@ -87,6 +87,7 @@ impl Placement for PlacementService {
             }
         };
         span.iter().try_for_each(|span| self.driver.admission.check_logical_span(span))?;
+        span.iter().try_for_each(super::admin::etcd::check_policy_span)?;
         let change = PolicyChange::parse(policy, &fields).map_err(|text| error_status(Reason::Invalid, &text))?;
         let (handle, _) = self.driver.local()?;
         let members = handle.members(admitted.deadline).await.map_err(|error| system_status(&error))?;

@@ -135,6 +135,7 @@ impl AuthService {
         span.end.get_or_insert_with(|| keys::user_span().end.into_bytes());
         let span = parse_span(span)?;
         self.admission.check_logical_span(&span)?;
+        super::admin::etcd::check_grant_span(&span)?;
         let change = change(Grant { name, access, span });
         audit::describe(&request, &change);
         let admitted = self.admission.admit_admin(&request)?;

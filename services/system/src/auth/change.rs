@@ -408,8 +408,9 @@ impl Record {
         Grant { name, access, span }: &Grant,
         edit: fn(&mut SpanSet, &KeySpan) -> bool,
     ) -> Result<Option<String>, SystemError> {
-        if span.start >= span.end || !keys::user_span().covers(span) {
-            return Err(SystemError::Invalid(format!("{span} is not a span of application keys")));
+        let etcd = keys::etcd_parts(&span.start).map(|(name, _)| KeySpan::prefix(keys::etcd(name, &[keys::ETCD_KEYS])));
+        if span.start >= span.end || !etcd.unwrap_or_else(keys::user_span).covers(span) {
+            return Err(SystemError::Invalid(format!("{span} is not a span of application keys or of etcd keys")));
         }
         let role = self.editable(name)?;
         let (changed, access) = match access {
