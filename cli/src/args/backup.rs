@@ -9,7 +9,7 @@ use flotilla_types::Timestamp;
 use super::{Common, Encoding, SpanArgs};
 
 /// The options that select what to restore.
-const TARGETS: [&str; 5] = ["cluster", "table", "prefix", "from", "to"];
+const TARGETS: [&str; 6] = ["cluster", "table", "etcd", "prefix", "from", "to"];
 
 // Where the backups are. A doc comment would replace the help of the commands that include these arguments.
 #[derive(Debug, Clone, Args)]
@@ -106,15 +106,20 @@ pub enum ScheduleCommand {
 pub struct Restore {
     #[command(flatten)]
     pub location: LocationArgs,
-    /// Restore all keys, SQL databases, queues, topics, users and policies into a cluster that has no data.
+    /// Restore all keys, SQL databases, queues, topics, etcd keyspaces, users and policies into a cluster that has no data.
     #[arg(long, conflicts_with_all = ["table", "prefix", "from", "to"])]
     pub cluster: bool,
     /// Restore one SQL table. The name may be qualified with its schema and database, and is quoted as in SQL.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["prefix", "from", "to"])]
     pub table: Option<String>,
+    /// Restore one keyspace of the etcd API, with its leases and its policy. The destination must not exist, or must
+    /// never have been written.
+    #[arg(long, value_name = "KEYSPACE")]
+    #[arg(conflicts_with_all = ["cluster", "table", "prefix", "from", "to", "without_localities"])]
+    pub etcd: Option<String>,
     #[command(flatten)]
     pub span: SpanArgs,
-    /// The new name for --table, or the new prefix for --prefix.
+    /// The new name for --table or --etcd, or the new prefix for --prefix.
     #[arg(long, value_name = "NEW", conflicts_with_all = ["cluster", "from", "to"])]
     pub into: Option<String>,
     /// The time to restore: as in RFC 3339 (2026-03-01T12:00:00Z), as SQL's now() prints it, or a timestamp that

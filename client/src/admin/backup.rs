@@ -40,7 +40,7 @@ pub struct RestoreOptions {
 /// The part of a backup that [`Client::restore`] restores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestoreTarget {
-    /// All application keys, SQL databases, queues, topics, users and placement policies.
+    /// All application keys, SQL databases, queues, topics, etcd keyspaces, users and placement policies.
     Cluster,
     /// One SQL table. Names have the form `[[database.]schema.]table`, and are quoted as in SQL.
     Table {
@@ -58,6 +58,13 @@ pub enum RestoreTarget {
         /// The prefix in the cluster.
         new_prefix: Bytes,
     },
+    /// One keyspace of the etcd API, with its leases and its placement policy.
+    EtcdKeyspace {
+        /// The name in the backup.
+        name: String,
+        /// The name of the restored keyspace, if it differs.
+        new_name: Option<String>,
+    },
 }
 
 impl From<RestoreTarget> for wire::Target {
@@ -69,6 +76,7 @@ impl From<RestoreTarget> for wire::Target {
             RestoreTarget::RenamedPrefix { prefix, new_prefix } => {
                 Self::RenamedPrefix(wire::RenamedPrefix { prefix, new_prefix })
             }
+            RestoreTarget::EtcdKeyspace { name, new_name } => Self::EtcdKeyspace(wire::EtcdKeyspace { name, new_name }),
         }
     }
 }

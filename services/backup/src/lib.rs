@@ -9,7 +9,8 @@
 //! | `service` | [`Backups`], the entry point |
 //! | `create`, `restore`, `verify` | the three kinds of job; `payload` has their arguments |
 //! | `tasks` | the parts of a backup or a restore that any node runs, and their distribution over the nodes |
-//! | `repair` | the job that repairs coordination state and interrupted restores after a recovery from a lost quorum |
+//! | `repair` | the job that repairs everything except SQL after a recovery from a lost quorum |
+//! | `etcd` | what these jobs do differently for the keyspaces of the etcd API |
 //! | `schedule` | periodic backups and their retention |
 //! | `collection` | the files at one URL, and the merging of a chain into rows |
 //! | `access` | the checks that a collection belongs to this cluster, and that all nodes see it |
@@ -31,6 +32,7 @@ mod collection;
 mod create;
 mod encryption;
 mod environment;
+mod etcd;
 mod loading;
 mod payload;
 mod peers;

@@ -51,7 +51,7 @@ pub(crate) enum BackupMode {
 /// The part of a backup to restore. A restore never overwrites data: its destination must be empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoreTarget {
-    /// All application keys, SQL databases, queues, topics, users and placement policies.
+    /// All application keys, SQL databases, queues, topics, etcd keyspaces, users and placement policies.
     Cluster,
     /// One SQL table with its indexes, sequences and placement policy.
     Table(TableName),
@@ -59,12 +59,19 @@ pub enum RestoreTarget {
     Span(KeySpan),
     /// The application keys that have one prefix, under another.
     RenamedPrefix(PrefixRewrite),
+    /// One keyspace of the etcd API, with its leases and its placement policy.
+    EtcdKeyspace {
+        /// The name in the backup.
+        name: String,
+        /// The name of the restored keyspace, if it differs.
+        new_name: Option<String>,
+    },
 }
 
 impl RestoreTarget {
     /// Returns whether the target can have keys that belong to coordination sessions.
     pub(crate) const fn has_session_keys(&self) -> bool {
-        !matches!(self, Self::Table(_))
+        !matches!(self, Self::Table(_) | Self::EtcdKeyspace { .. })
     }
 }
 
@@ -76,6 +83,8 @@ impl fmt::Display for RestoreTarget {
             Self::Table(TableName { name, new_name: Some(new_name) }) => write!(f, "table {name} into {new_name}"),
             Self::Span(span) => write!(f, "span {span}"),
             Self::RenamedPrefix(PrefixRewrite { from, to }) => write!(f, "prefix {from} into {to}"),
+            Self::EtcdKeyspace { name, new_name: None } => write!(f, "etcd keyspace {name}"),
+            Self::EtcdKeyspace { name, new_name: Some(new_name) } => write!(f, "etcd keyspace {name} into {new_name}"),
         }
     }
 }

@@ -5,23 +5,31 @@
 use std::time::Duration;
 
 use flotilla_kv::ProtectRequest;
+use flotilla_system::auth::SpanSet;
 use flotilla_system::jobs::{JobContext, JobId};
 use flotilla_system::{auth, policies};
-use flotilla_types::{KeySpan, Protection, RequestId, Timestamp, keys, milliseconds};
+use flotilla_types::{KeySpan, Protection, RequestId, Timestamp, keys, milliseconds, stable_hash};
 
 use crate::environment::Environment;
-use crate::{BackupId, Result, loading};
+use crate::{BackupId, Result, etcd, loading};
 
 const JOB_OWNER_PREFIX: &str = "backup job ";
 
-/// Returns the spans that a backup contains. They do not overlap.
-pub(crate) fn backup_spans() -> Vec<KeySpan> {
+/// Returns the spans whose history a backup contains. That excludes the ranges that hold only the log of an etcd
+/// keyspace, whose GC threshold is always recent.
+pub(crate) async fn backup_spans(env: &Environment) -> Result<SpanSet> {
     let mut spans = vec![KeySpan::point(auth::catalog_key()), KeySpan::point(policies::key())];
     let permanent_sql = KeySpan { start: keys::SQL, end: keys::SQL_TEMPORARY };
     spans.extend([permanent_sql, flotilla_coordination::ownership_span(), keys::user_span()]);
     spans.extend(flotilla_coordination::message_spans());
-    spans.push(loading::span());
-    spans
+    spans.extend([loading::span(), etcd::SPAN]);
+    let mut spans = SpanSet::from(spans);
+    for range in env.router.divide_by_range(&etcd::SPAN, env.deadline()).await? {
+        if keys::is_in_etcd_log(&range) {
+            spans.remove(&range);
+        }
+    }
+    Ok(spans)
 }
 
 /// The holder of a protection.
@@ -41,26 +49,52 @@ impl Owner<'_> {
         }
     }
 
-    fn protection_id(self, job: JobId, at: Timestamp) -> RequestId {
-        RequestId::new(milliseconds(at.since(Timestamp::ZERO)), job.0, u32::from(matches!(self, Self::Schedule(_))))
+    fn protection_id(self, job: JobId, at: Timestamp, spans: &[KeySpan]) -> RequestId {
+        let bytes = spans.iter().flat_map(|span| span.start.as_bytes().iter().chain(span.end.as_bytes()));
+        let hash = bytes.fold(matches!(self, Self::Schedule(_)).into(), |hash, byte| stable_hash(hash, (*byte).into()));
+        RequestId::new(milliseconds(at.since(Timestamp::ZERO)), job.0, hash as u32)
     }
 
-    /// Protects all spans of a backup at `at`, on behalf of `job`. Repeating the call adds no second protection.
+    /// Protects all spans of a backup at `at`, on behalf of `job`.
     pub(crate) async fn protect(self, env: &Environment, job: JobId, at: BackupId, lifetime: Duration) -> Result<()> {
-        let request = ProtectRequest {
-            id: self.protection_id(job, at.timestamp()),
-            spans: backup_spans(),
-            timestamp: Some(at.timestamp()),
-            lifetime: lifetime.min(Protection::LIFETIME_MAX),
-            owner: self.name(),
-        };
-        Ok(env.router.protect(request, env.deadline()).await.map(drop)?)
+        self.protect_spans(env, job, at, lifetime, backup_spans(env).await?.spans()).await
+    }
+
+    /// Protects `spans` at `at`, on behalf of `job`. Repeating the call adds no second protection.
+    pub(crate) async fn protect_spans(
+        self,
+        env: &Environment,
+        job: JobId,
+        at: BackupId,
+        lifetime: Duration,
+        spans: &[KeySpan],
+    ) -> Result<()> {
+        for spans in spans.chunks(Protection::SPANS_MAX) {
+            let request = ProtectRequest {
+                id: self.protection_id(job, at.timestamp(), spans),
+                spans: spans.to_vec(),
+                timestamp: Some(at.timestamp()),
+                lifetime: lifetime.min(Protection::LIFETIME_MAX),
+                owner: self.name(),
+            };
+            env.router.protect(request, env.deadline()).await?;
+        }
+        Ok(())
     }
 
     /// Releases the owner's protections of timestamps below `limit`.
     pub(crate) async fn release_below(self, env: &Environment, limit: Timestamp) -> Result<()> {
+        self.release_if(env, |protection| protection.timestamp < limit).await
+    }
+
+    /// Releases the owner's protections of the logs of etcd keyspaces.
+    pub(crate) async fn release_etcd_logs(self, env: &Environment) -> Result<()> {
+        self.release_if(env, |protection| protection.spans.iter().all(keys::is_in_etcd_log)).await
+    }
+
+    async fn release_if(self, env: &Environment, is_released: impl Fn(&Protection) -> bool) -> Result<()> {
         for protection in env.router.protections(env.deadline()).await?.list {
-            if protection.owner == self.name() && protection.timestamp < limit {
+            if protection.owner == self.name() && is_released(&protection) {
                 env.router.unprotect(protection.id, env.deadline()).await?;
             }
         }
@@ -83,7 +117,7 @@ pub(crate) async fn release_for_job(env: &Environment, context: &JobContext) -> 
         let job = protection.owner.strip_prefix(JOB_OWNER_PREFIX).and_then(|id| id.parse().ok()).map(JobId);
         // An operator's protection may have any owner, but it has a random id.
         if let Some(job) = job
-            && protection.id == Owner::Job(job).protection_id(job, protection.timestamp)
+            && protection.id == Owner::Job(job).protection_id(job, protection.timestamp, &protection.spans)
             && others.iter().all(|other| other.id != job)
         {
             env.router.unprotect(protection.id, env.deadline()).await?;

@@ -1,6 +1,6 @@
 //! The job that repairs everything except SQL after a recovery from a lost quorum (docs/design/recovery.md, "Repairs"):
-//! interrupted restores, sessions, locks, groups, barriers, queues and topics. It also reports the losses that nothing
-//! in the cluster can detect.
+//! interrupted restores, sessions, locks, groups, barriers, queues, topics and etcd keyspaces. It also reports the
+//! losses that nothing in the cluster can detect.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::environment::Environment;
 use crate::payload::RESTORE;
-use crate::{Result, abandoned};
+use crate::{Result, abandoned, etcd};
 
 /// The number of ranges that one step checks for an abandoned restore.
 const STEP_RANGES: usize = 256;
@@ -44,6 +44,7 @@ enum Stage {
     Sessions,
     Keys,
     Rows,
+    Keyspaces,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -75,6 +76,7 @@ impl Repair for ServiceRepair<'_> {
             let (lost, deadline) = (&self.loss.spans, self.env.deadline());
             let step = match stage {
                 Stage::Restores => return self.release_ranges(resume).await,
+                Stage::Keyspaces => return self.repair_keyspaces(resume).await,
                 Stage::Sessions => self.coordinator.end_lost_sessions(lost, self.loss.at(), resume, deadline).await,
                 Stage::Keys => self.coordinator.delete_revived_keys(lost, self.loss.at(), resume, deadline).await,
                 Stage::Rows => self.coordinator.repair(lost, resume, deadline).await,
@@ -86,18 +88,16 @@ impl Repair for ServiceRepair<'_> {
             }
             let (next, made) = if stage == Stage::Sessions {
                 let sessions = counted(changes, "session");
-                (Some(Position::start_of(Stage::Keys)), format!("ended {sessions} that may have lost locks or keys"))
+                (Stage::Keys, format!("ended {sessions} that may have lost locks or keys"))
             } else if stage == Stage::Keys {
                 let deleted = counted(changes, "key");
-                (Some(Position::start_of(Stage::Rows)), format!("deleted {deleted} of ended sessions"))
+                (Stage::Rows, format!("deleted {deleted} of ended sessions"))
             } else {
-                (None, format!("corrected {} of locks, groups, barriers, queues and topics", counted(changes, "row")))
+                let rows = counted(changes, "row");
+                (Stage::Keyspaces, format!("corrected {rows} of locks, groups, barriers, queues and topics"))
             };
-            let mut findings = Vec::from_iter((changes > 0).then_some(Finding::Made(made)));
-            if next.is_none() {
-                findings.extend(self.undetectable_losses().await?);
-            }
-            Ok(Step { next, findings })
+            let findings = Vec::from_iter((changes > 0).then_some(Finding::Made(made)));
+            Ok(Step { next: Some(Position::start_of(next)), findings })
         })
     }
 
@@ -107,6 +107,7 @@ impl Repair for ServiceRepair<'_> {
             Stage::Sessions => "ending sessions",
             Stage::Keys => "searching for keys of ended sessions",
             Stage::Rows => "checking locks, groups, barriers, queues and topics",
+            Stage::Keyspaces => "repairing etcd keyspaces",
         };
         text.to_owned()
     }
@@ -126,7 +127,7 @@ impl ServiceRepair<'_> {
                         let Some(span) = abandoned::release(env, self.jobs, range, job).await? else { continue };
                         findings.push(Finding::Needed(format!(
                             "restore job {job} was lost, and {span} may hold only a part of its keys. Delete any \
-                             application keys, queues or topics there, and repeat the restore"
+                             application keys, queues, topics or etcd keyspaces there, and repeat the restore"
                         )));
                     }
                     read => drop(read?),
@@ -135,6 +136,17 @@ impl ServiceRepair<'_> {
         }
         let stage = if resume.is_some() { Stage::Restores } else { Stage::Sessions };
         Ok(Step { next: Some(Position { stage, resume, changes: 0 }), findings })
+    }
+
+    /// Does a step of the last stage.
+    async fn repair_keyspaces(&self, from: Option<Key>) -> Result<Step<Position>> {
+        if self.loss.affects(&etcd::SPAN)
+            && let Step { next: resume @ Some(_), findings } =
+                etcd::repair_step(self.env, &self.loss, from.unwrap_or(keys::ETCD)).await?
+        {
+            return Ok(Step { next: Some(Position { resume, ..Position::start_of(Stage::Keyspaces) }), findings });
+        }
+        Ok(Step { next: None, findings: self.undetectable_losses().await? })
     }
 
     /// Describes what may be missing although all surviving data is consistent.

@@ -22,7 +22,7 @@ use crate::restore::RestoreJob;
 use crate::verify::VerifyJob;
 use crate::{
     BackupConfig, BackupId, BackupLocation, BackupServices, Manifest, RestoreOptions, RestoreTarget, Result, Schedule,
-    ScheduleOptions, Schedules, access, schedule, tasks,
+    ScheduleOptions, Schedules, access, etcd, schedule, tasks,
 };
 
 const SCHEDULER_INTERVAL: Duration = Duration::from_secs(2);
@@ -303,6 +303,10 @@ fn validate_target(target: &RestoreTarget) -> Result<()> {
         RestoreTarget::Span(span) => check_span(span),
         RestoreTarget::RenamedPrefix(rewrite) => {
             [&rewrite.from, &rewrite.to].into_iter().try_for_each(|key| check_span(&KeySpan::prefix(key.clone())))
+        }
+        RestoreTarget::EtcdKeyspace { name, new_name } => {
+            let mut names = new_name.iter().chain([name]);
+            names.try_for_each(|name| etcd::parse_name(name).map(drop))
         }
     }
 }

@@ -9,6 +9,7 @@
 //! | `log/entry/<id><revision>` | [`Entry`](crate::records::Entry): the revisions that follow `revision` |
 //! | `log/head` | [`Head`](crate::records::Head) |
 //! | `log/lease/<lease>` | [`Lease`](crate::records::Lease) |
+//! | `log/reset` | the progress of the last [reset](crate::reset) |
 //!
 //! The keys of entries contain the id of the keyspace, so that a delayed deletion of old entries cannot affect a later
 //! keyspace of the same name.
@@ -146,6 +147,12 @@ impl fmt::Display for KeyspaceName {
 }
 
 impl KeyspaceName {
+    /// Returns the keyspace to which the row `key` belongs.
+    #[must_use]
+    pub fn of_row(key: &Key) -> Option<Self> {
+        keys::etcd_parts(key)?.0.parse().ok()
+    }
+
     /// Returns the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -209,6 +216,14 @@ impl KeyspaceName {
 
     pub(crate) fn attachment_rows(&self, lease: i64, range: &KeyRange) -> KeySpan {
         range.below(&self.attachment_row(lease, b""))
+    }
+
+    pub(crate) fn all_attachment_rows(&self) -> KeySpan {
+        KeySpan::prefix(self.row(&[ATTACHMENTS]))
+    }
+
+    pub(crate) fn reset_key(&self) -> Key {
+        self.row(&[keys::ETCD_LOG, b"reset"])
     }
 
     /// Returns the key of the entry that follows the revision `after`, in the keyspace with the id `id`.

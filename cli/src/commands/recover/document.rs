@@ -23,7 +23,7 @@ use crate::output::{counted, table_text};
 const ROWS_MAX: usize = 50;
 
 /// What the loss of writes means in each keyspace that applications do not write directly.
-const CONSEQUENCES: [(KeySpan, &str); 3] = [
+const CONSEQUENCES: [(KeySpan, &str); 4] = [
     (
         KeySpan { start: keys::SYSTEM, end: keys::SQL },
         "users, passwords, grants, settings, policies and jobs may be outdated; repeat recent revocations",
@@ -33,8 +33,12 @@ const CONSEQUENCES: [(KeySpan, &str); 3] = [
         "SQL schemas may be outdated; a job repairs indexes and sequences, and reports rows that violate constraints",
     ),
     (
-        KeySpan { start: keys::COORDINATION, end: keys::USER },
+        KeySpan { start: keys::COORDINATION, end: keys::ETCD },
         "all sessions, locks and claims end, and queues and topics may lose or repeat messages",
+    ),
+    (
+        KeySpan { start: keys::ETCD, end: keys::USER },
+        "etcd keyspaces in these spans may lose recent writes and leases, and their clients must list again",
     ),
 ];
 

@@ -34,10 +34,11 @@ pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Ou
 }
 
 pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let target = match (args.table, &args.span.prefix, args.into) {
+    let target = match (args.table, args.etcd, &args.span.prefix, args.into) {
         _ if args.cluster => RestoreTarget::Cluster,
-        (Some(name), _, new_name) => RestoreTarget::Table { name, new_name },
-        (None, Some(prefix), Some(into)) => RestoreTarget::RenamedPrefix {
+        (Some(name), _, _, new_name) => RestoreTarget::Table { name, new_name },
+        (None, Some(name), _, new_name) => RestoreTarget::EtcdKeyspace { name, new_name },
+        (None, None, Some(prefix), Some(into)) => RestoreTarget::RenamedPrefix {
             prefix: args.encoding.argument("--prefix", prefix)?,
             new_prefix: args.encoding.argument("--into", &into)?,
         },

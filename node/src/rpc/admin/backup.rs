@@ -82,6 +82,9 @@ impl BackupService {
                 let (from, to) = (admission.user_key(&renamed.prefix)?, admission.user_key(&renamed.new_prefix)?);
                 RestoreTarget::RenamedPrefix(PrefixRewrite { from, to })
             }
+            Target::EtcdKeyspace(keyspace) => {
+                RestoreTarget::EtcdKeyspace { name: keyspace.name, new_name: keyspace.new_name }
+            }
         })
     }
 }

@@ -81,6 +81,7 @@ impl Manifest {
         self.full == self.id
     }
 
+    /// Returns the layers that cover all spans of the backup.
     pub(crate) fn layers(&self) -> impl Iterator<Item = Layer> + use<> {
         self.is_full().then_some(Layer::Snapshot).into_iter().chain((self.start < self.id).then_some(Layer::Changes))
     }
@@ -90,13 +91,16 @@ impl Manifest {
     }
 }
 
-/// One of the two sets of versions in a backup.
+/// One of the sets of versions in a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Layer {
     /// The value of every key at [`Manifest::start`]. Only full backups have this.
     Snapshot,
     /// Every version above [`Manifest::start`], up to and including [`Manifest::id`].
     Changes,
+    /// The ends of the logs of the etcd keyspaces at [`Manifest::id`]. The other layers have no rows of these logs, and
+    /// a restore reads this layer only from the last backup of its chain.
+    EtcdLogs,
 }
 
 /// A file and its expected content. A file that was replaced by another valid one is thus detected too.

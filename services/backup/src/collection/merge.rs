@@ -15,7 +15,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::manifest::IndexFile;
-use super::{BackupId, Collection, DataFile, Version};
+use super::{BackupId, Collection, DataFile, Layer, Version};
 use crate::Result;
 
 /// The number of files that a reader requests at a time.
@@ -55,7 +55,8 @@ impl BackupView {
             let mut next = manifest.index;
             while let Some(index) = next {
                 let IndexFile { previous, entries } = view.collection.index_file(&index).await?;
-                for data in entries.into_iter().filter_map(|entry| entry.data) {
+                let needed = entries.into_iter().filter(|entry| entry.layer != Layer::EtcdLogs || manifest.id == id);
+                for data in needed.filter_map(|entry| entry.data) {
                     let key_bytes = data.keys.start.as_bytes().len() + data.keys.end.as_bytes().len();
                     view.hold(FILE_OVERHEAD + 3 * data.file.path.len() + key_bytes)?;
                     view.files.push(data);

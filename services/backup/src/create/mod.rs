@@ -18,12 +18,13 @@ use flotilla_kv::KvError;
 use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate, counted};
 use flotilla_system::repair::{REPAIR_SERVICES, REPAIR_SQL};
 use flotilla_system::{SystemError, nodes};
+use flotilla_types::KeySpan;
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryFutureExt, stream};
+use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::abandoned::release_abandoned_ranges;
-use crate::collection::{Collection, format_time};
+use crate::collection::{Collection, Layer, format_time};
 use crate::environment::Environment;
 use crate::payload::{BackupMode, Payload};
 use crate::protection::{self, Owner};
@@ -41,6 +42,8 @@ struct Checkpoint {
     manifest: Manifest,
     /// The number of exported spans, for the progress report.
     spans_done: usize,
+    /// The spans of [`Layer::EtcdLogs`], until they are exported.
+    etcd_logs: Vec<KeySpan>,
     is_exported: bool,
 }
 
@@ -90,12 +93,19 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
             let is_incremental = mode == BackupMode::Incremental;
             let (collection, unchecked) = access::open_for_writing(env, &location, is_incremental).await?;
             loading::remove_abandoned(env, context).await?;
-            let manifest = plan(env, job, &collection, &mode).await?;
-            let checkpoint = Checkpoint { manifest, spans_done: 0, is_exported: false };
+            let id = choose_end(env).await?;
+            // The planning may take longer than these logs keep old versions.
+            let etcd_logs = flotilla_etcd::reset::log_tails(&env.router, id.timestamp(), env.deadline()).await?;
+            Owner::Job(job).protect_spans(env, job, id, PROTECTION_LIFETIME, &etcd_logs).await?;
+            let manifest = plan(env, job, id, &collection, &mode).await?;
+            let checkpoint = Checkpoint { manifest, spans_done: 0, etcd_logs, is_exported: false };
             context.update(JobUpdate::default().checkpoint(&checkpoint)?.progress(0.0, "exporting")).await?;
             (collection, unchecked, checkpoint)
         }
     };
+    if !checkpoint.etcd_logs.is_empty() {
+        export_etcd_logs(env, context, &collection, &mut checkpoint).await?;
+    }
     if !checkpoint.is_exported {
         export(env, context, &collection, &mut checkpoint).await?;
     }
@@ -136,12 +146,23 @@ async fn wait_for_repairs(env: &Environment, context: &JobContext) -> Result<()>
     }
 }
 
-/// Chooses the kind of backup and its timestamps, and protects its start. Returns a manifest without files.
-async fn plan(env: &Environment, job: JobId, collection: &Collection, mode: &BackupMode) -> Result<Manifest> {
+/// Chooses the end of a backup, and waits until it has passed.
+async fn choose_end(env: &Environment) -> Result<BackupId> {
     // No write that has been acknowledged is ahead of this node's clock by more than the maximum offset.
     let clock = env.router.clock();
     let id = BackupId::above(clock.now().map_err(KvError::Clock)?.plus(clock.max_offset()));
     env.router.wait_for(id.timestamp(), env.deadline()).await?;
+    Ok(id)
+}
+
+/// Chooses the kind of the backup `id` and its start, and protects that. Returns a manifest without files.
+async fn plan(
+    env: &Environment,
+    job: JobId,
+    id: BackupId,
+    collection: &Collection,
+    mode: &BackupMode,
+) -> Result<Manifest> {
     if let Some(newest) = collection.ids().await?.pop_last().filter(|newest| *newest >= id) {
         // A restore would take that backup for the more recent one.
         return Err(SystemError::Rejected(format!(
@@ -219,6 +240,24 @@ fn extends_chain(mode: &BackupMode, previous: &Manifest, id: BackupId) -> Result
             && previous.schedule.as_ref() == Some(name)
             && id.timestamp().since(previous.full.timestamp()) < *full_after),
     }
+}
+
+/// Exports the ends of the etcd logs. They come first, because old versions pile up quickly while they are protected.
+async fn export_etcd_logs(
+    env: &Environment,
+    context: &JobContext,
+    collection: &Collection,
+    checkpoint: &mut Checkpoint,
+) -> Result<()> {
+    let (job, end) = (context.job().id, checkpoint.manifest.id);
+    env.router.wait_for(end.timestamp(), env.deadline()).await?;
+    let probe = collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, Vec::new()).await?;
+    let work = &Work::Export(Export { layer: Layer::EtcdLogs, start: end, end, probe });
+    let reports = Dispatcher { env, job, collection, work, files: &[] }.run(std::mem::take(&mut checkpoint.etcd_logs));
+    let entries = reports.try_collect::<Vec<_>>().await?.into_iter().filter_map(|progress| progress.entry).collect();
+    collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, entries).await?;
+    context.update(JobUpdate::default().checkpoint(checkpoint)?).await?;
+    Owner::Job(job).release_etcd_logs(env).await
 }
 
 /// Exports all that the checkpoint lacks, and stores the final checkpoint.

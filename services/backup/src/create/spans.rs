@@ -26,7 +26,7 @@ pub(super) async fn remaining(
     for layer in manifest.layers() {
         let completed = entries.iter().filter(|entry| entry.layer == layer);
         let completed = SpanSet::from(completed.filter_map(|entry| entry.completed.clone()).collect::<Vec<_>>());
-        let (mut remaining, mut parts) = (SpanSet::from(backup_spans()), Vec::new());
+        let (mut remaining, mut parts) = (backup_spans(env).await?, Vec::new());
         for span in completed.spans() {
             remaining.remove(span);
         }

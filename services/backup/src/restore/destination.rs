@@ -1,5 +1,7 @@
 //! Operations on the spans that a restore writes to (docs/design/durability.md, "Offline ranges"). All are idempotent.
 
+use flotilla_etcd::KeyspaceName;
+use flotilla_etcd::reset::is_row_of_unused_keyspace;
 use flotilla_kv::{KvError, ScanRequest};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::JobId;
@@ -19,8 +21,18 @@ pub(super) struct Destination<'a> {
     pub(super) spans: Vec<KeySpan>,
 }
 
-fn require_empty(rows: &[Row]) -> Result<()> {
-    let Some(Row { key, .. }) = rows.first() else { return Ok(()) };
+/// Checks the result of a scan for one row, and returns the key at which to continue.
+fn require_empty(rows: &[Row], resume: Option<Key>) -> Result<Option<Key>> {
+    let Some(row @ Row { key, .. }) = rows.first() else { return Ok(resume) };
+    if is_row_of_unused_keyspace(row) {
+        return Ok(Some(key.next()));
+    }
+    if let Some(name) = KeyspaceName::of_row(key) {
+        return Err(SystemError::Rejected(format!(
+            "the destination is not empty: etcd keyspace {name} is in use. A restore never overwrites data: stop its \
+             clients and run `flotilla etcd drop {name}`, or restore it under another name"
+        )));
+    }
     Err(SystemError::Rejected(format!(
         "the destination is not empty: it has the key {key}. A restore never overwrites data: restore into a new \
          cluster or under another prefix, or delete the existing keys first"
@@ -51,7 +63,7 @@ impl Destination<'_> {
         self.for_each_range(|span| async move {
             let request = ScanRequest { span, reverse: false, rows_max: 1, bytes_max: 1, at: None };
             let chunk = self.env.router.scan(request, self.env.deadline()).await?;
-            require_empty(&chunk.rows).map(|()| chunk.resume)
+            require_empty(&chunk.rows, chunk.resume)
         })
         .await
     }
@@ -79,7 +91,7 @@ impl Destination<'_> {
         self.set_phase(RestorePhase::Loading).await?;
         self.for_each_range(|span| async move {
             let page = self.env.router.first_offline_row(self.job.0, &span, self.env.deadline()).await?;
-            require_empty(&page.rows).map(|()| page.resume)
+            require_empty(&page.rows, page.resume)
         })
         .await
     }

@@ -34,6 +34,7 @@ use self::plan::Plan;
 use crate::abandoned::release_abandoned_ranges;
 use crate::collection::{BackupView, format_time};
 use crate::environment::Environment;
+use crate::etcd::{self, RestoredKeyspace};
 use crate::payload::{Payload, RestoreWork};
 use crate::tasks::{Dispatcher, Load, Work};
 use crate::{RestoreTarget, Result, SqlPlan, SqlSource, access, loading};
@@ -123,7 +124,8 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
     };
     loading::end(context).await?;
     checkpoint.destination(env, context).bring_online().await?;
-    let checkpoint = advance_sequences(env, context, checkpoint).await?;
+    let mut checkpoint = advance_sequences(env, context, checkpoint).await?;
+    checkpoint.notes.extend(etcd::reset_restored(env, &checkpoint.destinations).await?);
     let events: Vec<_> = checkpoint.notes.iter().map(|note| Event::new("restore.deviated", note)).collect();
     let mut status = vec![format!("restored {} as of {}", counted(checkpoint.rows, "key"), format_time(work.as_of))];
     status.extend(checkpoint.notes);
@@ -216,6 +218,8 @@ impl Metadata {
             let own_as_of = (table.is_some() && view.cluster == env.cluster).then_some(view.at);
             let catalog = view.rows(env.sql.catalog_span()).await?;
             metadata.sql = Some(SqlSource { catalog, table, own_as_of, without_localities });
+        }
+        if metadata.sql.is_some() || matches!(target, RestoreTarget::EtcdKeyspace { .. }) {
             metadata.policies = view.value(policies::key()).await?.as_deref().map(policies::decode).transpose()?;
         }
         Ok(metadata)
@@ -234,6 +238,7 @@ struct Restore<'a> {
     /// Lists only the files that `plan` reads, and those that list the keys of sessions.
     view: BackupView,
     metadata: Metadata,
+    keyspaces: Vec<RestoredKeyspace>,
     plan: Plan,
     /// The value of `backup.concurrency`.
     concurrency: usize,
@@ -257,8 +262,10 @@ impl<'a> Restore<'a> {
             (None, None) => None,
         };
         let sql = metadata.sql.as_ref().zip(first_sql_id);
-        let mut plan = Plan::new(target, sql.map_or(Ok(SqlPlan::default()), |(source, id)| env.sql.plan(source, id))?);
-        let notes = plan.exclude_incomplete(&metadata.incomplete_spans);
+        let sql = sql.map_or(Ok(SqlPlan::default()), |(source, id)| env.sql.plan(source, id))?;
+        let (keyspaces, mut notes) = etcd::find_restored(&view, target, &metadata.incomplete_spans).await?;
+        let mut plan = Plan::new(target, sql, &keyspaces);
+        notes.extend(plan.exclude_incomplete(&metadata.incomplete_spans));
         let sessions = target.has_session_keys().then(flotilla_coordination::ownership_span);
         view.files.retain(|file| plan.keys.reads(&file.keys) || sessions.iter().any(|span| span.overlaps(&file.keys)));
         let checkpoint = stored.unwrap_or_else(|| Checkpoint {
@@ -270,7 +277,7 @@ impl<'a> Restore<'a> {
             sequences: None,
             notes,
         });
-        Ok(Self { env, context, target, view, metadata, plan, concurrency, checkpoint })
+        Ok(Self { env, context, target, view, metadata, keyspaces, plan, concurrency, checkpoint })
     }
 
     /// Runs the remaining stages, each of which ends by storing the next. Returns the last checkpoint.
@@ -356,10 +363,15 @@ impl<'a> Restore<'a> {
     }
 
     async fn load(&mut self, remaining: Vec<KeySpan>) -> Result<()> {
+        let (job, began) = (self.context.job().id, Timestamp::from_wall(self.checkpoint.began));
+        for RestoredKeyspace { destination, head, .. } in &self.keyspaces {
+            let row = [(destination.head_key(), head.value(began))];
+            self.env.router.restore_rows(job.0, &row, self.env.deadline()).await?;
+        }
         let load = Load {
             keys: self.plan.keys.clone(),
             at: self.view.at,
-            began: Timestamp::from_wall(self.checkpoint.began),
+            began,
             backups: self.view.backups,
             has_session_keys: self.target.has_session_keys(),
         };

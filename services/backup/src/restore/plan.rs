@@ -3,6 +3,7 @@
 use flotilla_placement::PolicySet;
 use flotilla_types::{KeySpan, keys};
 
+use crate::etcd::RestoredKeyspace;
 use crate::tasks::KeyMap;
 use crate::{PrefixRewrite, RestoreTarget, SqlPlan};
 
@@ -11,19 +12,30 @@ pub(super) struct Plan {
     pub(super) keys: KeyMap,
     /// The spans of the cluster that the restore writes to.
     pub(super) destinations: Vec<KeySpan>,
-    tables: Vec<PrefixRewrite>,
+    /// The tables, or the etcd keyspace, whose policies follow their keys.
+    renamed: Vec<PrefixRewrite>,
     is_cluster: bool,
 }
 
 impl Plan {
-    pub(super) fn new(target: &RestoreTarget, sql: SqlPlan) -> Self {
+    pub(super) fn new(target: &RestoreTarget, sql: SqlPlan, keyspaces: &[RestoredKeyspace]) -> Self {
         let (mut rewrites, mut destinations, mut unchanged) = (sql.storage, Vec::from_iter(sql.span), Vec::new());
+        let mut renamed = sql.tables;
         match target {
             RestoreTarget::Cluster => {
                 unchanged.extend(flotilla_coordination::message_spans());
+                unchanged.extend(keyspaces.iter().map(|keyspace| keyspace.source.span()));
                 unchanged.push(keys::user_span());
             }
             RestoreTarget::Table(_) => {}
+            RestoreTarget::EtcdKeyspace { .. } => {
+                for RestoredKeyspace { source, destination, .. } in keyspaces {
+                    let rewrite = PrefixRewrite { from: source.span().start, to: destination.span().start };
+                    rewrites.push(rewrite.clone());
+                    renamed.push(rewrite);
+                    destinations.push(destination.span());
+                }
+            }
             RestoreTarget::Span(span) => unchanged.push(span.clone()),
             RestoreTarget::RenamedPrefix(rewrite) => {
                 rewrites.push(rewrite.clone());
@@ -32,7 +44,7 @@ impl Plan {
         }
         destinations.extend_from_slice(&unchanged);
         let is_cluster = *target == RestoreTarget::Cluster;
-        Self { keys: KeyMap::new(rewrites, unchanged), destinations, tables: sql.tables, is_cluster }
+        Self { keys: KeyMap::new(rewrites, unchanged), destinations, renamed, is_cluster }
     }
 
     /// Leaves out `spans`, which another restore was loading at the restore time. Returns a note for each that matters.
@@ -51,10 +63,10 @@ impl Plan {
             notes.push("the default policy was already set, and was kept".to_owned());
         }
         for entry in backup.spans() {
-            let table = self.tables.iter().find(|table| KeySpan::prefix(table.from.clone()) == entry.span);
+            let rewrite = self.renamed.iter().find(|rewrite| KeySpan::prefix(rewrite.from.clone()) == entry.span);
             let sql = KeySpan::prefix(keys::SQL);
-            let span = match table {
-                Some(table) => Ok(KeySpan::prefix(table.to.clone())),
+            let span = match rewrite {
+                Some(rewrite) => Ok(KeySpan::prefix(rewrite.to.clone())),
                 None if !self.is_cluster => continue,
                 None if entry.span.overlaps(&sql) && !entry.span.covers(&sql) => Err("it belongs to no restored table"),
                 None => Ok(entry.span.clone()),

@@ -2,7 +2,7 @@
 
 use flotilla_kv::{ChangeScan, ScanRequest};
 use flotilla_system::auth;
-use flotilla_types::{Change, Key, KeySpan, Row, WorkClass};
+use flotilla_types::{Change, Key, KeySpan, Row, Timestamp, WorkClass, keys};
 
 use super::message::{Export, Progress, Reporter, Spans};
 use crate::Result;
@@ -38,7 +38,7 @@ pub(super) async fn run(
     let (exporter, mut is_reload_due) = (Exporter { env, collection, work }, env.checkpoint_timer());
     for (number, span) in spans {
         let mut cursor = match work.layer {
-            Layer::Snapshot => Cursor::Snapshot(span.clone()),
+            Layer::Snapshot | Layer::EtcdLogs => Cursor::Snapshot(span.clone()),
             Layer::Changes => Cursor::Changes(ChangeScan::new(span.clone())),
         };
         while *cursor.position() < span.end {
@@ -75,6 +75,14 @@ impl Exporter<'_> {
             }
         }
         remove_token_key(&mut versions)?;
+        if self.work.layer == Layer::EtcdLogs {
+            // A restore to an earlier time needs the leases too, although keepalives have rewritten them since.
+            let leases = versions.iter_mut().filter(|version| flotilla_etcd::reset::is_lease_row(&version.key));
+            leases.for_each(|version| version.timestamp = Timestamp::ZERO);
+        } else {
+            // A log shares a range with other keys until its sequencer has split it off.
+            versions.retain(|version| keys::etcd_parts(&version.key).is_none_or(|(_, row)| row < keys::ETCD_LOG));
+        }
         let data = self.collection.write_data(self.work.end, env.router.request_id()?, &versions).await?;
         let completed = KeySpan::new(first_key, cursor.position().min(&span.end).detached()).ok();
         Ok(IndexEntry { layer: self.work.layer, completed, data })

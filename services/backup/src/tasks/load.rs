@@ -146,7 +146,10 @@ impl Loader<'_> {
             && let Some(row) = reader.next().await?
         {
             let version = (row.key, row.timestamp);
-            if let Some(key) = self.work.keys.destination(&version.0).filter(|_| !self.ephemeral.contains(&version)) {
+            // The owner of the job has written the heads of etcd keyspaces.
+            let is_head = keys::etcd_parts(&version.0).is_some_and(|(_, row)| row == keys::ETCD_HEAD);
+            let is_omitted = is_head || self.ephemeral.contains(&version);
+            if let Some(key) = self.work.keys.destination(&version.0).filter(|_| !is_omitted) {
                 check_length(&version.0, &key)?;
                 let value = flotilla_coordination::restored_value(&key, row.value, self.work.began);
                 batch.bytes += key.as_bytes().len() + value.len();

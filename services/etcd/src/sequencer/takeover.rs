@@ -7,18 +7,21 @@ use flotilla_types::{ConditionalOp, Purpose};
 use super::reset;
 use crate::Result;
 use crate::log::{StoredLog, check_serving};
-use crate::records::{Applied, Head, State, encode};
+use crate::records::{Applied, Head, encode};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a new epoch, and returns its first head. No append of an earlier sequencer can commit afterwards.
 pub(super) async fn take_over(stored: &StoredLog) -> Result<Head> {
-    let deadline = stored.router.clock().mono() + TIMEOUT;
-    let Some(found) = stored.read_head(deadline).await? else { return create(stored, deadline).await };
-    match stored.state(&found.head, deadline).await? {
-        state @ (State::Restored | State::Recovered) => return Box::pin(reset::run(stored, found.head, state)).await,
-        state => check_serving(state)?,
+    let mut deadline = stored.router.clock().mono() + TIMEOUT;
+    let mut found = stored.read_head(deadline).await?;
+    if reset::is_needed(stored, found.as_ref(), deadline).await? {
+        reset::run(stored).await?;
+        deadline = stored.router.clock().mono() + TIMEOUT;
+        found = stored.read_head(deadline).await?;
     }
+    let Some(found) = found else { return create(stored, deadline).await };
+    check_serving(stored.state(&found.head, deadline).await?)?;
     let (stored, mut old) =
         (StoredLog { router: stored.router.for_purpose(Purpose::Liveness), ..stored.clone() }, found.head);
     let writer = stored.unique_number()?;
@@ -35,7 +38,7 @@ pub(super) async fn take_over(stored: &StoredLog) -> Result<Head> {
 /// Creates an empty keyspace. Fails if it exists.
 pub(crate) async fn create(stored: &StoredLog, deadline: Duration) -> Result<Head> {
     let head = Head::initial(stored.unique_number()?, stored.router.clock().now().map_err(flotilla_kv::KvError::from)?);
-    let applied = encode(&Applied { id: head.id, revision: head.revision });
+    let applied = encode(&Applied { id: head.id, revision: head.revision, is_partial: false });
     stored
         .replace_head(None, &head, vec![ConditionalOp::Write(stored.name.applied_key(), Some(applied))], deadline)
         .await?;

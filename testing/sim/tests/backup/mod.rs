@@ -5,6 +5,7 @@ mod contents;
 mod damage;
 mod distribution;
 mod encryption;
+mod etcd;
 pub(crate) mod harness;
 mod history;
 mod identity;
