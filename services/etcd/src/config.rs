@@ -30,6 +30,8 @@ pub struct EtcdConfig {
     pub maintenance_interval: Duration,
     /// The interval at which an idle watcher receives a progress notification, if it has requested them.
     pub progress_interval: Duration,
+    /// Replaces the cluster setting `gc.ttl`. Only the simulator sets it, because its stores use a shorter TTL.
+    pub gc_ttl: Option<Duration>,
 }
 
 impl EtcdConfig {
@@ -47,6 +49,7 @@ impl EtcdConfig {
             page_bytes: 1 << 20,
             maintenance_interval: Duration::from_secs(10),
             progress_interval: Duration::from_secs(5),
+            gc_ttl: None,
         }
     }
 }

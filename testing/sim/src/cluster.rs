@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::Coordinator;
+use flotilla_etcd::{Endpoint, Etcd, EtcdConfig, KeyspaceName, Session};
 use flotilla_kv::{KvError, Router, TxnConfig, WatchConfig};
 use flotilla_placement::{ClusterSnapshot, Status};
 use flotilla_range::liveness::LivenessConfig;
@@ -213,6 +214,39 @@ impl Cluster {
     #[must_use]
     pub fn coordinator(&self, store: u64) -> Option<Coordinator> {
         Some(self.world.node(StoreId(store))?.coordinator.clone())
+    }
+
+    /// Sets the thresholds of the etcd API on all nodes, before its first use. `gc_ttl` becomes that of the stores.
+    pub fn configure_etcd(&mut self, config: EtcdConfig) {
+        self.world.configure_etcd(config);
+    }
+
+    /// Returns a store's etcd service, which may be used until the store crashes. Returns `None` if it is down.
+    #[must_use]
+    pub fn etcd(&self, store: u64) -> Option<Etcd> {
+        Some(self.world.node(StoreId(store))?.etcd.service.clone())
+    }
+
+    /// Returns a store's endpoint for an etcd keyspace. The first call opens it, and it runs until the store crashes or
+    /// [`Cluster::close_etcd_endpoints`] is called. Returns `None` if the store is down.
+    pub fn etcd_endpoint(&mut self, store: u64, keyspace: &KeyspaceName) -> Option<Endpoint> {
+        self.world.etcd_endpoint(StoreId(store), keyspace)
+    }
+
+    /// Returns a client of [`Cluster::etcd_endpoint`] that may do everything, for use in calls on that store.
+    pub fn etcd_session(&mut self, store: u64, keyspace: &KeyspaceName) -> Option<Session> {
+        self.world.etcd_session(StoreId(store), keyspace)
+    }
+
+    /// Closes the etcd endpoints of all stores.
+    pub fn close_etcd_endpoints(&mut self) {
+        self.world.close_etcd_endpoints();
+    }
+
+    /// Returns the memory that etcd results and watchers have reserved on the running stores, in bytes.
+    #[must_use]
+    pub fn etcd_memory(&self) -> usize {
+        self.world.hosts.values().filter_map(|host| host.node.as_ref()).map(|node| node.etcd.budget.used()).sum()
     }
 
     /// Returns a store's router, which may be used until the store crashes. Returns `None` if the store is down.
@@ -517,6 +551,25 @@ impl Cluster {
             is_valid
         };
         self.world.hosts.iter().filter(|(_, host)| search(&host.disk.engine)).map(|(store, _)| store.0).collect()
+    }
+
+    /// Returns the number and the bytes of the entries in a store's engine that have `part` in their key, including old
+    /// versions.
+    ///
+    /// # Panics
+    /// Panics if the store does not exist, or its engine cannot be read.
+    #[must_use]
+    pub fn engine_size(&self, store: u64, part: &[u8]) -> (usize, usize) {
+        let engine: &dyn Reader = &self.world.hosts[&StoreId(store)].disk.engine;
+        let (mut cursor, mut entries, mut bytes) = (engine.cursor(&[], &[0xff; 8]), 0, 0);
+        let mut is_valid = cursor.seek(&[]).expect("the engine is readable");
+        while is_valid {
+            if cursor.key().windows(part.len()).any(|window| window == part) {
+                (entries, bytes) = (entries + 1, bytes + cursor.key().len() + cursor.value().len());
+            }
+            is_valid = cursor.next().expect("the engine is readable");
+        }
+        (entries, bytes)
     }
 
     /// Steps a store's wall clock by `by_ms` milliseconds, backwards if negative.

@@ -14,13 +14,13 @@
 //!
 //! ```text
 //!   run          schedules everything that happens in one seed, and checks the state after healing
-//!    ├► workload   random clients: key-value operations, transactions, watches, coordination and SQL
+//!    ├► workload   random clients: key-value operations, transactions, watches, coordination, SQL and etcd
 //!    ├► faults     crashes, partitions, clock skew, disk faults
 //!    ├► admin      the administrator: policies, settings, adding and removing nodes
-//!    ├► checks     linearizability, the history of all written versions, and the reads of holders
+//!    ├► checks     linearizability, the history of all written versions, the reads of holders, and a model of etcd
 //!    └► world      the event queue, which connects the nodes, and the invariants across nodes
 //!        ├► setup    the initial stores, localities and settings
-//!        ├► services the placement driver, jobs and settings of one node
+//!        ├► services the placement driver, jobs, settings and etcd service of one node
 //!        ├► sql      the SQL engine of one node
 //!        ├► node     one store's I/O layer around RaftStore and Liveness
 //!        └► runtime  virtual time, async executor, network, disk
@@ -55,7 +55,7 @@ mod world;
 pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
 pub use flotilla_types::SafetyRule;
-pub use run::{Options, Report, SqlSeeds, run};
+pub use run::{EtcdSeeds, Options, Report, SqlSeeds, run};
 pub use scale_out::MessageCounts;
 pub use scenarios::{ReadLeaseScenario, Scenario};
 pub use setup::REGIONS;

@@ -3,8 +3,8 @@
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
 //! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split or merge,
 //! replica move, leader transfer, successor change or driver failover, has no merge in one of the workloads, or lacks
-//! one of the main events of read leases or of the coordination or SQL workload. `lib.rs` describes how the simulator
-//! works.
+//! one of the main events of read leases or of the coordination, SQL or etcd workload. `lib.rs` describes how the
+//! simulator works.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use flotilla_sim::{MessageCounts, Options, RegionalCluster, Report, SafetyRule, Scenario, SqlSeeds, run, with_stack};
+use flotilla_sim::{
+    EtcdSeeds, MessageCounts, Options, RegionalCluster, Report, SafetyRule, Scenario, SqlSeeds, run, with_stack,
+};
 use parking_lot::Mutex;
 
 /// With the system allocator, about a fifth of a seed's CPU time goes to allocation.
@@ -44,10 +46,13 @@ struct Args {
     /// Which seeds also run SQL transactions and schema changes.
     #[arg(long, value_enum, default_value_t = SqlSeeds::Some)]
     sql: SqlSeeds,
+    /// Which seeds also use the etcd API.
+    #[arg(long, value_enum, default_value_t = EtcdSeeds::Some)]
+    etcd: EtcdSeeds,
     /// Turn off the detection of lost in-memory locks, to check that seeds with SQL then fail.
     #[arg(long)]
     ignore_lost_locks: bool,
-    /// Leave out a safety rule, to check that seeds with regions then fail.
+    /// Leave out a safety rule, to check that seeds with regions or with etcd then fail.
     #[arg(long, value_name = "RULE", value_parser = safety_rule)]
     omit_rule: Option<SafetyRule>,
     /// Run no random workloads. Instead, run each scenario with every seed, and check that the omission of each safety
@@ -115,6 +120,20 @@ const READ_LEASE_COUNTERS: [(&str, &str); 7] = [
     ("system_holder_reads", "holder reads of system ranges"),
     ("holder_timeouts", "flotilla_read_lease_timeouts_total"),
 ];
+/// The same for the etcd workload, of which only the seeds that run it count.
+const ETCD_COUNTERS: [(&str, &str); 11] = [
+    ("etcd_revisions", "etcd revisions"),
+    ("etcd_responses", "etcd responses checked"),
+    ("etcd_events", "etcd events checked"),
+    ("etcd_progress", "etcd progress notifications checked"),
+    ("etcd_takeovers", "etcd takeovers"),
+    ("etcd_unknown_outcomes", "etcd writes that committed with an unknown outcome"),
+    ("etcd_bulk_deletions", "etcd bulk deletions of ranges"),
+    ("etcd_bulk_revocations", "etcd bulk deletions of leases"),
+    ("etcd_automatic_compactions", "etcd automatic compactions"),
+    ("etcd_leases_expired", "etcd leases expired"),
+    ("etcd_locks", "etcd locks acquired"),
+];
 const COVERAGE_SEEDS: u64 = 20;
 
 #[derive(Default)]
@@ -152,6 +171,7 @@ fn main() -> ExitCode {
         seconds: args.seconds,
         trace: args.trace,
         sql: args.sql,
+        etcd: args.etcd,
         ignore_lost_locks: args.ignore_lost_locks,
         omit_request_ids: false,
         omitted_rule: args.omit_rule,
@@ -181,7 +201,7 @@ fn main() -> ExitCode {
     }
     let (mut coverage, mut is_covered) = (String::new(), true);
     let count_of = |name| totals.counts.get(name).copied().unwrap_or(0);
-    for (counters, seeds) in [
+    let other_workloads = [
         (&DRIVER_COUNTERS[..], args.seeds),
         // Many seeds have no aborted merge, or none in one of the workloads.
         (&MERGE_COUNTERS[..], args.seeds / 5),
@@ -189,7 +209,9 @@ fn main() -> ExitCode {
         (&SQL_COUNTERS[..], count_of("seeds with SQL")),
         (&READ_LEASE_COUNTERS[..], count_of("seeds with regions")),
         (&[("sql_holder_reads", "holder reads in the SQL workload")][..], count_of("seeds with SQL and regions")),
-    ] {
+    ];
+    let other_workloads = other_workloads.into_iter().filter(|_| args.etcd != EtcdSeeds::Only);
+    for (counters, seeds) in other_workloads.chain([(&ETCD_COUNTERS[..], count_of("seeds with etcd"))]) {
         for (key, name) in counters {
             coverage += &format!(" {key}={}", count_of(*name));
             if count_of(*name) == 0 && seeds >= COVERAGE_SEEDS && args.seconds >= 60 {
@@ -225,7 +247,7 @@ fn run_scenarios(args: &Args) -> ExitCode {
     for rule in &rules {
         let (name, scenario) = (rule.name(), Scenario::aimed_at(*rule));
         match Scenario::detect(*rule, args.trace) {
-            Some((seed, violation)) => println!("without {name:21} {scenario:?} fails with seed {seed}: {violation}"),
+            Some((seed, violation)) => println!("without {name:26} {scenario:?} fails with seed {seed}: {violation}"),
             None => {
                 failed += 1;
                 println!("FAILED: {scenario:?} does not detect the omission of {name}");
@@ -297,5 +319,6 @@ fn add_report(totals: &Mutex<Totals>, report: &Report, options: Options) {
     let (seconds, sql) = (options.seconds, format!("{:?}", options.sql).to_lowercase());
     let (seed, bug) = (report.seed, if options.ignore_lost_locks { " --ignore-lost-locks" } else { "" });
     let rule = options.omitted_rule.map(|rule| format!(" --omit-rule {}", rule.name())).unwrap_or_default();
-    println!("  replay: flotilla-sim --first {seed} --seeds 1 --seconds {seconds} --sql {sql}{bug}{rule} --trace");
+    let workloads = format!("--sql {sql} --etcd {}", format!("{:?}", options.etcd).to_lowercase());
+    println!("  replay: flotilla-sim --first {seed} --seeds 1 --seconds {seconds} {workloads}{bug}{rule} --trace");
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::Coordinator;
+use flotilla_etcd::EtcdConfig;
 use flotilla_kv::{Router, RouterConfig, TxnConfig, WatchConfig};
 use flotilla_range::check::hash;
 use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now, ReadClass, Readers, ShardId};
@@ -47,7 +48,7 @@ use crate::runtime::network::Packet;
 use crate::runtime::read_pool::{Progress, ReadPool};
 use crate::runtime::time::{NodeClock, Time, WallClock};
 use crate::runtime::transport::{Outbox, SimTransport};
-use crate::services::Services;
+use crate::services::{EtcdNode, Services};
 
 /// Store liveness timing. The bound is shorter than in production, so that more leases expire in a run.
 pub(crate) const LIVENESS: LivenessConfig = LivenessConfig {
@@ -142,6 +143,11 @@ pub(crate) const fn settings_event(seed: u64, settings: RangeSettings) -> Event 
     Event::Settings(RangeSettings { gc_ttl: gc_config(seed).ttl, ..settings })
 }
 
+/// Returns `config` with the GC TTL that the stores of `seed` apply.
+pub(crate) const fn etcd_config(seed: u64, config: EtcdConfig) -> EtcdConfig {
+    EtcdConfig { gc_ttl: Some(gc_config(seed).ttl), ..config }
+}
+
 /// Gives the raftstore read access to the in-memory Raft log.
 struct SharedLog(Arc<MemoryLog>);
 
@@ -183,6 +189,7 @@ pub(crate) struct Node {
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
     pub(crate) coordinator: Coordinator,
+    pub(crate) etcd: EtcdNode,
     /// `None` in a cluster without a placement driver.
     pub(crate) services: Option<Services>,
     /// `None` unless the node runs a SQL engine.
@@ -230,6 +237,7 @@ pub(crate) struct Host {
     pub(crate) txn: Option<TxnConfig>,
     /// The router's limits on watches.
     pub(crate) watch: WatchConfig,
+    pub(crate) etcd: EtcdConfig,
     /// Whether splits and transfers keep the unreplicated locks.
     pub(crate) hands_over_locks: bool,
     /// Whether the random transaction configuration has a tiny limit for the locks that are known exactly.
@@ -279,6 +287,7 @@ impl Host {
             fenced: None,
             txn: None,
             watch: WatchConfig::default(),
+            etcd: EtcdConfig::default(),
             hands_over_locks: true,
             condenses_locks: false,
             avoids_clock_polls: false,
@@ -378,6 +387,7 @@ impl Host {
             liveness,
             clock,
             coordinator: Coordinator::new(router.clone()),
+            etcd: EtcdNode::new(self.store, router.clone(), outbox.clone(), etcd_config(seed, self.etcd)),
             router,
             services: None,
             scan_processor: None,

@@ -9,6 +9,7 @@ mod checker;
 mod clock_polls;
 mod commit_faults;
 mod coordination;
+mod etcd;
 mod failover;
 mod false_conflicts;
 mod finalization;

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen};
-use flotilla_sim::{History, Options, SqlSeeds, run};
+use flotilla_sim::{EtcdSeeds, History, Options, SqlSeeds, run};
 
 type Op = Operation<Bytes>;
 
@@ -19,6 +19,7 @@ fn histories() -> impl Iterator<Item = &'static History> {
                 seconds: 60,
                 trace: false,
                 sql: SqlSeeds::None,
+                etcd: EtcdSeeds::None,
                 ignore_lost_locks: false,
                 omit_request_ids: false,
                 omitted_rule: None,

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_sim::{Options, SafetyRule, Scenario, SqlSeeds, run};
+use flotilla_sim::{EtcdSeeds, Options, SafetyRule, Scenario, SqlSeeds, run};
 
 const MINUTE: Options = Options {
     seconds: 60,
     trace: false,
     sql: SqlSeeds::None,
+    etcd: EtcdSeeds::None,
     ignore_lost_locks: false,
     omit_request_ids: false,
     omitted_rule: None,
@@ -139,6 +140,17 @@ fn trace_is_determined_by_seed() {
     assert_eq!(hash(7), hash(7));
     assert_eq!(hash(8), hash(8));
     assert_ne!(hash(7), hash(8));
+}
+
+#[test]
+fn short_seeds_with_etcd_pass_and_are_deterministic() {
+    for (seed, etcd) in [(1, EtcdSeeds::Only), (2, EtcdSeeds::Only), (3, EtcdSeeds::All)] {
+        let options = Options { seconds: 20, etcd, ..MINUTE };
+        let report = run(seed, options);
+        assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
+        assert!(report.counts["etcd events checked"] > 0, "seed {seed}: {:?}", report.counts);
+        assert_eq!(run(seed, options).trace_hash, report.trace_hash, "seed {seed}");
+    }
 }
 
 /// Faults can keep a short seed from committing anything, so seeds run until one has done each kind of work.

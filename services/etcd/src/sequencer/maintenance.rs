@@ -6,6 +6,7 @@ use flotilla_kv::Router;
 use flotilla_system::{policies, settings};
 use flotilla_types::{KeySpan, Purpose, RangeId, SplitExpiry, keys};
 
+use super::reset;
 use crate::Result;
 use crate::log::{Current, Log, StoredLog, age};
 
@@ -28,7 +29,11 @@ impl Maintenance {
     /// Runs one round. A step that fails is repeated in the next one.
     pub(super) async fn run(mut self, log: Log) -> Self {
         let deadline = log.mono() + TIMEOUT;
-        let results = [self.trim_and_find_old_entries(&log, deadline).await, self.split(log.stored(), deadline).await];
+        let results = [
+            self.trim_and_find_old_entries(&log, deadline).await,
+            self.split(log.stored(), deadline).await,
+            reset::begin_if_recovered(&log, deadline).await,
+        ];
         for error in results.into_iter().filter_map(Result::err) {
             tracing::debug!(keyspace = %log.name(), %error, "the maintenance of an etcd keyspace has failed; will retry");
         }
@@ -37,7 +42,7 @@ impl Maintenance {
 
     async fn trim_and_find_old_entries(&mut self, log: &Log, deadline: Duration) -> Result<()> {
         let router = log.router();
-        let cluster_ttl = settings::read(router, deadline).await?.gc_ttl;
+        let cluster_ttl = log.config().gc_ttl.unwrap_or(settings::read(router, deadline).await?.gc_ttl);
         let gc_ttl = policies::read(router, deadline).await?.gc_ttls().of(&log.name().data_span(), cluster_ttl);
         self.gc_ttl = Some(gc_ttl);
         let current = log.sync(deadline).await?;

@@ -18,13 +18,14 @@ use flotilla_types::{Isolation, Key, SafetyRule, StoreId, nanoseconds};
 use parking_lot::Mutex;
 use rand::Rng;
 
-use self::final_checks::{coordination, placement, recovery, sql};
+use self::final_checks::{coordination, etcd, placement, recovery, sql};
 use crate::admin::Administrator;
 use crate::checks::history::{History, Observation};
 use crate::faults::{self, Fault, Profile};
 use crate::setup::Setup;
 use crate::sql::with_stack;
 use crate::workload::coordination::{CoordinationWorkload, POLL_INTERVAL, Phase};
+use crate::workload::etcd::{self as etcd_workload, EtcdWorkload};
 use crate::workload::kv::{
     Completion, Completions, KEYS, Op, PROTECTED, PastScans, RESOLVED_BY_RETRY, SCAN_MATCHED, SCAN_MATCHED_BEYOND_TTL,
     SCAN_TOO_OLD, draw, key, perform, possible_writes, start_time,
@@ -65,6 +66,29 @@ impl SqlSeeds {
     }
 }
 
+/// The seeds that run the etcd workload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum EtcdSeeds {
+    /// No seed.
+    None,
+    /// Every fifth seed.
+    Some,
+    /// Every seed.
+    All,
+    /// Every seed, and no other workload runs. This is several times faster.
+    Only,
+}
+
+impl EtcdSeeds {
+    const fn contains(self, seed: u64) -> bool {
+        match self {
+            Self::None => false,
+            Self::Some => seed % 5 == 2,
+            Self::All | Self::Only => true,
+        }
+    }
+}
+
 /// Options for one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
@@ -75,6 +99,8 @@ pub struct Options {
     pub trace: bool,
     /// The seeds that run the SQL workload.
     pub sql: SqlSeeds,
+    /// The seeds that run the etcd workload.
+    pub etcd: EtcdSeeds,
     /// Whether to inject a bug that the SQL workload must find: requests no longer say that their transaction has
     /// unreplicated locks, so no range reports their loss (docs/design/transactions.md, "Lost locks").
     pub ignore_lost_locks: bool,
@@ -120,6 +146,8 @@ enum Plan {
     Resolve,
     /// Polls the workload of watches and coordination.
     Coordinate,
+    /// Polls the workload of the etcd API.
+    Etcd,
     /// Sends a read directly to the holder of a read lease.
     Probe,
     /// Injects a random fault.
@@ -169,6 +197,9 @@ pub(crate) struct Run {
     /// `None` if the seed runs no SQL, and after the checks of that workload.
     pub(crate) sql: Option<SqlWorkload>,
     pub(crate) coordination: CoordinationWorkload,
+    /// `None` if the seed does not use the etcd API, and after the checks of that workload.
+    pub(crate) etcd: Option<EtcdWorkload>,
+    is_etcd_only: bool,
     administrator: Administrator,
     /// Once set, no new faults are injected.
     faults_stopped: bool,
@@ -207,7 +238,8 @@ fn run_on_this_thread(seed: u64, options: Options) -> Report {
 
 impl Run {
     fn new(seed: u64, options: Options) -> Self {
-        let mut setup = Setup::draw(seed, options.sql.contains(seed));
+        let is_etcd_only = options.etcd == EtcdSeeds::Only;
+        let mut setup = Setup::draw(seed, options.sql.contains(seed) && !is_etcd_only);
         setup.hands_over_locks &= !options.ignore_lost_locks;
         setup.omitted_rule = options.omitted_rule;
         let mut world = World::new(seed, &setup);
@@ -221,6 +253,11 @@ impl Run {
         let idle_period = (idle_begins, idle_begins + Duration::from_millis(idle_ms));
         let survives_region = setup.has_regions && setup.stores >= 6;
         let sql = setup.has_sql.then(|| SqlWorkload::new(&mut world.random, !profile.excessive_skew, survives_region));
+        let etcd = options.etcd.contains(seed).then(|| {
+            let config = etcd_workload::draw_config(&mut world.random);
+            EtcdWorkload::new(&mut world, config, profile.excessive_skew)
+        });
+        world.trace.add("seeds with etcd", u64::from(etcd.is_some()));
         world.trace.add("seeds with SQL", u64::from(setup.has_sql));
         world.trace.add("seeds with regions", u64::from(setup.has_regions));
         world.trace.add("seeds with SQL and regions", u64::from(setup.has_sql && setup.has_regions));
@@ -234,18 +271,23 @@ impl Run {
             completions: Arc::new(Mutex::new(Vec::new())),
             transacting: vec![None; TXN_CLIENTS],
             txns: Arc::default(),
-            split_keys: transactions::split_keys(),
+            split_keys: if is_etcd_only { Vec::new() } else { transactions::split_keys() },
             past_scans: Arc::default(),
             history: History::default(),
             operations: 0,
             ops_started: 0,
             seconds: options.seconds,
             sql,
+            etcd,
+            is_etcd_only,
             administrator,
             faults_stopped: false,
             idle_period,
             ending: false,
         };
+        if run.etcd.is_some() {
+            run.plan(Duration::from_millis(600), Plan::Etcd);
+        }
         for client in 0..CLIENTS {
             run.plan(Duration::from_millis(500 + client as u64), Plan::Client(client));
         }
@@ -271,7 +313,7 @@ impl Run {
     fn insufficient_progress(&self) -> Option<String> {
         let committed = |record: &&transactions::Record| matches!(record.status, TxnStatus::Committed(_));
         let (operations, committed) = (self.operations, self.txns.lock().iter().filter(committed).count());
-        (operations < OPERATIONS_MIN || committed < COMMITTED_MIN)
+        (!self.is_etcd_only && (operations < OPERATIONS_MIN || committed < COMMITTED_MIN))
             .then(|| format!("too little progress: {operations} operations and {committed} commits"))
     }
 
@@ -309,6 +351,12 @@ impl Run {
                 self.resolve_transactions();
                 self.plan(Duration::from_secs(2), Plan::Resolve);
             }
+            Plan::Etcd => {
+                let Some(etcd) = &mut self.etcd else { return };
+                etcd.poll(&mut self.world);
+                self.plan(etcd_workload::POLL_INTERVAL, Plan::Etcd);
+            }
+            Plan::Client(_) | Plan::Transact(_) | Plan::Coordinate if self.is_etcd_only => {}
             Plan::Coordinate => {
                 self.coordination.poll(&mut self.world);
                 self.plan(POLL_INTERVAL, Plan::Coordinate);
@@ -577,6 +625,9 @@ impl Run {
     fn stop_workloads(&mut self) {
         self.ending = true;
         self.coordination.enter(Phase::CatchingUp);
+        if let Some(etcd) = &self.etcd {
+            etcd.stop();
+        }
     }
 
     /// Stops the workload, heals the cluster, runs all checks and builds the report.
@@ -636,8 +687,12 @@ impl Run {
         self.fail_orphaned_operations();
         recovery::leaders_elected(self);
         recovery::ranges_cover_all(self);
+        if self.is_etcd_only {
+            return etcd::workload_ends(self);
+        }
         self.read_everything();
         coordination::watchers_catch_up(self);
+        etcd::workload_ends(self);
         sql::workload_ends(self);
         recovery::no_lock_left(self);
         coordination::workload_ends(self);

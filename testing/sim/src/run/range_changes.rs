@@ -77,7 +77,13 @@ impl Run {
 
     /// Chooses a key of one of the workloads.
     fn draw_key(&mut self, kind: Kind) -> Key {
-        if self.world.random.random_bool(0.25)
+        if let Some(etcd) = &self.etcd
+            && (self.is_etcd_only || self.world.random.random_bool(0.4))
+            && let Some(etcd_key) = etcd.draw_key(&mut self.world)
+        {
+            self.world.trace.count("etcd range changes");
+            etcd_key
+        } else if self.world.random.random_bool(0.25)
             && let Some(coordination_key) = self.coordination.draw_key(&mut self.world.random)
         {
             self.world.trace.count("range changes in the coordination keyspace");
@@ -115,6 +121,7 @@ impl Run {
 fn merge_counter(boundary: &Key) -> &'static str {
     match boundary.keyspace() {
         Keyspace::Coordination => "merges in the coordination workload",
+        Keyspace::Etcd => "merges in the etcd workload",
         Keyspace::User if *boundary < keys::user(b"t") => "merges in the key-value workload",
         Keyspace::User => "merges in the transaction workload",
         _ => "merges in the SQL workload",

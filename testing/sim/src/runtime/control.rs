@@ -4,6 +4,7 @@
 //! A call carries the channel for its response. If the network drops the call or the response, the caller learns
 //! nothing and must time out.
 
+use bytes::Bytes;
 use flotilla_system::nodes::Remaining;
 use flotilla_types::{ReportCursor, StoreId, StoreReport, Term};
 use futures::FutureExt;
@@ -19,6 +20,8 @@ pub(crate) enum Call {
     Report(ReportCursor, Responder<StoreReport>),
     /// Requests what is left on a store from the node's placement driver.
     Remaining(StoreId, Responder<Remaining>),
+    /// Commands for the sequencer of an etcd keyspace.
+    Etcd(Bytes, Responder<Bytes>),
 }
 
 impl Call {
@@ -30,6 +33,7 @@ impl Call {
             Self::Leadership(responder) => responder.respond(Err(error)),
             Self::Report(_, responder) => responder.respond(Err(error)),
             Self::Remaining(_, responder) => responder.respond(Err(error)),
+            Self::Etcd(_, responder) => responder.respond(Err(error)),
         }
     }
 }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 pub(crate) const MAX_OFFSET: Duration = Duration::from_millis(250);
 
 /// Wall clock reading at the start of every run, as a realistic offset from the Unix epoch.
-const START: Duration = Duration::from_secs(1_700_000_000);
+pub(crate) const START: Duration = Duration::from_secs(1_700_000_000);
 
 type Timers = BTreeMap<(Duration, u64), oneshot::Sender<()>>;
 

@@ -5,6 +5,7 @@
 //! without any one of those that it is aimed at.
 
 mod best_effort_locks;
+mod etcd;
 mod local_limits;
 mod read_leases;
 
@@ -18,8 +19,6 @@ use crate::cluster::Cluster;
 use crate::setup::Setup;
 use crate::sql::with_stack;
 
-/// How a violation begins. Any other failure means that the scenario has not taken its course.
-const VIOLATIONS: [&str; 3] = ["L1: ", "L2: ", "duplicate key: "];
 /// The seed decides which messages are in flight when the faults begin. This many are tried for an omitted rule.
 const SEEDS_MAX: u64 = 30;
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,12 +34,17 @@ pub enum Scenario {
     LateOwnLock,
     /// The write of a SERIALIZABLE insert arrives after a weaker one has taken its lost locks and committed.
     LateWrite,
+    /// The sequencer of an etcd keyspace moves all the time.
+    EtcdFailovers,
+    /// A node with etcd watchers misses part of the log.
+    EtcdLaggingNode,
 }
 
 impl Scenario {
     /// Returns all scenarios.
     pub fn all() -> impl Iterator<Item = Self> {
-        let others = [Self::LocalLimits, Self::LateOwnLock, Self::LateWrite];
+        let others =
+            [Self::LocalLimits, Self::LateOwnLock, Self::LateWrite, Self::EtcdFailovers, Self::EtcdLaggingNode];
         ReadLeaseScenario::ALL.into_iter().map(Self::ReadLeases).chain(others)
     }
 
@@ -66,16 +70,22 @@ impl Scenario {
             }
             Rule::OwnKeyFirst => Self::LateOwnLock,
             Rule::AbsentUpToWrite => Self::LateWrite,
+            Rule::EtcdCompareHead
+            | Rule::EtcdReadHead
+            | Rule::EtcdProgressAfterEvents
+            | Rule::EtcdCompactRevision
+            | Rule::EtcdStoreKeepalive => Self::EtcdFailovers,
+            Rule::EtcdWatchGap => Self::EtcdLaggingNode,
         }
     }
 
-    /// Runs the scenario of `rule` without that rule. Returns the first seed with a stale read or a duplicate key, and
-    /// that violation. With `trace`, prints every trace line to standard error.
+    /// Runs the scenario of `rule` without that rule. Returns the first seed that violates the invariant of the
+    /// rule, and that violation. With `trace`, prints every trace line to standard error.
     #[must_use]
     pub fn detect(rule: SafetyRule, trace: bool) -> Option<(u64, String)> {
         (0..SEEDS_MAX).find_map(|seed| {
             let failure = Self::aimed_at(rule).run(seed, Some(rule), trace).err()?;
-            VIOLATIONS.iter().any(|start| failure.starts_with(start)).then_some((seed, failure))
+            violations(rule).iter().any(|start| failure.starts_with(start)).then_some((seed, failure))
         })
     }
 
@@ -97,7 +107,23 @@ impl Scenario {
                 with_stack(|| run_script(best_effort_locks::sql_setup(), best_effort_locks::late_own_lock))
             }
             Self::LateWrite => run_script(best_effort_locks::setup(), best_effort_locks::late_write),
+            Self::EtcdFailovers => run_script(etcd::setup(), etcd::move_the_sequencer),
+            Self::EtcdLaggingNode => run_script(etcd::setup(), etcd::cut_off_watchers),
         }
+    }
+}
+
+/// Returns how the violations begin that the omission of `rule` must cause. Any other failure means that the scenario has
+/// not taken its course.
+const fn violations(rule: SafetyRule) -> &'static [&'static str] {
+    match rule {
+        SafetyRule::EtcdCompareHead => &["E1: "],
+        SafetyRule::EtcdReadHead => &["E2: "],
+        SafetyRule::EtcdWatchGap => &["E3: "],
+        SafetyRule::EtcdProgressAfterEvents => &["E4: "],
+        SafetyRule::EtcdCompactRevision => &["E5: "],
+        SafetyRule::EtcdStoreKeepalive => &["E6: "],
+        _ => &["L1: ", "L2: ", "duplicate key: "],
     }
 }
 

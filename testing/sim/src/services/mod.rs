@@ -4,6 +4,7 @@
 //! This module makes no decisions. It supplies what the node's adapters supply, through RPCs on the simulated network,
 //! so a driver knows only what the reports that reach it say.
 
+mod etcd;
 mod peers;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
 use parking_lot::Mutex;
 
+pub(crate) use self::etcd::EtcdNode;
 pub(crate) use self::peers::{Directory, Peers};
 use crate::runtime::control::Call;
 use crate::runtime::transport::TaskOutput;

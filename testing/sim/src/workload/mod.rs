@@ -2,6 +2,7 @@
 
 mod columns;
 pub(crate) mod coordination;
+pub(crate) mod etcd;
 pub(crate) mod grow_only;
 pub(crate) mod kv;
 pub(crate) mod one_shots;

@@ -114,6 +114,10 @@ impl World {
                 self.ask_driver(caller, store, subject, responder);
                 return None;
             }
+            Call::Etcd(request, responder) => {
+                self.serve_etcd(caller, store, request, responder);
+                return None;
+            }
         })
     }
 

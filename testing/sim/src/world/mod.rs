@@ -11,6 +11,7 @@
 
 mod control;
 pub(crate) mod crash_trigger;
+mod etcd;
 mod invariants;
 mod process;
 pub(crate) mod read_leases;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_etcd::EtcdConfig;
 use flotilla_kv::{SendError, WatchConfig};
 use flotilla_range::event::{CallerId, Event, ShardId};
 use flotilla_range::liveness::LivenessEvent;
@@ -146,6 +148,7 @@ pub(crate) struct World {
     /// Whether nodes run the placement driver and the other system services.
     has_driver: bool,
     watch: WatchConfig,
+    etcd: EtcdConfig,
     hands_over_locks: bool,
     shards: u8,
     condenses_locks: bool,
@@ -197,6 +200,7 @@ impl World {
             directory: Directory::default(),
             has_driver: setup.settings.is_some(),
             watch: setup.watch,
+            etcd: EtcdConfig::default(),
             hands_over_locks: setup.hands_over_locks,
             shards: setup.shards,
             condenses_locks: setup.condenses_locks,
@@ -225,7 +229,7 @@ impl World {
         let mut host = Host::new(store, locality, self.has_driver);
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
         (host.condenses_locks, host.shards) = (self.condenses_locks, self.shards);
-        host.omitted_rule = self.omitted_rule;
+        (host.omitted_rule, host.etcd) = (self.omitted_rule, self.etcd);
         if self.holder_reads.is_some() {
             host.history_from = Some(Key::MIN);
             host.avoids_clock_polls = self.has_regions && store != StoreId(1);
@@ -541,6 +545,7 @@ impl World {
     /// it. The duplicate arrives up to 10 s later, possibly long after the transaction has ended, and its response is
     /// discarded.
     fn send_request(&mut self, from: StoreId, to: StoreId, sent: Timestamp, call: CallId, mut request: RangeRequest) {
+        self.count_etcd_request(&request.command);
         if self.ignore_lost_locks
             && let Command::Txn { header, op } = &mut request.command
         {

@@ -122,6 +122,7 @@ fn counter_of(key: &Key) -> &'static str {
         Keyspace::User if *key < keys::user(b"t") => "holder reads in the key-value workload",
         Keyspace::User => "holder reads in the transaction workload",
         Keyspace::Coordination => "holder reads in the coordination workload",
+        Keyspace::Etcd => "holder reads in the etcd workload",
         _ if *key >= keys::SQL_TABLES => "holder reads in the SQL workload",
         _ => "holder reads of system ranges",
     }

@@ -202,7 +202,7 @@ fn own_key(kind: &str, suffix: &[u8]) -> Key {
 }
 
 fn coordination_keyspace() -> KeySpan {
-    KeySpan { start: keys::COORDINATION, end: keys::USER }
+    KeySpan { start: keys::COORDINATION, end: keys::ETCD }
 }
 
 /// Returns the span of all keys that may be watched.

@@ -1,0 +1,5 @@
+//! The etcd API on a simulated cluster.
+
+mod costs;
+pub(crate) mod harness;
+mod outages;

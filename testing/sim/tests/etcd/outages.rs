@@ -1,0 +1,114 @@
+//! Idle periods, elections and crashes.
+
+use std::time::Duration;
+
+use flotilla_etcd::protocol::{DeleteRangeRequest, EventType, LeaseRevokeRequest, RangeRequest};
+use flotilla_etcd::{EtcdConfig, KeyspaceName};
+use flotilla_sim::Cluster;
+use flotilla_types::{KeySpan, keys};
+
+use super::harness::{call, get, grant, next, prefix, put, put_many, put_with_lease, range, watch};
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+/// The stores of this seed have a GC TTL of 8 s.
+#[test]
+fn an_idle_keyspace_stays_readable_and_watchable_beyond_the_gc_ttl() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.configure_etcd(EtcdConfig { cache_bytes: 0, maintenance_interval: seconds(1), ..EtcdConfig::default() });
+    let mut value = "first".repeat(100);
+    let mut revision = put(&mut cluster, 1, "k", &value);
+    for is_down in [false, true] {
+        if is_down {
+            (1..=3).for_each(|store| cluster.crash(store, seconds(40)));
+        }
+        cluster.run_for(seconds(60));
+        let found = range(&mut cluster, 2, RangeRequest { revision, ..prefix("k") }).unwrap();
+        assert_eq!(found.kvs[0].value, value);
+        let (mut responses, previous) = (watch(&mut cluster, 3, "k", revision + 1), value.clone());
+        value += "+";
+        revision = put(&mut cluster, 1, "k", &value);
+        let event = next(&mut cluster, 3, &mut responses).events.remove(0);
+        assert_eq!(event.kv.unwrap().mod_revision, revision);
+        assert_eq!(event.prev_kv.unwrap().value, previous);
+    }
+    assert!(cluster.count("versions garbage-collected") > 0);
+}
+
+/// In etcd, each election restarts all TTLs (etcd issue 9395). No write stores the lease clock here, and each term is
+/// shorter than the interval at which an established sequencer would store it.
+#[test]
+fn a_lease_expires_under_repeated_elections() {
+    let (mut cluster, head) = (Cluster::new(0, 3), KeyspaceName::default().head_key());
+    put(&mut cluster, 1, "other", "");
+    let granted_at = cluster.now();
+    let lease = grant(&mut cluster, 1, 60);
+    put_with_lease(&mut cluster, 1, "k", "", lease);
+    while get(&mut cluster, 1, "k").is_some() {
+        assert!(cluster.now() - granted_at < seconds(150), "the lease does not expire");
+        let to = cluster.leader(&head).unwrap() % 3 + 1;
+        assert!(cluster.transfer(&head, to));
+        cluster.run_for(seconds(3));
+    }
+    assert!(cluster.now() - granted_at >= seconds(60));
+}
+
+#[test]
+fn a_large_deletion_survives_a_crash_of_the_sequencer() {
+    for (is_revocation, delay_ms) in [(false, 0), (false, 150), (true, 0), (true, 150)] {
+        delete_and_crash(is_revocation, Duration::from_millis(delay_ms));
+    }
+}
+
+/// Crashes the sequencer `delay` after it has acknowledged the deletion, while its checkpoints delete the rows.
+fn delete_and_crash(is_revocation: bool, delay: Duration) {
+    const KEYS: usize = 300;
+    let (mut cluster, name) = (Cluster::over_datacenters(0, 3, Duration::from_millis(5)), KeyspaceName::default());
+    cluster.configure_etcd(EtcdConfig { bulk_delete_bytes: 4096, page_bytes: 2048, ..EtcdConfig::default() });
+    let lease = grant(&mut cluster, 2, 3600);
+    let before = put_many(&mut cluster, 2, "many/", KEYS, lease);
+    cluster.run_for(seconds(3));
+    assert!(cluster.transfer(&name.head_key(), 1));
+    cluster.run_for(seconds(3));
+    let (old, mut early) = (range(&mut cluster, 2, prefix("many/")).unwrap().kvs, watch(&mut cluster, 2, "many/", 0));
+    let header = call(&mut cluster, 2, |session, deadline| async move {
+        if is_revocation {
+            return session.lease_revoke(LeaseRevokeRequest { id: lease }, deadline).await.unwrap().header;
+        }
+        let RangeRequest { key, range_end, .. } = prefix("many/");
+        let response = session.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }, deadline).await;
+        assert_eq!(response.as_ref().unwrap().deleted, KEYS as i64);
+        response.unwrap().header
+    });
+    assert_eq!(header.unwrap().revision, before + 1);
+    cluster.run_for(delay);
+    cluster.crash(1, seconds(5));
+    let rows_left = |cluster: &mut Cluster| {
+        let span = KeySpan::prefix(keys::etcd(name.as_str(), &[keys::ETCD_DATA]));
+        let request = flotilla_kv::ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
+        let scan = cluster.call(2, seconds(30), |router, deadline| async move { router.scan(request, deadline).await });
+        scan.unwrap().result.unwrap().rows.len()
+    };
+    assert!(rows_left(&mut cluster) > KEYS, "the deletion was nearly complete before the crash");
+    // This key is in the deleted range, and must not be deleted with the rest of it.
+    assert_eq!(put(&mut cluster, 3, "many/00299", "again"), before + 2);
+    let mut late = watch(&mut cluster, 3, "many/", before + 1);
+    for (store, responses) in [(2, &mut early), (3, &mut late)] {
+        let events = next(&mut cluster, store, responses).events;
+        assert!(events[..KEYS].iter().all(|event| event.r#type() == EventType::Delete));
+        assert!(events[..KEYS].iter().map(|event| event.prev_kv.as_ref().unwrap()).eq(&old));
+    }
+    for wait in [Duration::ZERO, seconds(30)] {
+        cluster.run_for(wait);
+        for (revision, count) in [(before + 1, 0), (0, 1)] {
+            let found = range(&mut cluster, 3, RangeRequest { revision, ..prefix("many/") }).unwrap();
+            assert_eq!((found.kvs.len(), found.count), (count, count as i64));
+        }
+        assert_eq!(range(&mut cluster, 3, RangeRequest { revision: before, ..prefix("many/") }).unwrap().kvs, old);
+    }
+    // The rows `applied` and the new key.
+    assert_eq!(rows_left(&mut cluster), 2);
+    assert_eq!(cluster.failures(), [""; 0]);
+}
