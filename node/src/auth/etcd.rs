@@ -1,6 +1,6 @@
 //! Checks the keys of etcd requests against the user's grants.
 
-use flotilla_etcd::{Access, Caller, EtcdError};
+use flotilla_etcd::{Access, Caller, EtcdError, KeyRange, KeyspaceName};
 use flotilla_security::token::TokenError;
 use flotilla_system::auth::Privileges;
 use flotilla_types::KeySpan;
@@ -61,8 +61,10 @@ impl Operation for Keys<'_> {
         if granted.covers(self.span) || (!self.needs_all && overlaps()) {
             return Ok(());
         }
-        let (keyspace, row) = etcd_parts(&self.span.start).unwrap_or_default();
-        let keys = if self.needs_all { format!("the rows from {}", show(row)) } else { "any key".to_owned() };
+        let (keyspace, _) = etcd_parts(&self.span.start).unwrap_or_default();
+        let prefix = keyspace.parse::<KeyspaceName>().unwrap_or_default().grant_span(&KeyRange::ALL).start;
+        let first = self.span.start.as_bytes().strip_prefix(prefix.as_bytes()).unwrap_or_default();
+        let keys = if self.needs_all { format!("the key or range at {}", show(first)) } else { "any key".to_owned() };
         Err(Missing::EtcdGrant { access, keyspace: keyspace.to_owned(), keys })
     }
 }
@@ -77,7 +79,7 @@ impl Operation for EtcdStream {
 }
 
 impl Denial {
-    /// Returns the error that etcd has for this case. Clients compare the text, so the details are only in the audit log.
+    /// Returns etcd's error for this case. Clients compare the text, so the details are only in the audit log.
     pub(crate) fn for_etcd(&self) -> EtcdError {
         use flotilla_etcd::Code::{InvalidArgument, Unauthenticated};
         match self {

@@ -33,7 +33,11 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::middleware::map_response;
+use bytes::Bytes;
+use flotilla_proto::internal::ListRangesRequest;
 use flotilla_proto::internal::console_server::ConsoleServer;
+use flotilla_proto::v1::RangeDescriptor;
+use flotilla_types::{Key, KeySpan};
 use futures::future::join;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio_util::sync::CancellationToken;
@@ -77,6 +81,24 @@ impl Console {
     /// Adds the service for the consoles of other processes to the `routes` of the peer port.
     pub(crate) fn add_peer_service(&self, routes: Routes) -> Routes {
         routes.add_service(ConsoleServer::new(self.nodes.local().clone()))
+    }
+
+    /// Returns the total size of the ranges that have only keys with `prefix`, as the placement driver knows it.
+    pub(crate) async fn prefix_bytes(&self, prefix: Bytes) -> Result<u64, String> {
+        let span = KeySpan::prefix(Key::new(prefix.clone()));
+        let is_inside = |range: &RangeDescriptor| {
+            span.covers(&KeySpan { start: Key::new(range.start.clone()), end: Key::new(range.end.clone()) })
+        };
+        let (mut request, mut bytes) = (ListRangesRequest { prefix, ..ListRangesRequest::default() }, 0);
+        loop {
+            let page = self.nodes.list_ranges(request.clone()).await?;
+            let inside = page.ranges.iter().filter(|range| range.descriptor.as_ref().is_some_and(is_inside));
+            bytes += inside.filter_map(|range| range.bytes).sum::<u64>();
+            request.offset += page.ranges.len() as u32;
+            if page.ranges.is_empty() || u64::from(request.offset) >= page.matching {
+                return Ok(bytes);
+            }
+        }
     }
 
     /// Samples this process and keeps the last known state up to date, until `stop` is cancelled. Without `metrics`,

@@ -17,9 +17,11 @@ mod status;
 mod streams;
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use flotilla_etcd::protocol::StatusResponse;
 use flotilla_etcd::{Endpoint, Etcd, EtcdConfig, EtcdError, KeyspaceName};
 use flotilla_kv::Router;
 use flotilla_types::budget::Budget;
@@ -31,12 +33,15 @@ use self::peer::PeerClient;
 pub(crate) use self::peer::peer_service;
 use crate::auth::Authenticator;
 use crate::config::{EtcdPortConfig, MemoryBudget};
+use crate::console::Console;
 use crate::listener::Listener;
 use crate::peer::Peers;
 use crate::rpc::{Admission, AuthService, SharedServices};
 
 /// For how long a new endpoint lets requests that require a leader wait for its first heartbeat.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
+/// The interval at which a port asks the placement driver for the size of its keyspace.
+const SIZE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A port that is bound but not served yet.
 pub(crate) struct EtcdListener {
@@ -87,6 +92,8 @@ pub(crate) struct EtcdPort {
     auth: Arc<AuthService>,
     /// The endpoint and the monotonic time of its start. Set once the process has a KV router.
     endpoint: OnceLock<(Endpoint, Duration)>,
+    /// The last known size of the keyspace.
+    size_bytes: AtomicI64,
 }
 
 impl EtcdPort {
@@ -99,6 +106,7 @@ impl EtcdPort {
             admission: shared.admission.clone(),
             auth: Arc::clone(&shared.auth),
             endpoint: OnceLock::new(),
+            size_bytes: AtomicI64::new(0),
         })
     }
 
@@ -107,6 +115,25 @@ impl EtcdPort {
         let (buffers, port) = (self.admission.buffers.clone(), Arc::clone(&self));
         let health = Arc::new(move || port.check_health());
         json::serve(listener, buffers, move |request| self.dispatch(request), health, stop.cancelled_owned()).await;
+    }
+
+    /// Keeps the size of the keyspace up to date, until `stop` is cancelled.
+    pub(crate) async fn follow_size(self: Arc<Self>, console: Arc<Console>, stop: CancellationToken) {
+        let follow = async {
+            loop {
+                tokio::time::sleep(SIZE_INTERVAL).await;
+                if let Ok(bytes) = console.prefix_bytes(self.keyspace.span().start.into_bytes()).await {
+                    self.size_bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Ordering::Relaxed);
+                }
+            }
+        };
+        let _: Option<()> = stop.run_until_cancelled(follow).await;
+    }
+
+    fn status(&self, endpoint: &Endpoint) -> StatusResponse {
+        // etcdctl 3.6 divides by the size.
+        let bytes = self.size_bytes.load(Ordering::Relaxed).max(1);
+        StatusResponse { db_size: bytes, db_size_in_use: bytes, ..endpoint.status() }
     }
 
     /// Returns the reason why clients should not use this port, if there is one.

@@ -100,11 +100,14 @@ fn route(port: Arc<EtcdPort>, path: &str, request: Request<RequestBody>) -> BoxF
         "/etcdserverpb.Cluster/MemberList" => {
             call.local(|endpoint, _: MemberListRequest| Ok(endpoint.member_list())).boxed()
         }
-        "/etcdserverpb.Maintenance/Status" => call.local(|endpoint, _: StatusRequest| Ok(endpoint.status())).boxed(),
+        "/etcdserverpb.Maintenance/Status" => {
+            let port = Arc::clone(&call.port);
+            call.local(move |endpoint, _: StatusRequest| Ok(port.status(endpoint))).boxed()
+        }
         "/etcdserverpb.Maintenance/Alarm" => call.alarm().boxed(),
-        "/etcdserverpb.Maintenance/Defragment" => call
-            .local(|endpoint, _: DefragmentRequest| Ok(DefragmentResponse { header: Some(endpoint.header()) }))
-            .boxed(),
+        "/etcdserverpb.Maintenance/Defragment" => {
+            call.local(|_, _: DefragmentRequest| Ok(DefragmentResponse::default())).boxed()
+        }
         "/etcdserverpb.Auth/AuthStatus" => {
             let enabled = call.is_secure();
             call.local(move |endpoint, _: AuthStatusRequest| {

@@ -48,7 +48,7 @@ pub trait NodeContext: Send + Sync + 'static {
     fn coordinator(&self) -> Option<Coordinator>;
     /// Returns the SQL engine, or `None` if the store is not open yet. It exists whether or not there is a SQL port.
     fn sql_engine(&self) -> Option<Engine>;
-    /// Returns the access to etcd keyspaces, or `None` if the store is not open yet. It exists without an etcd port too.
+    /// Returns the access to etcd keyspaces, or `None` if the store is not open yet. It needs no etcd port.
     fn etcd(&self) -> Option<Etcd>;
     /// Returns the access to backups, or `None` on a gateway or if the store is not open yet.
     fn backups(&self) -> Option<NodeBackups>;

@@ -122,6 +122,9 @@ impl Listeners {
         let console = Console::new(context, shared);
         let forwarded = console.add_peer_service(forwarded);
         tasks.push(tokio::spawn(Arc::clone(&console).run(endpoints.metrics.clone(), stop.clone())));
+        for port in &etcd.ports {
+            tasks.push(tokio::spawn(Arc::clone(port).follow_size(Arc::clone(&console), stop.clone())));
+        }
         if let Some(listener) = self.http {
             let stopped = stop.clone().cancelled_owned();
             let served = http::serve(listener, self.http_hosts, endpoints, console.http_routes(), stopped);

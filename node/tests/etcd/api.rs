@@ -96,7 +96,7 @@ async fn errors_say_what_to_do_or_match_those_of_etcd() {
     assert_fails(client.alarm(AlarmAction::Activate, AlarmType::Nospace, None).await, Code::Unimplemented, "Alarm");
     assert!(client.alarm(AlarmAction::Get, AlarmType::None, None).await.unwrap().alarms().is_empty());
     client.defragment().await.unwrap();
-    let too_large = client.put("key", vec![0; 7 << 18], None).await;
+    let too_large = client.put("key", vec![0_u8; 7 << 18], None).await;
     assert_fails(too_large, Code::InvalidArgument, "etcdserver: request is too large");
     let login = client.update_user(Some(("root".to_owned(), "password".to_owned()))).await;
     assert_fails(login, Code::FailedPrecondition, "etcdserver: authentication is not enabled");
@@ -124,7 +124,7 @@ async fn watcher_that_stops_reading_delays_nobody_and_misses_nothing() {
     // This is several times as much as the flow-control windows and the buffers of a connection hold.
     let revisions = Vec::from_iter(2..34);
     for revision in &revisions {
-        client.put("key", vec![0; 512 << 10], None).await.unwrap();
+        client.put("key", vec![0_u8; 512 << 10], None).await.unwrap();
         assert_eq!(next_revisions(&mut fast, 1).await, [*revision]);
     }
     assert_eq!(next_revisions(&mut slow, revisions.len()).await, revisions);

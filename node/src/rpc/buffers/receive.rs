@@ -405,8 +405,8 @@ impl<M> Messages<M> {
         Ok(Self { memory: receiver.rpc.memory.clone(), receiver: Some(receiver), error: None, message: PhantomData })
     }
 
-    /// Tells the memory watchdog that h2 may buffer data until the next read. For a handler that is not polled while its
-    /// client does not read, and so cannot call [`Self::pause`].
+    /// Tells the memory watchdog that h2 may buffer data until the next read. For a handler that is not polled while
+    /// its client does not read, and so cannot call [`Self::pause`].
     pub(crate) fn set_unread(&mut self) {
         if let Some(receiver) = &mut self.receiver {
             receiver.set_unread(true);

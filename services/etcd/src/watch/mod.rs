@@ -27,6 +27,7 @@ use crate::protocol::watch_create_request::FilterType;
 use crate::protocol::watch_request::RequestUnion;
 use crate::protocol::{Event, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::records::Head;
+use crate::snapshot::yield_now;
 use crate::{Access, Caller, Code, EtcdError, KeyRange, REQUEST_BYTES_MAX, REQUEST_TIMEOUT, Result};
 
 /// The id in a response that concerns no single watcher.
@@ -281,9 +282,16 @@ impl WatchStream {
             ResultMemory::new(self.context.budget.clone(), self.context.caller.consumer().clone(), usize::MAX);
         let deadline = log.mono() + READ_TIMEOUT;
         let read = async {
+            let _scan = match log.recent_entries(&current, from - 1, 0) {
+                Some(_) => None,
+                None => Some(log.begin_scan(self.context.caller.consumer(), deadline).await?),
+            };
             let entries = log.entries_from(&current, from, deadline).await?;
             let builder = EventBuilder::new(watcher, &current.snapshot.data, &mut memory, deadline);
-            builder.build(&entries, from).await.map_err(EtcdError::from)
+            let built = builder.build(&entries, from).await?;
+            // The next tick would be too late for events that were written after a revocation.
+            self.context.caller.check(Access::Read, &log.name().grant_span(&watcher.range))?;
+            Ok::<_, EtcdError>(built)
         };
         match Box::pin(read).await {
             Ok((events, last)) => {
@@ -291,6 +299,10 @@ impl WatchStream {
                 self.response_memory = Some(memory);
                 self.finish_turn(id, last + 1);
             }
+            Err(error) if error.code() == Code::PermissionDenied => {
+                self.cancel(id, &head, WatchResponse { cancel_reason: rejection_reason(&error), ..Default::default() });
+            }
+            Err(error) if error.code() == Code::Unauthenticated => return Err(error),
             Err(error) if error == EtcdError::COMPACTED => {
                 let head = log.sync(deadline).await.map_or(head, |current| current.head);
                 self.cancel_as_compacted(id, &head, head.watch_floor().max(from + 1), String::new());
@@ -437,17 +449,4 @@ impl Watcher {
 /// Formats an error as Go's gRPC library does. etcd's client compares the reason of a cancellation with such texts.
 fn rejection_reason(error: &EtcdError) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
-}
-
-/// Lets other tasks run. A stream whose watchers find no events in memory would otherwise never wait.
-async fn yield_now() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
