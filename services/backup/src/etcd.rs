@@ -86,15 +86,15 @@ pub(crate) async fn find_restored(
 pub(crate) async fn reset_restored(env: &Environment, destinations: &[KeySpan]) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     for name in destinations.iter().filter_map(|span| KeyspaceName::of_row(&span.start)) {
-        loop {
+        let note = loop {
             match reset_step(env, &name).await? {
-                Ok(ResetStatus::Running) => continue,
-                Ok(ResetStatus::Ready(Some(report))) => notes.extend(note_on_leases(&name, &report)),
-                Ok(ResetStatus::Ready(None) | ResetStatus::Importing) => {}
-                Err(damage) => notes.push(damage),
+                Ok(ResetStatus::Running) => {}
+                Ok(ResetStatus::Ready(report)) => break report.and_then(|report| note_on_leases(&name, &report)),
+                Ok(ResetStatus::Importing) => break None,
+                Err(damage) => break Some(damage),
             }
-            break;
-        }
+        };
+        notes.extend(note);
     }
     Ok(notes)
 }

@@ -95,7 +95,7 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
             loading::remove_abandoned(env, context).await?;
             let id = choose_end(env).await?;
             // The planning may take longer than these logs keep old versions.
-            let etcd_logs = flotilla_etcd::reset::log_tails(&env.router, id.timestamp(), env.deadline()).await?;
+            let etcd_logs = flotilla_etcd::admin::log_tails(&env.router, id.timestamp(), env.deadline()).await?;
             Owner::Job(job).protect_spans(env, job, id, PROTECTION_LIFETIME, &etcd_logs).await?;
             let manifest = plan(env, job, id, &collection, &mode).await?;
             let checkpoint = Checkpoint { manifest, spans_done: 0, etcd_logs, is_exported: false };

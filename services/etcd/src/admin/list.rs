@@ -38,13 +38,17 @@ pub async fn keyspaces(router: &Router, deadline: Duration) -> Result<Vec<Keyspa
     Ok(find(router, false, None, deadline).await?)
 }
 
-/// Returns the names of the keyspaces as of `at`, in ascending order. It may omit one whose head is lost.
-pub(crate) async fn keyspaces_with_head_at(
-    router: &Router,
-    at: Timestamp,
-    deadline: Duration,
-) -> Result<Vec<KeyspaceName>, KvError> {
-    find(router, true, Some(at), deadline).await
+/// Returns the rows that a backup at `at` needs of each log: the entries after its checkpoint, the head and the leases.
+///
+/// # Errors
+/// Returns the errors of a read at `at`, and fails if a head is corrupt.
+pub async fn log_tails(router: &Router, at: Timestamp, deadline: Duration) -> Result<Vec<KeySpan>, SystemError> {
+    let mut spans = Vec::new();
+    for name in find(router, true, Some(at), deadline).await? {
+        let Some(head) = decode_head(router.get_at(name.head_key(), at, deadline).await?.row)? else { continue };
+        spans.push(KeySpan { start: name.entry_row(head.id, head.checkpoint.revision), end: name.lease_rows().end });
+    }
+    Ok(spans)
 }
 
 /// Describes all keyspaces that have a head, in the order of their names.

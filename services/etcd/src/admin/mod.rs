@@ -29,8 +29,7 @@ use prost::Message;
 
 pub use self::delete::DeletionStep;
 pub use self::import::{ImportBatch, ImportSource};
-pub(crate) use self::list::keyspaces_with_head_at;
-pub use self::list::{KeyspaceStatus, keyspaces, list};
+pub use self::list::{KeyspaceStatus, keyspaces, list, log_tails};
 use crate::log::StoredLog;
 use crate::records::{Applied, Head, encode};
 use crate::{EtcdError, KeyspaceName};

@@ -8,11 +8,11 @@
 //!               └──────── after a restore ──────▲
 //! ```
 //!
-//! The first transaction fences the sequencer and its checkpoints. Each later one locks the row [`Progress`], does a
+//! The first transaction fences the sequencer and its checkpoints. Each later one locks the row `log/reset`, does a
 //! bounded amount of work, and stores where to continue. A sequencer, a restore job and a repair job can therefore work
 //! on the same reset, and any of them may crash or pause. The keyspace serves again with the last transaction.
 
-mod backup;
+mod restore;
 mod stages;
 
 use std::time::Duration;
@@ -22,7 +22,7 @@ use flotilla_kv::{KvError, Router, ScanRequest, Txn, TxnOptions};
 use flotilla_types::{KeySpan, Purpose, Row, Strength, Timestamp, Wait};
 use prost::Message;
 
-pub use self::backup::{RestoredHead, is_lease_row, is_row_of_unused_keyspace, log_tails};
+pub use self::restore::{RestoredHead, is_lease_row, is_row_of_unused_keyspace};
 use self::stages::Step;
 use super::checkpoint::write;
 use crate::log::{Log, StoredHead, StoredLog};

@@ -1,35 +1,14 @@
-//! The rows that a backup needs, and those that a restore writes (docs/design/backup.md, "etcd keyspaces").
+//! The rows that a restore reads and writes (docs/design/backup.md, "etcd keyspaces").
 //!
 //! A backup holds all versions of the data rows, but the log only as of its end, and only from the last checkpoint on.
 //! A restore to an earlier time therefore usually finds no head, and continues from the checkpoint of that time.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use flotilla_kv::{KvError, Router};
-use flotilla_types::{Key, KeySpan, Row, Timestamp};
+use flotilla_types::{Key, Row, Timestamp};
 use prost::Message;
 
 use crate::KeyspaceName;
-use crate::admin::keyspaces_with_head_at;
 use crate::records::{Applied, Checkpoint, Head, State, encode};
-
-/// Returns the rows that a backup at `at` needs from each log: the entries after its checkpoint, the head and the
-/// leases.
-///
-/// # Errors
-/// Returns the errors of a read at `at`.
-pub async fn log_tails(router: &Router, at: Timestamp, deadline: Duration) -> Result<Vec<KeySpan>, KvError> {
-    let mut spans = Vec::new();
-    for name in keyspaces_with_head_at(router, at, deadline).await? {
-        let row = router.get_at(name.head_key(), at, deadline).await?.row;
-        let head = row.and_then(|row| Head::decode(row.value).ok());
-        // Without a usable head, all entries are kept.
-        let start = head.map_or(name.log_span().start, |head| name.entry_row(head.id, head.checkpoint.revision));
-        spans.push(KeySpan { start, end: name.lease_rows().end });
-    }
-    Ok(spans)
-}
 
 /// Returns whether `key` is the row of a lease.
 #[must_use]
