@@ -25,7 +25,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps
+.PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
 
 define HELP
@@ -47,7 +47,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      ARGS="--list"  ARGS="--without barrier-flush"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
                      TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|import_rows|
-                     pg_messages|sql_text|sql_values|sql_keys|copy_data
+                     pg_messages|sql_text|sql_values|sql_keys|copy_data|etcd_json|etcd_requests
   random-sql         Run random SQL statements, function calls and input.  SEEDS=1000  FIRST_SEED=0
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power  ARGS="--help"
@@ -78,6 +78,10 @@ Usage: make TARGET [VARIABLE=value ...]
                      ARGS="--help"
   e2e-apps           Run Gitea, Airflow, dbt, pg_dump and other unmodified applications, and SQLAlchemy's compliance
                      suite, on PostgreSQL and on three nodes. Default: both.  SCENARIO=all|compliance  ARGS="--help"
+  e2e-etcd           Test the etcd API with etcdctl, Kubernetes and Patroni while nodes are killed, compare it with etcd
+                     3.5, and import and restore keyspaces. Default: all of these. With a scenario, ARGS="--help".
+                     SCENARIO=etcdctl|differential|kubernetes|patroni|moving_in|restore, or large for a keyspace of
+                     9 GiB, or steady for the disk space under half an hour of updates
   e2e-isolation      Compare random interleavings of READ COMMITTED transactions with PostgreSQL: results, errors and
                      who waits, while ranges split and leaders move.  ARGS="--help"
   e2e-large          Test transactions of two million rows, rows of 256 KiB and statements on large tables, within 1 GiB
@@ -91,13 +95,13 @@ Usage: make TARGET [VARIABLE=value ...]
                      rolling restart and the loss of a zone. In three regions: the loss of one. Needs root.
                      SCENARIO=zones|regions  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
-                     SCENARIO=versus-etcd|versus-postgres|versus-postgres-large|contention|txn-cost|tls-cost|breakdown|
-                     scale-out|idle|failover|adversity|backup|coordination|geo|soak|overload
+                     SCENARIO=versus-etcd|versus-etcd-api|versus-postgres|versus-postgres-large|contention|txn-cost|
+                     tls-cost|breakdown|scale-out|idle|failover|adversity|backup|coordination|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
 demo, sim, models, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit
-with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose and e2e-kubernetes need micromamba.
+with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and e2e-kubernetes need micromamba.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -229,6 +233,9 @@ endif
 e2e-apps: build
 	@$(foreach scenario,$(or $(SCENARIO),all compliance),testing/e2e/run apps/$(scenario) $(ARGS) &&) true
 
+e2e-etcd: build
+	@testing/e2e/run etcd/$(or $(SCENARIO),all) $(ARGS)
+
 e2e-large: build
 	@testing/e2e/run large/checks $(ARGS)
 
@@ -255,7 +262,8 @@ e2e-kubernetes: dist-binaries
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
 bench: dist-binaries
-	@$(DIST_DIR)/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
+	@$(if $(filter versus-etcd-api,$(SCENARIO)),etcd=$$(scripts/install-etcd) && PATH="$$etcd:$$PATH") \
+		$(DIST_DIR)/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
 
 instruction-count: libraries
 	@scripts/instruction-count $(ARGS)
@@ -273,6 +281,11 @@ KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit con
 # What testing/e2e/apps needs, besides the Python and npm packages that it installs itself.
 APP_PACKAGES := postgresql pgbouncer prometheus-postgres-exporter conda:gitea=1.25 conda:nodejs=22
 
+# What each scenario of testing/e2e/etcd needs. They install etcd and Patroni themselves.
+ETCD_PACKAGES_kubernetes := openssl conda:kubernetes-server=1.34
+ETCD_PACKAGES_patroni := postgresql
+ETCD_PACKAGES := $(foreach scenario,$(or $(SCENARIO),kubernetes patroni),$(ETCD_PACKAGES_$(scenario)))
+
 # Make runs this target once per invocation, so it looks at all goals to find the extra packages that they need.
 packages:
 	@scripts/install-packages \
@@ -282,6 +295,7 @@ packages:
 		$(if $(filter e2e-differential,$(MAKECMDGOALS)),postgresql) \
 		$(if $(filter test-scenarios versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
 		$(if $(filter e2e-apps,$(MAKECMDGOALS)),$(APP_PACKAGES)) \
+		$(if $(filter e2e-etcd,$(MAKECMDGOALS)),$(ETCD_PACKAGES)) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
 		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \

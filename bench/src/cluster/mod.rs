@@ -277,7 +277,9 @@ impl LocalArgs {
                 .await?;
         }
         let assignments: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        note!("cluster settings: {}", assignments.join(" "));
+        if !assignments.is_empty() {
+            note!("cluster settings: {}", assignments.join(" "));
+        }
         Client::open_one(&ports[0].client, &args).await?.with_timeout(INIT_TIMEOUT).init_with(settings).await?;
         wait_until_serving(&mut servers).await?;
         Ok(servers)

@@ -92,7 +92,7 @@ pub(crate) enum Outcome {
     Unavailable(String),
     #[prost(message, tag = "12")]
     Ambiguous(()),
-    /// The command had no effect, because its result or its changes would delay the others of its message.
+    /// The command had no effect, because its reads, its result or its changes would delay the others of its message.
     #[prost(message, tag = "13")]
     Large(()),
 }

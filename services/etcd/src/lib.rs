@@ -13,8 +13,10 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `endpoint` | the API: authorization, forwarding to the sequencer, members, locks and elections |
+//! | [`admin`] | lists, drops and imports keyspaces |
 //! | `watch` | watch streams |
 //! | `sequencer` | takeover, appends, leases, checkpoints, and the removal of old entries |
+//! | [`reset`] | starts a new log after a restore or a recovery |
 //! | `eval` | etcd's semantics: validates a request, and runs it on a snapshot |
 //! | `log` | a process's view of the log, and the reads that update it |
 //! | `snapshot` | the keys as of one revision: a checkpoint and the changes after it |
@@ -36,12 +38,15 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod admin;
 mod batcher;
 mod command;
 mod config;
 mod endpoint;
 mod error;
 mod eval;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod layout;
 mod log;
 mod ports;
@@ -51,8 +56,10 @@ mod sequencer;
 mod snapshot;
 mod watch;
 
+pub use admin::keyspaces;
 pub use config::{EtcdConfig, KEY_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT};
 pub use endpoint::{Endpoint, Etcd, Session, VERSION};
 pub use error::{Code, EtcdError, Result};
 pub use layout::{KeyRange, KeyspaceName};
 pub use ports::{Access, Caller, EtcdPeers, FullAccess, PEER_MESSAGE_BYTES_MAX};
+pub use sequencer::reset;

@@ -296,6 +296,14 @@ pub(crate) struct Applied {
     pub(crate) id: u64,
     #[prost(int64, tag = "2")]
     pub(crate) revision: i64,
+    /// Whether the rows also hold a part of what follows `revision`, and so are of no use without the log.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_partial: bool,
+}
+
+impl Applied {
+    /// The id during a reset, which fences all checkpoints.
+    pub(crate) const RESETTING: u64 = 0;
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

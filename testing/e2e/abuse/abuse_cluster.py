@@ -9,8 +9,9 @@ import grpc
 import psycopg
 from flotilla.v1 import kv_pb2, kv_pb2_grpc
 
-from cluster import Failed, flotilla, memory_status, require
+from cluster import Failed, flotilla, memory_status, require, reserve_address
 from flotilla_grpc import OPTIONS, reason
+from harness import DEFAULT, Client, encode
 from sql_cluster import SqlCluster
 
 MIB = 1 << 20
@@ -19,6 +20,8 @@ MEMORY_BYTES = 1024 * MIB
 KILL_BYTES = 3 * MEMORY_BYTES
 ATTACKER, APPLICATION = "mallory", "app"
 REQUEST_TIMEOUT_SECONDS = 30
+# An etcd keyspace in which only root has access.
+PRIVATE = "private"
 
 
 def error_of(connection, statement):
@@ -39,7 +42,10 @@ def expect_error(connection, statement, *sqlstates):
 
 
 class AbuseCluster(SqlCluster):
-    """The attacks go to `target`. Each user owns the keys under its name and the SQL schema of its name."""
+    """The attacks go to `target`.
+
+    Each user owns the SQL schema of its name, and the keys under its name, also in the etcd keyspace `DEFAULT`.
+    """
 
     def __init__(self, stores, timeout):
         options = ["--memory", f"{MEMORY_BYTES // MIB}MiB", "--log-format", "json"]
@@ -47,6 +53,8 @@ class AbuseCluster(SqlCluster):
         for node in self.nodes:
             # The block cache gets its default share of the budget.
             del node.settings["FLOTILLA_CACHE"]
+            node.etcd = {keyspace: reserve_address() for keyspace in (DEFAULT, PRIVATE)}
+            node.arguments += [f"--etcd-listen={keyspace}={address}" for keyspace, address in node.etcd.items()]
         self.target = self.nodes[0]
         self._stopped = threading.Event()
 
@@ -72,6 +80,7 @@ class AbuseCluster(SqlCluster):
         self.create_certificate(user)
         self.cli("user", "create", user)
         self.cli("grant", "read,write", "--prefix", f"{user}/", "--to", user)
+        self.cli("grant", "read,write", "--etcd", DEFAULT, "--prefix", f"{user}/", "--to", user)
         with self.session("root") as root:
             root.execute(f"CREATE SCHEMA {user} AUTHORIZATION {user}")
 
@@ -95,6 +104,10 @@ class AbuseCluster(SqlCluster):
         options = [*OPTIONS, ("grpc.use_local_subchannel_pool", 1)]
         return grpc.secure_channel((node or self.target).listen, credentials, options)
 
+    def etcd(self, user, node=None, keyspace=DEFAULT, token=None):
+        """Returns a client of an etcd port. If `user` is None, it presents no certificate."""
+        return Client((node or self.target).etcd[keyspace], self.certs, user, token)
+
     def audit_records(self):
         """Returns the audit records that the target has logged."""
         lines = self.target.log.read_text(errors="replace").split("\n")[:-1]
@@ -103,7 +116,7 @@ class AbuseCluster(SqlCluster):
 
 
 class WellBehavedClient:
-    """Writes and reads through gRPC and SQL on every node, without retries, for the duration of a `with` block.
+    """Writes and reads through gRPC, SQL and etcd's API on every node, without retries, during a `with` block.
 
     It runs as an ordinary user and, on the target, also as root. It reconnects regularly, so it also notices when a
     node accepts no new connections.
@@ -111,10 +124,12 @@ class WellBehavedClient:
 
     REQUESTS_PER_CONNECTION = 20
     PAUSE_SECONDS = 0.1
+    LEASE_SECONDS = 2 * REQUEST_TIMEOUT_SECONDS
 
     def __init__(self, cluster):
         self.cluster = cluster
         self.keys, self.rows, self._slowest_seconds = set(), set(), 0
+        self.etcd_keys, self._leases = set(), {}
         self._errors, self._ids, self._stop, self._lock = [], itertools.count(), threading.Event(), threading.Lock()
 
     def __enter__(self):
@@ -123,7 +138,7 @@ class WellBehavedClient:
         callers = [(APPLICATION, node) for node in self.cluster.nodes] + [("root", self.cluster.target)]
         self._threads = [
             threading.Thread(target=self._run, args=(work, user, node), daemon=True)
-            for work in (self._use_kv, self._use_sql)
+            for work in (self._use_kv, self._use_sql, self._use_etcd)
             for user, node in callers
         ]
         for thread in self._threads:
@@ -154,7 +169,12 @@ class WellBehavedClient:
             keys = {row.key for chunk in chunks for row in chunk.rows}
         with self.cluster.session(APPLICATION) as connection:
             rows = {row for (row,) in connection.execute("SELECT id FROM app.writes")}
-        return len(self.keys - keys) + len(self.rows - rows)
+        with self.cluster.etcd(APPLICATION) as etcd:
+            etcd_keys = {entry.key for entry in etcd.list(b"app/", keys_only=True)}
+        return len(self.keys - keys) + len(self.rows - rows) + len(self.etcd_keys - etcd_keys)
+
+    def count_acknowledged(self):
+        return len(self.keys) + len(self.rows) + len(self.etcd_keys)
 
     def _run(self, work, user, node):
         while not self._stop.is_set():
@@ -198,3 +218,32 @@ class WellBehavedClient:
                 self.rows.add(number)
                 read = connection.execute("SELECT id FROM app.writes WHERE id = %s ORDER BY 1", [number]).fetchall()
                 require(read == [(number,)], f"a read of row {number} returned {read}")
+
+    def _use_etcd(self, user, node):
+        """Also watches its writes, and renews one lease for the whole run. Its keys would be lost with that lease."""
+        prefix, timeout = f"app/{user}/{node.number}/".encode(), REQUEST_TIMEOUT_SECONDS
+        with (
+            self.cluster.etcd(user, node) as etcd,
+            etcd.watch.Watch(self.cluster.timeout) as watch,
+            etcd.lease.LeaseKeepAlive(self.cluster.timeout) as renewals,
+        ):
+            if prefix not in self._leases:
+                self._leases[prefix] = etcd.lease.LeaseGrant(timeout, TTL=self.LEASE_SECONDS).ID
+            lease, key = self._leases[prefix], None
+            watch.send(create_request={"key": prefix, "range_end": prefix + b"~"})
+            require(not (created := watch.receive()).canceled, f"a watcher was rejected: {created.cancel_reason}")
+            for number in self._next_ids():
+                renewals.send(ID=lease)
+                require(renewals.receive().TTL, "the lease has expired")
+                key = b"%b%d" % (prefix, number)
+                value = key.ljust(100_000 if number % 10 == 0 else 2000)
+                etcd.kv.Put(timeout, key=key, value=value, lease=lease)
+                self.etcd_keys.add(key)
+                read = [entry.value for entry in etcd.kv.Range(timeout, key=key).kvs]
+                require(read == [value], f"a read of the etcd key {key} returned {str(read)[:100]}")
+                response = watch.receive()
+                events = [event.kv.key for event in response.events]
+                require(events == [key], f"after a put of {key}, the watcher got {events} {response.cancel_reason}")
+            if key:
+                status, body = etcd.post("/v3/kv/range", {"key": encode(key), "count_only": True}, timeout)
+                require(body.get("count") == "1", f"a read of {key} in JSON returned {status} {body}")

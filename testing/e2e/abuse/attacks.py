@@ -10,17 +10,16 @@ import resource
 import sys
 import time
 
+import etcd_privilege_attacks
+import etcd_resource_attacks
 import memory_attacks
 import privilege_attacks
 import starvation_attacks
 from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient
 from cluster import in_background, memory_status, run_script
 
-ATTACKS = {
-    attack.__name__: attack
-    for module in (privilege_attacks, memory_attacks, starvation_attacks)
-    for attack in module.ATTACKS
-}
+MODULES = (privilege_attacks, memory_attacks, starvation_attacks, etcd_privilege_attacks, etcd_resource_attacks)
+ATTACKS = {attack.__name__: attack for module in MODULES for attack in module.ATTACKS}
 
 
 def run_attack(cluster, client, attack):
@@ -70,7 +69,7 @@ def run(arguments, stores):
         lost = client.count_lost()
     print(
         f"result attacks={len(names)} failed={failed} peak_mib={max(peaks) // MIB}",
-        f"slowest_ms={max(slowest)} acknowledged={len(client.keys) + len(client.rows)} lost={lost}",
+        f"slowest_ms={max(slowest)} acknowledged={client.count_acknowledged()} lost={lost}",
     )
     return 1 if failed or lost else 0
 

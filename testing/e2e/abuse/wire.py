@@ -1,4 +1,4 @@
-"""Minimal PostgreSQL and gRPC clients that can send what a client library would not, such as half a message."""
+"""Minimal PostgreSQL, gRPC and HTTP clients that can send what a client library would not, such as half a message."""
 
 import contextlib
 import socket
@@ -16,9 +16,10 @@ TIMEOUT_SECONDS = 5
 SSL_REQUEST, PROTOCOL_VERSION = 80877103, 3 << 16
 
 
-def _connect(address):
+def connect(address, source=None):
+    """Opens a TCP connection, from the local IP address `source` if it is given."""
     host, port = address.rsplit(":", 1)
-    return socket.create_connection((host, int(port)), TIMEOUT_SECONDS)
+    return socket.create_connection((host, int(port)), TIMEOUT_SECONDS, source and (source, 0))
 
 
 def _start_tls(plain, cluster, user, protocol):
@@ -42,7 +43,7 @@ class PostgresConnection(contextlib.AbstractContextManager):
     """A session on the cluster's target that has logged in with the user's certificate."""
 
     def __init__(self, cluster, user):
-        plain = _connect(cluster.target.sql)
+        plain = connect(cluster.target.sql)
         plain.sendall(struct.pack("!II", 8, SSL_REQUEST))
         require(plain.recv(1) == b"S", "the SQL port does not offer TLS")
         self.socket = _start_tls(plain, cluster, user, "postgresql")
@@ -72,11 +73,34 @@ class PostgresConnection(contextlib.AbstractContextManager):
             self.socket.sendall(memoryview(body)[: len(body) - withheld])
 
 
-class GrpcConnection(contextlib.AbstractContextManager):
-    """An HTTP/2 connection to `node` or the cluster's target. Without a user, it presents no certificate."""
+class JsonConnection(contextlib.AbstractContextManager):
+    """An HTTP/1.1 connection to an etcd port of the cluster's target. It reads no response."""
 
-    def __init__(self, cluster, user=None, node=None):
-        self.socket = _start_tls(_connect((node or cluster.target).listen), cluster, user, "h2")
+    def __init__(self, cluster, keyspace, user=None, source=None):
+        self.socket = _start_tls(connect(cluster.target.etcd[keyspace], source), cluster, user, "http/1.1")
+
+    def __exit__(self, *_):
+        self.socket.close()
+
+    def post(self, path, body, withheld=0):
+        """Sends a request without its last `withheld` bytes. Stops if the server closes or does not read."""
+        self.send(f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode())
+        self.send(memoryview(body)[: len(body) - withheld])
+
+    def send(self, data):
+        with contextlib.suppress(OSError):
+            self.socket.sendall(data)
+
+
+class GrpcConnection(contextlib.AbstractContextManager):
+    """An HTTP/2 connection to `node` or the cluster's target. Without a user, it presents no certificate.
+
+    It goes to the client port, or to the etcd port of `keyspace`.
+    """
+
+    def __init__(self, cluster, user=None, node=None, keyspace=None):
+        node = node or cluster.target
+        self.socket = _start_tls(connect(node.etcd[keyspace] if keyspace else node.listen), cluster, user, "h2")
         self.http = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
         self.http.initiate_connection()
         self.socket.sendall(self.http.data_to_send())

@@ -105,16 +105,18 @@ class Client:
     def __enter__(self):
         return self
 
-    def __exit__(self, *_):
-        self.channel.close()
+    def __exit__(self, error, *_):
+        # If a signal has interrupted a call, gRPC would wait for that call forever.
+        if error not in (SystemExit, KeyboardInterrupt):
+            self.channel.close()
 
-    def open(self, method, path, body=None, timeout=30):
+    def open(self, method, path, body=None, timeout=30, headers=None):
         """Sends an HTTP/1.1 request on a new connection, and returns the response, which the caller must close."""
         if self._tls:
             connection = http.client.HTTPSConnection(self.address, timeout=timeout, context=self._tls)
         else:
             connection = http.client.HTTPConnection(self.address, timeout=timeout)
-        connection.request(method, path, body, self._headers | {"Connection": "close"})
+        connection.request(method, path, body, self._headers | {"Connection": "close"} | (headers or {}))
         return connection.getresponse()
 
     def post(self, path, request, timeout=30):

@@ -38,6 +38,9 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// For how long an endpoint stays in the member list after the sequencer has last reported it. A new sequencer does not
 /// know all endpoints at once.
 const MEMBER_RETENTION: Duration = Duration::from_secs(10);
+/// Maximum number of an endpoint's commands in flight. Streams send many at a time, and could otherwise fill the
+/// sequencer's queue, which all users share.
+const COMMANDS_MAX: usize = 8192;
 
 /// A process's part in the etcd API. Every node needs one, because any node may have to run a sequencer. Cloning is
 /// cheap.
@@ -70,6 +73,7 @@ impl Etcd {
             forwarder: Arc::new(Forwarder::new(Arc::clone(&host), Arc::clone(&self.peers))),
             host,
             budget: self.budget.clone(),
+            commands: Budget::new(COMMANDS_MAX),
             member: Member { id, name: member_name, client_ur_ls: vec![client_url], ..Member::default() },
             membership: Mutex::default(),
             acknowledged_revision: AtomicI64::new(0),
@@ -116,6 +120,7 @@ struct EndpointState {
     host: Arc<Host>,
     forwarder: Arc<Forwarder>,
     budget: Budget,
+    commands: Budget,
     member: Member,
     membership: Mutex<Membership>,
     /// The highest revision in a response of this endpoint. Even a stale read is not older.

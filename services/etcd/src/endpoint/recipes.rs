@@ -57,7 +57,7 @@ impl Session {
     /// Releases a lock by deleting its key.
     pub async fn unlock(&self, request: UnlockRequest, deadline: Duration) -> Result<UnlockResponse> {
         let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
-        Ok(UnlockResponse { header: self.delete_range(delete, deadline).await?.header })
+        Ok(UnlockResponse { header: self.delete_range(delete, deadline).await.map_err(without_code)?.header })
     }
 
     /// Waits until the caller leads, without a time limit. Dropping the future withdraws from the election.
@@ -71,7 +71,8 @@ impl Session {
         let leader = request.leader.ok_or_else(missing_leader)?;
         let put =
             PutRequest { key: leader.key.clone(), value: request.value, lease: leader.lease, ..Default::default() };
-        let response = self.txn(if_created_at(&leader.key, leader.rev, Request::RequestPut(put)), deadline).await?;
+        let txn = if_created_at(&leader.key, leader.rev, Request::RequestPut(put));
+        let response = self.txn(txn, deadline).await.map_err(without_code)?;
         if response.succeeded {
             Ok(ProclaimResponse { header: response.header })
         } else {
@@ -83,7 +84,8 @@ impl Session {
     pub async fn resign(&self, request: ResignRequest, deadline: Duration) -> Result<ResignResponse> {
         let leader = request.leader.ok_or_else(missing_leader)?;
         let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: leader.key.clone(), ..Default::default() });
-        Ok(ResignResponse { header: self.txn(if_created_at(&leader.key, leader.rev, delete), deadline).await?.header })
+        let response = self.txn(if_created_at(&leader.key, leader.rev, delete), deadline).await;
+        Ok(ResignResponse { header: response.map_err(without_code)?.header })
     }
 
     /// Returns the key of the leader. Fails if there is no candidate.
@@ -172,7 +174,7 @@ impl Session {
         while result == Err(EtcdError::Ambiguous) && self.log().mono() < deadline {
             result = self.txn(txn.clone(), deadline).await;
         }
-        match result?.responses.pop().and_then(|last| last.response) {
+        match result.map_err(without_code)?.responses.pop().and_then(|last| last.response) {
             Some(Response::ResponseRange(mut found)) => found.kvs.pop().ok_or(EtcdError::Ambiguous),
             _ => Err(EtcdError::Ambiguous),
         }
@@ -243,6 +245,16 @@ fn if_created_at(key: &Bytes, revision: i64, then: Request) -> TxnRequest {
 
 fn failure(message: &'static str) -> EtcdError {
     EtcdError::rejected(Code::Unknown, message)
+}
+
+/// Converts the error of an invalid write. etcd's Lock and Election services pass on its text, but not its code.
+fn without_code(error: EtcdError) -> EtcdError {
+    match error {
+        EtcdError::Rejected { code: Code::InvalidArgument | Code::NotFound, message } => {
+            EtcdError::rejected(Code::Unknown, message)
+        }
+        other => other,
+    }
 }
 
 fn missing_leader() -> EtcdError {

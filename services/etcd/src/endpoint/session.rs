@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::KeySpan;
+use flotilla_types::budget::Reservation;
 use futures::stream::BoxStream;
 
 use super::Endpoint;
@@ -20,7 +21,7 @@ use crate::protocol::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use crate::watch::{self, StreamContext};
-use crate::{Access, Caller, KeyRange, Result};
+use crate::{Access, Caller, EtcdError, KeyRange, Result};
 
 /// A `serializable` read first updates a view that is older than this, but waits only briefly for that.
 const STALENESS_MAX: Duration = Duration::from_millis(50);
@@ -63,6 +64,7 @@ impl Session {
         loop {
             let attempt = async {
                 let current = self.read_view(request.serializable, request.revision, deadline).await?;
+                let _scan = self.begin_scan_if(is_scan(request), deadline).await?;
                 let response = self.evaluator(&current, deadline).range(request).await?;
                 Ok::<_, EvalError>(RangeResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
             };
@@ -90,7 +92,7 @@ impl Session {
     /// Runs a transaction. Needs the access of all comparisons and of both branches.
     pub async fn txn(&self, request: TxnRequest, deadline: Duration) -> Result<TxnResponse> {
         validate::txn(&request)?;
-        let TxnKind { writes, is_serializable } = self.check_txn(&request)?;
+        let TxnKind { writes, scans, is_serializable } = self.check_txn(&request)?;
         if writes {
             return run!(self, Txn(request), deadline);
         }
@@ -98,6 +100,7 @@ impl Session {
         loop {
             let attempt = async {
                 let current = self.read_view(is_serializable, 0, deadline).await?;
+                let _scan = self.begin_scan_if(scans, deadline).await?;
                 let response = self.evaluator(&current, deadline).txn(&request).await?;
                 Ok::<_, EvalError>(TxnResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
             };
@@ -193,14 +196,16 @@ impl Session {
     fn check_txn(&self, request: &TxnRequest) -> Result<TxnKind> {
         let mut txns = Vec::new();
         visit_txns(request, &mut |txn| txns.push(txn));
-        let (mut writes, mut reads, mut stale_reads) = (false, 0, 0);
+        let (mut writes, mut scans, mut reads, mut stale_reads) = (false, false, 0, 0);
         for txn in txns {
             txn.compare.iter().try_for_each(|compare| self.check(Access::Read, &compare.key, &compare.range_end))?;
+            scans |= txn.compare.iter().any(|compare| !compare.range_end.is_empty());
             for operation in operations(txn) {
                 writes |= matches!(operation, Request::RequestPut(_) | Request::RequestDeleteRange(_));
                 match operation {
                     Request::RequestRange(range) => {
                         self.check(Access::Read, &range.key, &range.range_end)?;
+                        scans |= is_scan(range);
                         (reads, stale_reads) = (reads + 1, stale_reads + u32::from(range.serializable));
                     }
                     Request::RequestPut(put) => self.check_write(&put.key, &Bytes::new(), put.prev_kv)?,
@@ -215,7 +220,7 @@ impl Session {
         if !writes && reads == 0 && request.compare.is_empty() {
             self.caller.check_any(Access::Read, &self.all_keys())?;
         }
-        Ok(TxnKind { writes, is_serializable: reads > 0 && stale_reads == reads })
+        Ok(TxnKind { writes, scans, is_serializable: reads > 0 && stale_reads == reads })
     }
 
     /// Returns the view for a read of `revision`, which is 0 for the current one.
@@ -231,6 +236,10 @@ impl Session {
         }
     }
 
+    async fn begin_scan_if(&self, scans: bool, deadline: Duration) -> Result<Option<Reservation>> {
+        Ok(if scans { Some(self.log().begin_scan(self.caller.consumer(), deadline).await?) } else { None })
+    }
+
     fn evaluator<'a>(&'a self, current: &'a Current, deadline: Duration) -> Evaluator<'a> {
         let memory =
             ResultMemory::new(self.endpoint.0.budget.clone(), self.caller.consumer().clone(), RESULT_BYTES_MAX);
@@ -239,6 +248,8 @@ impl Session {
 
     async fn submit(&self, operation: Operation, deadline: Duration) -> Result<Outcome> {
         let state = &self.endpoint.0;
+        let _slot =
+            state.commands.share(self.caller.consumer()).try_reserve(1).or(Err(EtcdError::TOO_MANY_REQUESTS))?;
         let uses_lease_keys = matches!(operation, Operation::Revoke(_) | Operation::TimeToLive(_));
         let command = Command {
             operation: Some(operation),
@@ -255,7 +266,13 @@ impl Session {
     }
 }
 
+/// Returns whether a read may need pages of rows, or of the log for an old revision.
+fn is_scan(request: &RangeRequest) -> bool {
+    !request.range_end.is_empty() || request.revision > 0
+}
+
 struct TxnKind {
     writes: bool,
+    scans: bool,
     is_serializable: bool,
 }

@@ -126,6 +126,7 @@ impl Evaluator<'_> {
         if revision > self.current.head.revision {
             return Err(EtcdError::unavailable("the revision that a transaction reads is not committed yet"));
         }
+        self.snapshot.data.check_deadline(self.deadline)?;
         Box::pin(self.log.snapshot_at(self.current, revision, self.deadline)).await
     }
 

@@ -48,9 +48,13 @@ pub(crate) fn delete(request: &DeleteRangeRequest) -> Result<()> {
 pub(crate) fn txn(request: &TxnRequest) -> Result<()> {
     let mut ops_left = NESTED_OPS_MAX;
     nested(request, TXN_OPS_MAX, DEPTH_MAX, &mut ops_left)?;
-    Writes::of(&request.success)?;
-    Writes::of(&request.failure)?;
-    size(request)
+    let branches = [Writes::of(&request.success)?, Writes::of(&request.failure)?];
+    // etcd limits only the requests that go into its log.
+    if branches.iter().all(|writes| writes.puts.is_empty() && writes.deletes.is_empty()) {
+        Ok(())
+    } else {
+        size(request)
+    }
 }
 
 fn has_key(key: &Bytes) -> Result<()> {

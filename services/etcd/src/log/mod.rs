@@ -17,6 +17,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, Router, ScanRequest, WatchCursor, WatchRequest};
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{KeySpan, Row, SafetyRule, Timestamp};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -36,6 +37,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const FOLLOW_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of pages that the read of the head returns with it. More entries take further reads.
 const SYNC_PAGES: usize = 8;
+/// Maximum number of concurrent [scans](Log::begin_scan). One user can run three quarters of them.
+const SCANS_MAX: usize = 32;
 
 /// Cloning is cheap, and clones share the view.
 #[derive(Clone)]
@@ -47,6 +50,7 @@ struct Shared {
     memory: Mutex<Memory>,
     /// The linearizable reads that wait for the next read of the head.
     readers: Batcher<oneshot::Sender<Result<()>>>,
+    scans: Budget,
 }
 
 #[derive(Default)]
@@ -62,8 +66,8 @@ struct Memory {
 
 impl Log {
     pub(crate) fn new(router: Router, name: KeyspaceName, config: EtcdConfig) -> Self {
-        let stored = StoredLog { router, name };
-        Self(Arc::new(Shared { stored, config, memory: Mutex::default(), readers: Batcher::new(1) }))
+        let (stored, scans) = (StoredLog { router, name }, Budget::new(SCANS_MAX));
+        Self(Arc::new(Shared { stored, config, memory: Mutex::default(), readers: Batcher::new(1), scans }))
     }
 
     pub(crate) fn stored(&self) -> &StoredLog {
@@ -84,6 +88,20 @@ impl Log {
 
     pub(crate) fn mono(&self) -> Duration {
         self.router().clock().mono()
+    }
+
+    /// Waits until `consumer` may read pages of rows or of the stored log, which it may while it holds the result.
+    ///
+    /// Only results are charged to a user's memory, and a request with a small result may read many pages. Their
+    /// memory, and the queue that they cause in the store, are therefore bounded by the number of scans.
+    pub(crate) async fn begin_scan(&self, consumer: &Consumer, deadline: Duration) -> Result<Reservation> {
+        let (share, mut retries) = (self.0.scans.share(consumer), Retries::new(self, deadline));
+        loop {
+            match share.try_reserve(1) {
+                Ok(scan) => return Ok(scan),
+                Err(_) => retries.wait(EtcdError::unavailable("too many requests are reading ranges of keys")).await?,
+            }
+        }
     }
 
     /// Returns the view, which may be stale.
@@ -221,6 +239,7 @@ impl Log {
         }
         let data =
             CheckpointData::new(self.router().clone(), self.name().clone(), head.head.checkpoint, config.page_bytes);
+        let data = data.established_at(head.head.established_at);
         let Some(restarted) = View::new(data, head, entries, config) else { return false };
         if let Some(old) = view.replace(restarted)
             && self.router().follows(SafetyRule::EtcdWatchGap)

@@ -31,6 +31,8 @@ const BATCH_BYTES: usize = 2 << 20;
 /// Limits on the ranges that are prefetched for one batch, and on the rows of each.
 const PREFETCHED_RANGES_MAX: usize = 256;
 const PREFETCHED_ROWS_MAX: u64 = 256;
+/// Maximum number of keys and ranges that are prefetched for one command. It suffices unless transactions are nested.
+const PREFETCHED_READS_MAX: usize = 3 * 128;
 
 /// Something for the sequencer to do.
 pub(super) enum Work {
@@ -110,7 +112,9 @@ impl<'a> Batch<'a> {
     pub(super) async fn prefetch(&self, work: &[&Work], deadline: Duration) {
         let (mut keys, mut selections) = (Vec::new(), Vec::new());
         for item in work {
+            let mut reads = 0..PREFETCHED_READS_MAX;
             item.visit_reads(&mut |read| match read {
+                _ if reads.next().is_none() => {}
                 Read::Keys(key, range_end) if range_end.is_empty() => keys.push(key.clone()),
                 Read::Keys(key, range_end) => selections.push(Selection::range(KeyRange::of(key, range_end))),
                 Read::Lease(lease) => selections.push(Selection::lease(lease)),
@@ -122,7 +126,7 @@ impl<'a> Batch<'a> {
         selections.dedup();
         selections.truncate(PREFETCHED_RANGES_MAX);
         let data = &self.snapshot.data;
-        let pages = selections.iter().map(|selection| data.page(selection, PREFETCHED_ROWS_MAX, deadline));
+        let pages = selections.iter().map(|selection| data.prefetch(selection, PREFETCHED_ROWS_MAX, deadline));
         // Evaluation reports the errors that matter.
         drop(join(data.get_many(&keys, deadline), join_all(pages)).await);
     }

@@ -50,8 +50,8 @@ impl CheckpointWriter<'_> {
     /// Returns a checkpoint of the rows as they are now. Aborts a checkpoint in progress, whose sequencer may be dead.
     pub(crate) async fn renew(&self) -> Result<Checkpoint> {
         let deadline = self.deadline();
-        let (txn, revision) = self.begin(Priority::High, deadline).await?;
-        self.commit(txn, Vec::new(), revision, deadline).await
+        let (txn, applied) = self.begin(Priority::High, deadline).await?;
+        self.commit(txn, Vec::new(), applied, deadline).await
     }
 
     /// Applies the first of `entries`, which must follow `previous`, and those after it up to the next bulk deletion.
@@ -95,32 +95,34 @@ impl CheckpointWriter<'_> {
     async fn write(&self, previous: Checkpoint, writes: Vec<KeyWrite>, revision: i64) -> Result<Checkpoint> {
         let deadline = self.deadline();
         let (txn, applied) = self.begin(Priority::Normal, deadline).await?;
-        if applied != previous.revision {
+        if applied.revision != previous.revision {
             return Err(fenced());
         }
-        self.commit(txn, writes, revision, deadline).await
+        // Only the steps of a bulk deletion stay at their revision.
+        let is_partial = revision == previous.revision;
+        self.commit(txn, writes, Applied { revision, is_partial, ..applied }, deadline).await
     }
 
-    /// Begins a transaction that holds the lock on `applied`, and returns the revision in that row.
-    async fn begin(&self, priority: Priority, deadline: Duration) -> Result<(Txn, i64)> {
+    /// Begins a transaction that holds the lock on `applied`, and returns that row.
+    async fn begin(&self, priority: Priority, deadline: Duration) -> Result<(Txn, Applied)> {
         // Entries cannot be deleted before they are applied, so a nearly full disk must admit this.
         let router = self.stored.router.for_purpose(Purpose::FreeSpace).waiting_for_storage();
         let mut txn = router.begin(TxnOptions { priority, ..TxnOptions::default() })?;
         let row = txn.get_and_lock(self.stored.name.applied_key(), Strength::Exclusive, Wait::Block, deadline).await?;
         let applied: Option<Applied> = row.as_ref().map(decode).transpose()?;
-        Ok((txn, applied.filter(|applied| applied.id == self.id).ok_or_else(fenced)?.revision))
+        Ok((txn, applied.filter(|applied| applied.id == self.id).ok_or_else(fenced)?))
     }
 
     async fn commit(
         &self,
         mut txn: Txn,
         mut writes: Vec<KeyWrite>,
-        revision: i64,
+        applied: Applied,
         deadline: Duration,
     ) -> Result<Checkpoint> {
-        writes.push(write(self.stored.name.applied_key(), Some(encode(&Applied { id: self.id, revision }))));
+        writes.push(write(self.stored.name.applied_key(), Some(encode(&applied))));
         txn.write_many(writes, Wait::Block, deadline).await?;
-        Ok(Checkpoint::new(revision, txn.commit(deadline).await?.at))
+        Ok(Checkpoint::new(applied.revision, txn.commit(deadline).await?.at))
     }
 
     fn deadline(&self) -> Duration {
@@ -157,6 +159,6 @@ pub(crate) fn add_writes(
     }
 }
 
-const fn write(key: Key, value: Option<Bytes>) -> KeyWrite {
+pub(super) const fn write(key: Key, value: Option<Bytes>) -> KeyWrite {
     KeyWrite { key, value, must_be_absent: false }
 }

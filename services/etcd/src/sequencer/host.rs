@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::StoreId;
-use flotilla_types::budget::Budget;
+use flotilla_types::budget::{Budget, Consumer};
 use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use parking_lot::Mutex;
@@ -83,10 +83,10 @@ impl Host {
 
     /// Runs a command. The result is `Ambiguous` if the deadline passes first.
     pub(crate) async fn submit(self: &Arc<Self>, command: Command, deadline: Duration) -> Outcome {
-        let is_large = command.is_large;
+        let large_for = command.is_large.then(|| command.consumer());
         let work = Work::Command(command);
-        if is_large {
-            Box::pin(self.count_ahead(&work, deadline)).await;
+        if let Some(consumer) = large_for {
+            Box::pin(self.count_ahead(&work, &consumer, deadline)).await;
         }
         let (reply, outcome) = oneshot::channel();
         if let Err(error) = self.enqueue(Pending { work, deadline, reply: Some(reply) }) {
@@ -106,13 +106,14 @@ impl Host {
     }
 
     /// Caches the number of keys in the ranges of `work`, so that the sequencer does not have to read all of them.
-    async fn count_ahead(&self, work: &Work, deadline: Duration) {
+    async fn count_ahead(&self, work: &Work, consumer: &Consumer, deadline: Duration) {
         let mut ranges = Vec::new();
         work.visit_reads(&mut |read| match read {
             Read::Keys(key, range_end) if !range_end.is_empty() => ranges.push(KeyRange::of(key, range_end)),
             _ => {}
         });
         for range in ranges {
+            let Ok(_scan) = self.log.begin_scan(consumer, deadline).await else { return };
             // The sequencer meets the same error, if it needs the count.
             if self.log.count_at_newest_checkpoint(&range, deadline).await.is_err() {
                 return;

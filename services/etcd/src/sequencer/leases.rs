@@ -47,13 +47,15 @@ pub(super) struct Leases {
     ticked_at: Duration,
     /// The lease clock at the last disruption.
     disrupted_at: u64,
+    /// The lease clock when this sequencer took over.
+    started_at: u64,
 }
 
 impl Leases {
     /// Creates an empty table whose clock continues from `now` at the monotonic time `mono`.
     pub(super) fn new(now: u64, mono: Duration) -> Self {
         let (by_id, by_deadline, counts) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { by_id, by_deadline, counts, now, ticked_at: mono, disrupted_at: now }
+        Self { by_id, by_deadline, counts, now, ticked_at: mono, disrupted_at: now, started_at: now }
     }
 
     /// Reads the leases of a keyspace whose previous sequencer is fenced.
@@ -90,7 +92,10 @@ impl Leases {
     /// Returns whether the clock has advanced so far beyond its `stored` value that losing it would delay an expiry.
     pub(super) fn should_store_clock(&self, stored: u64) -> bool {
         let Some((deadline, _)) = self.by_deadline.first() else { return false };
-        self.now - stored >= nanoseconds(STORE_INTERVAL_MIN).max(deadline.saturating_sub(self.now) / 16)
+        // The interval starts short and doubles. Otherwise, sequencers that each last for less than it would never
+        // advance the stored clock.
+        let interval = (deadline.saturating_sub(self.now) / 16).min(stored.saturating_sub(self.started_at));
+        self.now - stored >= interval.max(nanoseconds(STORE_INTERVAL_MIN))
     }
 
     pub(super) fn get(&self, id: i64) -> Option<&Lease> {
@@ -162,6 +167,21 @@ mod tests {
     #[test]
     fn a_stall_does_not_count_and_is_followed_by_the_grace_period() {
         assert_eq!(lifetime(|tick| (if tick == 36 { Duration::from_secs(60) } else { TICK }, false)), 9.0 + 60.0 + 5.0);
+    }
+
+    #[test]
+    fn a_new_sequencer_soon_stores_the_clock_for_a_long_lease() {
+        let (mut leases, mut stored, mut stored_after) = (Leases::new(7, Duration::ZERO), 7, Vec::new());
+        leases
+            .set(1, Some(Lease { id: 1, ttl_seconds: 3600, deadline: deadline_after(7, 3600), owner: String::new() }));
+        for tick in 1..=40 {
+            leases.tick(TICK * tick, false);
+            if leases.should_store_clock(stored) {
+                stored = leases.now();
+                stored_after.push((TICK * tick).as_secs_f64());
+            }
+        }
+        assert_eq!(stored_after, [0.5, 1.0, 2.0, 4.0, 8.0]);
     }
 
     #[test]

@@ -10,9 +10,10 @@
 mod batch;
 pub(crate) mod checkpoint;
 mod host;
+mod large;
 pub(crate) mod leases;
 mod maintenance;
-mod reset;
+pub mod reset;
 pub(crate) mod takeover;
 
 use std::collections::VecDeque;
@@ -30,6 +31,7 @@ use prost::Message;
 pub(crate) use self::batch::SMALL_RESULT_BYTES_MAX;
 use self::batch::{Append, Batch, Conditions, Work};
 pub(crate) use self::host::Host;
+use self::large::LargeCommands;
 use self::leases::Leases;
 use self::maintenance::Maintenance;
 use crate::command::Outcome;
@@ -40,12 +42,18 @@ use crate::{EtcdError, Result};
 
 /// The interval at which leases are checked. It must be well below the time that counts as a stall.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// The time without a read of the head after which an idle sequencer checks it. Otherwise it would not notice a drop,
+/// and no successor would create the keyspace again.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits on one batch: its commands, and the leases that it expires.
 const COMMANDS_MAX: usize = 1024;
 const EXPIRIES_MAX: usize = 256;
 /// Time limits for the reads of one batch, which all other commands wait for, and for its append.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(5);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time from the end of a batch's prefetch after which no further large command starts. An ordinary one that still
+/// needs to read then is sent again as a large one.
+const TIME_SLICE: Duration = Duration::from_millis(100);
 /// For how long puts are rejected after a full disk has rejected one.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 /// For how long a node that has become unreachable counts as a disruption.
@@ -93,6 +101,7 @@ struct Sequencer<'a> {
     head: Head,
     leases: Leases,
     waiting: VecDeque<Pending>,
+    large: LargeCommands,
     /// The work that must be evaluated directly on a checkpoint.
     large_writes: VecDeque<Pending>,
     checkpoints: Checkpoints,
@@ -121,7 +130,9 @@ impl<'a> Sequencer<'a> {
         host.set_serving(false);
         tracing::info!(%keyspace, epoch, reason = %error, "this node is no longer the sequencer of an etcd keyspace");
         sequencer.report_gauges(0, 0);
-        for pending in sequencer.waiting.drain(..).chain(sequencer.large_writes.drain(..)) {
+        for pending in
+            sequencer.waiting.into_iter().chain(sequencer.large_writes).chain(sequencer.large.into_commands())
+        {
             pending.respond(EtcdError::unavailable("its sequencer has stopped").into());
         }
         error
@@ -138,6 +149,7 @@ impl<'a> Sequencer<'a> {
             head,
             leases: Leases::load(log.stored(), head.lease_clock, deadline).await?,
             waiting: VecDeque::new(),
+            large: LargeCommands::default(),
             large_writes: VecDeque::new(),
             checkpoints: Checkpoints {
                 running: None,
@@ -159,7 +171,8 @@ impl<'a> Sequencer<'a> {
                 tick = self.log.router().clock().sleep(TICK_INTERVAL);
                 self.on_tick()?;
             }
-            let batch = self.waiting.drain(..self.waiting.len().min(COMMANDS_MAX)).collect();
+            let mut batch = self.waiting.drain(..self.waiting.len().min(COMMANDS_MAX)).collect();
+            self.large.exchange(&mut batch, self.log.mono());
             self.run_batch(batch, false).await?;
             // A second bulk deletion would have to wait for the first, and all other commands with it.
             if !self.large_writes.is_empty() && self.current()?.snapshot.overlay.bulk_deletes().is_empty() {
@@ -183,7 +196,7 @@ impl<'a> Sequencer<'a> {
                 self.finish_checkpoint(result);
             }
             let has_ticked = tick.poll_unpin(context).is_ready();
-            if has_ticked || has_checkpoint || !self.waiting.is_empty() {
+            if has_ticked || has_checkpoint || !self.waiting.is_empty() || self.large.has_ready(self.log.mono()) {
                 Poll::Ready(has_ticked)
             } else {
                 Poll::Pending
@@ -258,19 +271,33 @@ impl<'a> Sequencer<'a> {
         }
         let deadline = now + EVALUATION_TIMEOUT;
         evaluation.prefetch(&Vec::from_iter(batch.iter().map(|pending| &pending.work)), deadline).await;
-        let mut evaluated = Vec::with_capacity(batch.len());
+        let (mut evaluated, slice_end) = (Vec::with_capacity(batch.len()), deadline.min(self.log.mono() + TIME_SLICE));
+        let mut has_run_large = false;
         while !evaluation.is_full()
             && let Some(pending) = batch.pop_front()
         {
-            if pending.is_abandoned(self.log.mono()) {
+            let began = self.log.mono();
+            if pending.is_abandoned(began) {
                 pending.respond(EtcdError::unavailable("the request has waited too long for the sequencer").into());
                 continue;
             }
             let is_small = matches!(&pending.work, Work::Command(command) if !command.is_large);
-            match evaluation.evaluate(&pending.work, deadline).await {
+            // One large command always starts, or a steady flow of ordinary ones could keep them all from running.
+            if pending.large_for().is_some() && std::mem::replace(&mut has_run_large, true) && began >= slice_end {
+                batch.push_front(pending);
+                break;
+            }
+            let result = evaluation.evaluate(&pending.work, if is_small { slice_end } else { deadline }).await;
+            if let Some(user) = pending.large_for() {
+                self.large.charge(user, began, self.log.mono());
+            }
+            match result {
                 Ok(outcome) => evaluated.push((pending, outcome)),
                 Err(EvalError::ResultTooLarge | EvalError::NeedsCheckpoint) if is_small => {
                     pending.respond(Outcome::Large(()))
+                }
+                Err(EvalError::Failed(EtcdError::Unavailable(_))) if is_small && self.log.mono() >= slice_end => {
+                    pending.respond(Outcome::Large(()));
                 }
                 Err(EvalError::NeedsCheckpoint) if self.large_writes.len() < LARGE_WRITES_MAX => {
                     self.large_writes.push_back(pending);
@@ -279,7 +306,12 @@ impl<'a> Sequencer<'a> {
                 Err(error) => evaluated.push((pending, EtcdError::from(error).into())),
             }
         }
-        batch.into_iter().rev().for_each(|pending| self.waiting.push_front(pending));
+        for pending in batch.into_iter().rev() {
+            match pending.large_for().map(str::to_owned) {
+                Some(user) => self.large.put_back(user, pending),
+                None => self.waiting.push_front(pending),
+            }
+        }
         let append = evaluation.finish();
         let result = self.commit(append, !evaluated.is_empty()).await;
         let failure = match &result {
@@ -299,15 +331,16 @@ impl<'a> Sequencer<'a> {
         result
     }
 
-    /// Appends a batch. If there is nothing to store, only confirms the head, and that only if the batch has results.
+    /// Appends a batch. If there is nothing to store, only confirms the head: for the batch's results, or periodically.
     async fn commit(&mut self, append: Append, has_results: bool) -> Result<()> {
         let Append { head, entry, lease_changes, writes, adds_data, _results } = append;
         let (began, stored) = (self.log.mono(), self.log.stored());
         let (head, deadline) = (Head { checkpoint: self.checkpoints.newest, ..head }, began + APPEND_TIMEOUT);
         if head == self.head && lease_changes.is_empty() && !self.leases.should_store_clock(head.lease_clock) {
-            if has_results {
+            if has_results || self.log.staleness() > CONFIRM_INTERVAL {
                 let found = stored.read_head(deadline).await?.filter(|found| found.head == head).ok_or_else(fenced)?;
                 check_serving(stored.state(&found.head, deadline).await?)?;
+                self.log.confirm(began);
             }
             return Ok(());
         }

@@ -38,6 +38,8 @@ pub(crate) struct CheckpointData {
     name: KeyspaceName,
     checkpoint: Checkpoint,
     page_bytes: usize,
+    /// Reads fail in a range that was recovered after this time, in nanoseconds since the Unix epoch.
+    established_at: Option<u64>,
     /// `None` for a checkpoint that is not the newest one when it is opened.
     cache: Option<Arc<Mutex<RowCache>>>,
     /// The results of small scans, and their memory. Locks and leases repeat those, and the sequencer prefetches them.
@@ -48,12 +50,19 @@ pub(crate) struct CheckpointData {
 
 impl CheckpointData {
     pub(crate) fn new(router: Router, name: KeyspaceName, checkpoint: Checkpoint, page_bytes: usize) -> Self {
-        Self { router, name, checkpoint, page_bytes, cache: None, scans: Mutex::default(), counts: Mutex::default() }
+        let (scans, counts) = (Mutex::default(), Mutex::default());
+        Self { router, name, checkpoint, page_bytes, established_at: None, cache: None, scans, counts }
+    }
+
+    /// Makes reads fail in ranges that were recovered after the head's `established_at`, until the reset replaces it.
+    pub(crate) fn established_at(self, time: u64) -> Self {
+        Self { established_at: Some(time), ..self }
     }
 
     /// Opens another checkpoint of the same keyspace, without anything cached.
     pub(crate) fn at(&self, checkpoint: Checkpoint) -> Self {
-        Self::new(self.router.clone(), self.name.clone(), checkpoint, self.page_bytes)
+        let data = Self::new(self.router.clone(), self.name.clone(), checkpoint, self.page_bytes);
+        Self { established_at: self.established_at, ..data }
     }
 
     /// Adds an empty row cache of `bytes_max`.
@@ -146,7 +155,34 @@ impl CheckpointData {
         Ok(())
     }
 
-    async fn read(&self, mut keys: Vec<Key>, deadline: Duration) -> Result<Vec<Option<Row>>> {
+    /// Fails after `deadline`. Cached rows and overlays are read without a request that would notice it.
+    pub(crate) fn check_deadline(&self, deadline: Duration) -> Result<()> {
+        if self.router.clock().mono() < deadline {
+            return Ok(());
+        }
+        Err(EtcdError::unavailable("its keys could not be read in time; retry, or read fewer keys in one request"))
+    }
+
+    async fn read(&self, keys: Vec<Key>, deadline: Duration) -> Result<Vec<Option<Row>>> {
+        self.check_deadline(deadline)?;
+        let rows = self.read_unchecked(keys.clone(), deadline).await?;
+        for key in &keys {
+            self.check_not_recovered(key, deadline).await?;
+        }
+        Ok(rows)
+    }
+
+    /// Fails if the range of `key`, which was just read, may have lost writes. This normally sends no request.
+    async fn check_not_recovered(&self, key: &Key, deadline: Duration) -> Result<()> {
+        match self.established_at {
+            Some(time) if self.router.recovered_at(key, deadline).await?.wall > time => {
+                Err(EtcdError::unavailable("its keys are being repaired after a recovery"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn read_unchecked(&self, mut keys: Vec<Key>, deadline: Duration) -> Result<Vec<Option<Row>>> {
         let at = self.checkpoint.timestamp();
         if keys.len() == 1 {
             return Ok(vec![
@@ -166,13 +202,22 @@ impl CheckpointData {
 
     /// Reads the first keys of `selection`: at most `rows_max` unless that is 0 or they are cached, and possibly none.
     pub(crate) async fn page(&self, selection: &Selection, rows_max: u64, deadline: Duration) -> Result<Page> {
+        self.page_within(selection, (rows_max, self.page_bytes), deadline).await
+    }
+
+    /// Caches the keys of `selection` if there are few. Reads no more than could be cached.
+    pub(crate) async fn prefetch(&self, selection: &Selection, rows_max: u64, deadline: Duration) -> Result<()> {
+        self.page_within(selection, (rows_max, self.page_bytes.min(CACHED_SCAN_BYTES_MAX)), deadline).await.map(drop)
+    }
+
+    async fn page_within(&self, selection: &Selection, limits: (u64, usize), deadline: Duration) -> Result<Page> {
         let Selection { range, lease } = selection;
         if range.is_empty() {
             return Ok(Page { rows: Vec::new(), resume: None });
         }
         let span = if *lease == 0 { self.name.key_rows(range) } else { self.name.attachment_rows(*lease, range) };
         let prefix_len = span.start.as_bytes().len() - range.start.len();
-        let (found, resume) = self.scan(span, rows_max, deadline).await?;
+        let (found, resume) = self.scan(span, limits, deadline).await?;
         let strip = |row_key: Key| row_key.into_bytes().slice(prefix_len..);
         let rows = if *lease == 0 {
             found.into_iter().map(|row| decode(&row).map(|record| (strip(row.key), record))).collect::<Result<_>>()?
@@ -185,14 +230,25 @@ impl CheckpointData {
         Ok(Page { rows, resume: resume.map(strip) })
     }
 
-    async fn scan(&self, span: KeySpan, rows_max: u64, deadline: Duration) -> Result<(Vec<Row>, Option<Key>)> {
+    async fn scan(
+        &self,
+        span: KeySpan,
+        (rows_max, bytes_max): (u64, usize),
+        deadline: Duration,
+    ) -> Result<(Vec<Row>, Option<Key>)> {
+        self.check_deadline(deadline)?;
         if let Some(rows) = self.scans.lock().0.get(&span) {
             return Ok((rows.clone(), None));
         }
-        let (bytes_max, at) = (self.page_bytes as u64, Some(self.checkpoint.timestamp()));
+        let (bytes_max, at) = (bytes_max as u64, Some(self.checkpoint.timestamp()));
         let request = ScanRequest { span: span.clone(), reverse: false, rows_max, bytes_max, at };
         let chunk = self.router.scan(request, deadline).await.map_err(|error| self.failed(error))?;
         let resume = chunk.resume.filter(|resume| *resume < span.end);
+        let mut next = Some(span.start.clone());
+        while let Some(key) = next.filter(|key| key < resume.as_ref().unwrap_or(&span.end)) {
+            self.check_not_recovered(&key, deadline).await?;
+            next = self.router.cached_leader(&key).map(|(range, _)| range.span.end.clone());
+        }
         let rows = chunk.rows.iter().map(|row| size_of::<Row>() + row.size_bytes() as usize);
         let bytes =
             size_of::<KeySpan>() + span.start.as_bytes().len() + span.end.as_bytes().len() + rows.sum::<usize>();
@@ -214,7 +270,7 @@ impl CheckpointData {
         let mut count = cached.unwrap_or_default();
         let mut rest = Some(self.name.key_rows(range)).filter(|_| cached.is_none() && !range.is_empty());
         while let Some(span) = rest {
-            let (rows, resume) = self.scan(span.clone(), 0, deadline).await?;
+            let (rows, resume) = self.scan(span.clone(), (0, self.page_bytes), deadline).await?;
             count += rows.len() as i64;
             rest = resume.map(|start| KeySpan { start, end: span.end });
         }

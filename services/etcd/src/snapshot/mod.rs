@@ -8,7 +8,9 @@ mod cache;
 mod data;
 mod overlay;
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +20,9 @@ pub(crate) use self::data::{CheckpointData, Rows};
 pub(crate) use self::overlay::Overlay;
 use crate::records::{Record, Selection};
 use crate::{KeyRange, Result};
+
+/// The number of keys in a page from which a scan lets other tasks run.
+const YIELD_ROWS: usize = 128;
 
 /// Cloning is cheap.
 #[derive(Clone)]
@@ -98,6 +103,22 @@ impl Scan<'_> {
         page.rows.extend(selected.map(|(key, record)| (key.clone(), record.clone())));
         // The stable sort merges the two sorted runs in linear time.
         page.rows.sort_by(|(left, _), (right, _)| left.cmp(right));
+        if page.rows.len() >= YIELD_ROWS {
+            yield_now().await;
+        }
         Ok(Some(page.rows))
     }
+}
+
+/// Lets other tasks run. A task that finds all its keys or events in memory would otherwise never wait.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -38,9 +38,9 @@ impl Client {
         let Some(lease) = self.grant().await else { return };
         let deadline = self.now() + self.draw_duration(100..6000);
         let result = self.router.before(deadline, Box::pin(self.acquire_and_release(lease))).await;
-        // An error with this code means that the candidate's key is gone.
+        // An error with this code means that the candidate's lease or key is gone.
         if let Some(Err(error)) = result.filter(|it| !matches!(it, Err(error) if error.code() == Code::Unknown)) {
-            self.expect(&error, &[EtcdError::LEASE_NOT_FOUND]);
+            self.expect(&error, &[]);
         }
     }
 
