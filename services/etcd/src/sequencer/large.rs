@@ -1,7 +1,7 @@
 //! The queue of large commands, which keeps one user's expensive requests from occupying the sequencer.
 //!
-//! A command is large if an earlier attempt has exceeded the time or the result size of an ordinary one. After each, the
-//! large commands of its user wait for as long as it has taken. Others thus get at least half of the sequencer's time.
+//! A command is large if an earlier attempt has exceeded the time or the result size of an ordinary one. After each,
+//! its user's large commands wait for as long as it has taken. Others thus get at least half of the sequencer's time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
