@@ -113,9 +113,12 @@ impl<'a> Batch<'a> {
         let (mut keys, mut selections) = (Vec::new(), Vec::new());
         for item in work {
             let mut reads = 0..PREFETCHED_READS_MAX;
+            let is_large = matches!(item, Work::Command(command) if command.is_large);
             item.visit_reads(&mut |read| match read {
                 _ if reads.next().is_none() => {}
                 Read::Keys(key, range_end) if range_end.is_empty() => keys.push(key.clone()),
+                // A large command may wait through many batches, and this time is not charged to its user.
+                _ if is_large => {}
                 Read::Keys(key, range_end) => selections.push(Selection::range(KeyRange::of(key, range_end))),
                 Read::Lease(lease) => selections.push(Selection::lease(lease)),
             });
