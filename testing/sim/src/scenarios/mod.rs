@@ -113,8 +113,8 @@ impl Scenario {
     }
 }
 
-/// Returns how the violations begin that the omission of `rule` must cause. Any other failure means that the scenario has
-/// not taken its course.
+/// Returns how the violations begin that the omission of `rule` must cause. Any other failure means that the scenario
+/// has not taken its course.
 const fn violations(rule: SafetyRule) -> &'static [&'static str] {
     match rule {
         SafetyRule::EtcdCompareHead => &["E1: "],

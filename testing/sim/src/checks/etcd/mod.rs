@@ -1,8 +1,8 @@
 //! Checks what the clients of an etcd keyspace have observed against invariants E1 to E6 of `flotilla_etcd`.
 //!
 //! The true history has every entry of the log, and hence the keys at each revision, whether or not a client has
-//! learned of it. The checks first show that the model turns the requests into exactly these revisions, and then compare
-//! all responses with them. Real-time order is a lower bound: a request must not run before the [`Floor`] at its start.
+//! learned of it. The checks first show that the model turns the requests into exactly these revisions, and then
+//! compare all responses with them. For real-time order, a request must not run before the [`Floor`] at its start.
 
 mod model;
 mod requests;
