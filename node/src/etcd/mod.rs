@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A port serves one keyspace and no other service of Flotilla. It shares the limits on connections, requests and
-//! memory with the client port, and has its own rules in [`crate::auth`]. It accepts connections from the start, and
-//! returns `UNAVAILABLE` until the process has joined its cluster.
+//! memory with the client port, and has its own rules in [`crate::auth`]. It leaves connections waiting while the
+//! process starts. If that takes long, or the node has no cluster, it returns `UNAVAILABLE` until the process serves.
 
 mod call;
 pub(crate) mod json;
@@ -40,6 +40,9 @@ use crate::rpc::{Admission, AuthService, SharedServices};
 
 /// For how long a new endpoint lets requests that require a leader wait for its first heartbeat.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
+/// For how long a starting process leaves connections waiting. gRPC clients give up on a connection after 20 s.
+const ACCEPT_DELAY_MAX: Duration = Duration::from_secs(15);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval at which a port asks the placement driver for the size of its keyspace.
 const SIZE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -112,9 +115,22 @@ impl EtcdPort {
 
     /// Serves `listener` until `stop` is cancelled, then waits for the requests in flight.
     pub(crate) async fn serve(self: Arc<Self>, listener: Listener, stop: CancellationToken) {
+        let _ = stop.run_until_cancelled(tokio::time::timeout(ACCEPT_DELAY_MAX, self.wait_for_startup())).await;
         let (buffers, port) = (self.admission.buffers.clone(), Arc::clone(&self));
         let health = Arc::new(move || port.check_health());
         json::serve(listener, buffers, move |request| self.dispatch(request), health, stop.cancelled_owned()).await;
+    }
+
+    /// Waits until the process serves requests, unless it is a node without a cluster.
+    ///
+    /// etcd's clients spread requests over all ports that have accepted a connection, and do not repeat a write after
+    /// `UNAVAILABLE`. If a port accepted connections earlier, every restart would make some of their writes fail.
+    async fn wait_for_startup(&self) {
+        let context = &self.admission.context;
+        let expects_cluster = context.identity().is_some() || context.gateway_address().is_some();
+        while expects_cluster && (context.not_serving().is_some() || self.endpoint.get().is_none()) {
+            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+        }
     }
 
     /// Keeps the size of the keyspace up to date, until `stop` is cancelled.

@@ -30,10 +30,12 @@ WRITERS = 8
 # The share of the writes that a consistent list must return at once.
 READ_BACK_SHARE = 0.1
 LIST_PAGES, LIST_PAUSE_SECONDS = 8, 2
-# The API server logs these if etcd lacks a feature, breaks a guarantee, or rejects a request for good.
+# The API server logs these if etcd lacks a feature, breaks a guarantee, or rejects a request for good, and if a
+# restarted node takes requests before it can serve them.
 STORAGE_PROBLEMS = re.compile(
     r"code = (Unimplemented|Unknown|Internal|DataLoss|InvalidArgument|PermissionDenied|Unauthenticated)"
-    r"|PrevKv=nil|consistency check failed|RequestWatchProgress feature is not supported|failed to parse version|panic",
+    r"|PrevKv=nil|consistency check failed|RequestWatchProgress feature is not supported|failed to parse version|panic"
+    r"|cannot read the current users",
     re.IGNORECASE,
 )
 
