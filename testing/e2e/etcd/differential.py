@@ -16,7 +16,7 @@ import election_pb2
 import lock_pb2
 import server_pb2 as pb
 
-from cluster import in_background, require, run_script, wait_for
+from cluster import Failed, in_background, require, run_script, wait_for
 from generator import INT64_MAX, TXN_OPS_MAX, Generator
 from harness import EtcdCluster, RealEtcd, prefix_end, report, say
 from pair import TIMEOUT_SECONDS, Pair, json_responses, normalize, to_json
@@ -330,14 +330,18 @@ def run(arguments, stores):
     print(f"seed {arguments.seed}; stores in {stores}", flush=True)
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
-        reference = enter(RealEtcd(stores, "--unsafe-no-fsync")).client()
+        etcd = enter(RealEtcd(stores, "--unsafe-no-fsync"))
         if arguments.self_test:
             subjects = [enter(RealEtcd(stores, "--unsafe-no-fsync", name="second-etcd")).client()]
         else:
             cluster = enter(EtcdCluster(stores))
             subjects = [cluster.client(node) for node in cluster.nodes]
-        pair = Pair(enter(reference), list(map(enter, subjects)), random.Random(arguments.seed))
-        compare(pair, arguments)
+        pair = Pair(enter(etcd.client()), list(map(enter, subjects)), random.Random(arguments.seed))
+        try:
+            compare(pair, arguments)
+        except (Failed, OSError) as error:
+            require(not etcd.has_exited(), f"etcd has crashed ({error}). {etcd.log_tail()}")
+            raise
         expected, actual = ({entry.SerializeToString() for entry in client.list()} for client in pair.clients())
     status = report(**pair.counts, revisions=pair.revision, differences=pair.differences, lost=len(expected - actual))
     return status or int(pair.differences > 0)

@@ -17,6 +17,25 @@ LEASES = [1, 2, 255, 1 << 40, INT64_MAX, -1, -INT64_MAX - 1]
 TXN_OPS_MAX = 128
 
 
+def operations(txn):
+    """Yields the operations of both branches, including nested ones."""
+    for operation in (*txn.success, *txn.failure):
+        yield operation
+        yield from operations(operation.request_txn)
+
+
+def avoid_crash(txn):
+    """etcd 3.5.16 crashes if a put keeps the value or the lease of a key that its transaction has deleted.
+
+    It rejects such a transaction for its duplicate key, unless the deletion has no upper bound.
+    """
+    deletes = [operation.request_delete_range for operation in operations(txn)]
+    starts = [delete.key for delete in deletes if delete.range_end == b"\0"]
+    for put in (operation.request_put for operation in operations(txn) if operation.HasField("request_put")):
+        if any(start <= put.key for start in starts):
+            put.ignore_value = put.ignore_lease = False
+
+
 class Generator:
     """`state` has the current `revision`, the `compact_revision`, and the last `seen` version of some keys."""
 
@@ -101,7 +120,9 @@ class Generator:
         writes = self.chance(0.8) if writes is None else writes
         branch = lambda: [self._operation(depth, writes) for _ in range(self.rng.choice([0, 1, 1, 2, 3, 5]))]
         compares = [self.compare() for _ in range(self.rng.choice([0, 1, 1, 1, 2, 3]))]
-        return pb.TxnRequest(compare=compares, success=branch(), failure=branch())
+        request = pb.TxnRequest(compare=compares, success=branch(), failure=branch())
+        avoid_crash(request)
+        return request
 
     def _operation(self, depth, writes):
         if self.chance(0.004):
