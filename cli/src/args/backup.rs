@@ -106,7 +106,8 @@ pub enum ScheduleCommand {
 pub struct Restore {
     #[command(flatten)]
     pub location: LocationArgs,
-    /// Restore all keys, SQL databases, queues, topics, etcd keyspaces, users and policies into a cluster that has no data.
+    /// Restore all keys, SQL databases, queues, topics, etcd keyspaces, users and policies into a cluster that has no
+    /// data.
     #[arg(long, conflicts_with_all = ["table", "prefix", "from", "to"])]
     pub cluster: bool,
     /// Restore one SQL table. The name may be qualified with its schema and database, and is quoted as in SQL.

@@ -22,8 +22,8 @@
 //! | `snapshot` | the keys as of one revision: a checkpoint and the changes after it |
 //! | `layout`, `records` | the stored keys and values |
 //!
-//! Like `flotilla_kv`, the crate depends on no async runtime and runs in the simulator. Every `deadline` is an instant on
-//! the router's monotonic clock.
+//! Like `flotilla_kv`, the crate depends on no async runtime and runs in the simulator. Every `deadline` is an instant
+//! on the router's monotonic clock.
 //!
 //! # Invariants
 //!

@@ -109,7 +109,8 @@ pub(super) async fn run(
     let (mut feed, mut lost) = (pin!(feed), pin!(lost));
     loop {
         tokio::select! {
-                    // If this process was paused, the command may have finished after the loss. That must not be a success.
+                    // If this process was paused, the command may have finished after the loss. That must not be a
+                    // success.
                     biased;
                     failure = &mut lost => {
                         child.stop(args.kill_after).await;

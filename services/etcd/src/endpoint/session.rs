@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::KeySpan;
-use flotilla_types::budget::Reservation;
 use futures::stream::BoxStream;
 
 use super::Endpoint;
 use crate::command::{Command, Operation, Outcome};
 use crate::eval::{Context, EvalError, Evaluator, ResultMemory, operations, validate, visit_txns};
-use crate::log::{Current, Log, Retries};
+use crate::log::{Current, Log, Retries, ScanSlot};
 use crate::protocol::request_op::Request;
 use crate::protocol::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
@@ -123,7 +122,8 @@ impl Session {
         run!(self, Grant(request), deadline)
     }
 
-    /// Ends a lease, and deletes its keys in one revision. The caller must have created it, or be able to write all keys.
+    /// Ends a lease, and deletes its keys in one revision. The caller must have created it, or be able to write all
+    /// keys.
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest, deadline: Duration) -> Result<LeaseRevokeResponse> {
         self.caller.check_any(Access::Write, &self.all_keys())?;
         run!(self, Revoke(request), deadline)
@@ -160,7 +160,8 @@ impl Session {
         run!(self, Leases(LeaseLeasesRequest {}), deadline)
     }
 
-    /// Opens a watch stream. Each watcher needs read access to its range, and is cancelled within a second of losing it.
+    /// Opens a watch stream. Each watcher needs read access to its range, and is cancelled within a second of losing
+    /// it.
     ///
     /// The watchers continue after `requests` has ended. With `requires_leader`, the stream fails with `NO_LEADER` when
     /// this process has been unable to read the log for five seconds. An error ends the stream.
@@ -236,7 +237,7 @@ impl Session {
         }
     }
 
-    async fn begin_scan_if(&self, scans: bool, deadline: Duration) -> Result<Option<Reservation>> {
+    async fn begin_scan_if(&self, scans: bool, deadline: Duration) -> Result<Option<ScanSlot>> {
         Ok(if scans { Some(self.log().begin_scan(self.caller.consumer(), deadline).await?) } else { None })
     }
 

@@ -1,5 +1,5 @@
-//! `Txn`. As in etcd, all comparisons are evaluated first, including those of nested transactions. The operations of the
-//! chosen branches are then checked, and only then do they run, each on the result of the earlier ones.
+//! `Txn`. As in etcd, all comparisons are evaluated first, including those of nested transactions. The operations of
+//! the chosen branches are then checked, and only then do they run, each on the result of the earlier ones.
 
 use std::cmp::Ordering;
 

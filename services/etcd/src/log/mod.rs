@@ -6,6 +6,7 @@
 
 mod history;
 mod interests;
+mod scans;
 mod stored;
 mod view;
 
@@ -17,13 +18,15 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_kv::{Backoff, Router, ScanRequest, WatchCursor, WatchRequest};
-use flotilla_types::budget::{Budget, Consumer, Reservation};
+use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, Row, SafetyRule, Timestamp};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use parking_lot::Mutex;
 
 pub(crate) use self::interests::Interests;
+pub(crate) use self::scans::ScanSlot;
+use self::scans::Scans;
 pub(crate) use self::stored::{LogPosition, StoredHead, StoredLog, fenced};
 pub(crate) use self::view::Current;
 use self::view::{View, end_of};
@@ -37,7 +40,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 const FOLLOW_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of pages that the read of the head returns with it. More entries take further reads.
 const SYNC_PAGES: usize = 8;
-/// Maximum number of concurrent [scans](Log::begin_scan). One user can run three quarters of them.
+/// Maximum number of concurrent [scans](Log::begin_scan).
 const SCANS_MAX: usize = 32;
 
 /// Cloning is cheap, and clones share the view.
@@ -50,7 +53,7 @@ struct Shared {
     memory: Mutex<Memory>,
     /// The linearizable reads that wait for the next read of the head.
     readers: Batcher<oneshot::Sender<Result<()>>>,
-    scans: Budget,
+    scans: Arc<Scans>,
 }
 
 #[derive(Default)]
@@ -66,7 +69,7 @@ struct Memory {
 
 impl Log {
     pub(crate) fn new(router: Router, name: KeyspaceName, config: EtcdConfig) -> Self {
-        let (stored, scans) = (StoredLog { router, name }, Budget::new(SCANS_MAX));
+        let (stored, scans) = (StoredLog { router, name }, Scans::new(SCANS_MAX));
         Self(Arc::new(Shared { stored, config, memory: Mutex::default(), readers: Batcher::new(1), scans }))
     }
 
@@ -91,17 +94,9 @@ impl Log {
     }
 
     /// Waits until `consumer` may read pages of rows or of the stored log, which it may while it holds the result.
-    ///
-    /// Only results are charged to a user's memory, and a request with a small result may read many pages. Their
-    /// memory, and the queue that they cause in the store, are therefore bounded by the number of scans.
-    pub(crate) async fn begin_scan(&self, consumer: &Consumer, deadline: Duration) -> Result<Reservation> {
-        let (share, mut retries) = (self.0.scans.share(consumer), Retries::new(self, deadline));
-        loop {
-            match share.try_reserve(1) {
-                Ok(scan) => return Ok(scan),
-                Err(_) => retries.wait(EtcdError::unavailable("too many requests are reading ranges of keys")).await?,
-            }
-        }
+    pub(crate) async fn begin_scan(&self, consumer: &Consumer, deadline: Duration) -> Result<ScanSlot> {
+        let slot = self.router().before(deadline, self.0.scans.request(consumer)).await.and_then(Result::ok);
+        slot.ok_or_else(|| EtcdError::unavailable("too many requests are reading ranges of keys"))
     }
 
     /// Returns the view, which may be stale.

@@ -1,7 +1,7 @@
 //! Starts a keyspace's sequencer on this node when commands arrive for it, and passes them on.
 //!
-//! Endpoints send their commands and heartbeats to the leaseholder of the head, so the sequencer follows that lease, and
-//! its appends need no extra hop. Safety does not depend on this: a sequencer on any node would be correct.
+//! Endpoints send their commands and heartbeats to the leaseholder of the head, so the sequencer follows that lease,
+//! and its appends need no extra hop. Safety does not depend on this: a sequencer on any node would be correct.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -35,7 +35,7 @@ impl Maintenance {
             reset::begin_if_recovered(&log, deadline).await,
         ];
         for error in results.into_iter().filter_map(Result::err) {
-            tracing::debug!(keyspace = %log.name(), %error, "the maintenance of an etcd keyspace has failed; will retry");
+            tracing::debug!(keyspace = %log.name(), %error, "cannot maintain an etcd keyspace; will retry");
         }
         self
     }

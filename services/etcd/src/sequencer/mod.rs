@@ -406,7 +406,7 @@ impl<'a> Sequencer<'a> {
         let label = if result.is_ok() { "ok" } else { "failed" };
         metrics::counter!("flotilla_etcd_checkpoints_total", "result" => label).increment(1);
         if let Err(error) = &result {
-            tracing::debug!(keyspace = %self.log.name(), %error, "a checkpoint of an etcd keyspace has failed; retrying");
+            tracing::debug!(keyspace = %self.log.name(), %error, "cannot checkpoint an etcd keyspace; retrying");
         }
         let (is_own, newest) = (result.is_ok(), result.unwrap_or(self.checkpoints.newest));
         self.checkpoints = Checkpoints { running: None, newest, is_own, not_before };

@@ -44,7 +44,8 @@ pub(crate) struct CheckpointData {
     cache: Option<Arc<Mutex<RowCache>>>,
     /// The results of small scans, and their memory. Locks and leases repeat those, and the sequencer prefetches them.
     scans: Mutex<(BTreeMap<KeySpan, Vec<Row>>, usize)>,
-    /// The number of keys in some ranges, the most recently used last. Each page of a list reports the count of the rest.
+    /// The number of keys in some ranges, the most recently used last. Each page of a list reports the count of the
+    /// rest.
     counts: Mutex<VecDeque<(KeyRange, i64)>>,
 }
 
