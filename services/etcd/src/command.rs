@@ -154,6 +154,17 @@ pub(crate) struct PeerRequest {
     /// Set in the heartbeat that each endpoint sends once a second.
     #[prost(message, optional, tag = "3")]
     pub(crate) member: Option<Member>,
+    /// Set if the sender cannot reach the sequencer's node, and the receiver should pass the request on.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) relay: Option<Relay>,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Relay {
+    #[prost(uint64, tag = "1")]
+    pub(crate) to_store: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) timeout_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -165,6 +176,9 @@ pub(crate) struct PeerResponse {
     /// the sequencer is not running.
     #[prost(message, repeated, tag = "2")]
     pub(crate) members: Vec<Member>,
+    /// Why a relay has not passed the request on. If it has, but got no response, all fields are empty.
+    #[prost(string, optional, tag = "3")]
+    pub(crate) not_sent: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -80,7 +80,7 @@ fn check_range(key: &Bytes, range_end: &Bytes) {
 
 fn forward(operation: Operation) -> PeerRequest {
     let commands = vec![Command { operation: Some(operation), ..Command::default() }];
-    PeerRequest { keyspace: "default".to_owned(), commands, member: Some(Member::default()) }
+    PeerRequest { keyspace: "default".to_owned(), commands, member: Some(Member::default()), relay: None }
 }
 
 /// Returns each kind of operation, message and record.

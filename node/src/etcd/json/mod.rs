@@ -10,8 +10,10 @@
 //! known, and the text counts against that user's share of the message memory as a gRPC message would.
 //!
 //! Web pages cannot use the gateway. Without that rule, any page could write to an `--insecure` port on localhost, or
-//! use a client certificate that is installed in the browser. Every method requires `POST`, with which browsers always
-//! send an `Origin` header, also after DNS rebinding. Requests that have this header are rejected.
+//! use a client certificate that is installed in the browser. Every API method requires `POST`, with which browsers
+//! always send an `Origin` header, even after DNS rebinding. API requests that have this header are rejected.
+//!
+//! The gateway also serves `GET /health`, `/livez`, `/readyz` and `/version`, without authentication.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -45,13 +47,13 @@ use crate::listener::{ConnectionInfo, Listener, remote_host};
 use crate::rpc::{self, Buffers, ConnectionMemory, Rpc, SharedTranscoder};
 
 const GRPC: &str = "application/grpc";
-/// The prefix of the headers that become gRPC metadata without it.
+/// A header with this prefix is passed on as gRPC metadata, with the prefix removed.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 /// etcd reports the version of its cluster without the patch level.
 const CLUSTER_VERSION: &str = "3.6.0";
 
-/// Returns the reason why the port cannot serve requests, if there is one.
+/// The check behind `/health` and `/readyz`. Its error says why the port cannot serve requests. `/livez` ignores it.
 pub(crate) type Health = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Serves gRPC and JSON on the connections of `listener` until `stop` resolves, then waits for the requests in flight.
@@ -103,8 +105,8 @@ fn charger(request: &Request<Incoming>) -> impl FnOnce(Response<Body>) -> Respon
     }
 }
 
-/// Handles a request that is not gRPC. It calls `dispatch` before it returns, because that may authenticate the
-/// connection and so lift the listener's limits.
+/// Handles a request that is not gRPC. It calls `dispatch` at once instead of in the returned future, because that call
+/// may authenticate the connection and so lift the listener's limits on unauthenticated connections.
 fn handle<F>(
     mut request: Request<Incoming>,
     dispatch: &impl Fn(Request<Incoming>) -> F,
@@ -114,6 +116,7 @@ where
     F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
 {
     let is_http1 = request.version() != Version::HTTP_2;
+    // hyper may close an HTTP/1 connection if the request has a body that is not read to its end.
     let may_close = is_http1 && !request.body().is_end_stream();
     let route = match route(&request, health) {
         Ok(route) => route,
@@ -134,8 +137,8 @@ where
     })
 }
 
-/// Announces that the connection will be closed, which hyper may do if the body of an HTTP/1 request was not read. A
-/// client would otherwise send its next request on it.
+/// Adds `Connection: close` if `closes`. hyper may close an HTTP/1 connection whose request body was not read, and a
+/// client that has not been told would send its next request on that connection.
 fn closing_if(closes: bool, mut response: Response<Body>) -> Response<Body> {
     if closes {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -143,7 +146,8 @@ fn closing_if(closes: bool, mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Returns the route of a request for the API, and the response to any other.
+/// Returns the route of a valid API request. For any other request, `Err` holds the complete response: a rejection, or
+/// the result of a probe, which may be `200 OK`.
 fn route<B>(request: &Request<B>, health: &Health) -> Result<&'static Route, Box<Response<Body>>> {
     let path = request.uri().path();
     let Some(name) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) else {

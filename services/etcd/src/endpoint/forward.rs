@@ -1,21 +1,23 @@
 //! Delivers an endpoint's commands and heartbeats to the sequencer.
 //!
 //! A command is sent again only if it is known to have had no effect, or is idempotent. Commands for another node share
-//! messages, of which a few are in flight at a time.
+//! messages, of which a few are in flight at a time. During a partial partition, a third node relays them.
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use flotilla_kv::{Backoff, SendError};
-use flotilla_types::{StoreId, milliseconds};
+use bytes::Bytes;
+use flotilla_kv::{Backoff, Router, SendError};
+use flotilla_types::{PeerStatus, StoreId, milliseconds};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use parking_lot::Mutex;
 use prost::Message;
 
 use crate::batcher::Batcher;
-use crate::command::{Command, Operation, Outcome, PeerRequest, PeerResponse};
+use crate::command::{Command, Operation, Outcome, PeerRequest, PeerResponse, Relay};
 use crate::protocol::Member;
 use crate::records::encode;
 use crate::sequencer::{Host, SMALL_RESULT_BYTES_MAX};
@@ -29,6 +31,8 @@ const MESSAGE_BYTES: usize = 2 << 20;
 const SHARED_MESSAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval at which a call checks whether its node has failed.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(200);
+/// For how long a node must be unreachable before the calls to it are given up, which frees their place for others.
+const CUT_OFF_TIME: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 struct Queued {
@@ -43,11 +47,18 @@ pub(super) struct Forwarder {
     /// The node that should run the sequencer, or `None` if it must be looked up.
     sequencer: Mutex<Option<StoreId>>,
     queue: Batcher<Queued>,
+    failed_calls: AtomicUsize,
 }
 
 impl Forwarder {
     pub(super) const fn new(host: Arc<Host>, peers: Arc<dyn EtcdPeers>) -> Self {
-        Self { host, peers, sequencer: Mutex::new(None), queue: Batcher::new(MESSAGES_IN_FLIGHT) }
+        Self {
+            host,
+            peers,
+            sequencer: Mutex::new(None),
+            queue: Batcher::new(MESSAGES_IN_FLIGHT),
+            failed_calls: AtomicUsize::new(0),
+        }
     }
 
     /// Runs a command on the sequencer, through failovers, and returns an outcome that may be a rejection.
@@ -164,18 +175,62 @@ impl Forwarder {
         if log.router().is_out_of_reach(to) {
             return Err(EtcdError::Unavailable(format!("its sequencer is on {to}, which is unreachable")));
         }
-        let request = encode(&PeerRequest { keyspace: log.name().to_string(), commands, member });
-        let mut call = pin!(self.peers.call(to, request, deadline.saturating_sub(log.mono())));
-        loop {
-            match log.router().before(deadline.min(log.mono() + LIVENESS_INTERVAL), &mut call).await {
-                Some(Ok(response)) => return PeerResponse::decode(response).map_err(|_| EtcdError::Ambiguous),
-                Some(Err(SendError::NotSent(reason))) => return Err(EtcdError::Unavailable(reason)),
-                None if log.mono() < deadline && !log.router().is_out_of_reach(to) => {}
-                Some(Err(_)) | None => {
-                    *self.sequencer.lock() = None;
-                    return Err(EtcdError::Ambiguous);
-                }
-            }
+        let via = self.choose_relay(to);
+        let relay =
+            via.map(|_| Relay { to_store: to.0, timeout_ms: milliseconds(deadline.saturating_sub(log.mono())) });
+        let request = PeerRequest { keyspace: log.name().to_string(), commands, member, relay };
+        let response = call_peer(log.router(), &*self.peers, via.unwrap_or(to), &request, deadline).await;
+        let response = response.and_then(|bytes| PeerResponse::decode(bytes).map_err(|_| EtcdError::Ambiguous));
+        let response = response.and_then(|mut it| it.not_sent.take().map(EtcdError::Unavailable).map_or(Ok(it), Err));
+        if !response.as_ref().is_ok_and(|response| response.results.len() == request.commands.len()) {
+            *self.sequencer.lock() = None;
+            self.failed_calls.fetch_add(1, Ordering::Relaxed);
+        }
+        response
+    }
+
+    /// Returns a node to relay through if this process has no connection to `to`. Each failure selects the next one.
+    fn choose_relay(&self, to: StoreId) -> Option<StoreId> {
+        let mut peers = self.host.log.router().peers();
+        peers.iter().find(|peer| peer.store == to)?.unreachable_for?;
+        peers.retain(|peer| peer.unreachable_for.is_none());
+        let position = self.failed_calls.load(Ordering::Relaxed).checked_rem(peers.len())?;
+        Some(peers[position].store)
+    }
+}
+
+/// Passes on the request of an endpoint that cannot reach the sequencer's node, and returns the encoded response.
+pub(super) async fn relay(router: &Router, peers: &dyn EtcdPeers, relay: Relay, request: &PeerRequest) -> Bytes {
+    let deadline = router.clock().mono().saturating_add(Duration::from_millis(relay.timeout_ms));
+    call_peer(router, peers, StoreId(relay.to_store), request, deadline).await.unwrap_or_else(|error| {
+        let not_sent = if let EtcdError::Unavailable(reason) = error { Some(reason) } else { None };
+        encode(&PeerResponse { not_sent, ..PeerResponse::default() })
+    })
+}
+
+/// Sends a request, and waits for the response until the deadline or until the node has failed.
+async fn call_peer(
+    router: &Router,
+    peers: &dyn EtcdPeers,
+    to: StoreId,
+    request: &PeerRequest,
+    deadline: Duration,
+) -> Result<Bytes> {
+    let clock = router.clock();
+    let mut call = pin!(peers.call(to, encode(request), deadline.saturating_sub(clock.mono())));
+    loop {
+        match router.before(deadline.min(clock.mono() + LIVENESS_INTERVAL), &mut call).await {
+            Some(Ok(response)) => return Ok(response),
+            Some(Err(SendError::NotSent(reason))) => return Err(EtcdError::Unavailable(reason)),
+            None if clock.mono() < deadline && !is_lost(router, to) => {}
+            Some(Err(_)) | None => return Err(EtcdError::Ambiguous),
         }
     }
+}
+
+/// Returns whether no response can be expected from `to` over this process's own connection.
+fn is_lost(router: &Router, to: StoreId) -> bool {
+    let is_cut_off =
+        |peer: &PeerStatus| peer.store == to && peer.unreachable_for.is_some_and(|time| time > CUT_OFF_TIME);
+    router.is_out_of_reach(to) || router.peers().iter().any(is_cut_off)
 }

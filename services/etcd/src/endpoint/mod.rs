@@ -87,8 +87,11 @@ impl Etcd {
     pub fn serve_peer(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
             let invalid = |message: String| EtcdError::rejected(Code::InvalidArgument, message);
-            let PeerRequest { keyspace, commands, member } =
-                Message::decode(request).map_err(|error| invalid(error.to_string()))?;
+            let mut request = PeerRequest::decode(request).map_err(|error| invalid(error.to_string()))?;
+            if let Some(relay) = request.relay.take() {
+                return Ok(forward::relay(&self.router, &*self.peers, relay, &request).await);
+            }
+            let PeerRequest { keyspace, commands, member, .. } = request;
             let (host, now) = (self.host(&keyspace.parse().map_err(invalid)?), self.router.clock().mono());
             let members = member.map(|member| host.heartbeat(member, false)).unwrap_or_default();
             let outcomes = commands.into_iter().map(|command| {
@@ -96,7 +99,7 @@ impl Etcd {
                 host.submit(command, deadline)
             });
             let results = join_all(outcomes).await.into_iter().map(|outcome| CommandResult { outcome: Some(outcome) });
-            Ok(encode(&PeerResponse { results: results.collect(), members }))
+            Ok(encode(&PeerResponse { results: results.collect(), members, not_sent: None }))
         })
     }
 

@@ -3,12 +3,16 @@
 //! The [`Log`] keeps a view of the newest entries, which three sources advance: linearizable reads, a watch on the
 //! stored log, and the sequencer if it runs in this process. All of them deliver committed heads with the entries that
 //! lead there, so their order does not matter. A view that is too far behind starts again from the newest checkpoint.
+//!
+//! This log consists of ordinary rows, and is not a Raft log. An [`Entry`] holds the revisions of one append, and the
+//! [`Head`] is the row that marks the end. An import, a reset, or dropping and recreating the keyspace starts a
+//! different log ([`Head::has_same_log`]).
 
 mod history;
-mod interests;
 mod scans;
 mod stored;
 mod view;
+mod watchers;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,12 +28,12 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use parking_lot::Mutex;
 
-pub(crate) use self::interests::Interests;
 pub(crate) use self::scans::ScanSlot;
 use self::scans::Scans;
 pub(crate) use self::stored::{LogPosition, StoredHead, StoredLog, fenced};
 pub(crate) use self::view::Current;
 use self::view::{View, end_of};
+pub(crate) use self::watchers::WatcherRegistry;
 use crate::batcher::Batcher;
 use crate::records::{Entry, Head, State, decode};
 use crate::snapshot::{CheckpointData, Snapshot};
@@ -37,13 +41,16 @@ use crate::{EtcdConfig, EtcdError, KeyspaceName, Result};
 
 /// Time limit for one update of the view.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limits for reading the entries that the view lacks, and then for reading those after the newest checkpoint.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 const FOLLOW_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The number of pages that the read of the head returns with it. More entries take further reads.
+/// The size limit of the scan that reads new entries together with the head, in units of `EtcdConfig::page_bytes`.
 const SYNC_PAGES: usize = 8;
 /// Maximum number of concurrent [scans](Log::begin_scan).
 const SCANS_MAX: usize = 32;
 
-/// Cloning is cheap, and clones share the view.
+/// A handle to this process's view of one keyspace's log. Cloning is cheap, and clones share the view.
 #[derive(Clone)]
 pub(crate) struct Log(Arc<Shared>);
 
@@ -62,8 +69,9 @@ struct Memory {
     view: Option<View>,
     /// The monotonic time at which the view was last known to be current.
     current_at: Option<Duration>,
-    interests: Interests,
-    /// The snapshots from which lists are being read in pages, each with the monotonic time of its creation.
+    /// The watchers of this process by key range, and which of them may have unsent events.
+    watchers: WatcherRegistry,
+    /// Cached snapshots for the later pages of paginated range requests, each with the monotonic time it was cached.
     retained: VecDeque<(Snapshot, Duration)>,
 }
 
@@ -89,17 +97,19 @@ impl Log {
         &self.0.config
     }
 
+    /// Returns the time on the router's monotonic clock, which all deadlines use.
     pub(crate) fn mono(&self) -> Duration {
         self.router().clock().mono()
     }
 
-    /// Waits until `consumer` may read pages of rows or of the stored log, which it may while it holds the result.
+    /// Waits for one of the [`SCANS_MAX`] slots that limit scans of rows and of the stored log. The caller holds the
+    /// slot while it scans. Fails as `Unavailable` at the deadline.
     pub(crate) async fn begin_scan(&self, consumer: &Consumer, deadline: Duration) -> Result<ScanSlot> {
         let slot = self.router().before(deadline, self.0.scans.request(consumer)).await.and_then(Result::ok);
         slot.ok_or_else(|| EtcdError::unavailable("too many requests are reading ranges of keys"))
     }
 
-    /// Returns the view, which may be stale.
+    /// Returns the head and the snapshot of the view, which may be stale. Use [`Self::sync`] for a linearizable read.
     pub(crate) fn current(&self) -> Result<Current> {
         let memory = self.0.memory.lock();
         memory.view.as_ref().map(|view| view.current().clone()).ok_or_else(not_read)
@@ -112,14 +122,15 @@ impl Log {
     }
 
     /// Calls `function` with the watchers and the head of the view, which does not advance meanwhile.
-    pub(crate) fn with_interests<T>(&self, function: impl FnOnce(&mut Interests, Option<&Head>) -> T) -> T {
+    pub(crate) fn with_watchers<T>(&self, function: impl FnOnce(&mut WatcherRegistry, Option<&Head>) -> T) -> T {
         let memory = &mut *self.0.memory.lock();
-        function(&mut memory.interests, memory.view.as_ref().map(|view| &view.current().head))
+        function(&mut memory.watchers, memory.view.as_ref().map(|view| &view.current().head))
     }
 
     /// Returns a view that includes every write that was acknowledged before this call. Concurrent calls share one
     /// read, which starts after all of them.
     pub(crate) async fn sync(&self, deadline: Duration) -> Result<Current> {
+        // Only the simulator takes this branch: it switches the rule off to test that stale reads are detected.
         if !self.router().follows(SafetyRule::EtcdReadHead) && self.staleness() < Duration::from_secs(1) {
             return self.current();
         }
@@ -159,14 +170,19 @@ impl Log {
         let (stored, began) = (self.stored(), self.mono());
         let known = self.0.memory.lock().view.as_ref().map(|view| view.current().head);
         let head_key = self.name().head_key();
-        // A scan of several ranges may have to wait for the clock, so it is cheaper to read the head first.
+        // Entries sort directly before the head, so one scan reads both if they are in the same range. A scan of
+        // several ranges may have to wait for the clock, so in that case only the head is read here.
         let next_entry = known.map(|head| self.name().entry_row(head.id, head.revision)).filter(|entry| {
-            self.router().cached_leader(&head_key).is_some_and(|(range, _)| range.span.contains(entry))
+            let is_adjacent =
+                self.router().cached_leader(&head_key).is_some_and(|(range, _)| range.span.contains(entry));
+            // After a failed read, the entries may be too many to arrive in time.
+            is_adjacent && self.staleness() < SYNC_TIMEOUT
         });
         let span = KeySpan { start: next_entry.unwrap_or_else(|| head_key.clone()), end: head_key.next() };
         let bytes_max = (SYNC_PAGES * self.config().page_bytes) as u64;
         let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max, at: None };
         let mut chunk = self.router().scan(request, deadline).await?;
+        // The scan lacks the head if it has stopped early, or if the keyspace does not exist.
         let (row, read_at) = match chunk.rows.pop_if(|row| row.key == head_key) {
             Some(row) => (Some(row), chunk.timestamp),
             None => self.router().get(head_key, deadline).await.map(|found| (found.row, found.timestamp))?,
@@ -182,14 +198,15 @@ impl Log {
             let is_complete = match same_log {
                 Some(known) => {
                     let (bounds, bytes_max) = ((known.revision, head.head.revision), self.config().log_bytes);
-                    self.complete(&mut entries, &position, bounds, bytes_max, deadline).await?
+                    let deadline = self.mono() + CATCH_UP_TIMEOUT;
+                    self.read_missing(&mut entries, &position, bounds, bytes_max, deadline).await.unwrap_or(false)
                 }
                 None => false,
             };
             if !is_complete {
                 let bounds = (head.head.checkpoint.revision, head.head.revision);
                 entries.retain(|entry| entry.after >= bounds.0);
-                self.complete(&mut entries, &position, bounds, usize::MAX, deadline).await?;
+                self.read_missing(&mut entries, &position, bounds, usize::MAX, self.mono() + RESTART_TIMEOUT).await?;
             }
             if !self.apply(head, &entries) {
                 return Err(EtcdError::unavailable("its log lacks entries after the last checkpoint"));
@@ -201,9 +218,9 @@ impl Log {
         Ok(())
     }
 
-    /// Extends `entries` until they lead from the first of `bounds` to the second. Returns `false` if one is missing,
-    /// or if they would take more than `bytes_max`.
-    async fn complete(
+    /// Reads from the stored log until `entries` covers the revisions in `(after, until]`. Returns `false` if an entry
+    /// is missing, or if it has read more than `bytes_max` before reaching `until`.
+    async fn read_missing(
         &self,
         entries: &mut Vec<Arc<Entry>>,
         position: &LogPosition,
@@ -225,11 +242,12 @@ impl Log {
         Ok(end == until)
     }
 
-    /// Advances the view to a committed head of a keyspace that is serving. Returns `false` if `entries` leads there
-    /// neither from the view nor from the head's checkpoint.
+    /// Advances the view to a committed head of a keyspace that is serving. If `entries` does not continue the view,
+    /// rebuilds the view from the head's checkpoint. Returns `false`, and changes nothing, if entries after that
+    /// checkpoint are missing too. This changes only memory; checkpoints apply entries to the data rows.
     pub(crate) fn apply(&self, head: StoredHead, entries: &[Arc<Entry>]) -> bool {
-        let (config, Memory { view, interests, retained, .. }) = (self.config(), &mut *self.0.memory.lock());
-        if view.as_mut().is_some_and(|view| view.has_seen(&head) || view.extend(head, entries, config, interests)) {
+        let (config, Memory { view, watchers, retained, .. }) = (self.config(), &mut *self.0.memory.lock());
+        if view.as_mut().is_some_and(|view| view.has_seen(&head) || view.extend(head, entries, config, watchers)) {
             return true;
         }
         let data =
@@ -239,7 +257,8 @@ impl Log {
         if let Some(old) = view.replace(restarted)
             && self.router().follows(SafetyRule::EtcdWatchGap)
         {
-            interests.notify_all(old.current().head.revision + 1);
+            // The new view may have skipped entries, so every watcher must check the log for events that it missed.
+            watchers.notify_all(old.current().head.revision + 1);
         }
         retained.clear();
         true
@@ -252,13 +271,14 @@ impl Log {
     }
 
     /// Advances the view as soon as the log grows, for as long as this process has watchers and `is_needed` holds.
+    /// It is not needed while the sequencer runs in this process, because each append then advances the view.
     pub(crate) async fn follow(&self, is_needed: impl Fn() -> bool) -> Infallible {
-        let has_watchers = || self.with_interests(|interests, _| interests.watchers() > 0);
+        let has_watchers = || self.with_watchers(|watchers, _| watchers.count() > 0);
         loop {
             poll_fn(|context| {
-                self.with_interests(|interests, _| {
-                    interests.wake_on_first_watcher(context.waker());
-                    if interests.watchers() > 0 { Poll::Ready(()) } else { Poll::Pending }
+                self.with_watchers(|watchers, _| {
+                    watchers.wake_on_first_watcher(context.waker());
+                    if watchers.count() > 0 { Poll::Ready(()) } else { Poll::Pending }
                 })
             })
             .await;
@@ -273,13 +293,15 @@ impl Log {
         }
     }
 
+    /// Reads up to the head, and then applies changes from a KV watch on the log's rows while `is_needed` holds.
     async fn follow_while(&self, is_needed: &impl Fn() -> bool) -> Result<()> {
         let Current { head, read_at, .. } = self.sync(self.mono() + SYNC_TIMEOUT).await?;
         let head_key = self.name().head_key();
         let span = KeySpan { start: self.name().entry_row(head.id, 0), end: head_key.next() };
         let request = WatchRequest { span, after: Some(WatchCursor::after(read_at)), previous_values: false };
         let mut watch = self.router().watch(request, Duration::ZERO).await?;
-        // An entry and its head have the same timestamp, and the key of the entry is lower.
+        // An entry and its head have the same timestamp, and the entry has the lower key. The watch therefore delivers
+        // the entry first, and it is kept here until its head arrives.
         let mut entry = None;
         while is_needed() {
             for event in watch.next().await?.events {
@@ -328,6 +350,7 @@ fn not_read() -> EtcdError {
     EtcdError::unavailable("its log has not been read yet")
 }
 
+/// Fails as `Unavailable`, with the reason, unless `state` is `Serving`.
 pub(crate) fn check_serving(state: State) -> Result<()> {
     Err(EtcdError::unavailable(match state {
         State::Serving => return Ok(()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_types::Timestamp;
 
-use super::{Interests, LogPosition, StoredHead};
+use super::{LogPosition, StoredHead, WatcherRegistry};
 use crate::EtcdConfig;
 use crate::records::{Entry, Head};
 use crate::snapshot::{CheckpointData, Overlay, Snapshot};
@@ -45,7 +45,7 @@ impl View {
         let snapshot = Snapshot { revision, data, overlay: Overlay::default() };
         let current = Current { head: stored.head, snapshot, read_at: stored.timestamp };
         let mut view = Self { current, head_timestamp: stored.timestamp, entries: VecDeque::new(), entries_bytes: 0 };
-        view.extend(stored, entries, config, &mut Interests::default()).then_some(view)
+        view.extend(stored, entries, config, &mut WatcherRegistry::default()).then_some(view)
     }
 
     pub(super) const fn current(&self) -> &Current {
@@ -66,7 +66,7 @@ impl View {
         stored: StoredHead,
         entries: &[Arc<Entry>],
         config: &EtcdConfig,
-        interests: &mut Interests,
+        watchers: &mut WatcherRegistry,
     ) -> bool {
         let (head, revision) = (stored.head, self.current.snapshot.revision);
         let entries = &entries[entries.partition_point(|entry| entry.after < revision)..];
@@ -78,7 +78,7 @@ impl View {
         for entry in entries {
             let (snapshot, bytes) = (&mut self.current.snapshot, entry.memory_bytes());
             entry.revisions.iter().for_each(|revision| snapshot.overlay.apply(revision));
-            interests.notify(entry);
+            watchers.notify(entry);
             self.entries.push_back((Arc::clone(entry), bytes));
             self.entries_bytes += bytes;
         }

@@ -116,9 +116,9 @@ impl<'a> Batch<'a> {
             let is_large = matches!(item, Work::Command(command) if command.is_large);
             item.visit_reads(&mut |read| match read {
                 _ if reads.next().is_none() => {}
-                Read::Keys(key, range_end) if range_end.is_empty() => keys.push(key.clone()),
-                // A large command may wait through many batches, and this time is not charged to its user.
+                // A large command has read its keys before it was queued.
                 _ if is_large => {}
+                Read::Keys(key, range_end) if range_end.is_empty() => keys.push(key.clone()),
                 Read::Keys(key, range_end) => selections.push(Selection::range(KeyRange::of(key, range_end))),
                 Read::Lease(lease) => selections.push(Selection::lease(lease)),
             });
@@ -216,6 +216,10 @@ impl<'a> Batch<'a> {
             _ => unreachable!("the caller evaluates the operations that read no keys"),
         };
         let evaluated = evaluator.finish();
+        // Expiries are exempt, or the locks of dead clients would last as long as the backlog.
+        if self.conditions.is_backlogged && !evaluated.written.is_empty() {
+            return Err(EtcdError::unavailable("its checkpoints are behind the log").into());
+        }
         self.add(evaluated)?;
         if let Operation::Revoke(request) = operation {
             self.lease_changes.insert(request.id, None);
@@ -246,9 +250,6 @@ impl<'a> Batch<'a> {
         if !written.is_empty() {
             if self.conditions.is_disk_full && has_put(&written) {
                 return Err(EtcdError::NO_SPACE);
-            }
-            if self.conditions.is_backlogged {
-                return Err(EtcdError::unavailable("its checkpoints are behind the log"));
             }
             self.bytes += written.memory_bytes();
             (self.head.revision, self.snapshot) = (snapshot.revision, snapshot);

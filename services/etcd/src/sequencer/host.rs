@@ -18,7 +18,7 @@ use super::{Pending, Sequencer};
 use crate::command::{Command, Outcome};
 use crate::log::Log;
 use crate::protocol::Member;
-use crate::{EtcdError, KeyRange, Result};
+use crate::{EtcdError, KEY_BYTES_MAX, KeyRange, Result};
 
 /// Maximum number of commands that wait for the sequencer.
 const QUEUE_MAX: usize = 16_384;
@@ -85,8 +85,10 @@ impl Host {
     pub(crate) async fn submit(self: &Arc<Self>, command: Command, deadline: Duration) -> Outcome {
         let large_for = command.is_large.then(|| command.consumer());
         let work = Work::Command(command);
-        if let Some(consumer) = large_for {
-            Box::pin(self.count_ahead(&work, &consumer, deadline)).await;
+        if let Some(consumer) = large_for
+            && let Err(error) = Box::pin(self.read_ahead(&work, &consumer, deadline)).await
+        {
+            return error.into();
         }
         let (reply, outcome) = oneshot::channel();
         if let Err(error) = self.enqueue(Pending { work, deadline, reply: Some(reply) }) {
@@ -105,20 +107,28 @@ impl Host {
         })
     }
 
-    /// Caches the number of keys in the ranges of `work`, so that the sequencer does not have to read all of them.
-    async fn count_ahead(&self, work: &Work, consumer: &Consumer, deadline: Duration) {
-        let mut ranges = Vec::new();
+    /// Caches the keys of `work` and the number of keys in its ranges. The sequencer then neither has to read many keys,
+    /// nor to wait for a range that is unavailable.
+    async fn read_ahead(&self, work: &Work, consumer: &Consumer, deadline: Duration) -> Result<()> {
+        // Without a view, no sequencer has run here yet.
+        let Ok(current) = self.log.current() else { return Ok(()) };
+        let (mut keys, mut ranges) = (Vec::new(), Vec::new());
         work.visit_reads(&mut |read| match read {
             Read::Keys(key, range_end) if !range_end.is_empty() => ranges.push(KeyRange::of(key, range_end)),
+            Read::Keys(key, _) if key.len() <= KEY_BYTES_MAX && current.snapshot.overlay.get(key).is_none() => {
+                keys.push(key.clone());
+            }
             _ => {}
         });
-        for range in ranges {
-            let Ok(_scan) = self.log.begin_scan(consumer, deadline).await else { return };
-            // The sequencer meets the same error, if it needs the count.
-            if self.log.count_at_newest_checkpoint(&range, deadline).await.is_err() {
-                return;
-            }
+        if !keys.is_empty() {
+            let _scan = self.log.begin_scan(consumer, deadline).await?;
+            current.snapshot.data.get_many(&keys, deadline).await?;
         }
+        for range in ranges {
+            let _scan = self.log.begin_scan(consumer, deadline).await?;
+            self.log.count_at_newest_checkpoint(&range, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Returns the queue of the sequencer, after starting one if there is none.

@@ -2,21 +2,30 @@
 //!
 //! The sequencer takes the commands that have queued up, evaluates them in order, and appends their changes to the log
 //! with one conditional write, which takes one consensus round. It responds afterwards, and has one append in flight.
-//! The condition is that the head is still its own. A batch that changes nothing reads the head instead, because a
-//! sequencer that has been replaced would otherwise return stale results.
+//! The condition is that the *head*, the row that marks the end of the log, is still the one that this sequencer wrote.
+//! A batch that changes nothing reads the head instead, because a replaced sequencer would return stale results.
 //!
-//! After a failed append the sequencer stops, and the next command starts a new one. All of its state is in the store.
+//! Two kinds of expensive work have their own queues:
+//!
+//! - A *large command* is the endpoint's retry of a command that exceeded the limits of an ordinary ("small") one, and
+//!   received [`Outcome::Large`]. Large commands are throttled per user.
+//! - A *large write* has too many changes to be evaluated on the *overlay*, the in-memory changes since the last
+//!   checkpoint. It runs alone after a checkpoint of the whole log, and other writes wait meanwhile.
+//!
+//! The sequencer stops after a failed append, unless the disk is full. The next command or endpoint heartbeat starts a
+//! new one, which loads all of its state from the store.
 
 mod batch;
 pub(crate) mod checkpoint;
 mod host;
-mod large;
+mod large_writes;
 pub(crate) mod leases;
 mod maintenance;
 pub mod reset;
 pub(crate) mod takeover;
+mod throttled;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -31,19 +40,21 @@ use prost::Message;
 pub(crate) use self::batch::SMALL_RESULT_BYTES_MAX;
 use self::batch::{Append, Batch, Conditions, Work};
 pub(crate) use self::host::Host;
-use self::large::LargeCommands;
+use self::large_writes::LargeWrites;
 use self::leases::Leases;
 use self::maintenance::Maintenance;
+use self::throttled::ThrottledCommands;
 use crate::command::Outcome;
 use crate::eval::EvalError;
 use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
 use crate::records::{Checkpoint, Entry, Head};
 use crate::{EtcdError, Result};
 
-/// The interval at which leases are checked. It must be well below the time that counts as a stall.
+/// The interval at which leases are checked. It must be well below `leases::TICK_GAP_MAX`, or ticks count as
+/// stalls and delay expiries.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// The time without a read of the head after which an idle sequencer checks it. Otherwise it would not notice a drop,
-/// and no successor would create the keyspace again.
+/// The time without a read of the head after which an idle sequencer checks it. Otherwise it would not notice that
+/// the keyspace was dropped, and no successor would create it again.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 /// Limits on one batch: its commands, and the leases that it expires.
 const COMMANDS_MAX: usize = 1024;
@@ -51,22 +62,27 @@ const EXPIRIES_MAX: usize = 256;
 /// Time limits for the reads of one batch, which all other commands wait for, and for its append.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(5);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time from the end of a batch's prefetch after which no further large command starts. An ordinary one that still
-/// needs to read then is sent again as a large one.
+/// Time limits for the prefetch of a batch, and for the reads of its expiries. An unavailable range costs the commands
+/// that do not need it this much.
+const PREFETCH_TIMEOUT: Duration = Duration::from_millis(600);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The evaluation time of a batch, counted from the end of its prefetch. After it, only the batch's first large command
+/// may start, and an ordinary command that still needs to read from the store receives [`Outcome::Large`].
 const TIME_SLICE: Duration = Duration::from_millis(100);
-/// For how long puts are rejected after a full disk has rejected one.
+/// For how long puts and lease grants are rejected after an append has failed on a full disk.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
-/// For how long a node that has become unreachable counts as a disruption.
+/// For how long a node that has become unreachable counts as a disruption, which gives leases a grace period
+/// (see [`leases`]).
 const NODE_LOSS_WINDOW: Duration = Duration::from_secs(1);
-/// Maximum number of commands that wait for a checkpoint.
-const LARGE_WRITES_MAX: usize = 64;
+/// The time after which the expiry of a lease is repeated if its keys could not be read.
+const EXPIRY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Work with the client that waits for it.
 struct Pending {
     work: Work,
     /// The work must not start after this time.
     deadline: Duration,
-    /// Dropping it reports that the outcome is unknown.
+    /// `None` for a lease expiry, which has no client. Dropping the sender reports an ambiguous outcome.
     reply: Option<oneshot::Sender<Outcome>>,
 }
 
@@ -86,9 +102,10 @@ impl Pending {
 /// The state of the checkpoints, of which one runs at a time.
 struct Checkpoints {
     running: Option<RemoteHandle<Result<Checkpoint>>>,
-    /// The newest one. The next head names it.
+    /// The newest completed checkpoint. Readers use it only after `commit` has stored it in the head.
     newest: Checkpoint,
-    /// Whether this sequencer has made `newest`, and no attempt has failed since.
+    /// Whether this sequencer has made `newest`, and no attempt has failed since. If not, the data rows may be ahead of
+    /// `newest`, so the next checkpoint first reads `data/applied`.
     is_own: bool,
     /// The monotonic time before which only a large backlog starts another one.
     not_before: Duration,
@@ -101,9 +118,12 @@ struct Sequencer<'a> {
     head: Head,
     leases: Leases,
     waiting: VecDeque<Pending>,
-    large: LargeCommands,
-    /// The work that must be evaluated directly on a checkpoint.
-    large_writes: VecDeque<Pending>,
+    throttled: ThrottledCommands,
+    large_writes: LargeWrites,
+    /// Whether more leases may have expired than were last queued.
+    has_more_expiries: bool,
+    /// The leases whose expiry has failed, with the monotonic time of the next attempt.
+    failed_expiries: BTreeMap<i64, Duration>,
     checkpoints: Checkpoints,
     maintenance: Maintenance,
     running_maintenance: Option<RemoteHandle<Maintenance>>,
@@ -130,8 +150,11 @@ impl<'a> Sequencer<'a> {
         host.set_serving(false);
         tracing::info!(%keyspace, epoch, reason = %error, "this node is no longer the sequencer of an etcd keyspace");
         sequencer.report_gauges(0, 0);
-        for pending in
-            sequencer.waiting.into_iter().chain(sequencer.large_writes).chain(sequencer.large.into_commands())
+        for pending in sequencer
+            .waiting
+            .into_iter()
+            .chain(sequencer.large_writes.into_work())
+            .chain(sequencer.throttled.into_commands())
         {
             pending.respond(EtcdError::unavailable("its sequencer has stopped").into());
         }
@@ -149,8 +172,10 @@ impl<'a> Sequencer<'a> {
             head,
             leases: Leases::load(log.stored(), head.lease_clock, deadline).await?,
             waiting: VecDeque::new(),
-            large: LargeCommands::default(),
-            large_writes: VecDeque::new(),
+            throttled: ThrottledCommands::default(),
+            large_writes: LargeWrites::default(),
+            has_more_expiries: false,
+            failed_expiries: BTreeMap::new(),
             checkpoints: Checkpoints {
                 running: None,
                 newest: head.checkpoint,
@@ -172,17 +197,19 @@ impl<'a> Sequencer<'a> {
                 self.on_tick()?;
             }
             let mut batch = self.waiting.drain(..self.waiting.len().min(COMMANDS_MAX)).collect();
-            self.large.exchange(&mut batch, self.log.mono());
+            // Moves new large commands to their users' queues, and adds those that may start now to the batch.
+            self.throttled.exchange(&mut batch, self.log.mono());
+            self.large_writes.hold_back(&mut batch);
             self.run_batch(batch, false).await?;
-            // A second bulk deletion would have to wait for the first, and all other commands with it.
-            if !self.large_writes.is_empty() && self.current()?.snapshot.overlay.bulk_deletes().is_empty() {
-                Box::pin(self.run_large_write()).await?;
+            self.advance_large_writes().await?;
+            if self.has_more_expiries {
+                self.queue_expiries();
             }
             self.start_checkpoint_if_due()?;
         }
     }
 
-    /// Waits for commands, a finished checkpoint or `tick`, and returns whether that has elapsed.
+    /// Waits for commands, a finished checkpoint or `tick`. Returns whether `tick` has elapsed.
     async fn wait(&mut self, queue: &mut mpsc::Receiver<Pending>, tick: &mut BoxFuture<'static, ()>) -> bool {
         poll_fn(|context| {
             while self.waiting.len() < COMMANDS_MAX
@@ -196,7 +223,7 @@ impl<'a> Sequencer<'a> {
                 self.finish_checkpoint(result);
             }
             let has_ticked = tick.poll_unpin(context).is_ready();
-            if has_ticked || has_checkpoint || !self.waiting.is_empty() || self.large.has_ready(self.log.mono()) {
+            if has_ticked || has_checkpoint || !self.waiting.is_empty() || self.throttled.has_ready(self.log.mono()) {
                 Poll::Ready(has_ticked)
             } else {
                 Poll::Pending
@@ -225,10 +252,17 @@ impl<'a> Sequencer<'a> {
         Ok(())
     }
 
+    /// Queues the next expired leases, unless some are still queued.
     fn queue_expiries(&mut self) {
-        let is_queued =
-            |id: i64| self.large_writes.iter().any(|pending| matches!(pending.work, Work::Expire(it) if it == id));
-        let expired: Vec<_> = self.leases.expired().filter(|id| !is_queued(*id)).take(EXPIRIES_MAX).collect();
+        if self.large_writes.is_holding() || self.waiting.iter().any(|pending| matches!(pending.work, Work::Expire(_)))
+        {
+            return;
+        }
+        let now = self.log.mono();
+        self.failed_expiries.retain(|_, retry_at| now < *retry_at);
+        let is_ready = |id: &i64| !self.failed_expiries.contains_key(id) && !self.large_writes.has_expiry_of(*id);
+        let expired: Vec<_> = self.leases.expired().filter(is_ready).take(EXPIRIES_MAX).collect();
+        self.has_more_expiries = expired.len() == EXPIRIES_MAX;
         let expire = |id| Pending { work: Work::Expire(id), deadline: Duration::MAX, reply: None };
         self.waiting.extend(expired.into_iter().map(expire));
     }
@@ -246,12 +280,14 @@ impl<'a> Sequencer<'a> {
         handle
     }
 
-    /// Returns the view, which is ahead of this sequencer's head only if another has taken over.
+    /// Returns the head and the snapshot of this process's view. Fails if that head is not the one that this sequencer
+    /// last wrote, which means that it has been fenced.
     fn current(&self) -> Result<Current> {
         Some(self.log.current()?).filter(|current| current.head == self.head).ok_or_else(fenced)
     }
 
-    /// Evaluates and appends as many of `batch` as fit into one entry, and puts the rest back.
+    /// Evaluates and appends as many of `batch` as fit into one entry, and puts the rest back. An error stops the
+    /// sequencer. `may_be_large` allows a large write and requires an empty overlay; it is unrelated to large commands.
     async fn run_batch(&mut self, mut batch: VecDeque<Pending>, may_be_large: bool) -> Result<()> {
         let current = match self.current() {
             Ok(current) => current,
@@ -270,7 +306,7 @@ impl<'a> Sequencer<'a> {
             let _ = evaluation.compact(revision);
         }
         let deadline = now + EVALUATION_TIMEOUT;
-        evaluation.prefetch(&Vec::from_iter(batch.iter().map(|pending| &pending.work)), deadline).await;
+        evaluation.prefetch(&Vec::from_iter(batch.iter().map(|pending| &pending.work)), now + PREFETCH_TIMEOUT).await;
         let (mut evaluated, slice_end) = (Vec::with_capacity(batch.len()), deadline.min(self.log.mono() + TIME_SLICE));
         let mut has_run_large = false;
         while !evaluation.is_full()
@@ -287,9 +323,19 @@ impl<'a> Sequencer<'a> {
                 batch.push_front(pending);
                 break;
             }
-            let result = evaluation.evaluate(&pending.work, if is_small { slice_end } else { deadline }).await;
+            let deadline = match pending.work {
+                Work::Command(_) if is_small => slice_end,
+                Work::Expire(_) if !may_be_large => now + EXPIRY_TIMEOUT,
+                _ => deadline,
+            };
+            let result = evaluation.evaluate(&pending.work, deadline).await;
+            if let (Work::Expire(id), Err(error)) = (&pending.work, &result)
+                && (self.large_writes.is_full() || !matches!(error, EvalError::NeedsCheckpoint))
+            {
+                self.failed_expiries.insert(*id, self.log.mono() + EXPIRY_RETRY_DELAY);
+            }
             if let Some(user) = pending.large_for() {
-                self.large.charge(user, began, self.log.mono());
+                self.throttled.charge(user, began, self.log.mono());
             }
             match result {
                 Ok(outcome) => evaluated.push((pending, outcome)),
@@ -299,16 +345,14 @@ impl<'a> Sequencer<'a> {
                 Err(EvalError::Failed(EtcdError::Unavailable(_))) if is_small && self.log.mono() >= slice_end => {
                     pending.respond(Outcome::Large(()));
                 }
-                Err(EvalError::NeedsCheckpoint) if self.large_writes.len() < LARGE_WRITES_MAX => {
-                    self.large_writes.push_back(pending);
-                }
-                // An error such as a missing lease is a result that the head must confirm.
+                Err(EvalError::NeedsCheckpoint) if !self.large_writes.is_full() => self.large_writes.push(pending),
+                // An error such as a missing lease may come from stale state, so it too is sent only after `commit`.
                 Err(error) => evaluated.push((pending, EtcdError::from(error).into())),
             }
         }
         for pending in batch.into_iter().rev() {
             match pending.large_for().map(str::to_owned) {
-                Some(user) => self.large.put_back(user, pending),
+                Some(user) => self.throttled.put_back(user, pending),
                 None => self.waiting.push_front(pending),
             }
         }
@@ -324,14 +368,16 @@ impl<'a> Sequencer<'a> {
             pending.respond(failure.clone().map_or(outcome, Outcome::from));
         }
         if result == Err(EtcdError::NO_SPACE) {
-            // The endpoints send the commands again, and only the puts among them then fail.
+            // The whole batch has failed as `Unavailable`, so the endpoints retry it. During the pause, puts and lease
+            // grants fail in evaluation, which lets deletes and keepalives commit without them.
             self.disk_full_until = self.log.mono() + DISK_FULL_PAUSE;
             return Ok(());
         }
         result
     }
 
-    /// Appends a batch. If there is nothing to store, only confirms the head: for the batch's results, or periodically.
+    /// Appends a batch. If there is nothing to store, reads the head instead to check that this sequencer has not been
+    /// fenced: always if the batch `has_results`, and otherwise every [`CONFIRM_INTERVAL`].
     async fn commit(&mut self, append: Append, has_results: bool) -> Result<()> {
         let Append { head, entry, lease_changes, writes, adds_data, _results } = append;
         let (began, stored) = (self.log.mono(), self.log.stored());
@@ -345,6 +391,7 @@ impl<'a> Sequencer<'a> {
             return Ok(());
         }
         let head = Head { index: head.index + 1, lease_clock: self.leases.now(), ..head };
+        // A nearly full disk rejects `Data`, but must still accept deletes, keepalives and expiries.
         let purpose = if adds_data { Purpose::Data } else { Purpose::Liveness };
         let writer =
             StoredLog { router: stored.router.for_purpose(purpose).waiting_for_storage(), name: stored.name.clone() };
@@ -355,7 +402,7 @@ impl<'a> Sequencer<'a> {
         metrics::counter!("flotilla_etcd_appends_total").increment(1);
         metrics::counter!("flotilla_etcd_revisions_total").increment(head.revision.abs_diff(self.head.revision));
         self.head = head;
-        // The decoded entry refers to one buffer, and not to those of all its requests.
+        // Decoding makes the view's entry share one buffer. The original would keep every request's buffer in memory.
         let entry = entry.map(|entry| Arc::new(Entry::decode(entry).expect("the entry was just encoded")));
         self.log.apply(StoredHead { head, timestamp }, entry.as_slice());
         self.log.confirm(began);
@@ -363,22 +410,24 @@ impl<'a> Sequencer<'a> {
         Ok(())
     }
 
-    /// Applies the whole log, and then runs one write whose changes are too large to be evaluated on an overlay.
-    async fn run_large_write(&mut self) -> Result<()> {
-        let Some(pending) = self.large_writes.front() else { return Ok(()) };
-        let is_abandoned = pending.is_abandoned(self.log.mono());
-        while !is_abandoned && self.head.checkpoint.revision < self.head.revision {
-            self.start_checkpoint();
-            let result = self.checkpoints.running.as_mut().expect("a checkpoint is running").await;
-            let has_failed = result.is_err();
-            self.finish_checkpoint(result);
-            if has_failed {
+    /// Runs the first large write in a batch of its own if the whole log is checkpointed, and otherwise works towards
+    /// that.
+    async fn advance_large_writes(&mut self) -> Result<()> {
+        let now = self.log.mono();
+        if let Some(first) = self.large_writes.first() {
+            if first.is_abandoned(now) || self.head.checkpoint.revision == self.head.revision {
+                let batch = self.large_writes.pop().into_iter().collect();
+                Box::pin(self.run_batch(batch, true)).await?;
+            // The checkpoint of an earlier bulk deletion takes too long to hold back other writes.
+            } else if self.current()?.snapshot.overlay.bulk_deletes().is_empty() && self.large_writes.try_hold(now) {
+                if self.checkpoints.is_own || now >= self.checkpoints.not_before {
+                    self.start_checkpoint();
+                }
                 return Ok(());
             }
-            self.run_batch(VecDeque::new(), false).await?;
         }
-        let batch = self.large_writes.drain(..1).collect();
-        self.run_batch(batch, true).await
+        self.large_writes.release(&mut self.waiting);
+        Ok(())
     }
 
     fn start_checkpoint_if_due(&mut self) -> Result<()> {
@@ -388,6 +437,7 @@ impl<'a> Sequencer<'a> {
         let is_large = overlay.memory_bytes() >= config.checkpoint_bytes || !overlay.bulk_deletes().is_empty();
         // An idle keyspace needs checkpoints too, because their timestamps must stay above the GC threshold.
         let is_old = || self.maintenance.gc_ttl.is_some_and(|ttl| age(self.log.router(), newest.timestamp()) > ttl / 8);
+        // `is_own` is false after a failure, so even a large backlog waits for `not_before` before the retry.
         if (is_large && is_own) || (has_waited && (newest.revision < self.head.revision || is_old())) {
             self.start_checkpoint();
         }
@@ -407,6 +457,9 @@ impl<'a> Sequencer<'a> {
         metrics::counter!("flotilla_etcd_checkpoints_total", "result" => label).increment(1);
         if let Err(error) = &result {
             tracing::debug!(keyspace = %self.log.name(), %error, "cannot checkpoint an etcd keyspace; retrying");
+        }
+        if result.is_ok() {
+            self.large_writes.record_checkpoint(self.log.mono());
         }
         let (is_own, newest) = (result.is_ok(), result.unwrap_or(self.checkpoints.newest));
         self.checkpoints = Checkpoints { running: None, newest, is_own, not_before };

@@ -52,7 +52,7 @@ impl Snapshot {
 
     /// Returns the number of keys in `range`.
     pub(crate) async fn count(&self, range: &KeyRange, deadline: Duration) -> Result<i64> {
-        if self.overlay.bulk_deletes().is_empty() {
+        if !self.overlay.may_hide(range) {
             return Ok(self.data.count(range, deadline).await? + self.overlay.count_difference(range));
         }
         let (mut scan, mut count) = (self.scan(Selection::range(range.clone()), 0), 0);
@@ -64,7 +64,7 @@ impl Snapshot {
 
     /// Caches the result of [`Self::count`] for `range`.
     pub(crate) fn remember_count(&self, range: &KeyRange, count: i64) {
-        if self.overlay.bulk_deletes().is_empty() {
+        if !self.overlay.may_hide(range) {
             self.data.remember_count(range, count - self.overlay.count_difference(range));
         }
     }

@@ -65,6 +65,11 @@ impl Overlay {
         self.bulk_deletes.iter().any(|selection| selection.matches(key, record))
     }
 
+    /// Returns whether a bulk deletion may have removed keys of `range`.
+    pub(crate) fn may_hide(&self, range: &KeyRange) -> bool {
+        self.bulk_deletes.iter().any(|selection| !selection.range.intersection(range).is_empty())
+    }
+
     pub(crate) fn bulk_deletes(&self) -> &[Selection] {
         &self.bulk_deletes
     }

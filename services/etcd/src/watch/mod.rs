@@ -1,8 +1,9 @@
 //! Watch streams.
 //!
-//! A watcher is only a position in the log. Its stream builds the next response when the client can take one, from the
-//! view or else from the stored log, so a slow client uses no memory and delays nobody. The watchers of one stream take
-//! turns.
+//! A watcher has no event queue. The log's `WatcherRegistry` marks it as *pending* from the first revision that may have
+//! unsent events. Its stream builds the next response when the client can take one, from the view (the newest entries,
+//! in memory) or else from the stored log. A slow client therefore holds only one batch of events, and delays no other
+//! stream. A stream serves its pending watchers in round-robin order.
 
 mod events;
 
@@ -32,9 +33,10 @@ use crate::{Access, Caller, Code, EtcdError, KeyRange, REQUEST_BYTES_MAX, REQUES
 
 /// The id in a response that concerns no single watcher.
 const NO_WATCHER: i64 = -1;
-/// The interval at which a stream checks its grants and its leader.
+/// The interval at which a stream rechecks its user's permissions and the staleness of the view, and sends the
+/// periodic progress notifications that are due.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The staleness of the view from which an endpoint reports that it has no leader.
+/// An endpoint reports etcd's "no leader" error if its view is staler than this. It does not track a Raft leader.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of requests that share one read of the head.
 const REQUESTS_MAX: usize = 256;
@@ -43,7 +45,8 @@ const WATCHER_BYTES: usize = 512;
 /// Time limit for building one response, which may have to read all keys of a bulk deletion.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A watcher waits for the memory of a response up to this size, in bytes. For a larger one, it is cancelled.
+/// If the memory budget rejects a response of up to this many bytes, the watcher retries. If it rejects a larger one,
+/// the watcher is cancelled as compacted.
 const AWAITED_BYTES_MAX: usize = 16 << 20;
 
 struct Watcher {
@@ -55,9 +58,11 @@ struct Watcher {
     has_explicit_start: bool,
     wants_puts: bool,
     wants_deletes: bool,
-    /// The first revision whose events include the previous version, if any do.
+    /// The first revision whose events include `prev_kv`, or `None` if the client has not requested it. At the compact
+    /// revision, the previous version is already compacted.
     prev_kv_from: Option<i64>,
-    /// 0, unless the simulator omits [`SafetyRule::EtcdCompactRevision`].
+    /// A revision whose delete events are dropped, as a deliberate violation of E5. It is 0, which matches no revision,
+    /// unless the simulator omits [`SafetyRule::EtcdCompactRevision`].
     skips_deletes_at: i64,
     allows_fragments: bool,
     wants_progress: bool,
@@ -72,18 +77,18 @@ pub(crate) struct StreamContext {
     pub(crate) caller: Arc<dyn Caller>,
     pub(crate) budget: Budget,
     pub(crate) member_id: u64,
-    /// Whether the stream ends when this process cannot read the log.
+    /// Whether the stream ends when the view is staler than [`LEADER_TIMEOUT`]. This is etcd's `WithRequireLeader`.
     pub(crate) requires_leader: bool,
 }
 
-/// Serves `requests`. The watchers outlive the end of the requests, and the stream ends only after an error.
+/// Serves `requests`. The watchers continue after the client has closed its side, and the stream ends only on an error.
 pub(crate) fn open(
     context: StreamContext,
     requests: BoxStream<'static, WatchRequest>,
 ) -> BoxStream<'static, Result<WatchResponse>> {
     let log = &context.log;
     let stream = WatchStream {
-        id: log.with_interests(|interests, _| interests.open_stream()),
+        id: log.with_watchers(|watchers, _| watchers.open_stream()),
         tick: log.router().clock().sleep(TICK_INTERVAL),
         next_progress_at: log.mono() + log.config().progress_interval,
         context,
@@ -109,8 +114,10 @@ struct WatchStream {
     last_served: i64,
     /// The results of one step, which the client takes before the next one.
     responses: VecDeque<WatchResponse>,
+    /// Keeps the events in `responses` charged to the user's memory budget until the client has taken them all.
     response_memory: Option<ResultMemory>,
-    /// The highest revision from which the client may resume a watcher. Progress below it would repeat events.
+    /// The highest revision in any response header so far. A client resumes its watchers after the revision of a
+    /// progress notification, so a notification below this one would make it receive events twice.
     reported_revision: i64,
     /// The revision that a deferred progress notification must reach.
     requested_progress: Option<i64>,
@@ -134,6 +141,7 @@ impl WatchStream {
                 return Ok(response);
             }
             self.response_memory = None;
+            // Steps that produce no response may never block, and must not starve other tasks.
             if has_worked {
                 yield_now().await;
             }
@@ -161,10 +169,10 @@ impl WatchStream {
             if !requests.is_empty() {
                 return Poll::Ready(Step::Requests(requests));
             }
-            self.context.log.with_interests(|interests, _| match interests.next_pending(self.id, self.last_served) {
+            self.context.log.with_watchers(|watchers, _| match watchers.next_pending(self.id, self.last_served) {
                 Some((watcher, from)) => Poll::Ready(Step::Serve(watcher, from)),
                 None => {
-                    interests.wake_when_pending(self.id, context.waker());
+                    watchers.wake_when_pending(self.id, context.waker());
                     Poll::Pending
                 }
             })
@@ -242,9 +250,9 @@ impl WatchStream {
             _memory: memory,
             range,
         };
-        log.with_interests(|interests, _| {
-            interests.add((self.id, id), &watcher.range);
-            interests.set_pending((self.id, id), Some(start));
+        log.with_watchers(|watchers, _| {
+            watchers.add((self.id, id), &watcher.range);
+            watchers.set_pending((self.id, id), Some(start));
         });
         self.watchers.insert(id, watcher);
         metrics::gauge!("flotilla_etcd_watchers").increment(1);
@@ -252,12 +260,13 @@ impl WatchStream {
         if start < head.watch_floor() {
             self.cancel_as_compacted(id, head, head.watch_floor(), String::new());
         } else {
-            self.finish_turn(id, start);
+            self.record_position(id, start);
         }
         Ok(())
     }
 
-    /// Sends the next events of a pending watcher.
+    /// Queues the next events of a pending watcher, or cancels it. After a transient error the watcher stays pending,
+    /// and is retried. A returned error ends the whole stream.
     async fn serve(&mut self, id: i64, pending_from: i64) -> Result<()> {
         self.last_served = id;
         let (log, watcher) = (self.context.log.clone(), &self.watchers[&id]);
@@ -275,21 +284,22 @@ impl WatchStream {
         }
         let from = from.max(head.log_start + 1);
         if from > head.revision {
-            self.finish_turn(id, from);
+            self.record_position(id, from);
             return Ok(());
         }
         let mut memory =
             ResultMemory::new(self.context.budget.clone(), self.context.caller.consumer().clone(), usize::MAX);
         let deadline = log.mono() + READ_TIMEOUT;
         let read = async {
-            let _scan = match log.recent_entries(&current, from - 1, 0) {
-                Some(_) => None,
-                None => Some(log.begin_scan(self.context.caller.consumer(), deadline).await?),
+            // The events of a bulk deletion come from storage, even if its entry is in memory.
+            let _scan = match log.recent_entries(&current, from - 1, 1) {
+                Some(first) if first.iter().all(|entry| entry.bulk_deletes().next().is_none()) => None,
+                _ => Some(log.begin_scan(self.context.caller.consumer(), deadline).await?),
             };
             let entries = log.entries_from(&current, from, deadline).await?;
             let builder = EventBuilder::new(watcher, &current.snapshot.data, &mut memory, deadline);
             let built = builder.build(&entries, from).await?;
-            // The next tick would be too late for events that were written after a revocation.
+            // The check in `on_tick` alone would leak events that were written after the permission was revoked.
             self.context.caller.check(Access::Read, &log.name().grant_span(&watcher.range))?;
             Ok::<_, EtcdError>(built)
         };
@@ -297,7 +307,7 @@ impl WatchStream {
             Ok((events, last)) => {
                 self.send_events(id, &head, last, events);
                 self.response_memory = Some(memory);
-                self.finish_turn(id, last + 1);
+                self.record_position(id, last + 1);
             }
             Err(error) if error.code() == Code::PermissionDenied => {
                 self.cancel(id, &head, WatchResponse { cancel_reason: rejection_reason(&error), ..Default::default() });
@@ -323,12 +333,13 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Records that a watcher has received all events before the revision `next`.
-    fn finish_turn(&self, id: i64, next: i64) {
-        self.context.log.with_interests(|interests, head| {
-            // A head of another log may have a lower revision, and the watcher must still notice it.
+    /// Records that a watcher has received all events before the revision `next`. It stays pending if the view has
+    /// reached `next`.
+    fn record_position(&self, id: i64, next: i64) {
+        self.context.log.with_watchers(|watchers, head| {
+            // A recreated keyspace may have a lower revision. The watcher must stay pending so that `serve` cancels it.
             let is_behind = head.is_some_and(|head| head.revision >= next || head.id != self.watchers[&id].keyspace_id);
-            interests.set_pending((self.id, id), is_behind.then_some(next));
+            watchers.set_pending((self.id, id), is_behind.then_some(next));
         });
     }
 
@@ -353,12 +364,13 @@ impl WatchStream {
         self.respond(id, head, revision, WatchResponse { events: fragment, ..WatchResponse::default() });
     }
 
-    /// Responds to a progress request once no watcher has unsent events up to a revision that the client knows of.
+    /// Responds to a deferred progress request once all watchers have received their events up to both the requested
+    /// revision and `reported_revision` (E4).
     fn send_requested_progress(&mut self) {
         let Some(requested) = self.requested_progress else { return };
         let log = &self.context.log;
         let (head, pending) =
-            log.with_interests(|interests, head| (head.copied(), interests.first_pending_revision(self.id)));
+            log.with_watchers(|watchers, head| (head.copied(), watchers.first_pending_revision(self.id)));
         let Some(head) = head else { return };
         let pending = pending.filter(|_| log.router().follows(SafetyRule::EtcdProgressAfterEvents));
         let revision = pending.map_or(head.revision, |pending| head.revision.min(pending - 1));
@@ -366,7 +378,8 @@ impl WatchStream {
             return;
         }
         self.requested_progress = None;
-        // As in etcd, there is no response while a watcher starts in the future: its client would resume it too early.
+        // As in etcd, the request is dropped if a watcher starts at a future revision. After a reconnect, the client
+        // would otherwise resume that watcher before its start revision.
         if !self.watchers.is_empty() && self.watchers.values().all(|watcher| watcher.has_started(revision)) {
             self.respond(NO_WATCHER, &head, revision, WatchResponse::default());
         }
@@ -390,8 +403,8 @@ impl WatchStream {
                 idle.push(*id);
             }
         }
-        let head = log.with_interests(|interests, head| {
-            idle.retain(|id| !interests.is_pending((self.id, *id)));
+        let head = log.with_watchers(|watchers, head| {
+            idle.retain(|id| !watchers.is_pending((self.id, *id)));
             head.copied()
         });
         let Some(head) = head else { return Ok(()) };
@@ -406,6 +419,8 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Cancels a watcher with `compact_revision` set, which makes its client list the keys again. This is also used
+    /// without a compaction, when the events cannot be sent; `cancel_reason` then gives the cause.
     fn cancel_as_compacted(&mut self, id: i64, head: &Head, compact_revision: i64, cancel_reason: String) {
         // The header has no revision, as in etcd, because the watcher has not got there.
         let response = WatchResponse { compact_revision, cancel_reason, ..WatchResponse::default() };
@@ -419,7 +434,7 @@ impl WatchStream {
 
     fn remove(&mut self, id: i64) {
         if let Some(watcher) = self.watchers.remove(&id) {
-            self.context.log.with_interests(|interests, _| interests.remove((self.id, id), &watcher.range));
+            self.context.log.with_watchers(|watchers, _| watchers.remove((self.id, id), &watcher.range));
             metrics::gauge!("flotilla_etcd_watchers").decrement(1);
         }
     }
@@ -436,11 +451,12 @@ impl Drop for WatchStream {
         while let Some(id) = self.watchers.keys().next().copied() {
             self.remove(id);
         }
-        self.context.log.with_interests(|interests, _| interests.close_stream(self.id));
+        self.context.log.with_watchers(|watchers, _| watchers.close_stream(self.id));
     }
 }
 
 impl Watcher {
+    /// Returns `false` if the client has chosen a start revision above `revision`.
     const fn has_started(&self, revision: i64) -> bool {
         !self.has_explicit_start || self.start <= revision
     }

@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use flotilla_etcd::protocol::{DeleteRangeRequest, EventType, LeaseRevokeRequest, RangeRequest};
+use flotilla_etcd::protocol::{
+    DeleteRangeRequest, EventType, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest,
+};
 use flotilla_etcd::{EtcdConfig, KeyspaceName};
 use flotilla_sim::Cluster;
-use flotilla_types::{KeySpan, keys};
+use flotilla_types::{ConfTarget, KeySpan, StoreId, keys};
+use futures::future::try_join_all;
 
-use super::harness::{call, get, grant, next, prefix, put, put_many, put_with_lease, range, watch};
+use super::harness::{bytes, call, get, grant, next, prefix, put, put_many, put_with_lease, range, start, watch};
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -111,4 +115,67 @@ fn delete_and_crash(is_revocation: bool, delay: Duration) {
     // The rows `applied` and the new key.
     assert_eq!(rows_left(&mut cluster), 2);
     assert_eq!(cluster.failures(), [""; 0]);
+}
+
+#[test]
+fn writes_are_relayed_around_a_partial_partition() {
+    let (mut cluster, head) = (Cluster::new(0, 3), KeyspaceName::default().head_key());
+    put(&mut cluster, 3, "k", "before");
+    cluster.run_for(seconds(3));
+    assert!(cluster.transfer(&head, 1));
+    cluster.cut(1, 3);
+    cluster.cut(3, 1);
+    cluster.run_for(seconds(10));
+    assert_eq!(cluster.leader(&head), Some(1));
+    put(&mut cluster, 3, "k", "during");
+    assert_eq!(get(&mut cluster, 3, "k").unwrap(), "during");
+}
+
+/// The expiry of the large lease needs a checkpoint, and the other put needs its key. Neither can finish.
+#[test]
+fn keepalives_and_other_writes_continue_while_a_data_range_is_unavailable() {
+    let (mut cluster, name) = (Cluster::new(0, 3), KeyspaceName::default());
+    cluster.configure_etcd(EtcdConfig { bulk_delete_bytes: 4096, ..EtcdConfig::default() });
+    let (kept, abandoned) = (grant(&mut cluster, 1, 10), grant(&mut cluster, 1, 30));
+    put_many(&mut cluster, 1, "many/", 100, abandoned);
+    cluster.run_for(seconds(3));
+    // The last keys and all large values are only on store 3.
+    let lost = keys::etcd(name.as_str(), &[keys::ETCD_KEYS, b"z"]);
+    assert!(cluster.split(&lost) && cluster.transfer(&lost, 3) && cluster.transfer(&name.head_key(), 1));
+    let target = ConfTarget { voters: [StoreId(3)].into_iter().collect(), learners: Default::default() };
+    let change = cluster
+        .call(1, seconds(30), |router, deadline| async move { router.change_replicas(&lost, target, deadline).await });
+    change.unwrap().result.unwrap();
+    cluster.crash(3, seconds(3600));
+    cluster.run_for(seconds(3));
+    put(&mut cluster, 1, "a", &"large".repeat(100));
+    for _ in 0..20 {
+        let request = PutRequest { key: bytes("zz"), ..PutRequest::default() };
+        let blocked = start(&mut cluster, 1, |session, deadline| async move { session.put(request, deadline).await });
+        let began = cluster.now();
+        let renew = |session: flotilla_etcd::Session, deadline| async move {
+            session.lease_keep_alive(LeaseKeepAliveRequest { id: kept }, deadline).await
+        };
+        assert_eq!(call(&mut cluster, 2, renew).unwrap().ttl, 10);
+        assert!(cluster.now() - began < seconds(2), "a keepalive took {:?}", cluster.now() - began);
+        put(&mut cluster, 2, "b", "");
+        assert!(cluster.now() - began < seconds(5), "a put took {:?}", cluster.now() - began);
+        cluster.run_for(seconds(3));
+        assert!(!blocked.is_complete());
+    }
+}
+
+#[test]
+fn many_leases_expire_without_waiting_for_further_ticks() {
+    let mut cluster = Cluster::new(0, 3);
+    put(&mut cluster, 1, "k", "");
+    cluster.run_for(seconds(10));
+    let granted = call(&mut cluster, 1, |session, deadline| async move {
+        try_join_all((0..4000).map(|_| session.lease_grant(LeaseGrantRequest { ttl: 5, id: 0 }, deadline))).await
+    });
+    assert_eq!(granted.unwrap().len(), 4000);
+    // With one batch for each tick, they would need three more seconds.
+    cluster.run_for(seconds(6));
+    let listed = call(&mut cluster, 1, |session, deadline| async move { session.lease_leases(deadline).await });
+    assert_eq!(listed.unwrap().leases.len(), 0);
 }

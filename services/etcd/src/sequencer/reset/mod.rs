@@ -8,6 +8,10 @@
 //!               └──────── after a restore ──────▲
 //! ```
 //!
+//! `Replay` applies the surviving log to the data rows. `Keys` and `Values` reconcile keys with their separately stored
+//! large values. `Attachments` cleans up the index from leases to keys, and deletes the keys whose lease is lost.
+//! `Leases` restarts all TTLs, and `Finish` writes the head of the new log.
+//!
 //! The first transaction fences the sequencer and its checkpoints. Each later one locks the row `log/reset`, does a
 //! bounded amount of work, and stores where to continue. A sequencer, a restore job and a repair job can therefore work
 //! on the same reset, and any of them may crash or pause. The keyspace serves again with the last transaction.
@@ -88,15 +92,17 @@ struct Progress {
     /// The row at which the stage, or its current bulk deletion, continues. Empty at the start.
     #[prost(bytes = "bytes", tag = "2")]
     cursor: Bytes,
-    /// A range has lost writes if it was recovered after this time, in nanoseconds since the Unix epoch.
+    /// A range may have lost writes if it was recovered after this time, in nanoseconds since the Unix epoch. With 0,
+    /// any recovery counts.
     #[prost(fixed64, tag = "3")]
     intact_until: u64,
     /// The revision up to which checkpoints had applied the log.
     #[prost(int64, tag = "4")]
     applied: i64,
-    /// The replay continues with the entry that follows this revision, and with that one of its bulk deletions.
+    /// The replay continues with the entry that follows this revision.
     #[prost(int64, tag = "5")]
     replayed: i64,
+    /// The index of that entry's next bulk deletion to replay.
     #[prost(uint32, tag = "6")]
     bulk_delete: u32,
     #[prost(message, required, tag = "7")]
@@ -109,7 +115,7 @@ struct Progress {
 /// # Errors
 /// Returns `DataLoss` if a row cannot be decoded. After any other error, the call should be repeated.
 pub async fn reset_step(router: &Router, name: &KeyspaceName) -> Result<ResetStatus> {
-    // A nearly full disk must admit this, because no client can delete anything before the end.
+    // A nearly full disk must admit these writes, because no client can delete anything until the reset has finished.
     let stored = StoredLog { router: router.for_purpose(Purpose::FreeSpace).waiting_for_storage(), name: name.clone() };
     let reset = Reset { deadline: router.clock().mono() + STEP_TIMEOUT, stored: &stored };
     Box::pin(reset.step()).await
@@ -123,9 +129,10 @@ pub(super) async fn is_needed(stored: &StoredLog, found: Option<&StoredHead>, de
     })
 }
 
-/// Returns whether a keyspace without a head has other rows.
+/// Returns whether a recovery has lost the head of a keyspace but left other rows. The caller has found no head.
 async fn has_lost_head(StoredLog { router, name }: &StoredLog, deadline: Duration) -> Result<bool> {
-    // Only a recovery causes this, and the scan may have to pass all MVCC tombstones of a dropped keyspace.
+    // Skip the scan unless the head's range was recovered: it may have to pass all MVCC tombstones of a dropped
+    // keyspace.
     if router.recovered_at(&name.head_key(), deadline).await? == Timestamp::ZERO {
         return Ok(false);
     }
@@ -150,7 +157,8 @@ pub(super) async fn run(stored: &StoredLog) -> Result<()> {
     Ok(())
 }
 
-/// Begins a reset if one of the keyspace's ranges was recovered since the last one. Wakes no range.
+/// Begins a reset if one of the keyspace's ranges was recovered since the last reset. The check uses range
+/// descriptors instead of reading rows, so it does not wake sleeping (quiesced) ranges that were never recovered.
 pub(super) async fn begin_if_recovered(log: &Log, deadline: Duration) -> Result<()> {
     let (stored, head) = (log.stored(), log.current()?.head);
     for range in stored.router.divide_by_range(&stored.name.span(), deadline).await? {
@@ -178,7 +186,8 @@ impl Reset<'_> {
         };
         let progress = progress_of(&head, router.get(name.reset_key(), deadline).await?.row.as_ref())?;
         let stage = progress.as_ref().map(Progress::stage);
-        // The last transaction checks all ranges, and so also waits until a restore has brought them online.
+        // `checked` is the span in which a newer recovery restarts the reset. Intermediate steps check only the head's
+        // range. The step before serving checks all ranges, and so also fails until a restore has brought them online.
         let checked = match (head.state(), stage) {
             (State::Importing, _) => return Ok(ResetStatus::Importing),
             (State::Dropping, _) => return Ok(ResetStatus::Ready(None)),
@@ -196,7 +205,8 @@ impl Reset<'_> {
         Ok(ResetStatus::Running)
     }
 
-    /// Returns when a recovery last replaced a range of `span`, or 0. Fails unless all of them serve requests.
+    /// Returns when a recovery last replaced a range of `span`, in nanoseconds since the Unix epoch, or 0 if none has.
+    /// Fails unless all of these ranges serve requests.
     async fn last_recovery(&self, span: &KeySpan) -> Result<u64, KvError> {
         let (router, mut key, mut last) = (&self.stored.router, span.start.clone(), 0);
         while key < span.end {
@@ -219,12 +229,14 @@ impl Reset<'_> {
         Ok((txn, progress, head.as_ref().map(decode).transpose()?))
     }
 
-    /// Stops the keyspace and starts a reset from the beginning, unless another caller has since `seen` was the head.
+    /// Stops the keyspace and starts a reset from the beginning. Does nothing if the head's id, state or
+    /// `established_at` differs from `seen`, for example because another caller has begun the reset first.
     async fn begin(&self, seen: Option<Head>) -> Result<()> {
         let (StoredLog { router, name }, deadline) = (self.stored, self.deadline);
         let data_recovered_at = self.last_recovery(&name.data_span()).await?;
         let recovered_at = data_recovered_at.max(self.last_recovery(&name.log_span()).await?);
-        // No restored row and no recovery so far has a later timestamp, whichever clock has assigned it.
+        // HAZARD: `began` must be later than every restored row and every recovery so far, whichever node's clock has
+        // assigned their timestamps. That holds only while clocks are within the maximum offset.
         let began = router.clock().now().map_err(KvError::from)?.plus(router.clock().max_offset());
         router.wait_for(began, deadline).await?;
 
@@ -235,6 +247,7 @@ impl Reset<'_> {
         }
         let applied = txn.get_and_lock(name.applied_key(), Strength::Exclusive, Wait::Block, deadline).await?;
         let applied: Applied = applied.as_ref().map(decode).transpose()?.unwrap_or_default();
+        // If the head is lost, its replacement takes the id from `data/applied`, so that surviving entries are found.
         let id = if applied.id == Applied::RESETTING { self.stored.unique_number()? } else { applied.id };
         let old = found.unwrap_or_else(|| Head { id, state: State::Recovered.into(), ..Head::default() });
         let unfinished = progress_of(&old, previous.as_ref())?.filter(|progress| progress.stage() != Stage::Done);
@@ -243,11 +256,13 @@ impl Reset<'_> {
             None if old.state() == State::Recovered => (0, ResetReport::default()),
             None => (old.established_at, ResetReport::default()),
         };
+        // A restore without a later recovery has consistent rows, and skips the stages `Keys` and `Values`.
         let is_intact = old.state() == State::Restored && recovered_at <= intact_until;
         let state = if is_intact { State::Restored } else { State::Recovered };
-        // The row belongs to an earlier keyspace of this name if a recovery has undone its deletion.
+        // `data/applied` belongs to an earlier keyspace of this name if a recovery has undone its deletion.
         let revision = if [old.id, Applied::RESETTING].contains(&applied.id) { applied.revision } else { 0 };
-        // Compacted entries are not replayed: a recovery can bring back some of them without those that followed.
+        // If the data rows may have lost writes, the replay goes back to the compact revision to repair them. It goes
+        // no further: a recovery can bring back some compacted entries without those that followed.
         let replayed = if data_recovered_at > intact_until { revision.min(old.compact_revision) } else { revision };
         let highest = report.revision.max(old.revision).max(applied.revision);
         let progress = Progress {
@@ -274,7 +289,8 @@ impl Reset<'_> {
         Ok(head.next_epoch(self.stored.unique_number()?))
     }
 
-    /// Runs the next transaction of a reset that has begun. It is the last one only if `may_finish`.
+    /// Runs the next transaction of a reset that has begun. `Finish` runs only if `may_finish`, which means that the
+    /// caller has just checked all ranges for a newer recovery.
     async fn advance(&self, may_finish: bool) -> Result<()> {
         let (txn, Some(row), Some(head)) = self.lock().await? else { return Ok(()) };
         let is_resetting = matches!(head.state(), State::Restored | State::Recovered);
@@ -286,7 +302,7 @@ impl Reset<'_> {
             Stage::Values => step.check_values().await?,
             Stage::Attachments => step.check_attachments().await?,
             Stage::Leases => step.renew_leases().await?,
-            // Every earlier step has rewritten the row, so the data rows have not changed since its timestamp.
+            // Every earlier step has rewritten `log/reset`, so the data rows have not changed since its timestamp.
             Stage::Finish if may_finish => step.finish(&self.next_epoch(&head)?, row.timestamp),
             Stage::Finish | Stage::Done => return Ok(()),
         }
@@ -302,7 +318,7 @@ impl Reset<'_> {
     }
 }
 
-/// Decodes the row [`Progress`], unless it is left from before a restore has written `head`.
+/// Decodes the row `log/reset`. Returns `None` if it is missing or belongs to another head, as after a restore.
 fn progress_of(head: &Head, row: Option<&Row>) -> Result<Option<Progress>> {
     let progress: Option<Progress> = row.map(decode).transpose()?;
     Ok(progress.filter(|progress| progress.report.began_at == head.established_at))
@@ -310,7 +326,9 @@ fn progress_of(head: &Head, row: Option<&Row>) -> Result<Option<Progress>> {
 
 /// Returns the revision and the epoch with which a keyspace continues at `now`.
 ///
-/// The rows do not show which ones were issued after a backup, after an earlier restore of it, or by lost nodes.
+/// The rows do not show the revisions and epochs that were issued after a backup, after an earlier restore of it, or by
+/// lost nodes. The revision is therefore at least the Unix time in microseconds, and the epoch at least that in
+/// seconds.
 ///
 /// HAZARD: the results are above those only if the clock is right, and if the keyspace has had fewer than one revision
 /// per microsecond and one takeover per second since its last reset.

@@ -13,7 +13,7 @@ use super::batch::Work;
 const TAKEN_MAX: usize = 64;
 
 #[derive(Default)]
-pub(super) struct LargeCommands {
+pub(super) struct ThrottledCommands {
     /// A user is removed once it has no commands and its pause has ended.
     users: BTreeMap<String, User>,
 }
@@ -35,7 +35,7 @@ impl Pending {
     }
 }
 
-impl LargeCommands {
+impl ThrottledCommands {
     /// Moves the large commands out of `batch`, and appends those that may start at `now`, from each user in turn.
     /// The queue needs no limit of its own: each endpoint limits a user's commands in flight.
     pub(super) fn exchange(&mut self, batch: &mut VecDeque<Pending>, now: Duration) {
@@ -95,13 +95,13 @@ mod tests {
     fn large_commands_follow_the_others_and_users_take_turns() {
         let mut batch =
             VecDeque::from([command("a", true), command("a", true), command("b", true), command("a", false)]);
-        LargeCommands::default().exchange(&mut batch, Duration::ZERO);
+        ThrottledCommands::default().exchange(&mut batch, Duration::ZERO);
         assert_eq!(users(&batch), ["small", "a", "b", "a"]);
     }
 
     #[test]
     fn user_waits_for_as_long_as_its_command_has_taken() {
-        let (mut large, seconds) = (LargeCommands::default(), Duration::from_secs);
+        let (mut large, seconds) = (ThrottledCommands::default(), Duration::from_secs);
         large.charge("a", seconds(10), seconds(13));
         let mut batch = VecDeque::from([command("a", true), command("b", true), command("a", false)]);
         large.exchange(&mut batch, seconds(15));

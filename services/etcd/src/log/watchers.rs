@@ -21,7 +21,7 @@ struct Inbox {
 }
 
 #[derive(Default)]
-pub(crate) struct Interests {
+pub(crate) struct WatcherRegistry {
     keys: BTreeMap<Bytes, BTreeSet<WatcherId>>,
     /// The ranges that are not single keys. An entry costs one lookup for each.
     ranges: BTreeMap<KeyRange, BTreeSet<WatcherId>>,
@@ -32,7 +32,7 @@ pub(crate) struct Interests {
     follower: Option<Waker>,
 }
 
-impl Interests {
+impl WatcherRegistry {
     pub(crate) fn open_stream(&mut self) -> u64 {
         self.last_stream += 1;
         self.inboxes.insert(self.last_stream, Inbox::default());
@@ -72,7 +72,7 @@ impl Interests {
         self.set_pending(id, None);
     }
 
-    pub(crate) const fn watchers(&self) -> usize {
+    pub(crate) const fn count(&self) -> usize {
         self.watchers
     }
 
