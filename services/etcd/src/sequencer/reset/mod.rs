@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, ScanRequest, Txn, TxnOptions};
-use flotilla_types::{KeySpan, Purpose, Row, Strength, Timestamp, Wait};
+use flotilla_types::{Generation, KeySpan, Purpose, Row, Strength, Timestamp, Wait};
 use prost::Message;
 
 pub use self::restore::{RestoredHead, is_lease_row, is_row_of_unused_keyspace};
@@ -161,8 +161,15 @@ pub(super) async fn run(stored: &StoredLog) -> Result<()> {
 /// descriptors instead of reading rows, so it does not wake sleeping (quiesced) ranges that were never recovered.
 pub(super) async fn begin_if_recovered(log: &Log, deadline: Duration) -> Result<()> {
     let (stored, head) = (log.stored(), log.current()?.head);
-    for range in stored.router.divide_by_range(&stored.name.span(), deadline).await? {
-        if stored.router.recovered_at(&range.start, deadline).await?.wall > head.established_at {
+    let (router, span) = (&stored.router, stored.name.span());
+    let ranges = router.ranges(&span, deadline).await?;
+    for range in ranges.iter().filter(|range| range.generation >= Generation::RECOVERED_MIN) {
+        let key = (&range.span.start).max(&span.start);
+        // `recovered_at` trusts the cached descriptor, which a request replaces if it is from before the recovery.
+        if router.cached_leader(key).is_none_or(|(cached, _)| cached.generation < range.generation) {
+            router.get(key.clone(), deadline).await?;
+        }
+        if router.recovered_at(key, deadline).await?.wall > head.established_at {
             return reset_step(&stored.router, &stored.name).await.map(drop);
         }
     }
