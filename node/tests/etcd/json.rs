@@ -76,8 +76,12 @@ async fn json_shares_the_port_and_the_keys_with_grpc() {
     let server = start_initialized(|config| config.etcd = vec![port("default")]).await;
     let address = server.node.etcd_addresses()[0].1;
     let (mut grpc, mut http) = (connect(address).await, Http::open(address).await);
-    http.send("GET /health", "", "").await;
-    assert_eq!(http.response().await, (200, json!({"health": "true", "reason": ""})));
+    let health = async || {
+        let mut probe = Http::open(address).await;
+        probe.send("GET /health", "", "").await;
+        Some(probe.response().await).filter(|(status, _)| *status != 503)
+    };
+    assert_eq!(eventually("the node to be ready", health).await, (200, json!({"health": "true", "reason": ""})));
 
     let mut watch = Http::open(address).await;
     watch.send("POST /v3/watch", "", r#"{"create_request":{"key":"YQ=="}}"#).await;

@@ -126,9 +126,12 @@ fn writes_are_relayed_around_a_partial_partition() {
     cluster.cut(1, 3);
     cluster.cut(3, 1);
     cluster.run_for(seconds(10));
-    assert_eq!(cluster.leader(&head), Some(1));
-    put(&mut cluster, 3, "k", "during");
-    assert_eq!(get(&mut cluster, 3, "k").unwrap(), "during");
+    // Either end of the cut link may lead by now. The other end cannot reach it.
+    let leader = cluster.leader(&head).unwrap();
+    assert_ne!(leader, 2);
+    put(&mut cluster, 4 - leader, "k", "during");
+    assert_eq!(get(&mut cluster, 4 - leader, "k").unwrap(), "during");
+    assert_eq!(cluster.leader(&head), Some(leader));
 }
 
 /// The expiry of the large lease needs a checkpoint, and the other put needs its key. Neither can finish.
