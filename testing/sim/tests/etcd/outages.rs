@@ -119,18 +119,18 @@ fn delete_and_crash(is_revocation: bool, delay: Duration) {
 
 #[test]
 fn writes_are_relayed_around_a_partial_partition() {
-    let (mut cluster, head) = (Cluster::new(0, 3), KeyspaceName::default().head_key());
+    // Only a cluster with services sends the pings that show which peers are unreachable.
+    let mut cluster = Cluster::with_driver(0, 3, Duration::from_millis(1), &[]);
     put(&mut cluster, 3, "k", "before");
-    cluster.run_for(seconds(3));
-    assert!(cluster.transfer(&head, 1));
-    cluster.cut(1, 3);
-    cluster.cut(3, 1);
     cluster.run_for(seconds(10));
-    // Either end of the cut link may lead by now. The other end cannot reach it.
+    let head = KeyspaceName::default().head_key();
     let leader = cluster.leader(&head).unwrap();
-    assert_ne!(leader, 2);
-    put(&mut cluster, 4 - leader, "k", "during");
-    assert_eq!(get(&mut cluster, 4 - leader, "k").unwrap(), "during");
+    let gateway = leader % 3 + 1;
+    cluster.cut(leader, gateway);
+    cluster.cut(gateway, leader);
+    cluster.run_for(seconds(5));
+    put(&mut cluster, gateway, "k", "during");
+    assert_eq!(get(&mut cluster, gateway, "k").unwrap(), "during");
     assert_eq!(cluster.leader(&head), Some(leader));
 }
 
