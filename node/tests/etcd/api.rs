@@ -51,9 +51,9 @@ async fn nodes_and_a_gateway_serve_one_keyspace() {
 async fn leases_locks_and_elections_work(mut one: Client, mut other: Client) {
     let first = one.lease_grant(600, None).await.unwrap().id();
     let second = other.lease_grant(600, None).await.unwrap().id();
-    let (mut keeper, mut renewals) = other.lease_keep_alive(first).await.unwrap();
+    let (mut sender, mut renewals) = other.lease_keep_alive(first).await.unwrap();
     for _ in 0..3 {
-        keeper.keep_alive().await.unwrap();
+        sender.keep_alive().await.unwrap();
     }
     for _ in 0..3 {
         assert_eq!(soon("a renewal", renewals.message()).await.unwrap().unwrap().ttl(), 600);

@@ -51,7 +51,7 @@ pub(super) fn cut_off_watchers(cluster: &mut Cluster) -> Result<(), String> {
     })
 }
 
-/// Repeats `round`, which is told whether the workload has stopped, until the keyspaces have settled.
+/// Repeats `round`, whose argument says whether the workload has stopped, until the keyspaces have settled.
 fn run(
     cluster: &mut Cluster,
     config: EtcdConfig,
