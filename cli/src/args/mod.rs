@@ -333,6 +333,10 @@ pub enum RangeCommand {
         /// The split key, which becomes the start key of the right-hand range.
         #[arg(required_unless_present = "count", conflicts_with_all = ["count", "from", "to", "prefix", "alphabet"])]
         key: Option<String>,
+        /// Split this etcd keyspace. KEY is then one of its rows: data/key/ or data/value/, followed by an etcd key.
+        #[arg(long, value_name = "KEYSPACE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        #[arg(conflicts_with_all = ["count", "from", "to", "prefix"])]
+        etcd: Option<String>,
         #[command(flatten)]
         span: SpanArgs,
         /// Divide the span into this many ranges of equal width, from 2 to 10000.
@@ -355,6 +359,9 @@ pub enum RangeCommand {
         /// The key of one split.
         #[arg(conflicts_with_all = ["from", "to", "prefix"])]
         key: Option<String>,
+        /// End a split of this etcd keyspace. KEY is then one of its rows, as for `flotilla range split`.
+        #[arg(long, value_name = "KEYSPACE", requires = "key", conflicts_with_all = ["from", "to", "prefix"])]
+        etcd: Option<String>,
         #[command(flatten)]
         span: SpanArgs,
     },
@@ -373,6 +380,9 @@ pub enum RangeCommand {
     Scatter {
         #[command(flatten)]
         span: SpanArgs,
+        /// Select all ranges of this etcd keyspace. Its sequencer moves with the leader of its log.
+        #[arg(long, value_name = "KEYSPACE", conflicts_with_all = ["from", "to", "prefix"])]
+        etcd: Option<String>,
     },
     /// Transfer a range's Raft leadership and lease to another replica.
     ///

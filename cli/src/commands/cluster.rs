@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use flotilla_client::{Client, Error, json};
 use flotilla_proto::v1;
-use flotilla_types::{ClusterId, KeySpan, Timestamp, keys};
+use flotilla_types::{ClusterId, Key, KeySpan, Timestamp, keys};
 use serde_json::{Value, json};
 
 use super::node::warn_of_minority_view;
@@ -65,8 +65,8 @@ pub(crate) async fn range(
             list_span(client, &span, limit, output).await?;
         }
         RangeCommand::Hot { limit } => ranges::hot(client, limit, output).await?,
-        RangeCommand::Split { key: Some(key), scatter, lifetime, .. } => {
-            let key = keys::user(&encoding.argument("<KEY>", &key)?);
+        RangeCommand::Split { key: Some(key), etcd, scatter, lifetime, .. } => {
+            let key = split_key(encoding, etcd.as_deref(), &key)?;
             let result = client.split_for(&key, lifetime).await?;
             if scatter {
                 let right = KeySpan::point(key);
@@ -77,7 +77,7 @@ pub(crate) async fn range(
             let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(json::descriptor).collect();
             list_ranges(&halves, output)?;
         }
-        RangeCommand::Split { key: None, span, count, alphabet, scatter, lifetime } => {
+        RangeCommand::Split { key: None, span, count, alphabet, scatter, lifetime, .. } => {
             let logical = encoding.required_span(&span)?;
             let count = count.ok_or_else(|| Failure::Usage("give a split key or --count".to_owned()))?;
             ranges::split_span(client, &encoding.span(&span)?, count, alphabet, lifetime, output.json).await?;
@@ -85,9 +85,9 @@ pub(crate) async fn range(
             list_span(client, &logical, 0, output).await?;
             return Ok(ranges::report_skipped(skipped));
         }
-        RangeCommand::Unsplit { key, span } => {
+        RangeCommand::Unsplit { key, etcd, span } => {
             let span = match key {
-                Some(key) => KeySpan::point(keys::user(&encoding.argument("<KEY>", &key)?)),
+                Some(key) => KeySpan::point(split_key(encoding, etcd.as_deref(), &key)?),
                 None => encoding.required_span(&span).map(|span| KeySpan { end: span.end.next(), ..span })?,
             };
             let splits = client.unsplit(&span).await?;
@@ -97,8 +97,12 @@ pub(crate) async fn range(
             let merged: Vec<Value> = client.merge(range).await?.descriptor.iter().map(json::descriptor).collect();
             list_ranges(&merged, output)?;
         }
-        RangeCommand::Scatter { span } => {
-            return ranges::scatter(client, &encoding.required_span(&span)?, output).await;
+        RangeCommand::Scatter { span, etcd } => {
+            let span = match etcd {
+                Some(keyspace) => keys::etcd_span(&keyspace),
+                None => encoding.required_span(&span)?,
+            };
+            return ranges::scatter(client, &span, output).await;
         }
         RangeCommand::Transfer { range, to } => {
             client.transfer_leader(range, to).await?;
@@ -113,6 +117,18 @@ pub(crate) async fn range(
         }
     }
     Ok(Outcome::Done)
+}
+
+/// Decodes the key of a manual split: an application key, or a data row of the etcd keyspace `etcd`.
+fn split_key(encoding: Encoding, etcd: Option<&str>, text: &str) -> Result<Key, Failure> {
+    let key = encoding.argument("<KEY>", text)?;
+    match etcd {
+        None => Ok(keys::user(&key)),
+        Some(keyspace) if key.starts_with(keys::ETCD_DATA) => Ok(keys::etcd(keyspace, &[&key[..]])),
+        Some(_) => Err(Failure::Usage(format!(
+            "'{text}' is not a data row of an etcd keyspace: put data/key/ or data/value/ before the etcd key"
+        ))),
+    }
 }
 
 async fn list_span(client: &Client, span: &KeySpan, limit: u64, output: &mut Output<'_>) -> Result<(), Failure> {

@@ -4,7 +4,7 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, SplitExpiry};
 use serde_json::{Value, json};
 
-use super::field::{job_percent, job_state, membership, time};
+use super::field::{job_percent, job_state, key_text, membership, time};
 
 /// Converts a node to JSON.
 #[must_use]
@@ -27,8 +27,8 @@ pub fn descriptor(descriptor: &v1::RangeDescriptor) -> Value {
     let replicas: Vec<String> = descriptor.replicas.iter().map(replica).collect();
     json!({
         "range": descriptor.range_id,
-        "start": format!("{:#}", Key::new(descriptor.start.clone())),
-        "end": format!("{:#}", Key::new(descriptor.end.clone())),
+        "start": key_text(&Key::new(descriptor.start.clone())),
+        "end": key_text(&Key::new(descriptor.end.clone())),
         "generation": descriptor.generation,
         "replicas": replicas,
         "split_expires": match SplitExpiry(descriptor.split_expiry_ns) {

@@ -23,6 +23,20 @@ pub fn key_span(span: &v1::KeySpan) -> KeySpan {
     KeySpan { start: Key::new(span.start.clone()), end: span.end.clone().map_or(Key::MAX, Key::new) }
 }
 
+/// Formats a key like `{:#}`, which includes the values of a SQL row. A row of an etcd keyspace is shown as
+/// `/etcd/NAME/ROW`, and the end of the keyspace as `/etcd/NAME/Max`.
+#[must_use]
+pub fn key_text(key: &Key) -> String {
+    let text = format!("{key:#}");
+    // A name needs no escapes, so the first one is the byte that ends the name.
+    let Some((keyspace, rest)) = text.split_once('\\').filter(|_| text.starts_with("/etcd/")) else { return text };
+    match rest.strip_prefix("x00") {
+        Some(row) => format!("{keyspace}/{row}"),
+        None if rest == "x01" => format!("{keyspace}/Max"),
+        None => text,
+    }
+}
+
 /// Formats the span of a grant or a policy. An etcd keyspace is shown as `etcd:NAME`, and some of its keys as
 /// `etcd:NAME[START, END)`.
 #[must_use]
@@ -33,7 +47,7 @@ pub fn span_text(span: &KeySpan) -> String {
         return format!("etcd:{name}");
     }
     if !all.covers(span) {
-        return span.to_string();
+        return format!("[{}, {})", key_text(&span.start), key_text(&span.end));
     }
     let bound = |key: &Key| match key.as_bytes().strip_prefix(all.start.as_bytes()) {
         Some(etcd_key) => etcd_key.escape_ascii().to_string(),

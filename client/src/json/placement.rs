@@ -4,7 +4,7 @@ use flotilla_proto::v1::{self, SplitFinding};
 use flotilla_types::Key;
 use serde_json::{Value, json};
 
-use super::field::{is_settled, key_span, policy_span, whole};
+use super::field::{is_settled, key_span, key_text, policy_span, whole};
 
 /// Converts the placement driver's status to JSON.
 #[must_use]
@@ -78,14 +78,14 @@ pub fn hot_range(range: &v1::HotRange) -> Value {
     let span = key_span(&range.span.clone().unwrap_or_default());
     json!({
         "range": range.range_id,
-        "start": format!("{:#}", span.start),
-        "end": format!("{:#}", span.end),
+        "start": key_text(&span.start),
+        "end": key_text(&span.end),
         "leader": range.leader,
         "requests_per_second": whole(range.requests_per_second),
         "written_bytes_per_second": whole(range.written_bytes_per_second),
         "bytes": range.bytes,
         "split": finding(range.split()),
-        "key": range.key.clone().map(|key| format!("{:#}", Key::new(key))),
+        "key": range.key.clone().map(|key| key_text(&Key::new(key))),
     })
 }
 

@@ -4,6 +4,7 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, TxnId};
 use serde_json::{Value, json};
 
+use super::field::key_text;
 use crate::error::Error;
 
 /// Converts an open transaction, and its entries in `waits`, to JSON.
@@ -38,5 +39,5 @@ fn id(bytes: &bytes::Bytes) -> Result<String, Error> {
 }
 
 fn key(bytes: &bytes::Bytes) -> String {
-    format!("{:#}", Key::new(bytes.clone()))
+    key_text(&Key::new(bytes.clone()))
 }

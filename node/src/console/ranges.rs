@@ -94,6 +94,11 @@ fn describe_local(status: RangeStatus, live: &BTreeSet<StoreId>) -> ListedRange 
 
 /// Parses a key as it is displayed, such as `/sql/\x01`. Text without the name of a keyspace is an application key.
 pub(super) fn parse_key(text: &str) -> Key {
+    let etcd_row = text.strip_prefix("/etcd/").and_then(|body| body.split_once('/'));
+    // Logs show the zero byte after the name as an escape, which the general case below handles.
+    if let Some((name, row)) = etcd_row.filter(|(name, _)| !name.contains('\\')) {
+        return if row == "Max" { keys::etcd_span(name).end } else { keys::etcd(name, &[unescape(row).as_slice()]) };
+    }
     let mut keyspaces = (1..0x10_u8).map(|byte| Key::new(vec![byte])).chain([keys::user(b"")]);
     let named = keyspaces.find_map(|start| {
         let body = text.strip_prefix(&start.to_string()).filter(|_| text.starts_with('/'))?;
@@ -116,6 +121,7 @@ fn unescape(text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_client::json::field::key_text;
     use flotilla_types::RangeDescriptor;
 
     use super::*;
@@ -127,6 +133,17 @@ mod tests {
             assert_eq!(parse_key(&key.to_string()), key);
         }
         assert_eq!(parse_key("\\x04é\\xé\\"), keys::user("\x04é\\xé\\".as_bytes()));
+    }
+
+    #[test]
+    fn rows_of_etcd_keyspaces_are_displayed_as_paths() {
+        let KeySpan { start, end } = keys::etcd_span("k8s");
+        let row = keys::etcd("k8s", &[b"data/key//a\0"]);
+        for (key, text) in [(start, "/etcd/k8s/"), (row, "/etcd/k8s/data/key//a\\x00"), (end, "/etcd/k8s/Max")] {
+            assert_eq!(key_text(&key), text);
+            assert_eq!(parse_key(text), key);
+            assert_eq!(parse_key(&key.to_string()), key);
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `flotilla etcd`, and grants and policies on keyspaces. The source of an import is another keyspace.
+//! `flotilla etcd`, and grants, policies and splits on keyspaces. The source of an import is another keyspace.
 
 use std::net::SocketAddr;
 
@@ -121,4 +121,20 @@ async fn grants_and_policies_name_their_keyspace() {
     let (client, log) = (single_node_client(&server.node).await, KeySpan::prefix(keys::etcd("k8s", &[keys::ETCD_LOG])));
     let policy = v1::Policy { replicas: 1, ..v1::Policy::default() };
     assert_eq!(client.set_policy(Some(&log), policy, &["replicas"]).await.unwrap_err().reason(), Some(Reason::Invalid));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_data_rows_of_a_keyspace_can_be_split_by_hand() {
+    let server = start_initialized(|_| ()).await;
+    run(&server, "range split --etcd k8s data/key//pods/", 0, "/etcd/k8s/data/key//pods/").await;
+    run(&server, "range scatter --etcd k8s", 0, "scattered").await;
+    run(&server, "range unsplit --etcd k8s data/key//pods/", 0, "ended 1 split").await;
+    run(&server, "range split --etcd k8s /pods/", 2, "not a data row").await;
+    run(&server, "range split --etcd K8s data/key/a", 2, "not the name of an etcd keyspace").await;
+
+    let client = single_node_client(&server.node).await;
+    for row in ["log/entry/z", "log/head", "log/lease/", "z"] {
+        let error = client.split(&keys::etcd("k8s", &[row.as_bytes()])).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::Invalid), "{row}");
+    }
 }

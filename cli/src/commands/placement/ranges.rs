@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_client::json::field::{key_span, whole};
+use flotilla_client::json::field::{key_span, key_text, span_text, whole};
 use flotilla_client::{Client, Span, json};
 use flotilla_proto::v1::{self, SplitFinding};
 use flotilla_types::{Key, KeySpan, keys};
@@ -25,11 +25,11 @@ pub(crate) async fn hot(client: &Client, limit: u64, output: &mut Output<'_>) ->
 
 fn hot_row(range: &v1::HotRange) -> Vec<String> {
     let span = key_span(&range.span.clone().unwrap_or_default());
-    let key = range.key.clone().map(|key| format!(" {:#}", Key::new(key))).unwrap_or_default();
+    let key = range.key.clone().map(|key| format!(" {}", key_text(&Key::new(key)))).unwrap_or_default();
     vec![
         range.range_id.to_string(),
-        format!("{:#}", span.start),
-        format!("{:#}", span.end),
+        key_text(&span.start),
+        key_text(&span.end),
         range.leader.map_or_else(|| "-".to_owned(), |leader| leader.to_string()),
         whole(range.requests_per_second).to_string(),
         size(whole(range.written_bytes_per_second)),
@@ -53,7 +53,7 @@ const fn finding(finding: SplitFinding) -> Option<&'static str> {
 
 pub(crate) async fn scatter(client: &Client, span: &KeySpan, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let v1::ScatterResponse { ranges, skipped } = client.scatter(span).await?;
-    output.result(&json!({ "span": span.to_string(), "ranges": ranges, "skipped": skipped }), || match skipped {
+    output.result(&json!({ "span": span_text(span), "ranges": ranges, "skipped": skipped }), || match skipped {
         0 => format!("scattered {}", counted(ranges, "range")),
         _ => format!("scattered {} of {}", ranges.saturating_sub(skipped), counted(ranges, "range")),
     })?;

@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
-use flotilla_client::json::field::time;
+use flotilla_client::json::field::{key_text, time};
 use flotilla_proto::v1::{self, affected_transaction::Record};
 use flotilla_types::{Key, KeySpan, Timestamp, keys, stable_hash};
 use serde_json::{Value, json};
@@ -138,8 +138,7 @@ fn key_span(span: Option<&v1::KeySpan>) -> KeySpan {
 fn span_object(span: Option<&v1::KeySpan>) -> Value {
     let KeySpan { start, end } = key_span(span);
     let hex = |key: &Key| Encoding::HEX.show(key.as_bytes());
-    let text = |key: &Key| format!("{key:#}");
-    json!({ "start": text(&start), "end": text(&end), "start_hex": hex(&start), "end_hex": hex(&end) })
+    json!({ "start": key_text(&start), "end": key_text(&end), "start_hex": hex(&start), "end_hex": hex(&end) })
 }
 
 fn is_addressing(range: &v1::RecoveredRange) -> bool {
@@ -175,7 +174,7 @@ fn transaction_object(txn: &v1::AffectedTransaction) -> Value {
     };
     json!({
         "transaction": Encoding::HEX.show(&txn.txn_id),
-        "anchor": format!("{:#}", Key::new(txn.anchor.clone())),
+        "anchor": key_text(&Key::new(txn.anchor.clone())),
         "record": record,
         "outcome": outcome,
         "spans": Vec::from_iter(txn.spans.iter().map(Some).map(span_object)),

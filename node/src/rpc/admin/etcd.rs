@@ -1,4 +1,4 @@
-//! The `flotilla.v1.EtcdKeyspaces` service, and the checks for grants and policies on etcd keyspaces.
+//! The `flotilla.v1.EtcdKeyspaces` service, and the checks for grants, policies and splits on etcd keyspaces.
 
 use flotilla_etcd::KeyspaceName;
 use flotilla_etcd::admin::{self, DeletionStep, ImportBatch, ImportSource, KeyspaceAdmin, KeyspaceStatus};
@@ -125,6 +125,18 @@ pub(in crate::rpc) fn check_policy_span(span: &KeySpan) -> Result<(), Status> {
             let message = format!("a policy must cover all of the etcd keyspace {name}, or none of it");
             return Err(error_status(Reason::Invalid, &message));
         }
+    }
+    Ok(())
+}
+
+/// Checks that a manual split is not inside the log of a keyspace. It could otherwise separate the head from the leases
+/// or from future entries, so that an append would no longer write to one range.
+pub(super) fn check_split_key(key: &Key) -> Result<(), Status> {
+    let Some((name, row)) = keys::etcd_parts(key) else { return Ok(()) };
+    let name = parse_name(name)?;
+    if row > keys::ETCD_LOG {
+        let message = format!("the log of the etcd keyspace {name} cannot be split by hand: split its data/ rows");
+        return Err(error_status(Reason::Invalid, &message));
     }
     Ok(())
 }

@@ -167,6 +167,7 @@ impl Admin for AdminService {
                 "invalid split key: it must be a logical key above 0x02 and below the maximum key",
             ));
         }
+        etcd::check_split_key(&key)?;
         let right = self.admission.context.next_range_id(admitted.deadline).await.map_err(|error| kv_status(&error))?;
         let now = admitted.router.clock().now().map_err(|error| kv_status(&KvError::from(error)))?;
         let expiry = lifetime_ms.map_or(SplitExpiry::NEVER, |ms| SplitExpiry::after(now, Duration::from_millis(ms)));
