@@ -90,20 +90,15 @@ pub(super) fn check_ports(ports: &[EtcdPortConfig]) -> Result<(), ConfigError> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::{Command, FromArgMatches as _};
 
     use super::*;
 
-    #[derive(Parser)]
-    struct Cli {
-        #[command(flatten)]
-        etcd: EtcdArgs,
-    }
-
     fn parse(line: &str) -> Result<Vec<EtcdPortConfig>, String> {
-        let cli =
-            Cli::try_parse_from(format!("flotilla {line}").split_whitespace()).map_err(|error| error.to_string())?;
-        let ports = cli.etcd.into_ports().and_then(|ports| check_ports(&ports).map(|()| ports));
+        let command = EtcdArgs::augment_args(Command::new("flotilla")).no_binary_name(true);
+        let matches = command.try_get_matches_from(line.split_whitespace()).map_err(|error| error.to_string())?;
+        let args = EtcdArgs::from_arg_matches(&matches).unwrap();
+        let ports = args.into_ports().and_then(|ports| check_ports(&ports).map(|()| ports));
         ports.map_err(|error| error.to_string())
     }
 

@@ -118,9 +118,13 @@ where
     let is_http1 = request.version() != Version::HTTP_2;
     // hyper may close an HTTP/1 connection if the request has a body that is not read to its end.
     let may_close = is_http1 && !request.body().is_end_stream();
-    let route = match route(&request, health) {
+    let path = request.uri().path();
+    let Some(name) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) else {
+        return Box::pin(ready(closing_if(may_close, handle_probe(request.method(), path, health))));
+    };
+    let route = match route(name, &request) {
         Ok(route) => route,
-        Err(response) => return Box::pin(ready(closing_if(may_close, *response))),
+        Err(rejection) => return Box::pin(ready(closing_if(may_close, *rejection))),
     };
     *request.uri_mut() = route.uri.clone();
     *request.headers_mut() = grpc_headers(request.headers());
@@ -146,18 +150,8 @@ fn closing_if(closes: bool, mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Returns the route of a valid API request. For any other request, `Err` holds the complete response: a rejection, or
-/// the result of a probe, which may be `200 OK`.
-fn route<B>(request: &Request<B>, health: &Health) -> Result<&'static Route, Box<Response<Body>>> {
-    let path = request.uri().path();
-    let Some(name) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) else {
-        let response = match probe(path, health) {
-            Some(response) if request.method() == Method::GET => response,
-            Some(_) => wrong_method("GET"),
-            None => complete(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned()),
-        };
-        return Err(Box::new(response));
-    };
+/// Returns the route of a request for the API method `name`, or the response that rejects the request.
+fn route<B>(name: &str, request: &Request<B>) -> Result<&'static Route, Box<Response<Body>>> {
     let rejection = match Route::named(name) {
         None => error(&Status::not_found("Not Found"), false),
         Some(_) if request.method() != Method::POST => wrong_method("POST"),
@@ -174,6 +168,15 @@ fn wrong_method(allowed: &'static str) -> Response<Body> {
     let mut response = complete(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n".to_owned());
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     response
+}
+
+/// Responds to a request for a path outside the API, where only the probes exist.
+fn handle_probe(method: &Method, path: &str, health: &Health) -> Response<Body> {
+    match probe(path, health) {
+        Some(response) if method == Method::GET => response,
+        Some(_) => wrong_method("GET"),
+        None => complete(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned()),
+    }
 }
 
 /// Returns the response at one of the paths that need no credentials, or `None` for any other path.
