@@ -22,6 +22,21 @@ pub(crate) enum Baseline {
     PostgresLarge(VersusPostgresLarge),
 }
 
+/// Options common to both comparisons with etcd.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct EtcdComparison {
+    /// Value size of gets and puts in bytes. Values are incompressible.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    pub(crate) value_size: u32,
+    /// Random seed. The same seed selects the same keys.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Path of the `etcd` binary.
+    #[arg(long, value_name = "FILE", default_value = "etcd")]
+    #[serde(skip)]
+    pub(crate) etcd: PathBuf,
+}
+
 /// Options of `flotilla-bench versus etcd`.
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct VersusEtcd {
@@ -42,19 +57,12 @@ pub(crate) struct VersusEtcd {
     /// Number of keys to load and then access.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
-    /// Value size in bytes. Values are incompressible.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    pub(crate) value_size: u32,
     /// Number of ranges into which Flotilla's keys are split.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub(crate) ranges: u64,
-    /// Random seed. The same seed selects the same keys.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// Path of the `etcd` binary.
-    #[arg(long, value_name = "FILE", default_value = "etcd")]
-    #[serde(skip)]
-    pub(crate) etcd: PathBuf,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) common: EtcdComparison,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) timed: TimedArgs,
@@ -98,22 +106,15 @@ pub(crate) struct VersusEtcdApi {
     /// Number of keys that gets and puts access.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
-    /// Value size of gets and puts in bytes. Values are incompressible.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    pub(crate) value_size: u32,
     /// Value size of the workloads update and watch in bytes.
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(8..=1 << 16))]
     pub(crate) object_size: u32,
     /// Puts per second of all clients together in the workload watch.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) watch_rate: u32,
-    /// Random seed. The same seed selects the same keys.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// Path of the `etcd` binary.
-    #[arg(long, value_name = "FILE", default_value = "etcd")]
-    #[serde(skip)]
-    pub(crate) etcd: PathBuf,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) common: EtcdComparison,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) timed: TimedArgs,

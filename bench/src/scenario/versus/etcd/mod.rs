@@ -49,7 +49,8 @@ const SCAN_ROWS: u32 = 100;
 pub(super) async fn run(args: &VersusEtcd) -> Result<bool, BenchError> {
     let cells = cells(&args.workloads, &args.clients);
     print_plan(args, &cells);
-    let versions = [version(&args.etcd, "--etcd").await?, version(&args.timed.local.program()?, "--flotilla").await?];
+    let versions =
+        [version(&args.common.etcd, "--etcd").await?, version(&args.timed.local.program()?, "--flotilla").await?];
     let (environment, measurements) = cluster::with_temp_dir(&args.timed.local, async |dir| {
         let environment = args.timed.local.check_environment(args).await?;
         let mut clusters = Clusters::start(args, dir).await?;
@@ -107,9 +108,10 @@ struct Clusters {
 
 impl Clusters {
     async fn start(args: &VersusEtcd, dir: &Path) -> Result<Self, BenchError> {
-        let values = Arc::new(ValueGenerator::new(args.value_size, &mut StdRng::seed_from_u64(args.seed)));
+        let values =
+            Arc::new(ValueGenerator::new(args.common.value_size, &mut StdRng::seed_from_u64(args.common.seed)));
         note!("starting and loading the clusters");
-        let mut etcd = cluster::etcd::start(&args.etcd, dir).await?;
+        let mut etcd = cluster::etcd::start(&args.common.etcd, dir).await?;
         load_rows(&Etcd::open(&etcd.args()).await?, Arc::new(NumberedRows(Arc::clone(&values))), args.keys).await?;
         cluster::etcd::restart(&mut etcd).await?;
         let flotilla = start(Side::Flotilla, args, &values, dir).await?;
@@ -121,7 +123,7 @@ impl Clusters {
     }
 
     async fn rounds(&mut self, args: &VersusEtcd, cells: &[(Operation, u32)]) -> Result<Vec<Measurement>, BenchError> {
-        let (mut measurements, mut seed) = (Vec::new(), args.seed);
+        let (mut measurements, mut seed) = (Vec::new(), args.common.seed);
         for round in 0..args.rounds {
             for (_, servers) in self.sides.iter_mut().filter(|(side, _)| **side != Side::Etcd) {
                 cluster::wait_until_settled(servers).await?;

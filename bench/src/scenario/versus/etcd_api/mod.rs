@@ -50,14 +50,14 @@ struct Clusters {
 
 impl Clusters {
     async fn start(args: &VersusEtcdApi, dir: &Path) -> Result<Self, BenchError> {
-        let generator = |size| Arc::new(ValueGenerator::new(size, &mut StdRng::seed_from_u64(args.seed)));
-        let (values, objects) = (generator(args.value_size), generator(args.object_size));
+        let generator = |size| Arc::new(ValueGenerator::new(size, &mut StdRng::seed_from_u64(args.common.seed)));
+        let (values, objects) = (generator(args.common.value_size), generator(args.object_size));
         let object_count = OBJECTS_PER_CLIENT * u64::from(args.clients.iter().copied().max().unwrap_or_default());
         let mut all = Vec::new();
         for &system in EtcdServer::value_variants().iter().filter(|system| args.systems.contains(system)) {
             let (version, mut servers) = match system {
                 EtcdServer::Etcd => {
-                    (version(&args.etcd, "--etcd").await?, cluster::etcd::start(&args.etcd, dir).await?)
+                    (version(&args.common.etcd, "--etcd").await?, cluster::etcd::start(&args.common.etcd, dir).await?)
                 }
                 EtcdServer::Flotilla => {
                     let local = &args.timed.local;
@@ -85,8 +85,12 @@ impl Clusters {
     async fn rounds(mut self, args: &VersusEtcdApi) -> Result<Vec<Measurement>, BenchError> {
         let nodes: Vec<u32> = self.servers.iter().flat_map(|(_, servers)| servers.args().server_pids).collect();
         let sides: Vec<usize> = (0..self.servers.len()).collect();
-        let (mut measurements, mut seed) = (Vec::new(), args.seed);
+        let (mut measurements, mut seed) = (Vec::new(), args.common.seed);
         for round in 0..args.rounds {
+            // The load splits ranges, and the moves that follow must not fall into a measurement of either system.
+            for (_, servers) in self.servers.iter_mut().filter(|(system, _)| *system == EtcdServer::Flotilla) {
+                cluster::wait_until_settled(servers).await?;
+            }
             for (workload, clients) in args.cells() {
                 // Use a new seed for each cell and round (see `TimedArgs::once`), but the same seed for both sides.
                 seed = seed.wrapping_add(1);

@@ -40,6 +40,11 @@ fn columns(rounds: &[Figures]) -> [Vec<f64>; 4] {
     std::array::from_fn(|index| rounds.iter().map(|round| round[index]).collect())
 }
 
+/// Returns whether an open loop fell behind its schedule. Its latencies then consist mostly of the wait for a client.
+fn is_behind(run: &Run) -> bool {
+    run.rate.is_some() && run.errors.is_empty() && !run.sustains_rate()
+}
+
 impl fmt::Display for Measurement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { system, workload, run } = self;
@@ -49,6 +54,9 @@ impl fmt::Display for Measurement {
             write!(f, " {:.0} {}/s, p50 {p50:.2} ms, p99 {p99:.2} ms;", stats.per_second, stats.kind.name())?;
         }
         write!(f, " {} µs CPU/op", or_dash(run.server_cpu_us_per_operation, 0))?;
+        if is_behind(run) {
+            write!(f, "; below the offered rate")?;
+        }
         if run.errors.is_empty() { Ok(()) } else { write!(f, "; errors: {:?}", run.errors) }
     }
 }
@@ -96,6 +104,13 @@ pub(super) fn publish(
         let header = ["workload", "kind", "clients", "throughput", "p50", "p99", "server CPU"];
         writeln!(out, "Ratio to etcd (above 1 favours Flotilla): median of {} rounds (min to max)\n", args.rounds)?;
         writeln!(out, "{}\n\n{}", table(&header, relative.into_iter()), lines.join("\n"))?;
+    }
+    for measurement in measurements {
+        if measurement.run.failed() {
+            writeln!(out, "warning: the results include a failed run: {measurement}")?;
+        } else if is_behind(&measurement.run) {
+            writeln!(out, "warning: the results include queueing in the client; lower --watch-rate: {measurement}")?;
+        }
     }
 
     let mut series = Vec::new();
