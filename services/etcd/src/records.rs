@@ -217,6 +217,17 @@ pub(crate) enum State {
     Recovered = 4,
 }
 
+/// Where the keys of a log's first revision come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub(crate) enum Origin {
+    /// The keyspace was created without keys.
+    Empty = 0,
+    /// That revision had events in the etcd cluster from which the keys were imported.
+    Import = 1,
+    Reset = 2,
+}
+
 /// The end of the log. Every change of a keyspace replaces it with a compare-and-swap, which fences older sequencers.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Head {
@@ -242,9 +253,8 @@ pub(crate) struct Head {
     /// The revision at which the keyspace was created, imported or reset. The log has only later ones.
     #[prost(int64, tag = "8")]
     pub(crate) log_start: i64,
-    /// Whether `log_start` had events in the etcd cluster from which the keys were imported.
-    #[prost(bool, tag = "9")]
-    pub(crate) is_imported: bool,
+    #[prost(enumeration = "Origin", tag = "9")]
+    pub(crate) origin: i32,
     /// A time at or after that of every recovery that the rows were repaired for, in nanoseconds since the Unix epoch.
     #[prost(fixed64, tag = "10")]
     pub(crate) established_at: u64,
@@ -267,6 +277,27 @@ impl Head {
         Self { epoch: 1, index: 1, revision: 1, compact_revision: -1, log_start: 1, ..empty }
     }
 
+    /// Returns this head with a log that starts at `at`, above `highest_revision`. That revision is also the compact
+    /// revision, so every client lists its keys again.
+    ///
+    /// The rows do not show the revisions and epochs that were issued after a backup, after an earlier restore of it,
+    /// or by lost nodes. The revision is therefore at least the Unix time in microseconds, and the epoch at least that
+    /// in seconds.
+    ///
+    /// HAZARD: the results are above those only if the clock is right, and if the keyspace has had fewer than one
+    /// revision per microsecond and one takeover per second since its log last started in this way.
+    pub(crate) fn above_lost_history(self, highest_revision: i64, at: Timestamp) -> Self {
+        let elapsed = at.since(Timestamp::ZERO);
+        let revision = highest_revision.saturating_add(1).max(elapsed.as_micros() as i64);
+        let (epoch, checkpoint) = (self.epoch.max(elapsed.as_secs()), Checkpoint::new(revision, at));
+        Self { epoch, revision, compact_revision: revision, log_start: revision, checkpoint, ..self }
+    }
+
+    /// Returns whether the keyspace has ever had a key.
+    pub(crate) fn has_had_keys(&self) -> bool {
+        self.revision > if self.origin() == Origin::Empty { self.log_start } else { 1 }
+    }
+
     /// Returns the head with which a new writer fences the one that wrote this head.
     pub(crate) const fn next_epoch(&self, writer: u64) -> Self {
         Self { epoch: self.epoch + 1, index: self.index + 1, previous_epoch_index: self.index, writer, ..*self }
@@ -279,7 +310,10 @@ impl Head {
 
     /// Returns the lowest revision from which a watcher can start.
     pub(crate) fn watch_floor(&self) -> i64 {
-        if self.is_imported { self.compact_revision.max(self.log_start + 1) } else { self.compact_revision }
+        match self.origin() {
+            Origin::Import => self.compact_revision.max(self.log_start + 1),
+            Origin::Empty | Origin::Reset => self.compact_revision,
+        }
     }
 
     /// Returns whether the log of `other` continues, or is continued by, the log of this head.

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 
 use super::{DeletionStep, KeyspaceAdmin, Result, commit, etcd_failure, write};
 use crate::protocol::KeyValue;
-use crate::records::{Applied, Checkpoint, Head, Lease, Record, State};
+use crate::records::{Applied, Checkpoint, Head, Lease, Origin, Record, State};
 use crate::sequencer::checkpoint::add_writes;
 use crate::sequencer::leases::deadline_after;
 use crate::{KEY_BYTES_MAX, KeyspaceName};
@@ -83,13 +83,13 @@ impl KeyspaceAdmin {
             return self.own_head(old);
         }
         if let Some(old) = old.filter(|old| !matches!(old.state(), State::Importing | State::Dropping))
-            && (old.revision > 1 || self.has_leases(&mut txn, deadline).await?)
+            && (old.has_had_keys() || self.has_leases(&mut txn, deadline).await?)
         {
             let name = &self.stored.name;
             return Err(SystemError::Rejected(format!(
                 "the etcd keyspace {name} is in use: it has {}; import into another keyspace, or stop its clients and \
                  run `flotilla etcd drop {name}` first",
-                if old.revision > 1 { format!("reached revision {}", old.revision) } else { "leases".to_owned() }
+                if old.has_had_keys() { format!("reached revision {}", old.revision) } else { "leases".to_owned() }
             )));
         }
         let initial = Head::initial(self.id, router.clock().now().map_err(KvError::from)?);
@@ -119,7 +119,7 @@ impl KeyspaceAdmin {
             return Ok(false);
         }
         let (index, compact_revision, log_start) = (head.index + 1, revision, revision);
-        let head = Head { index, revision, compact_revision, log_start, is_imported: true, ..head };
+        let head = Head { index, revision, compact_revision, log_start, origin: Origin::Import.into(), ..head };
         self.commit_head(txn, Some(head), None, deadline).await.map(|_| true)
     }
 

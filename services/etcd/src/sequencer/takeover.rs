@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::{ConditionalOp, Purpose};
+use flotilla_types::{ConditionalOp, Purpose, Timestamp};
 
 use super::reset;
 use crate::Result;
@@ -37,7 +37,13 @@ pub(super) async fn take_over(stored: &StoredLog) -> Result<Head> {
 
 /// Creates an empty keyspace. Fails if it exists.
 pub(crate) async fn create(stored: &StoredLog, deadline: Duration) -> Result<Head> {
-    let head = Head::initial(stored.unique_number()?, stored.router.clock().now().map_err(flotilla_kv::KvError::from)?);
+    let was_recovered = stored.router.recovered_at(&stored.name.head_key(), deadline).await? != Timestamp::ZERO;
+    let now = stored.router.clock().now().map_err(flotilla_kv::KvError::from)?;
+    let mut head = Head::initial(stored.unique_number()?, now);
+    // The recovery may have lost every row of a keyspace of this name, whose clients are still running.
+    if was_recovered {
+        head = head.above_lost_history(head.revision, now);
+    }
     let applied = encode(&Applied { id: head.id, revision: head.revision, is_partial: false });
     stored
         .replace_head(None, &head, vec![ConditionalOp::Write(stored.name.applied_key(), Some(applied))], deadline)

@@ -265,6 +265,16 @@ fn recovery_of_the_data_rows_loses_nothing_that_the_log_has() {
 }
 
 #[test]
+fn keyspace_that_loses_all_rows_starts_above_its_earlier_revisions() {
+    let sim = &mut cluster(EtcdConfig::default());
+    sim.stop_replicating(&[keyspace(MAIN).span()]);
+    let seen = sim.etcd_fill();
+    sim.lose_quorum()(sim);
+    assert_eq!(sim.etcd_list(MAIN), []);
+    sim.assert_starts_again(seen);
+}
+
+#[test]
 fn repair_job_reports_the_values_that_a_compacted_log_cannot_restore() {
     let sim = &mut cluster(EtcdConfig::default());
     sim.etcd_put("/large", &large("first"), 0);

@@ -330,16 +330,3 @@ fn progress_of(head: &Head, row: Option<&Row>) -> Result<Option<Progress>> {
     let progress: Option<Progress> = row.map(decode).transpose()?;
     Ok(progress.filter(|progress| progress.report.began_at == head.established_at))
 }
-
-/// Returns the revision and the epoch with which a keyspace continues at `now`.
-///
-/// The rows do not show the revisions and epochs that were issued after a backup, after an earlier restore of it, or by
-/// lost nodes. The revision is therefore at least the Unix time in microseconds, and the epoch at least that in
-/// seconds.
-///
-/// HAZARD: the results are above those only if the clock is right, and if the keyspace has had fewer than one revision
-/// per microsecond and one takeover per second since its last reset.
-fn numbers_after(highest_revision: i64, epoch: u64, now: Timestamp) -> (i64, u64) {
-    let elapsed = now.since(Timestamp::ZERO);
-    (highest_revision.saturating_add(1).max(elapsed.as_micros() as i64), epoch.max(elapsed.as_secs()))
-}

@@ -11,9 +11,9 @@ use flotilla_kv::{GetManyRequest, KeyWrite, ScanRequest, Txn};
 use flotilla_types::{Key, KeySpan, Row, Timestamp, Wait};
 use prost::Message;
 
-use super::{Progress, Stage, numbers_after};
+use super::{Progress, Stage};
 use crate::log::StoredLog;
-use crate::records::{Applied, Checkpoint, Entry, Head, LargeValue, Lease, Record, Selection, State, decode, encode};
+use crate::records::{Applied, Entry, Head, LargeValue, Lease, Origin, Record, Selection, State, decode, encode};
 use crate::sequencer::checkpoint::{add_writes, write};
 use crate::sequencer::leases::deadline_after;
 use crate::{EtcdError, KeyRange, Result};
@@ -200,17 +200,9 @@ impl Step<'_> {
     /// Starts an empty log on the data rows as of `at`. `next` is the head in its next epoch. The sequencer deletes the
     /// old entries, because they are compacted.
     pub(super) fn finish(&mut self, next: &Head, at: Timestamp) {
-        let (revision, epoch) = numbers_after(self.progress.report.revision, next.epoch, at);
-        let head = Head {
-            state: State::Serving.into(),
-            epoch,
-            revision,
-            compact_revision: revision,
-            log_start: revision,
-            is_imported: false,
-            checkpoint: Checkpoint::new(revision, at),
-            ..*next
-        };
+        let head = Head { state: State::Serving.into(), origin: Origin::Reset.into(), ..*next };
+        let head = head.above_lost_history(self.progress.report.revision, at);
+        let revision = head.revision;
         let (name, applied) = (&self.stored.name, Applied { id: head.id, revision, is_partial: false });
         self.writes.push(write(name.applied_key(), Some(encode(&applied))));
         self.writes.push(write(name.head_key(), Some(encode(&head))));
