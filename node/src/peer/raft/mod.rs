@@ -17,6 +17,7 @@ pub(super) mod client;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub(super) mod link;
+mod responses;
 pub(super) mod server;
 mod writer;
 

@@ -3,18 +3,17 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::SendError;
 use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
 use flotilla_range::message::{ClosedMessage, MergeMessage, PeerMessage, ReadLeaseMessage};
-use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term, Timestamp};
+use flotilla_types::{Account, RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term, Timestamp};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
@@ -22,14 +21,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::link::{PROGRESS_INTERVAL, RETRY_AFTER};
-use super::{PREFACE, ProtoCodec, is_read_only};
+use super::responses::{Outgoing, ResponseQueue, share_used_error};
+use super::{PREFACE, ProtoCodec};
 use crate::listener::{self, Stream};
 use crate::peer::class::ConnectionClass;
-use crate::peer::connection::FRAME_BYTES;
 use crate::peer::gateway::{ConnectedGateway, FrameClock};
 use crate::peer::handshake::{self, Caller};
 use crate::peer::metrics::PeerMetrics;
-use crate::peer::outbox::{ByteSize, Outbox};
 use crate::peer::{PeerNetwork, Peers, clock_offset_error, convert};
 use crate::store::StoreHandle;
 
@@ -103,9 +101,9 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader) -> Result<Connecti
     let store = peers.serving_store()?;
     let is_bulk = handshake.as_ref().is_some_and(|handshake| handshake.bulk);
     let gateway = handshake.and_then(|handshake| ConnectedGateway::of(peers, handshake));
-    let responses = Outbox::new(RESPONSES_MAX, usize::MAX);
-    let incarnation = responses.open();
-    responses.push([Outgoing::Acknowledged { clock_ahead: false }]);
+    let responses =
+        ResponseQueue::new(RESPONSES_MAX, peers.queue_bytes_max(), Arc::clone(&peers.queued_response_bytes));
+    responses.push(Outgoing::Acknowledged { clock_ahead: false })?;
     let (last_received, last_acknowledged) = (AtomicU64::new(0), AtomicU64::new(0));
     Ok(Connection {
         peers: Arc::clone(peers),
@@ -114,43 +112,10 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader) -> Result<Connecti
         class: if is_bulk { ConnectionClass::Bulk } else { ConnectionClass::Raft },
         gateway,
         responses,
-        incarnation,
         last_received,
         last_acknowledged,
         programs: Programs::default(),
     })
-}
-
-/// An item queued for sending to the caller.
-enum Outgoing {
-    /// An acknowledgement. `clock_ahead` reports that a frame was dropped because of its timestamp.
-    Acknowledged {
-        clock_ahead: bool,
-    },
-    /// A report that more of an incomplete frame has arrived.
-    Receiving,
-    Reply(Box<wire::ForwardedReply>, QueuedBytes),
-}
-
-/// The size of a queued response, which counts towards the total of all connections until it is dropped.
-struct QueuedBytes {
-    bytes: usize,
-    total: Arc<AtomicUsize>,
-}
-
-impl Drop for QueuedBytes {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-impl ByteSize for Outgoing {
-    fn byte_size(&self) -> usize {
-        match self {
-            Self::Reply(_, queued) => queued.bytes,
-            Self::Acknowledged { .. } | Self::Receiving => 48,
-        }
-    }
 }
 
 /// A forwarded request that was admitted.
@@ -200,9 +165,7 @@ struct Connection {
     class: ConnectionClass,
     /// Set if the caller is a gateway.
     gateway: Option<ConnectedGateway>,
-    responses: Outbox<Outgoing>,
-    /// The incarnation of `responses`.
-    incarnation: u64,
+    responses: ResponseQueue,
     /// Number of the latest frame received. Every outgoing response carries it, so that an acknowledgement never waits
     /// behind a backlog of responses and makes this node look unresponsive.
     last_received: AtomicU64,
@@ -228,7 +191,7 @@ impl Connection {
                     silence += PROGRESS_INTERVAL;
                     if frames.read_buffer().len() > buffered {
                         (silence, buffered) = (Duration::ZERO, frames.read_buffer().len());
-                        self.enqueue([Outgoing::Receiving])?;
+                        self.responses.push(Outgoing::Receiving)?;
                     } else if silence > IDLE_TIMEOUT {
                         return Ok(());
                     }
@@ -237,13 +200,15 @@ impl Connection {
                 Some(first) = requests.next() => {
                     // One raftstore iteration completes many requests, so collect all that are ready.
                     let others = std::iter::from_fn(|| requests.next().now_or_never().flatten());
-                    self.enqueue_results(std::iter::once(first).chain(others))?;
+                    for (id, account, result) in std::iter::once(first).chain(others) {
+                        self.responses.push_result(id, account, result)?;
+                    }
                     continue;
                 }
                 () = &mut acknowledge, if ack_pending => {
                     ack_pending = false;
                     if self.last_acknowledged.load(Ordering::Relaxed) < self.last_received.load(Ordering::Relaxed) {
-                        self.enqueue([Outgoing::Acknowledged { clock_ahead: false }])?;
+                        self.responses.push(Outgoing::Acknowledged { clock_ahead: false })?;
                     }
                     continue;
                 }
@@ -271,7 +236,7 @@ impl Connection {
 
     /// Sends queued responses until the connection fails.
     async fn send_responses(&self, to: &mut ResponseWriter) {
-        while let Some(items) = self.responses.take(self.incarnation, FRAME_BYTES).await {
+        while let Some(items) = self.responses.take().await {
             let acknowledged = self.last_received.load(Ordering::Relaxed);
             let mut response =
                 wire::RaftFrameResponse { now: self.peers.now(), acknowledged, ..wire::RaftFrameResponse::default() };
@@ -290,30 +255,6 @@ impl Connection {
         }
     }
 
-    /// Queues items for sending. A response must not be dropped silently, because a request is waiting for it. If the
-    /// queue is full this returns an error that closes the connection, and the client fails its pending requests.
-    fn enqueue(&self, items: impl IntoIterator<Item = Outgoing>) -> Result<(), Status> {
-        if self.responses.push(items).is_empty() {
-            return Ok(());
-        }
-        Err(Status::resource_exhausted("the response queue is full: the caller is not reading"))
-    }
-
-    /// Queues the results of requests. While the queue is full, the results of reads are replaced by a retryable error.
-    fn enqueue_results(
-        &self,
-        results: impl Iterator<Item = (u64, Result<RangeReply, SendError>)>,
-    ) -> Result<(), Status> {
-        let (mut queued, limit) = (self.responses.queued().1, self.peers.queue_bytes_max());
-        let total = &self.peers.queued_response_bytes;
-        self.enqueue(results.map(|(id, result)| {
-            let full = is_full(queued, total.load(Ordering::Relaxed), limit);
-            let item = reply(id, shed_if_full(result, full), total);
-            queued += item.byte_size();
-            item
-        }))
-    }
-
     /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
     /// the number of this peer's requests that are already executing.
     fn handle_frame(&self, frame: wire::RaftFrame, in_flight: usize) -> Result<Vec<Admitted>, Status> {
@@ -322,9 +263,9 @@ impl Connection {
         let clock_ok = self.gateway.is_some() || self.peers.forward_clock(self.caller.store, frame.now);
         self.last_received.store(frame.number, Ordering::Relaxed);
         if !clock_ok {
-            self.enqueue([Outgoing::Acknowledged { clock_ahead: true }])?;
+            self.responses.push(Outgoing::Acknowledged { clock_ahead: true })?;
             for request in frame.requests {
-                self.reject(request.id, clock_offset_error(self.store.store()))?;
+                self.responses.reject(request.id, clock_offset_error(self.store.store()))?;
             }
             return Ok(Vec::new());
         }
@@ -358,34 +299,28 @@ impl Connection {
         if !messages.is_empty() {
             self.store.deliver(self.caller.store, messages);
         }
-        let (unsent, unsent_bytes) = self.responses.queued();
-        let capacity = if unsent_bytes < self.peers.queue_bytes_max() {
-            REQUESTS_MAX.saturating_sub(in_flight + unsent)
-        } else {
-            0
-        };
+        let capacity = REQUESTS_MAX.saturating_sub(in_flight + self.responses.queued().0);
         let mut admitted = Vec::with_capacity(frame.requests.len());
         for wire::ForwardedRequest { id, request, relay_to } in frame.requests {
             if admitted.len() >= capacity {
                 let queue = "the node's forwarded request queue".into();
-                self.reject(id, RangeError::Overloaded { queue, retry_after: RETRY_AFTER })?;
+                self.responses.reject(id, RangeError::Overloaded { queue, retry_after: RETRY_AFTER })?;
                 continue;
             }
             match required(request, "a forwarded request").and_then(RangeRequest::try_from) {
+                Ok(request) if !self.responses.admits(request.origin.account) => {
+                    self.responses.reject(id, share_used_error())?;
+                }
                 Ok(request) => {
                     let cancellation = request.needs_processing().then(|| self.programs.add(id));
                     let relay_to = (relay_to != 0).then_some(StoreId(relay_to));
                     admitted.push(Admitted { id, request, relay_to, cancellation });
                 }
-                Err(error) => self.reject(id, RangeError::Invalid { message: error.to_string() })?,
+                Err(error) => self.responses.reject(id, RangeError::Invalid { message: error.to_string() })?,
             }
         }
         frame.cancelled.into_iter().for_each(|id| self.programs.cancel(id));
         Ok(admitted)
-    }
-
-    fn reject(&self, id: u64, error: RangeError) -> Result<(), Status> {
-        self.enqueue([reply(id, Err(error.into()), &self.peers.queued_response_bytes)])
     }
 
     /// Returns the store to which the requests of `frame` are attributed, and its clock readings if a gateway sent it.
@@ -401,11 +336,13 @@ impl Connection {
         source: StoreId,
         clock: Option<FrameClock>,
         Admitted { id, request, relay_to, cancellation }: Admitted,
-    ) -> (u64, Result<RangeReply, SendError>) {
+    ) -> (u64, Account, Result<RangeReply, SendError>) {
+        let account = request.origin.account;
         let Some(cancellation) = cancellation else {
-            return (id, self.respond(source, clock, request, relay_to).await);
+            return (id, account, self.respond(source, clock, request, relay_to).await);
         };
-        (id, Box::pin(self.programs.run(id, cancellation, self.respond(source, clock, request, relay_to))).await)
+        let run = Box::pin(self.programs.run(id, cancellation, self.respond(source, clock, request, relay_to)));
+        (id, account, run.await)
     }
 
     async fn respond(
@@ -433,49 +370,9 @@ impl Connection {
     }
 }
 
-/// Replaces the result of a read by a retryable error if the response queue is over its size limit. Results of writes
-/// are always kept, because the writes have taken effect.
-fn shed_if_full(result: Result<RangeReply, SendError>, full: bool) -> Result<RangeReply, SendError> {
-    if !full || !result.as_ref().is_ok_and(is_read_only) {
-        return result;
-    }
-    Err(RangeError::Overloaded { queue: "the node's response queue".into(), retry_after: RETRY_AFTER }.into())
-}
-
-/// Builds a response, and adds its size to `total` until it is dropped.
-fn reply(id: u64, result: Result<RangeReply, SendError>, total: &Arc<AtomicUsize>) -> Outgoing {
-    use wire::forwarded_reply::Result as R;
-    let result = match result {
-        Ok(reply) => R::Reply(reply.into()),
-        Err(SendError::Range(error)) => R::Error(error.into()),
-        Err(SendError::NotSent(reason)) => R::NotSent(reason),
-        Err(SendError::Lost(reason)) => R::Lost(reason),
-    };
-    let reply = Box::new(wire::ForwardedReply { id, result: Some(result) });
-    let (bytes, total) = (48 + reply.encoded_len(), Arc::clone(total));
-    total.fetch_add(bytes, Ordering::Relaxed);
-    Outgoing::Reply(reply, QueuedBytes { bytes, total })
-}
-
-/// Returns whether a queue of `queued` bytes is full, if all queues together hold `total` and each may hold `limit`.
-/// The memory budget covers two full queues. Beyond that, a peer that keeps reading is still served.
-const fn is_full(queued: usize, total: usize, limit: usize) -> bool {
-    queued >= limit || (queued >= FRAME_BYTES && total >= limit.saturating_mul(2))
-}
-
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Reply, Timestamp, TxnOpResult, WriteResult};
-
     use super::*;
-
-    #[test]
-    fn gateway_learns_whether_its_relay_has_sent_a_request() {
-        for error in [SendError::NotSent("down".to_owned()), SendError::Lost("reset".to_owned())] {
-            let Outgoing::Reply(sent, _) = reply(1, Err(error.clone()), &Arc::default()) else { panic!("not a reply") };
-            assert_eq!(super::super::client::result_from_wire(sent.result), Err(error));
-        }
-    }
 
     #[test]
     fn a_cancellation_ends_only_its_own_program() {
@@ -487,29 +384,5 @@ mod tests {
         assert!(matches!(first.now_or_never(), Some(Err(SendError::Lost(_)))));
         assert!((&mut second).now_or_never().is_none());
         assert_eq!(programs.0.lock().len(), 1);
-    }
-
-    #[test]
-    fn queues_of_stalled_peers_share_one_limit() {
-        let (limit, mut total) = (8 << 20, 0);
-        for _ in 0..100 {
-            let mut queued = 0;
-            while !is_full(queued, total, limit) {
-                (queued, total) = (queued + 1024, total + 1024);
-            }
-        }
-        assert_eq!(total, 2 * limit + 98 * FRAME_BYTES);
-        assert!(!is_full(0, total, limit));
-    }
-
-    #[test]
-    fn only_read_results_are_shed_when_the_queue_is_full() {
-        let response = |reply| Ok(RangeReply { timestamp: Timestamp::ZERO, reply });
-        let (read, locked) = (TxnOpResult::Row(None), Some(Timestamp::ZERO));
-        let reads = [Reply::Get(None), Reply::Txn { result: read.clone(), locked: None }].map(response);
-        let writes = [Reply::Write(WriteResult::Done), Reply::Txn { result: read, locked }].map(response);
-        assert!(reads.iter().all(|response| shed_if_full(response.clone(), false) == *response
-            && shed_if_full(response.clone(), true).is_err()));
-        assert!(writes.iter().all(|response| shed_if_full(response.clone(), true) == *response));
     }
 }
