@@ -9,8 +9,9 @@ import grpc
 from flotilla.v1 import coordination_pb2, coordination_pb2_grpc, kv_pb2, kv_pb2_grpc, watch_pb2
 
 from abuse_cluster import ATTACKER, MIB, error_of, expect_error
-from cluster import Failed, in_background, memory_status, require
+from cluster import Failed, in_background, memory_status, require, wait_for
 from flotilla_grpc import reason
+from sql_cluster import value
 from wire import GrpcConnection, PostgresConnection, length_delimited
 
 OUT_OF_MEMORY = "53200"
@@ -208,6 +209,11 @@ def sessions_that_wait_after_a_large_row(cluster):
             connection = stack.enter_context(PostgresConnection(cluster, ATTACKER))
             connection.send(b"Q", query.encode() + b"\0")
             connection.receive_until(b"D", b"E")
+    # The sessions use the attacker's share of memory until the node has noticed the disconnects. That must happen
+    # before their sleep ends.
+    with cluster.session("root") as root:
+        sessions = f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{ATTACKER}'"
+        wait_for("the disconnected sessions to end", lambda: value(root, sessions) == 0, seconds=20)
 
 
 def long_lists_of_an_ordinary_user(cluster):
