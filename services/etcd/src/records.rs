@@ -107,6 +107,11 @@ pub(crate) struct Change {
 }
 
 impl Change {
+    /// Returns 1 if this creates its key, -1 if it deletes it, and otherwise 0.
+    pub(crate) fn count_difference(&self) -> i64 {
+        i64::from(self.current.is_some()) - i64::from(self.previous.is_some())
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         let values = [&self.current, &self.previous].into_iter().flatten().map(Record::loaded_bytes);
         CHANGE_OVERHEAD_BYTES + self.key.len() + values.sum::<usize>()

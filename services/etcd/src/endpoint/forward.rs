@@ -24,6 +24,9 @@ use crate::sequencer::{Host, SMALL_RESULT_BYTES_MAX};
 use crate::{EtcdError, EtcdPeers, PEER_MESSAGE_BYTES_MAX, Result};
 
 const MESSAGES_IN_FLIGHT: usize = 3;
+/// For how long commands wait for the response to the previous message before they are sent beside it. The sequencer
+/// has one append in flight, so they would mostly wait there instead, and a message costs as much as several commands.
+const MESSAGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Limits on one message. Its response must fit even if every result has the maximum size.
 const MESSAGE_COMMANDS_MAX: usize = PEER_MESSAGE_BYTES_MAX / SMALL_RESULT_BYTES_MAX / 2;
 const MESSAGE_BYTES: usize = 2 << 20;
@@ -47,6 +50,8 @@ pub(super) struct Forwarder {
     /// The node that should run the sequencer, or `None` if it must be looked up.
     sequencer: Mutex<Option<StoreId>>,
     queue: Batcher<Queued>,
+    /// The monotonic time before which no shared message is sent. Every response resets it.
+    next_message_at: Mutex<Duration>,
     failed_calls: AtomicUsize,
 }
 
@@ -57,6 +62,7 @@ impl Forwarder {
             peers,
             sequencer: Mutex::new(None),
             queue: Batcher::new(MESSAGES_IN_FLIGHT),
+            next_message_at: Mutex::new(Duration::ZERO),
             failed_calls: AtomicUsize::new(0),
         }
     }
@@ -103,6 +109,7 @@ impl Forwarder {
 
     async fn send_queued(self: Arc<Self>) {
         loop {
+            self.wait_for_previous_message().await;
             let (mut count, mut bytes) = (0, 0);
             let fits = |queued: &Queued| {
                 (count, bytes) = (count + 1, bytes + queued.command.encoded_len());
@@ -116,7 +123,11 @@ impl Forwarder {
                 (Command { timeout_ms: milliseconds(Duration::saturating_sub(deadline, now)), ..command }, reply)
             };
             let (commands, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(with_timeout).unzip();
+            // After a full message, more commands are queued than would share the next one.
+            let is_full = count > MESSAGE_COMMANDS_MAX || bytes > MESSAGE_BYTES;
+            *self.next_message_at.lock() = if is_full { now } else { now + MESSAGE_INTERVAL };
             let mut outcomes = self.run_all(commands, latest.min(now + SHARED_MESSAGE_TIMEOUT)).await;
+            *self.next_message_at.lock() = Duration::ZERO;
             for reply in replies {
                 let outcome = match &mut outcomes {
                     Ok(outcomes) => outcomes.next().flatten().unwrap_or(Outcome::Ambiguous(())),
@@ -125,6 +136,15 @@ impl Forwarder {
                 // The client may have gone.
                 let _ = reply.send(outcome);
             }
+        }
+    }
+
+    /// The task that receives a response continues with the queued commands, so this needs no notification.
+    async fn wait_for_previous_message(&self) {
+        let clock = self.host.log.router().clock();
+        let remaining = || self.next_message_at.lock().saturating_sub(clock.mono());
+        while let Some(delay) = Some(remaining()).filter(|delay| !delay.is_zero()) {
+            clock.sleep(delay).await;
         }
     }
 

@@ -101,17 +101,15 @@ impl View {
 
     fn move_to_checkpoint(&mut self, config: &EtcdConfig) {
         let (checkpoint, old) = (self.current.head.checkpoint, &self.current.snapshot);
-        let overlay_of = |after: i64, until: i64| {
-            let entries = self.entries_after(after).take_while(|entry| entry.after < until);
-            Overlay::of(entries.flat_map(|entry| &entry.revisions))
-        };
         // A bulk deletion is applied in steps, during which the rows change and the checkpoint's revision does not.
         let data = if old.overlay.bulk_deletes().is_empty() {
-            old.data.advance(checkpoint, &overlay_of(old.data.checkpoint().revision, checkpoint.revision))
+            let entries = self.entries_after(old.data.checkpoint().revision);
+            let applied = entries.take_while(|entry| entry.after < checkpoint.revision);
+            old.data.advance(checkpoint, applied.flat_map(|entry| entry.changes()).collect())
         } else {
             old.data.at(checkpoint).with_cache(config.cache_bytes)
         };
-        let overlay = overlay_of(checkpoint.revision, i64::MAX);
+        let overlay = Overlay::of(self.entries_after(checkpoint.revision).flat_map(|entry| &entry.revisions));
         self.current.snapshot = Snapshot { revision: old.revision, data: Arc::new(data), overlay };
     }
 

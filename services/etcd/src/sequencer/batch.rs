@@ -123,12 +123,14 @@ impl<'a> Batch<'a> {
                 Read::Lease(lease) => selections.push(Selection::lease(lease)),
             });
         }
-        keys.retain(|key| key.len() <= crate::KEY_BYTES_MAX && self.snapshot.overlay.get(key).is_none());
         keys.sort_unstable();
         keys.dedup();
+        let Snapshot { data, overlay, .. } = &self.snapshot;
+        keys.retain(|key| {
+            key.len() <= crate::KEY_BYTES_MAX && data.cached(key).is_none() && overlay.get(key).is_none()
+        });
         selections.dedup();
         selections.truncate(PREFETCHED_RANGES_MAX);
-        let data = &self.snapshot.data;
         let pages = selections.iter().map(|selection| data.prefetch(selection, PREFETCHED_ROWS_MAX, deadline));
         // Evaluation reports the errors that matter.
         drop(join(data.get_many(&keys, deadline), join_all(pages)).await);

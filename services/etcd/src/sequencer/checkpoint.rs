@@ -12,8 +12,8 @@ use flotilla_types::{Key, Priority, Purpose, Strength, Wait};
 
 use crate::log::{Log, StoredLog, fenced};
 use crate::records::{Applied, Checkpoint, Entry, LargeValue, Record, Selection, decode, encode};
-use crate::snapshot::{CheckpointData, Overlay};
-use crate::{EtcdError, KeyRange, KeyspaceName, Result};
+use crate::snapshot::CheckpointData;
+use crate::{EtcdError, KeyspaceName, Result};
 
 /// Time limit for one transaction.
 const TXN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -63,10 +63,13 @@ impl CheckpointWriter<'_> {
             previous = self.delete_in_steps(previous, selection.clone()).await?;
         }
         let entries = &entries[..=rest.iter().take_while(|entry| entry.bulk_deletes().next().is_none()).count()];
-        let changes = Overlay::of(entries.iter().flat_map(|entry| &entry.revisions));
+        let mut changes = Vec::from_iter(entries.iter().flat_map(|entry| entry.changes()));
+        // The sort is stable, so the changes of each key stay in the order of their revisions.
+        changes.sort_by_key(|change| &change.key);
         let mut writes = Vec::new();
-        for (key, change) in changes.range(&KeyRange::ALL) {
-            add_writes(&mut writes, &self.stored.name, key, change.original.as_ref(), change.current.as_ref());
+        for of_key in changes.chunk_by(|left, right| left.key == right.key) {
+            let (first, last) = (of_key[0], of_key[of_key.len() - 1]);
+            add_writes(&mut writes, &self.stored.name, &first.key, first.previous.as_ref(), last.current.as_ref());
         }
         metrics::counter!("flotilla_etcd_checkpoint_rows_total").increment(writes.len() as u64);
         self.write(previous, writes, entries[entries.len() - 1].last_revision()).await

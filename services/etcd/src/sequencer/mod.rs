@@ -48,6 +48,7 @@ use crate::command::Outcome;
 use crate::eval::EvalError;
 use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
 use crate::records::{Checkpoint, Entry, Head};
+use crate::snapshot::yield_now;
 use crate::{EtcdError, Result};
 
 /// The interval at which leases are checked. It must be well below `leases::TICK_GAP_MAX`, or ticks count as
@@ -192,6 +193,8 @@ impl<'a> Sequencer<'a> {
     async fn serve(&mut self, queue: &mut mpsc::Receiver<Pending>) -> Result<std::convert::Infallible> {
         let mut tick = self.log.router().clock().sleep(Duration::ZERO);
         loop {
+            // On a busy node, the tasks that are ready to run add their commands to the next append.
+            yield_now().await;
             if self.wait(queue, &mut tick).await {
                 tick = self.log.router().clock().sleep(TICK_INTERVAL);
                 self.on_tick()?;

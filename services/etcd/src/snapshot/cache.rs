@@ -3,9 +3,7 @@
 use bytes::Bytes;
 use hashlink::LinkedHashMap;
 
-use super::Overlay;
-use crate::KeyRange;
-use crate::records::Record;
+use crate::records::{Change, Record};
 
 /// The memory of a cached row, without its key and its value.
 const ROW_OVERHEAD_BYTES: usize = 224;
@@ -56,11 +54,11 @@ impl RowCache {
         }
     }
 
-    /// Moves the cache to the checkpoint at `revision`, which has applied `changes`.
-    pub(crate) fn advance(&mut self, revision: i64, changes: &Overlay) {
+    /// Moves the cache to the checkpoint at `revision`, which has applied `changes` in this order.
+    pub(crate) fn advance(&mut self, revision: i64, changes: &[&Change]) {
         assert!(revision >= self.revision, "a cache at revision {} was moved to {revision}", self.revision);
         self.revision = revision;
-        changes.range(&KeyRange::ALL).for_each(|(key, change)| self.insert(key, change.current.as_ref()));
+        changes.iter().for_each(|change| self.insert(&change.key, change.current.as_ref()));
     }
 
     fn insert(&mut self, key: &[u8], record: Option<&Record>) {

@@ -9,8 +9,8 @@ use flotilla_kv::{AsOf, GetManyRequest, KvError, Router, ScanRequest, TxnOptions
 use flotilla_types::{Key, KeySpan, Row, Wait};
 use parking_lot::Mutex;
 
-use super::{Overlay, RowCache};
-use crate::records::{Checkpoint, LargeValue, Record, Selection, decode};
+use super::RowCache;
+use crate::records::{Change, Checkpoint, LargeValue, Record, Selection, decode};
 use crate::{EtcdError, KeyRange, KeyspaceName, Result};
 
 /// Limits on one batched read: its keys, and the values that it is expected to return, in bytes.
@@ -71,14 +71,17 @@ impl CheckpointData {
         Self { cache: Some(Arc::new(Mutex::new(RowCache::new(self.checkpoint.revision, bytes_max)))), ..self }
     }
 
-    /// Opens the next checkpoint, which has applied `changes`, and passes the cached rows and counts on to it. The
-    /// changes must include no bulk deletion.
-    pub(crate) fn advance(&self, checkpoint: Checkpoint, changes: &Overlay) -> Self {
-        assert!(changes.bulk_deletes().is_empty(), "a cache cannot follow a bulk deletion");
+    /// Opens the next checkpoint, which has applied `changes` in this order and no bulk deletion, and passes the
+    /// cached rows and counts on to it.
+    pub(crate) fn advance(&self, checkpoint: Checkpoint, mut changes: Vec<&Change>) -> Self {
         if let Some(cache) = &self.cache {
-            cache.lock().advance(checkpoint.revision, changes);
+            cache.lock().advance(checkpoint.revision, &changes);
         }
-        let update = |(range, count): &(KeyRange, i64)| (range.clone(), count + changes.count_difference(range));
+        changes.retain(|change| change.count_difference() != 0);
+        let update = |(range, count): &(KeyRange, i64)| {
+            let in_range = changes.iter().filter(|change| range.contains(&change.key));
+            (range.clone(), count + in_range.map(|change| change.count_difference()).sum::<i64>())
+        };
         let counts = Mutex::new(self.counts.lock().iter().map(update).collect());
         Self { cache: self.cache.clone(), counts, ..self.at(checkpoint) }
     }
