@@ -15,7 +15,8 @@ from cluster import Failed, in_background, require, reserve_address
 
 TOKEN = "e2e-token"
 # No node exists, so Pods stay pending and only these controllers have work.
-CONTROLLERS = "deployment,replicaset,garbagecollector,namespace,serviceaccount"
+# The API server deletes a Pod with two writes. If the second fails, only `podgc` repeats it, as there is no kubelet.
+CONTROLLERS = "deployment,replicaset,garbagecollector,podgc,namespace,serviceaccount"
 EVENT_TTL_SECONDS = 30
 # The API server ends a request after 60 s.
 REQUEST_TIMEOUT_SECONDS = 70

@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 
-from cluster import in_background, require, run_script, wait_for
+from cluster import Failed, in_background, require, run_script, wait_for
 from control_plane import EVENT_TTL_SECONDS, Client, ControlPlane, Informer, identities, version_of
 from harness import EtcdCluster, Killer, report, say
 
@@ -118,8 +118,15 @@ class Scenario:
     def wait_for_pods(self, replicas):
         """Waits until each Deployment has `replicas` Pods, and no others exist."""
         wanted = dict.fromkeys(self.deployments, replicas)
-        apps = lambda: (pod["metadata"]["labels"]["app"] for pod in self.client.expect("GET", PODS)["items"])
-        self.wait(f"{replicas} Pods of each Deployment", lambda: collections.Counter(apps()) == wanted)
+        pods = lambda: [pod["metadata"] for pod in self.client.expect("GET", PODS)["items"]]
+        counts = lambda: collections.Counter(pod["labels"]["app"] for pod in pods())
+        try:
+            self.wait(f"{replicas} Pods of each Deployment", lambda: counts() == wanted)
+        except Failed as error:
+            self.plane.check_alive()
+            wrong = {app: count for app, count in counts().items() if count != wanted.get(app)}
+            terminating = [pod["name"] for pod in pods() if "deletionTimestamp" in pod]
+            raise Failed(f"{error}; the wrong counts are {wrong}, and these Pods are terminating: {terminating}")
 
     def check_list(self, client):
         """Lists the ConfigMaps in pages. Checks them against the earlier writes, and against a list at that version."""
