@@ -7,6 +7,7 @@ use flotilla_proto::v1;
 use flotilla_types::{ClusterId, Key, KeySpan, Timestamp, keys};
 use serde_json::{Value, json};
 
+use super::etcd::warn_if_missing;
 use super::node::warn_of_minority_view;
 use super::placement::ranges;
 use crate::args::{Encoding, RangeCommand};
@@ -68,6 +69,7 @@ pub(crate) async fn range(
         RangeCommand::Split { key: Some(key), etcd, scatter, lifetime, .. } => {
             let key = split_key(encoding, etcd.as_deref(), &key)?;
             let result = client.split_for(&key, lifetime).await?;
+            warn_if_missing(client, etcd.as_deref()).await;
             if scatter {
                 let right = KeySpan::point(key);
                 let skipped = client.scatter(&right).await?.skipped;

@@ -56,13 +56,8 @@ pub(crate) struct EtcdListener {
 }
 
 impl EtcdListener {
-    /// Describes a bound port. `client_address` is the value of `--advertise`.
-    pub(crate) fn new(
-        config: &EtcdPortConfig,
-        listener: Listener,
-        client_address: Option<&str>,
-        is_secure: bool,
-    ) -> Self {
+    /// Describes a bound port. `client_address` is the value of `--advertise`, or else of `--listen`.
+    pub(crate) fn new(config: &EtcdPortConfig, listener: Listener, client_address: &str, is_secure: bool) -> Self {
         let advertised =
             config.advertise.clone().unwrap_or_else(|| default_address(listener.address(), client_address));
         if advertised.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
@@ -77,8 +72,8 @@ impl EtcdListener {
     }
 }
 
-fn default_address(bound: SocketAddr, client_address: Option<&str>) -> String {
-    match client_address.and_then(|address| address.rsplit_once(':')) {
+fn default_address(bound: SocketAddr, client_address: &str) -> String {
+    match client_address.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
         _ => bound.to_string(),
     }
@@ -214,9 +209,9 @@ mod tests {
     #[test]
     fn wildcard_is_replaced_by_the_advertised_host() {
         let derive = |bound: &str, client| default_address(bound.parse().unwrap(), client);
-        assert_eq!(derive("0.0.0.0:2379", Some("n1.example:26257")), "n1.example:2379");
-        assert_eq!(derive("[::]:2379", Some("[2001:db8::1]:26257")), "[2001:db8::1]:2379");
-        assert_eq!(derive("127.0.0.1:2379", Some("n1.example:26257")), "127.0.0.1:2379");
-        assert_eq!(derive("0.0.0.0:2379", None), "0.0.0.0:2379");
+        assert_eq!(derive("0.0.0.0:2379", "n1.example:26257"), "n1.example:2379");
+        assert_eq!(derive("[::]:2379", "[2001:db8::1]:26257"), "[2001:db8::1]:2379");
+        assert_eq!(derive("127.0.0.1:2379", "n1.example:26257"), "127.0.0.1:2379");
+        assert_eq!(derive("0.0.0.0:2379", "0.0.0.0:26257"), "0.0.0.0:2379");
     }
 }

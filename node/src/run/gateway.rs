@@ -79,7 +79,8 @@ impl Gateway {
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
         let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
         let mut listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
-        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, config.advertise.as_deref()).await?;
+        let client_address = config.advertise.as_ref().unwrap_or(&config.listen);
+        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, client_address).await?;
         let sql = listeners.sql_address();
         let (client, http) = listeners.addresses();
         sockets.log_warnings(config.advertise.iter().chain(&etcd_advertised));

@@ -202,7 +202,8 @@ impl Node {
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
         let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
         let mut listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
-        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, config.advertise.as_deref()).await?;
+        let client_address = config.advertise.as_ref().unwrap_or(&config.listen);
+        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, client_address).await?;
         let sql = listeners.sql_address();
         let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
         let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);

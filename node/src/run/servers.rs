@@ -70,7 +70,7 @@ impl Listeners {
         &mut self,
         sockets: &Sockets,
         ports: &[EtcdPortConfig],
-        advertise: Option<&str>,
+        advertise: &str,
     ) -> Result<Vec<String>, NodeError> {
         for port in ports {
             let listener = listen(sockets, Port::Etcd, &port.listen).await?;

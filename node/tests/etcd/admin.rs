@@ -53,6 +53,7 @@ async fn an_imported_keyspace_continues_above_its_source_until_it_is_dropped() {
     assert_eq!(contents(&target).await, contents(&source).await);
     assert_eq!(target.lease_time_to_live(lease, None).await.unwrap().granted_ttl(), 600);
     run(&server, &import, 2, "is in use").await;
+    run(&server, &import.replace("target", "source"), 2, "is the etcd keyspace source itself").await;
 
     assert_eq!(target.put("k/new", "v", None).await.unwrap().header().unwrap().revision(), 32);
     let mut watch = target.watch("k/new", Some(WatchOptions::new().with_start_revision(32))).await.unwrap();
@@ -112,6 +113,7 @@ async fn grants_and_policies_name_their_keyspace() {
     run(&server, "grant read --etcd k8s --to ann", 0, "granted read on etcd:k8s to ann").await;
     run(&server, "revoke read --etcd k8s --prefix /secrets/ --from ann", 0, "etcd:k8s[/secrets/, /secrets0)").await;
     run(&server, "user show ann", 0, "etcd:k8s[, /secrets/),etcd:k8s[/secrets0, Max)").await;
+    run(&server, "grant write --etcd k8s --to ann", 0, "the etcd keyspace k8s does not exist yet").await;
     run(&server, "grant read --etcd K8s --to ann", 2, "not the name of an etcd keyspace").await;
 
     run(&server, "policy set --etcd k8s --gc-ttl 12h", 0, "etcd:k8s").await;

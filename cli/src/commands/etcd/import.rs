@@ -37,6 +37,9 @@ pub(super) async fn run(
 ) -> Result<Outcome, Failure> {
     let (source, name) = (Source::new(args, timeout)?, &args.keyspace);
     let snapshot = source.snapshot().await?;
+    if super::find(client, name).await?.is_some_and(|keyspace| keyspace.id == snapshot.cluster_id) {
+        return Err(Failure::Usage(format!("--from is the etcd keyspace {name} itself: give the URL of the source")));
+    }
     let (import, mut signals) = (client.etcd_import(name), Signals::install()?);
     let bar = progress::percent_bar(output.json);
     let prepare = import.prepare(snapshot.revision, snapshot.raft_term, |rows| {

@@ -65,8 +65,22 @@ fn object(keyspace: &v1::EtcdKeyspace, ranges: &[v1::Range]) -> Value {
     })
 }
 
+async fn find(client: &Client, name: &str) -> Result<Option<v1::EtcdKeyspace>, Error> {
+    Ok(client.etcd_keyspaces().await?.into_iter().find(|keyspace| keyspace.name == name))
+}
+
+/// Warns of a name that may be mistyped. Grants, policies and splits may precede their keyspace, so it is no error.
+pub(super) async fn warn_if_missing(client: &Client, name: Option<&str>) {
+    // The user may not be allowed to list keyspaces.
+    if let Some(name) = name
+        && matches!(find(client, name).await, Ok(None))
+    {
+        print_stderr(&format!("warning: the etcd keyspace {name} does not exist yet; see `flotilla etcd ls`"));
+    }
+}
+
 async fn drop_keyspace(client: &Client, name: &str, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let Some(keyspace) = client.etcd_keyspaces().await?.into_iter().find(|keyspace| keyspace.name == name) else {
+    let Some(keyspace) = find(client, name).await? else {
         let text = || format!("the etcd keyspace {name} does not exist; see `flotilla etcd ls`");
         output.result(&json!({ "keyspace": name, "dropped": false }), text)?;
         return Ok(Outcome::Negative);

@@ -44,7 +44,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The revision of the source that is copied.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Snapshot {
-    cluster_id: u64,
+    pub(super) cluster_id: u64,
     pub(super) revision: i64,
     pub(super) raft_term: u64,
     pub(super) keys: u64,

@@ -10,6 +10,7 @@ use flotilla_types::{GcTtl, keys, milliseconds};
 use serde_json::{Value, json};
 
 use crate::args::{Encoding, Leaders, PolicyCommand, PolicyField, PolicyOptions, Survive};
+use crate::commands::etcd::warn_if_missing;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, print_stderr};
 
@@ -38,6 +39,7 @@ pub(crate) async fn run(
             let (policy, fields) = change(*options)?;
             let response = client.set_policy(span.as_ref(), policy, &fields).await?;
             response.warnings.iter().for_each(|warning| print_stderr(&format!("warning: {warning}")));
+            warn_if_missing(client, etcd.as_deref()).await;
             vec![response.policy.ok_or(Error::BadResponse { message: "the policy is missing" })?]
         }
         PolicyCommand::Rm { span, etcd } => {

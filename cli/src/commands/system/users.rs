@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::{list, show};
 use crate::args::{Privilege, RoleCommand, TokenCommand, UserCommand};
+use crate::commands::etcd::warn_if_missing;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 
@@ -138,6 +139,7 @@ pub(crate) async fn grant(
         Some(keyspace) => client.grant_etcd(privilege.access, keyspace, &span, to).await?,
         None => client.grant(privilege.access, &span, to).await?,
     };
+    warn_if_missing(client, privilege.etcd.as_deref()).await;
     report(output, changed, format!("granted {what} to {to}"), format!("{to} already has {what}"))?;
     Ok(Outcome::Done)
 }

@@ -34,7 +34,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{ALLOW, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, ORIGIN};
-use hyper::{HeaderMap, Method, Request, Response, StatusCode, Version};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
 use parking_lot::Mutex;
 use serde_json::json;
 use tonic::Status;
@@ -120,7 +120,7 @@ where
     let may_close = is_http1 && !request.body().is_end_stream();
     let path = request.uri().path();
     let Some(name) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) else {
-        return Box::pin(ready(closing_if(may_close, handle_probe(request.method(), path, health))));
+        return Box::pin(ready(closing_if(may_close, handle_probe(request.method(), request.uri(), health))));
     };
     let route = match route(name, &request) {
         Ok(route) => route,
@@ -171,8 +171,8 @@ fn wrong_method(allowed: &'static str) -> Response<Body> {
 }
 
 /// Responds to a request for a path outside the API, where only the probes exist.
-fn handle_probe(method: &Method, path: &str, health: &Health) -> Response<Body> {
-    match probe(path, health) {
+fn handle_probe(method: &Method, uri: &Uri, health: &Health) -> Response<Body> {
+    match probe(uri, health) {
         Some(response) if method == Method::GET => response,
         Some(_) => wrong_method("GET"),
         None => complete(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned()),
@@ -180,8 +180,15 @@ fn handle_probe(method: &Method, path: &str, health: &Health) -> Response<Body> 
 }
 
 /// Returns the response at one of the paths that need no credentials, or `None` for any other path.
-fn probe(path: &str, health: &Health) -> Option<Response<Body>> {
-    let problem = if matches!(path, "/health" | "/readyz") { health().err() } else { None };
+fn probe(uri: &Uri, health: &Health) -> Option<Response<Body>> {
+    let path = match uri.path() {
+        "/readyz/linearizable_read" => "/readyz",
+        "/livez/serializable_read" | "/readyz/serializable_read" | "/readyz/data_corruption" => "/livez",
+        path => path,
+    };
+    // Liveness probes use this parameter, and must not restart a node because the others have failed.
+    let is_local = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "serializable=true"));
+    let problem = if path == "/readyz" || (path == "/health" && !is_local) { health().err() } else { None };
     let status = if problem.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     // Scripts compare these texts, so the fields are in etcd's order.
     let (content_type, text) = match path {

@@ -113,3 +113,16 @@ fn size_depth_and_number_of_values_are_limited() {
     let body = format!(r#"{{"value":"{}"}}"#, "A".repeat(largest.value.len() / 3 * 4));
     assert!(transcode(method("kv/put"), body.as_bytes(), 1 << 16) == Some(vec![largest.encode_to_vec()]));
 }
+
+#[test]
+fn liveness_probes_succeed_without_a_quorum() {
+    let health: super::Health = std::sync::Arc::new(|| Err("no quorum".to_owned()));
+    let status = |uri: &str| super::probe(&uri.parse().unwrap(), &health).map(|response| response.status().as_u16());
+    for uri in ["/livez", "/livez/serializable_read", "/health?exclude=NOSPACE&serializable=true"] {
+        assert_eq!(status(uri), Some(200), "{uri}");
+    }
+    for uri in ["/readyz", "/readyz/linearizable_read", "/health", "/health?serializable=false"] {
+        assert_eq!(status(uri), Some(503), "{uri}");
+    }
+    assert_eq!(status("/livez/unknown"), None);
+}

@@ -30,7 +30,7 @@ fn require_empty(rows: &[Row], resume: Option<Key>) -> Result<Option<Key>> {
     if let Some(name) = KeyspaceName::of_row(key) {
         return Err(SystemError::Rejected(format!(
             "the destination is not empty: etcd keyspace {name} is in use. A restore never overwrites data: stop its \
-             clients and run `flotilla etcd drop {name}`, or restore it under another name"
+             clients and run `flotilla etcd drop {name} --yes`, or restore it under another name"
         )));
     }
     Err(SystemError::Rejected(format!(

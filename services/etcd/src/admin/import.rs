@@ -88,7 +88,7 @@ impl KeyspaceAdmin {
             let name = &self.stored.name;
             return Err(SystemError::Rejected(format!(
                 "the etcd keyspace {name} is in use: it has {}; import into another keyspace, or stop its clients and \
-                 run `flotilla etcd drop {name}` first",
+                 run `flotilla etcd drop {name} --yes` first",
                 if old.has_had_keys() { format!("reached revision {}", old.revision) } else { "leases".to_owned() }
             )));
         }
