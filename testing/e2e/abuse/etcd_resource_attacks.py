@@ -177,11 +177,15 @@ def etcd_connection_flood(cluster):
         connection.post("/v3/kv/put", b'{"key":"AAAA"}', withheld=5)
         return connection
 
+    def open_some(stack, open_one):
+        with contextlib.suppress(OSError):
+            for _ in range(100):
+                stack.enter_context(open_one())
+
     for open_one in (silent, slow_header, slow_body):
         with contextlib.ExitStack() as stack:
-            with contextlib.suppress(OSError):
-                for _ in range(3000):
-                    stack.enter_context(open_one())
+            for opener in [in_background(open_some, stack, open_one) for _ in range(30)]:
+                opener.result()
             expect_served(cluster)
 
 
