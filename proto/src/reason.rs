@@ -169,20 +169,4 @@ mod tests {
         }
         assert!("HUNGRY".parse::<Reason>().is_err());
     }
-    #[test]
-    fn error_reference_lists_every_reason_with_its_code() {
-        let table = include_str!("../../docs/reference/errors.md");
-        let rows: Vec<Vec<&str>> = table
-            .lines()
-            .map(|line| line.split('|').map(str::trim).collect::<Vec<_>>())
-            .filter(|cells| cells.len() > 4)
-            .collect();
-        for reason in Reason::ALL {
-            let row = rows.iter().find(|cells| cells[1] == reason.as_str());
-            let code = format!("{:?}", reason.code()).to_uppercase();
-            assert_eq!(row.map(|cells| cells[2].replace('_', "")), Some(code), "{reason}");
-        }
-        // The table has a header row, a separator row and one row per reason.
-        assert_eq!(rows.len(), Reason::ALL.len() + 2);
-    }
 }

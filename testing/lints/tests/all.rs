@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod error_reasons;
 mod import_cycles;
 mod layering;
 mod log_messages;
