@@ -96,7 +96,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=zones|regions  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|versus-etcd-api|versus-postgres|versus-postgres-large|contention|txn-cost|
-                     tls-cost|breakdown|scale-out|idle|failover|adversity|backup|coordination|geo|soak|overload
+                     tls-cost|breakdown|scale-out|idle|failover|adversity|backup|coordination|geo|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 

@@ -57,7 +57,7 @@ use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
 use scenario::{
-    adversity, backup, breakdown, contention, coordination, failover, geo, idle, overload, scale_out, soak, tls_cost,
+    adversity, backup, breakdown, contention, coordination, failover, geo, idle, overload, scale_out, tls_cost,
     txn_cost, versus,
 };
 use workload::{bank, consistency, counter, kv, tpcc, txn, ycsb};
@@ -132,7 +132,6 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::Adversity(args) => adversity::run(&args).await,
         Command::Backup(args) => backup::run(&args).await,
         Command::Geo(args) => geo::run(&args).await,
-        Command::Soak(args) => soak::run(&args).await,
         Command::Proxy(args) => cluster::proxy::run(&args).await.map(|()| true),
         Command::Compare(args) => Ok(saved::compare(&args)?),
         Command::Html(args) => Ok(html::write(&args)?),

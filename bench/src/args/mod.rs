@@ -17,7 +17,7 @@ pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use coordination::{Coordination, CoordinationPart};
 pub(crate) use recovery::{Adversity, Backup, Phase};
 pub(crate) use scenario::{
-    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, ScaleOut, ScaleOutWorkload, Soak, TlsCost,
+    Breakdown, Contention, Failover, Fault, Geo, Idle, LocalArgs, Overload, ScaleOut, ScaleOutWorkload, TlsCost,
     TxnCost,
 };
 pub(crate) use tpcc::{SqlArgs, Tpcc, TpccLoad, TpccRun};
@@ -90,8 +90,6 @@ pub(crate) enum Command {
     Backup(Backup),
     /// Measure latency across three simulated regions (starts a local cluster).
     Geo(Geo),
-    /// Run a long read/update load with range splits and a node restart (starts a local cluster).
-    Soak(Soak),
     /// Measure throughput, latency and rejections beyond saturation (starts a local cluster).
     Overload(Overload),
     /// Delay and cut the links between local nodes that another program starts.

@@ -292,25 +292,3 @@ pub(crate) struct Geo {
     #[serde(skip)]
     pub(crate) timed: TimedArgs,
 }
-
-/// Options of `flotilla-bench soak`.
-#[derive(Debug, Clone, Args, Serialize)]
-pub(crate) struct Soak {
-    /// Number of concurrent clients.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    #[serde(skip)]
-    pub(crate) clients: u32,
-    /// Number of records.
-    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) records: u64,
-    /// Record size in bytes.
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    pub(crate) value_size: u32,
-    /// Length of the measurement.
-    #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
-    #[serde(serialize_with = "serialize_duration")]
-    pub(crate) duration: Duration,
-    #[command(flatten)]
-    #[serde(skip)]
-    pub(crate) local: LocalArgs,
-}

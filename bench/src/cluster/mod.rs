@@ -357,7 +357,7 @@ pub(crate) async fn split_evenly(client: &Client, key_count: u64, from: u64, int
 
 /// Splits at `at` unless a range already starts there. Retries on any error, because a response may be lost or the
 /// split may conflict with another change to the range.
-pub(crate) async fn split_at(client: &Client, at: &Key) -> Result<(), BenchError> {
+async fn split_at(client: &Client, at: &Key) -> Result<(), BenchError> {
     for _ in 1..SPLIT_ATTEMPTS {
         if client.split(at).await.is_ok() {
             return Ok(());

@@ -6,7 +6,6 @@ use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use flotilla_types::milliseconds;
 use hdrhistogram::Histogram;
 use procfs::{CpuInfo, Current, Meminfo};
 use serde::{Deserialize, Serialize};
@@ -16,8 +15,6 @@ use serde_json::Value;
 const PROBE: Duration = Duration::from_millis(500);
 /// Bytes written before each fsync, about the size of a small Raft log append.
 const PROBE_BYTES: usize = 4096;
-/// Pause between fsyncs while a workload runs, so that probing adds negligible load.
-const PROBE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The environment in which a report was produced.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -117,26 +114,6 @@ impl Fsync {
             max_us: elapsed.max(),
         })
     }
-}
-
-/// Repeatedly syncs a temporary file in `dir` for `duration`. Returns, for each second, the longest fsync that finished
-/// in it, in milliseconds, or 0 if none finished.
-///
-/// The probe shares only the disk with the nodes, so it distinguishes disk stalls from stalls inside a node.
-pub(crate) async fn longest_syncs(dir: &Path, duration: Duration) -> std::io::Result<Vec<u64>> {
-    let dir = dir.to_owned();
-    let mut file = tokio::task::spawn_blocking(move || tempfile::tempfile_in(dir)).await??;
-    let (began, mut seconds) = (Instant::now(), Vec::new());
-    while began.elapsed() < duration {
-        let elapsed;
-        // Spawn one task per fsync, so that probing stops when the caller drops this future.
-        (elapsed, file) = tokio::task::spawn_blocking(move || (sync(&mut file), file)).await?;
-        let second = usize::try_from(began.elapsed().as_secs()).map_err(std::io::Error::other)?;
-        seconds.resize(second + 1, 0);
-        seconds[second] = seconds[second].max(milliseconds(elapsed?));
-        tokio::time::sleep(PROBE_PAUSE).await;
-    }
-    Ok(seconds)
 }
 
 /// Overwrites the start of `file`, syncs it and returns the elapsed time.

@@ -13,7 +13,6 @@ pub(crate) mod geo;
 pub(crate) mod idle;
 pub(crate) mod overload;
 pub(crate) mod scale_out;
-pub(crate) mod soak;
 pub(crate) mod tls_cost;
 pub(crate) mod txn_cost;
 pub(crate) mod versus;
