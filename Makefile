@@ -25,7 +25,7 @@ IMAGE ?= flotilla:local
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
-.PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd
+.PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
 
 define HELP
@@ -40,6 +40,7 @@ Usage: make TARGET [VARIABLE=value ...]
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
   dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
                      Debian package bin/flotilla_*.deb.
+  wheel              Build the Python SDK, bin/flotilla_client-*.whl.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   sim-scale-out      Count the messages per operation in simulated clusters of 10 and 100 stores.  STORES=10,100
@@ -63,6 +64,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      latencies.  ARGS=--update writes the output into the tutorial.
   e2e-coordination   Test watches, sessions, locks, elections and queues while nodes are killed and clients are
                      paused. Takes two to three minutes.  ARGS="--help"
+  e2e-python         Check the types and the guide of the Python SDK, and test it, blocking and with asyncio, on three
+                     TLS nodes that are killed and paused.  ARGS="--help"
   e2e-abuse          Attack the memory, the shared resources and the privileges of three TLS nodes, beside a
                      well-behaved client that must see no error.  ARGS="--help"
   e2e-console        Test every page of the web console in headless Chromium, also on a phone's screen, by keyboard
@@ -158,6 +161,9 @@ dist-binaries: packages
 		cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
 	@$(call link,dist,flotilla flotilla-bench,bin)
 
+wheel: packages
+	@scripts/build-wheel bin
+
 image: dist-binaries
 	@deploy/docker/build $(DIST_DIR) $(IMAGE) $(BASE)
 
@@ -210,6 +216,9 @@ e2e-recover: build
 
 e2e-coordination: build
 	@testing/e2e/run coordination/faults $(ARGS)
+
+e2e-python: build wheel
+	@testing/e2e/run python/all $(ARGS)
 
 e2e-abuse: build
 	@testing/e2e/run abuse/attacks $(ARGS)
