@@ -22,11 +22,19 @@ SECONDS ?= 300
 STORES ?= 10,100
 IMAGE ?= flotilla:local
 
+# The tools of the release targets, from conda-forge.
+HELM := kubernetes-helm
+CARGO_DENY := cargo-deny=0.19
+WORKFLOW_LINTERS := actionlint=1.7 shellcheck=0.11
+# Puts the conda-forge packages $(1) on the PATH of the command that follows.
+with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$PATH"
+
 .PHONY: help demo dev test test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
+.PHONY: release e2e-release crates deny lint-workflows api-baseline
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -35,12 +43,18 @@ Usage: make TARGET [VARIABLE=value ...]
   dev                Build the unoptimised bin/dev/flotilla, which the demo and the tests run.
   test               Run the tests and a short end-to-end run.
   test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
-  lint               Check formatting, clippy and the dependency rules.
+  lint               Check formatting, clippy, the dependency rules and the compatibility of the gRPC API.
+  lint-workflows     Check the GitHub workflows with actionlint.
+  deny               Check the dependencies with cargo-deny. Default: CHECKS="advisories bans licenses sources"
   shell              Start a shell in which cargo shares the libraries and the compiled crates with these targets.
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
   dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
                      Debian package bin/flotilla_*.deb.
   wheel              Build the Python SDK, bin/flotilla_client-*.whl.
+  crates             Package the Rust SDK and the crates that it needs, and compile the packages. Needs Rust 1.90.
+  release            Build the archive, the Debian package, the Helm chart, the wheel, licence notices and checksums
+                     in bin/release. Publishes nothing.
+  api-baseline       Make the current gRPC API the one that `make lint` protects. Run it only for a release.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   sim-scale-out      Count the messages per operation in simulated clusters of 10 and 100 stores.  STORES=10,100
@@ -94,6 +108,8 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
                      region and a node, and replace their certificates. Needs root.  ARGS="--help"
   e2e-systemd        Test the Debian package and the systemd units in containers. Needs root.  ARGS="--help"
+  e2e-release        Build the release files, install the archive and the package in clean Debian roots, and run the
+                     demo from each. Needs root.
   e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster, under load. In three zones: an upgrade, a
                      rolling restart and the loss of a zone. In three regions: the loss of one. Needs root.
                      SCENARIO=zones|regions  ARGS="--help"
@@ -105,6 +121,7 @@ Usage: make TARGET [VARIABLE=value ...]
 
 demo, sim, models, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit
 with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and e2e-kubernetes need micromamba.
+So do release, e2e-release, deny and lint-workflows.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -138,12 +155,23 @@ test-scenarios: libraries
 
 # The workspace enables all features of the SDK, so the SDK is checked again as applications build it.
 lint: libraries
+	scripts/check-api
+	deploy/release/version
 	cargo fmt --all --check
 	cargo fmt --manifest-path testing/fuzz/Cargo.toml --check
 	cargo fmt --manifest-path testing/models/Cargo.toml --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --package flotilla-client -- -D warnings
 	cargo test --workspace --test lints
+
+lint-workflows: packages
+	@$(call with_tools,$(WORKFLOW_LINTERS)) actionlint .github/workflows/*.yml
+
+deny: packages
+	@$(call with_tools,$(CARGO_DENY)) cargo deny --locked check $(CHECKS)
+
+api-baseline:
+	@scripts/check-api --update
 
 shell: libraries
 	@env -u MAKEFLAGS -u MAKELEVEL "$${SHELL:-sh}"
@@ -163,6 +191,15 @@ dist-binaries: packages
 
 wheel: packages
 	@scripts/build-wheel bin
+
+# The packages are compiled with other features than the workspace, so they get a target folder that is then deleted.
+crates: packages
+	target=$$(mktemp -d) && trap 'rm -rf "$$target"' EXIT && cargo package --locked --allow-dirty \
+		--target-dir "$$target" $(addprefix --package flotilla-,types proto security client)
+
+release: dist-binaries
+	@rm -rf bin/release
+	@$(call with_tools,$(HELM)) deploy/release/build $(DIST_DIR) bin/release
 
 image: dist-binaries
 	@deploy/docker/build $(DIST_DIR) $(IMAGE) $(BASE)
@@ -264,6 +301,9 @@ e2e-monitoring: build
 e2e-compose e2e-systemd: e2e-%: dist-binaries
 	@FLOTILLA_BIN_DIR=$(DIST_DIR) testing/e2e/run deploy/$* $(ARGS)
 
+e2e-release: release
+	@testing/e2e/run deploy/release $(ARGS)
+
 e2e-kubernetes: dist-binaries
 	@$(foreach scenario,$(or $(SCENARIO),zones regions),\
 		FLOTILLA_BIN_DIR=$(DIST_DIR) testing/e2e/run deploy/kubernetes_$(scenario) $(ARGS) &&) true
@@ -285,7 +325,7 @@ libraries: packages
 ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
 # What testing/e2e/deploy/kube.py needs besides. Later releases of Kubernetes reject cgroup v1 by default.
 KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit conntrack openssl \
-	conda:kubernetes-server=1.34 conda:kubernetes-client=1.34 conda:kubernetes-helm conda:etcd conda:coredns
+	conda:kubernetes-server=1.34 conda:kubernetes-client=1.34 conda:$(HELM) conda:etcd conda:coredns
 
 # What testing/e2e/apps needs, besides the Python and npm packages that it installs itself.
 APP_PACKAGES := postgresql pgbouncer prometheus-postgres-exporter conda:gitea=1.25 conda:nodejs=22
@@ -309,6 +349,10 @@ packages:
 		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
+		$(if $(filter release e2e-release,$(MAKECMDGOALS)),dpkg-dev conda:$(HELM)) \
+		$(if $(filter e2e-release,$(MAKECMDGOALS)),iproute2 mmdebstrap debian-archive-keyring) \
+		$(if $(filter deny,$(MAKECMDGOALS)),conda:$(CARGO_DENY)) \
+		$(if $(filter lint-workflows,$(MAKECMDGOALS)),$(WORKFLOW_LINTERS:%=conda:%)) \
 		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \
 		$(if $(filter e2e-compose,$(MAKECMDGOALS)),conda:docker-compose) \
 		$(if $(filter instruction-count,$(MAKECMDGOALS)),valgrind)

@@ -5,7 +5,8 @@
 ARG BASE=debian:trixie-slim
 
 FROM ${BASE} AS files
-COPY flotilla flotilla-bench /image/usr/local/bin/
+COPY bin /image/usr/local/bin/
+COPY share/doc /image/usr/share/doc/
 COPY collect-files /
 RUN sh /collect-files /image
 
