@@ -87,9 +87,9 @@ class Service:
 class Node:
     """The public API of one node."""
 
-    def __init__(self, address, pool):
+    def __init__(self, address, pool, certs=None):
         self.address = address
-        self.channel = grpc.insecure_channel(address, options=OPTIONS)
+        self.channel = open_channel(address, certs)
         self.kv = Service(self.channel, pool, "flotilla.v1.Kv")
         self.admin = Service(self.channel, pool, "flotilla.v1.Admin")
         self.placement = Service(self.channel, pool, "flotilla.v1.Placement")
@@ -97,9 +97,17 @@ class Node:
         self.locks = Service(self.channel, pool, "flotilla.v1.Locks")
 
 
-def load_descriptors(address):
+def open_channel(address, certs=None):
+    """Returns a channel. With `certs`, a directory of certificates, it uses TLS as the user root."""
+    if not certs:
+        return grpc.insecure_channel(address, options=OPTIONS)
+    files = [(certs / name).read_bytes() for name in ("ca.crt", "client.root.key", "client.root.crt")]
+    return grpc.secure_channel(address, grpc.ssl_channel_credentials(*files), options=OPTIONS)
+
+
+def load_descriptors(address, certs=None):
     """Fetches the service descriptors from a node and returns them as a descriptor pool."""
-    with grpc.insecure_channel(address, options=OPTIONS) as channel:
+    with open_channel(address, certs) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
         # The pool loads descriptors lazily, so resolve all of them before the channel closes.
@@ -110,10 +118,10 @@ def load_descriptors(address):
         return pool
 
 
-def connect(addresses):
+def connect(addresses, certs=None):
     """Returns one client per address. The descriptors are fetched from the first node."""
-    pool = load_descriptors(addresses[0])
-    return [Node(address, pool) for address in addresses]
+    pool = load_descriptors(addresses[0], certs)
+    return [Node(address, pool, certs) for address in addresses]
 
 
 def reason(error):
