@@ -1,0 +1,94 @@
+"""Validates arguments, and converts between the SDK's values and protobuf messages."""
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from flotilla._types import Data, Row, Task, Timestamp
+from flotilla.v1 import kv_pb2
+
+# Mapping is invariant in its key, so Mapping[Data, ...] would reject a dict[str, ...].
+KeyT = TypeVar("KeyT", bound=Data)
+
+
+def to_bytes(data: Data) -> bytes:
+    if isinstance(data, str):
+        return data.encode()
+    # bytes() alone would turn the number 5 into five zero bytes.
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    raise TypeError(f"a key, value or payload must be bytes or str, not {type(data).__name__}")
+
+
+def to_optional_bytes(data: Data | None) -> bytes | None:
+    return None if data is None else to_bytes(data)
+
+
+def to_bytes_list(items: Iterable[Data]) -> list[bytes]:
+    if isinstance(items, Data):
+        raise TypeError(f"expected several keys or payloads, but got one {type(items).__name__}: put it in a list")
+    return [to_bytes(item) for item in items]
+
+
+def check_seconds(name: str, seconds: float) -> float:
+    if not 0 <= seconds < math.inf:
+        raise ValueError(f"{name} must be a finite number of seconds, and not negative, but is {seconds!r}")
+    return seconds
+
+
+def to_milliseconds(name: str, seconds: float) -> int:
+    """Rounds up, and to at least 1, because 0 selects the node's default in most fields."""
+    return max(1, math.ceil(check_seconds(name, seconds) * 1000))
+
+
+def to_span(prefix: Data | None, start: Data | None, end: Data | None) -> tuple[bytes, bytes | None]:
+    """Returns the inclusive start and the exclusive end, which is None at the end of the keyspace."""
+    if (prefix is None) == (start is None and end is None):
+        raise ValueError('give either prefix, or start and end or one of them; prefix="" selects all keys')
+    if prefix is None:
+        return to_optional_bytes(start) or b"", to_optional_bytes(end)
+    first = to_bytes(prefix)
+    stem = first.rstrip(b"\xff")
+    return first, stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+def to_timestamp(timestamp: Timestamp | None) -> kv_pb2.Timestamp | None:
+    if timestamp is None:
+        return None
+    if not isinstance(timestamp, Timestamp):
+        raise TypeError(f"expected a flotilla.Timestamp, such as a write returns, not {type(timestamp).__name__}")
+    return kv_pb2.Timestamp(wall=timestamp.wall, logical=timestamp.logical)
+
+
+def from_timestamp(message: kv_pb2.Timestamp) -> Timestamp:
+    return Timestamp(message.wall, message.logical)
+
+
+def from_row(row: kv_pb2.Row) -> Row:
+    return Row(row.key, row.value, from_timestamp(row.timestamp))
+
+
+def value_of(message: kv_pb2.TxnValue | kv_pb2.TransactResult) -> bytes | None:
+    return message.value if message.HasField("value") else None
+
+
+def to_batch(writes: Mapping[KeyT, Data | None]) -> list[kv_pb2.BatchOp]:
+    return [
+        kv_pb2.BatchOp(delete=kv_pb2.BatchDelete(key=to_bytes(key)))
+        if value is None
+        else kv_pb2.BatchOp(put=kv_pb2.BatchPut(key=to_bytes(key), value=to_bytes(value)))
+        for key, value in writes.items()
+    ]
+
+
+def to_new_tasks(payloads: Iterable[Data], delay: float, max_attempts: int) -> list[kv_pb2.NewTask]:
+    if max_attempts < 1:
+        raise ValueError(f"max_attempts must be at least 1, but is {max_attempts}")
+    delay_ms = to_milliseconds("delay", delay) if delay else 0
+    return [kv_pb2.NewTask(payload=p, delay_ms=delay_ms, attempts_max=max_attempts) for p in to_bytes_list(payloads)]
+
+
+def to_claim(queue: str, task: Task) -> kv_pb2.TaskClaim:
+    if task.queue != queue:
+        raise ValueError(f"the task is from the queue {task.queue!r}, and not from {queue!r}")
+    return kv_pb2.TaskClaim(task_id=task.id, number=task.claim)
