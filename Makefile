@@ -22,9 +22,10 @@ SECONDS ?= 300
 STORES ?= 10,100
 IMAGE ?= flotilla:local
 
-# The tools of the release targets, from conda-forge.
+# The tools of the release and documentation targets, from conda-forge.
 HELM := kubernetes-helm
 CARGO_DENY := cargo-deny=0.19
+DOCS_TOOLS := mdbook=0.5 lychee=0.23
 WORKFLOW_LINTERS := actionlint=1.7 shellcheck=0.11
 # Puts the conda-forge packages $(1) on the PATH of the command that follows.
 with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$PATH"
@@ -34,18 +35,19 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
-.PHONY: release e2e-release crates deny lint-workflows api-baseline
+.PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
 
   demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
   dev                Build the unoptimised bin/dev/flotilla, which the demo and the tests run.
-  test               Run the tests and a short end-to-end run.
+  test               Run the tests, the getting-started guide and a short end-to-end run.
   test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
   lint               Check formatting, clippy, the dependency rules and the compatibility of the gRPC API.
   lint-workflows     Check the GitHub workflows with actionlint.
   deny               Check the dependencies with cargo-deny. Default: CHECKS="advisories bans licenses sources"
+  docs               Build the documentation site in bin/docs, and check all links. Needs micromamba.
   shell              Start a shell in which cargo shares the libraries and the compiled crates with these targets.
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
   dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
@@ -117,6 +119,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=versus-etcd|versus-etcd-api|versus-postgres|versus-postgres-large|contention|txn-cost|
                      tls-cost|breakdown|scale-out|idle|failover|adversity|backup|coordination|geo|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
+  figures            Run the benchmarks of docs/performance.md, save their reports in bin/figures, and draw the
+                     README's chart. Takes about an hour.  ARGS="etcd postgres"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
 demo, sim, models, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit
@@ -146,6 +150,7 @@ test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $
 test: libraries
 	scripts/run-tests --workspace
 	@$(call link,debug,flotilla flotilla-bench,bin/dev)
+	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run getting_started
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 
 test-scenarios: libraries
@@ -172,6 +177,9 @@ deny: packages
 
 api-baseline:
 	@scripts/check-api --update
+
+docs: packages
+	@$(call with_tools,$(DOCS_TOOLS)) scripts/build-docs
 
 shell: libraries
 	@env -u MAKEFLAGS -u MAKELEVEL "$${SHELL:-sh}"
@@ -309,10 +317,13 @@ e2e-kubernetes: dist-binaries
 		FLOTILLA_BIN_DIR=$(DIST_DIR) testing/e2e/run deploy/kubernetes_$(scenario) $(ARGS) &&) true
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
-bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
+bench figures: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
 bench: dist-binaries
 	@$(if $(filter versus-etcd-api,$(SCENARIO)),etcd=$$(scripts/install-etcd) && PATH="$$etcd:$$PATH") \
 		$(DIST_DIR)/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
+
+figures: dist-binaries
+	@scripts/figures $(DIST_DIR) $(ARGS)
 
 instruction-count: libraries
 	@scripts/instruction-count $(ARGS)
@@ -342,7 +353,7 @@ packages:
 		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-sql e2e-isolation sqllogictest versus-postgres-large,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
 		$(if $(filter e2e-differential,$(MAKECMDGOALS)),postgresql) \
-		$(if $(filter test-scenarios versus-postgres,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
+		$(if $(filter test-scenarios versus-postgres figures,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
 		$(if $(filter e2e-apps,$(MAKECMDGOALS)),$(APP_PACKAGES)) \
 		$(if $(filter e2e-etcd,$(MAKECMDGOALS)),$(ETCD_PACKAGES)) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
@@ -351,6 +362,7 @@ packages:
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
 		$(if $(filter release e2e-release,$(MAKECMDGOALS)),dpkg-dev conda:$(HELM)) \
 		$(if $(filter e2e-release,$(MAKECMDGOALS)),iproute2 mmdebstrap debian-archive-keyring) \
+		$(if $(filter docs,$(MAKECMDGOALS)),$(DOCS_TOOLS:%=conda:%)) \
 		$(if $(filter deny,$(MAKECMDGOALS)),conda:$(CARGO_DENY)) \
 		$(if $(filter lint-workflows,$(MAKECMDGOALS)),$(WORKFLOW_LINTERS:%=conda:%)) \
 		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \
