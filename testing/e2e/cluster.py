@@ -135,7 +135,8 @@ def create_certificates(directory, users=()):
 class Process:
     """One node or gateway, run as a child process. Signals are only ever sent to this child.
 
-    `kind` is "node" or "gateway". Changes to `settings`, the environment variables, apply from the next `start`.
+    `kind` is "node" or "gateway". Changes to `binary` and to `settings`, the environment variables, apply from the next
+    `start`.
     """
 
     def __init__(self, kind, number, variables, stores, arguments):
@@ -143,7 +144,7 @@ class Process:
         self.settings = variables
         self.store = stores / f"{kind}{number}"
         self.log = stores / f"{kind}{number}.log"
-        self.arguments = arguments
+        self.binary, self.arguments = BINARY, arguments
         self.child = None
 
     @property
@@ -172,7 +173,7 @@ class Process:
         environment.setdefault("FLOTILLA_RUNTIME_THREADS", "3" if self.number % 2 else "1")
         with open(self.log, "ab") as log:
             # The stdin pipe closes however this script exits, so no node outlives it.
-            command = [BINARY, *self.arguments, "--until-stdin-closes", *([] if self.certs else ["--insecure"])]
+            command = [self.binary, *self.arguments, "--until-stdin-closes", *([] if self.certs else ["--insecure"])]
             self.child = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def kill(self):
@@ -208,11 +209,20 @@ class Process:
         except (urllib.error.URLError, OSError):
             return False
 
-    def metric(self, name):
-        """Returns the sum of all series of a metric. The process must run without TLS."""
-        with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=30) as response:
+    def series(self, timeout=30):
+        """Returns the value of every series of /metrics, by its name and labels as they appear there."""
+        tls = ssl.create_default_context(cafile=f"{self.certs}/ca.crt") if self.certs else None
+        if tls:
+            tls.load_cert_chain(f"{self.certs}/client.root.crt", f"{self.certs}/client.root.key")
+        url = f"{'https' if tls else 'http'}://{self.http}/metrics"
+        with urllib.request.urlopen(url, timeout=timeout, context=tls) as response:
             lines = response.read().decode().splitlines()
-        return sum(float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{")))
+        pairs = (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))
+        return {series: float(value) for series, value in pairs}
+
+    def metric(self, name):
+        """Returns the sum of all series of a metric."""
+        return sum(value for series, value in self.series().items() if series.partition("{")[0] == name)
 
     def wait_until_serving(self):
         """Waits for `is_serving` and returns the elapsed seconds."""

@@ -24,10 +24,10 @@ def optional(message, field):
 class Mirror:
     """A copy of the source that starts from a scan, and applies the events of a watch."""
 
-    def __init__(self, rows, timestamp):
+    def __init__(self, rows, timestamp, prefix=PREFIX):
         self.rows = {row.key: row.value for row in rows}
         self.request = watch_pb2.WatchRequest(
-            **span(PREFIX), after={"timestamp": timestamp}, previous_values=True, progress_interval_ms=500
+            **span(prefix), after={"timestamp": timestamp}, previous_values=True, progress_interval_ms=500
         )
         self.start = self.resolved = ordered(timestamp)
         # For each change (timestamp, key, value): the number of its response, and its transaction id.

@@ -10,7 +10,7 @@ from google.rpc import error_details_pb2
 from grpc_status import rpc_status
 
 from cluster import Failed, TimedOut, in_background
-from flotilla_grpc import OPTIONS
+from flotilla_grpc import open_channel
 from load import RequestIds
 
 STUBS = {
@@ -66,11 +66,14 @@ def span(prefix):
 
 
 class Client:
-    """Sends each attempt to a random node. Methods are named like "Kv.Put". Threads may share a client."""
+    """Sends each attempt to a random node. Methods are named like "Kv.Put". Threads may share a client.
 
-    def __init__(self, addresses):
+    With `certs`, the path of a certificate directory, the client uses TLS and logs in as root.
+    """
+
+    def __init__(self, addresses, certs=None):
         self.addresses = addresses
-        channels = [grpc.insecure_channel(address, options=OPTIONS) for address in addresses]
+        channels = [open_channel(address, certs) for address in addresses]
         self.nodes = [{service: stub(channel) for service, stub in STUBS.items()} for channel in channels]
 
     def stub(self, method):

@@ -208,11 +208,13 @@ class EtcdCluster(Cluster):
     other options are those of `Cluster`. Waits last at most `timeout` seconds.
     """
 
+    SERVES_SQL = False
+
     def __init__(
         self, stores, keyspaces=(DEFAULT,), gateways=0, localities=THREE_DATACENTERS, timeout=120, cache="32MiB", **rest
     ):
         self.keyspaces, self.timeout, self._gateway_count = keyspaces, timeout, gateways
-        super().__init__(stores, variables=layout(localities, cache=cache), **rest)
+        super().__init__(stores, variables=layout(localities, self.SERVES_SQL, cache), **rest)
 
     def _new_node(self, variables):
         return self._with_ports(super()._new_node(variables))
