@@ -19,6 +19,7 @@ NODES ?= 6
 SEEDS ?= 1000
 FIRST_SEED ?= 0
 SECONDS ?= 300
+MINUTES ?= 120
 STORES ?= 10,100
 IMAGE ?= flotilla:local
 
@@ -35,6 +36,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
+.PHONY: soak e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
 define HELP
@@ -86,6 +88,10 @@ Usage: make TARGET [VARIABLE=value ...]
                      well-behaved client that must see no error.  ARGS="--help"
   e2e-console        Test every page of the web console in headless Chromium, also on a phone's screen, by keyboard
                      and without a quorum.  ARGS="--screenshots DIR"
+  soak               Run all features together on three TLS nodes, with a fault every minute. Check invariants, growth
+                     and slow-downs, and write charts into soak-results/.  MINUTES=120  ARGS="--help"
+  e2e-upgrade        Upgrade three nodes from an older build, roll back and upgrade again, under the load of soak.
+                     OLD=folder with the program flotilla, or a git revision to build  ARGS="--help"
   e2e-recover        Destroy a majority of the nodes under load, and test flotilla recover.  ARGS="--help"
   e2e-backup         Test backups and restores under load while nodes are killed, with a directory and with S3
                      (SeaweedFS).  ARGS="--help"
@@ -123,8 +129,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      README's chart. Takes about an hour.  ARGS="etcd postgres"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, sim, models, fuzz, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and exit
-with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and e2e-kubernetes need micromamba.
+demo, sim, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and
+exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and e2e-kubernetes need micromamba.
 So do release, e2e-release, deny and lint-workflows.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
@@ -151,6 +157,7 @@ test: libraries
 	scripts/run-tests --workspace
 	@$(call link,debug,flotilla flotilla-bench,bin/dev)
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run getting_started
+	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run upgrade/fixtures
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 
 test-scenarios: libraries
@@ -255,6 +262,14 @@ e2e-regions: build
 
 e2e-tutorial: build
 	@testing/e2e/run regions/tutorial $(ARGS)
+
+soak: build
+	@testing/e2e/run soak/test_checks
+	@testing/e2e/run soak/main --minutes $(MINUTES) $(ARGS)
+
+e2e-upgrade: $(if $(OLD),build)
+	$(if $(OLD),,$(error name the older build: OLD=folder with the program flotilla, or OLD=git revision))
+	@testing/e2e/run upgrade/rolling $(OLD) $(ARGS)
 
 e2e-recover: build
 	@testing/e2e/run recover $(ARGS)
