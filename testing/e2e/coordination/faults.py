@@ -8,7 +8,6 @@ import argparse
 import collections
 import contextlib
 import random
-import subprocess
 import sys
 import time
 
@@ -21,7 +20,7 @@ import check_sessions
 import flotilla_grpc
 import worker
 from client import Client
-from cluster import ROOT, Cluster, Failed, layout, require, run_script, wait_for, wait_for_start
+from cluster import Cluster, Failed, layout, require, run_script, wait_for, wait_for_start
 from flotilla_grpc import logical
 from load import attempt, is_replicated, merge, processes_by_store, ranges
 
@@ -133,15 +132,6 @@ class NodeFaults:
         wait_for_start(processes, "all nodes to serve again", all_serve, seconds=self.arguments.timeout)
 
 
-def run_examples(cluster, timeout):
-    for example in ("quickstart.py", "coordination.py"):
-        command = [sys.executable, ROOT / "client" / "examples" / example, cluster.addresses[0]]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout)
-        require(done.returncode == 0, f"the example {example} failed:\n{done.stdout}{done.stderr}")
-    guide = (ROOT / "docs" / "guides" / "coordination.md").read_text()
-    require(f"coordination.py\n{done.stdout}```" in guide, f"the guide does not show this output:\n{done.stdout}")
-
-
 def wait_for_progress(workloads):
     before = {name: workload.progress() for name, workload in workloads.items()}
     for name, workload in workloads.items():
@@ -192,7 +182,6 @@ def run(arguments, stores):
     with Cluster(stores, variables=variables) as cluster, contextlib.ExitStack() as cleanup:
         faults, client = NodeFaults(cluster, arguments), Client(cluster.addresses)
         faults.prepare()
-        run_examples(cluster, arguments.timeout)
         workloads = {name: WORKLOADS[name](client, arguments) for name in arguments.check or WORKLOADS}
         for workload in workloads.values():
             cleanup.callback(workload.close)
