@@ -218,8 +218,10 @@ def etcd_many_watchers(cluster):
                 watch.send(create_request=create)
             for response in [watch.receive() for _ in range(batch)]:
                 require(not response.canceled or "no memory" in response.cancel_reason, f"a watcher got {response}")
-        for _ in range(20):
-            etcd.kv.Put(REQUEST_TIMEOUT_SECONDS, key=key, value=bytes(100_000))
+        # The watchers may hold all of the attacker's own memory, so another user writes.
+        with cluster.etcd("root") as writer:
+            for _ in range(20):
+                writer.kv.Put(REQUEST_TIMEOUT_SECONDS, key=key, value=bytes(100_000))
         expect_served(cluster)
 
 
