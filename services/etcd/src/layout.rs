@@ -54,6 +54,8 @@ impl KeyRange {
         let end = match &range_end[..] {
             [] => Some(successor(&start)),
             [0] => None,
+            // Shortening must not make the range empty, because a watch of an empty range is rejected.
+            _ if key < range_end && shorten(range_end) == start => Some(successor(&start)),
             _ => Some(shorten(range_end)),
         };
         Self { start, end }
@@ -251,6 +253,17 @@ mod tests {
         assert!(rows.is_sorted() && rows.iter().all(|row| name.log_span().contains(row)));
         assert!(keys::is_in_etcd_log(&name.log_span()) && !keys::is_in_etcd_log(&name.span()));
         assert!(name.data_span().end <= name.log_span().start);
+    }
+
+    #[test]
+    fn a_range_with_long_bounds_is_empty_only_if_they_are_not_ascending() {
+        let bounds = [0, 1, 2, 3].map(|excess| Bytes::from(vec![b'z'; KEY_BYTES_MAX + excess]));
+        let longest_key = &bounds[0];
+        for (key, end) in bounds.iter().flat_map(|key| bounds.iter().map(move |end| (key, end))) {
+            let range = KeyRange::of(key, end);
+            assert_eq!(range.is_empty(), key >= end, "{} to {} bytes", key.len(), end.len());
+            assert_eq!(range.contains(longest_key), (key..end).contains(&longest_key));
+        }
     }
 
     #[test]
