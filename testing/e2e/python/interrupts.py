@@ -9,6 +9,7 @@ import contextlib
 import os
 import random
 import signal
+import warnings
 from collections.abc import Callable
 
 import flotilla
@@ -121,6 +122,7 @@ def keyboard_interrupts() -> None:
         equal(client.get_many(row.key for row in client.scan(prefix=KEY)), [b"after the interrupt"])
         with raises(TypeError, "flotilla.aio.Client"):
             _ = client.run(lambda _: asyncio.sleep(0))
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")
         if (child := os.fork()) == 0:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.alarm(TIMEOUT)
