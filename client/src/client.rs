@@ -12,7 +12,7 @@ use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::placement_client::PlacementClient;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
-use flotilla_types::{RequestId, Timestamp};
+use flotilla_types::{RequestId, Timestamp, TraceParent};
 use tokio::task::AbortHandle;
 use tonic::{Request, Response, Status};
 
@@ -42,6 +42,8 @@ pub struct Client {
     pub(crate) resumed: Option<RequestId>,
     /// Set by [`Client::fenced`] and [`Client::owned_by`].
     pub(crate) conditions: Option<Arc<WriteConditions>>,
+    /// Set by [`Client::with_traceparent`].
+    pub(crate) traceparent: Option<TraceParent>,
 }
 
 /// The locks and the session that a client attaches to its writes.
@@ -97,6 +99,7 @@ impl Client {
             hard_timeout,
             resumed: None,
             conditions: None,
+            traceparent: None,
         })
     }
 
@@ -144,6 +147,24 @@ impl Client {
     #[must_use]
     pub fn resuming(&self, id: RequestId) -> Self {
         Self { resumed: Some(id), ..self.clone() }
+    }
+
+    /// Returns a clone whose requests and transactions continue the trace of `parent`, if the nodes export traces.
+    ///
+    /// Parse it from the W3C `traceparent` header that a tracing library provides for the current span. The operations
+    /// of a sampled trace use an RPC each, and not the shared stream. Those of other traces keep using the stream,
+    /// which carries no trace context.
+    ///
+    /// ```no_run
+    /// # async fn example(client: &flotilla_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse()?;
+    /// client.with_traceparent(parent).put("greeting", "hello").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_traceparent(&self, parent: TraceParent) -> Self {
+        Self { traceparent: Some(parent), ..self.clone() }
     }
 
     /// Returns the timeout for each request, including its retries.
@@ -338,6 +359,7 @@ impl Client {
         RetryPolicy {
             ambiguous,
             hard_timeout: self.hard_timeout,
+            traceparent: self.traceparent,
             ..RetryPolicy::new(safety, self.timeout, attempt_timeout)
         }
     }

@@ -146,4 +146,4 @@ pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, 
 pub use txn_handle::TxnHandle;
 
 /// Domain types that appear in the SDK's interface.
-pub use flotilla_types::{BackupLocation, Isolation, Priority, Timestamp};
+pub use flotilla_types::{BackupLocation, Isolation, Priority, Timestamp, TraceParent, TraceParentError};

@@ -70,7 +70,8 @@ pub use scan_meter::ScanMeter;
 pub use span_scan::{ChunkLimits, SpanScan};
 pub use state::txn::registry::{LockWait, OpenTxn};
 pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
-pub use trace::{Attempt, Trace};
+pub use trace::span::{ChildKind, SharedSpan, Span, Tracer, current_span, in_span, span_of_batch};
+pub use trace::{Attempt, Trace, error_class};
 pub use txn::{
     AsOf, Committed, GetManyRequest, GuardCache, KeyWrite, Projected, Projection, Savepoint, Txn, TxnOptions,
     TxnResult, WaitHandle,

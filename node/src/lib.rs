@@ -21,6 +21,7 @@
 //! - [`cluster::Cluster`] handles membership and consistency checks, and hosts the placement driver.
 //! - [`system::System`] follows the cluster settings, records events and runs jobs.
 //! - [`backup`] connects backups to directories and S3 buckets.
+//! - [`traces`] samples requests, and exports their spans.
 //! - [`clock::NodeClock`] is the node's hybrid logical clock.
 //!
 //! # Invariants
@@ -56,6 +57,7 @@ mod sql_threads;
 pub mod stderr;
 pub mod store;
 pub mod system;
+pub mod traces;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::etcd::json::fuzz as etcd_fuzz;

@@ -1,4 +1,5 @@
-//! A limit on the log lines that clients or retries can cause. It also limits users' changes to their own accounts.
+//! A limit on the log lines that clients or retries can cause. It also limits users' changes to their own accounts,
+//! and the requests that are traced.
 
 use std::time::{Duration, Instant};
 

@@ -6,7 +6,7 @@
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 
-use flotilla_kv::{Clock, LocalScan, LocalStore};
+use flotilla_kv::{Clock, LocalScan, LocalStore, SharedSpan};
 use flotilla_sql_lite::ScanProcessor;
 use flotilla_types::{RangeError, RangeReply, RangeRequest, StoreId, WorkClass};
 use rustix::process::{getpriority_process, setpriority_process};
@@ -58,14 +58,15 @@ impl ScanThreads {
         store: &StoreHandle,
         gateway: StoreId,
         request: RangeRequest,
+        span: Option<SharedSpan>,
         memory: &RangeMemory,
     ) -> Result<RangeReply, RangeError> {
         let (class, timeout, owner) = (request.origin.class, request.timeout, ResultOwner::of(&request));
         let clock: Arc<dyn Clock> = Arc::<NodeClock>::clone(store.clock());
         let store = store.clone();
         let local: LocalStore = Box::new(move |request| {
-            let store = store.clone();
-            Box::pin(async move { store.request_from(gateway, request).await })
+            let (store, span) = (store.clone(), span.clone());
+            Box::pin(async move { store.request_from(gateway, request, span).await })
         });
         let (Some(threads), Some(scan)) = (self.threads(class), LocalScan::new(request, local, clock)) else {
             return Ok(LocalScan::declined());

@@ -33,6 +33,7 @@ mod storage_faults;
 mod store;
 mod system;
 mod test_node;
+mod traces;
 mod unix_conventions;
 mod users;
 mod world;

@@ -72,7 +72,7 @@ async fn store_reports_split_keys_and_gateways_before_and_after_a_restart() {
         handle.apply_settings(RangeSettings { range_max_bytes: 256 << 10, ..RangeSettings::DEFAULT });
         let poll = async {
             loop {
-                let _ = handle.request_from(StoreId(9), world::get_request("k00")).await;
+                let _ = handle.request_from(StoreId(9), world::get_request("k00"), None).await;
                 let changes = handle.range_changes(cursor).await.unwrap();
                 cursor = changes.cursor;
                 let mut reports = changes.ranges.into_iter().filter(|report| report.split.is_some());

@@ -23,7 +23,7 @@ use flotilla_storage::keys::PhysicalSpan;
 use flotilla_storage::log::LogOp;
 use flotilla_types::{
     CheckId, GcTtls, Key, KeySpan, Protections, PushResult, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, RangeSettings, ReplicaId, StoreId, Timestamp,
+    RangeRequest, RangeSettings, ReplicaId, StoreId, Timestamp, TxnId,
 };
 
 pub use self::reads::{FinishedRead, PoolFull, ReadClass, ReadHandle, ReadTask, Readers};
@@ -60,6 +60,15 @@ pub struct AppendSeq(pub u64);
 /// The number of a shard's engine changes since startup. The first [`Effect::Write`] or [`Effect::Ingest`] has mark 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FlushMark(pub u64);
+
+/// A part of a request's time in the raftstore that its trace shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// The request waits for the lock of a transaction, or in the lock wait queue of a key.
+    LockWait,
+    /// The request's command has been proposed, and is not applied yet.
+    Consensus,
+}
 
 /// An input to the raftstore.
 #[derive(Debug, Clone)]
@@ -354,4 +363,20 @@ pub enum Effect {
     Count(&'static str, u64),
     /// Record a duration in the named histogram.
     Timing(&'static str, Duration),
+    /// A sampled request has begun a phase, which lasts until [`Effect::PhaseEnded`] or else until its reply.
+    PhaseBegan {
+        /// The id that the request carried.
+        caller: CallerId,
+        /// The phase.
+        phase: Phase,
+        /// The transaction whose lock the request waits for, if that is known.
+        blocker: Option<TxnId>,
+    },
+    /// A sampled request has completed a phase. Within one step, this and [`Effect::PhaseBegan`] may be in any order.
+    PhaseEnded {
+        /// The id that the request carried.
+        caller: CallerId,
+        /// The phase.
+        phase: Phase,
+    },
 }

@@ -54,6 +54,7 @@ mod restore;
 mod row;
 mod safety_rule;
 mod settings;
+mod trace;
 mod txn;
 mod version;
 
@@ -90,6 +91,7 @@ pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};
 pub use safety_rule::SafetyRule;
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
+pub use trace::{TraceContext, TraceParent, TraceParentError};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, Grants, HISTORY_MAX, InFlightWrite,
     Increment, Isolation, LockIf, LockOp, LockOptions, LockRecord, LockedBy, OnePhaseCommit, Outcome, OwnValue,

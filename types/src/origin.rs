@@ -1,7 +1,7 @@
 //! For whom, why and how urgently a request is sent. A store whose disk is nearly full admits writes by the first two
 //! (docs/design/durability.md, "A full disk"), and the read pool schedules scans by the third (docs/design/reads.md).
 
-use crate::stable_hash;
+use crate::{TraceContext, stable_hash};
 
 /// What a write is for. Only the code of a node chooses this, never a client. The variants are ordered from the
 /// least to the most privileged.
@@ -43,7 +43,7 @@ pub enum WorkClass {
     Background,
 }
 
-/// The account, the purpose and the work class of a request.
+/// The account, the purpose, the work class and the trace of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Origin {
     /// For whom the request is sent.
@@ -52,4 +52,6 @@ pub struct Origin {
     pub purpose: Purpose,
     /// The priority of its scans and lock resolutions.
     pub class: WorkClass,
+    /// The span of the attempt that has sent it, if it is sampled.
+    pub trace: Option<TraceContext>,
 }

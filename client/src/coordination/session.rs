@@ -17,7 +17,7 @@ use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_proto::v1::sessions_client::SessionsClient;
-use flotilla_types::{RequestId, milliseconds};
+use flotilla_types::{RequestId, TraceParent, milliseconds};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -91,6 +91,8 @@ impl Client {
         client.resumed = None;
         let request = |request_id| v1::CreateSessionRequest { ttl_ms: milliseconds(ttl).max(1), request_id };
         let lease = client.call_once(request, rpc!(SessionsClient::create)).await?;
+        // The session outlives the trace in which it was created.
+        client.traceparent = None;
         let (id, ttl) = (lease.session, Duration::from_millis(lease.ttl_ms).min(TIMEOUT_MAX));
         let confirmed_until = watch::Sender::new(Some(sent + ttl));
         let task = keep_alive(client.clone(), id.clone(), ttl, sent, confirmed_until.clone());
@@ -114,6 +116,11 @@ impl Client {
 }
 
 impl Session {
+    /// Returns a clone whose requests continue the trace of `parent`. See [`Client::with_traceparent`].
+    pub fn with_traceparent(&self, parent: TraceParent) -> Self {
+        Self { inner: Arc::clone(&self.inner), client: self.client.with_traceparent(parent) }
+    }
+
     /// Returns the session's 16-byte id.
     #[must_use]
     pub fn id(&self) -> Bytes {

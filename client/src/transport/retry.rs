@@ -34,7 +34,7 @@ use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::RangeLeader;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
-use flotilla_types::RequestId;
+use flotilla_types::{RequestId, TraceParent};
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use tonic::{Request, Response, Status};
 
@@ -89,13 +89,24 @@ pub(crate) struct RetryPolicy {
     pub(crate) hedge_after: Option<Duration>,
     /// If set, the time after which the request fails if all its connections were refused.
     pub(crate) refused_wait: Option<Duration>,
+    /// The trace that the attempts continue.
+    pub(crate) traceparent: Option<TraceParent>,
 }
 
 impl RetryPolicy {
     /// Returns the policy of a new request whose first attempt has half of `timeout` to itself.
     pub(crate) fn new(safety: RetrySafety, timeout: Duration, attempt_timeout: Duration) -> Self {
         let (hard_timeout, hedge_after) = (false, Some(timeout / 2));
-        Self { safety, timeout, hard_timeout, attempt_timeout, ambiguous: false, hedge_after, refused_wait: None }
+        Self {
+            safety,
+            timeout,
+            hard_timeout,
+            attempt_timeout,
+            ambiguous: false,
+            hedge_after,
+            refused_wait: None,
+            traceparent: None,
+        }
     }
 }
 
@@ -172,7 +183,8 @@ fn call_erased<'a>(
     key: Option<&'a Bytes>,
     method: &'a (dyn Fn(Channel, Request<()>) -> AnyAttempt<'a> + Sync),
 ) -> BoxFuture<'a, Result<Completed<AnyResponse>, Error>> {
-    Box::pin(retry(pool, options, policy, key, move |node, timeout| attempt_rpc(pool, node, timeout, (), method)))
+    let attempt = move |node, timeout| attempt_rpc(pool, node, timeout, policy.traceparent, (), method);
+    Box::pin(retry(pool, options, policy, key, attempt))
 }
 
 /// Executes an operation with retries, over the shared stream where possible.
@@ -183,12 +195,13 @@ pub(crate) fn execute<'a>(
     operation: &'a Operation,
 ) -> BoxFuture<'a, Result<Completed<Reply>, Error>> {
     Box::pin(async move {
-        let avoid_stream = AtomicBool::new(false);
+        // Only an RPC has headers for the trace context.
+        let avoid_stream = AtomicBool::new(policy.traceparent.is_some_and(|parent| parent.is_sampled));
         // A second copy in flight would make a failed comparison ambiguous, so only a silent node justifies one.
         let compares = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
         let policy = RetryPolicy { hedge_after: policy.hedge_after.filter(|_| !compares), ..policy };
         retry(pool, options, policy, operation.key(), |node, timeout| {
-            attempt_within_window(pool, node, timeout, operation, &avoid_stream)
+            attempt_within_window(pool, node, timeout, policy.traceparent, operation, &avoid_stream)
         })
         .await
     })
@@ -481,6 +494,7 @@ async fn attempt_rpc<M, T, F, Fut>(
     pool: &Pool,
     node: Arc<Node>,
     timeout: Duration,
+    traceparent: Option<TraceParent>,
     message: M,
     method: F,
 ) -> Result<T, Failure>
@@ -490,6 +504,9 @@ where
 {
     let mut request = pool.request(message);
     request.set_timeout(timeout);
+    if let Some(header) = traceparent.and_then(|parent| parent.to_string().parse().ok()) {
+        request.metadata_mut().insert(TraceParent::HEADER, header);
+    }
     let channel = node.channel();
     match channel.progress().timeout(with_grace(timeout), pin!(method(channel, request))).await {
         Some(Ok(response)) => {
@@ -508,11 +525,12 @@ async fn attempt_within_window(
     pool: &Arc<Pool>,
     node: Arc<Node>,
     timeout: Duration,
+    traceparent: Option<TraceParent>,
     operation: &Operation,
     avoid_stream: &AtomicBool,
 ) -> Result<Reply, Failure> {
     let permit = node.window.try_acquire(Instant::now()).map_err(|after| Failure::window_full(&node.address, after))?;
-    let outcome = attempt_operation(pool, &node, timeout, operation, avoid_stream).await;
+    let outcome = attempt_operation(pool, &node, timeout, traceparent, operation, avoid_stream).await;
     match &outcome {
         Ok(_) => permit.succeeded(),
         Err(Failure { node_overloaded: true, next: Next::Later(after), .. }) => {
@@ -532,6 +550,7 @@ async fn attempt_operation(
     pool: &Arc<Pool>,
     node: &Arc<Node>,
     timeout: Duration,
+    traceparent: Option<TraceParent>,
     operation: &Operation,
     avoid_stream: &AtomicBool,
 ) -> Result<Reply, Failure> {
@@ -573,7 +592,7 @@ async fn attempt_operation(
         }
         call_unary(kv_client(channel, bytes_max), request)
     };
-    let result = attempt_rpc(pool, Arc::clone(node), timeout, operation.clone(), method).await;
+    let result = attempt_rpc(pool, Arc::clone(node), timeout, traceparent, operation.clone(), method).await;
     // The request was within the size limit, so a size error refers to the response. The write may have been applied.
     let may_return_values = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
     result.map_err(|failure| {

@@ -39,7 +39,7 @@ use crate::state::txn::limiter::CleanupLimiter;
 use crate::state::txn::memory::TxnMemory;
 use crate::state::txn::registry::{Registry, Waits};
 use crate::state::watch::registry::WatchRegistry;
-use crate::{ChangeSorter, Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Transport};
+use crate::{ChangeSorter, Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Tracer, Transport};
 
 /// Routes requests to the replicas that can serve them. Cloning is cheap, and clones share their caches.
 #[derive(Clone)]
@@ -86,6 +86,8 @@ pub(crate) struct Shared {
     pub(crate) watches: Mutex<WatchRegistry>,
     /// See [`Router::set_change_sorter`].
     pub(crate) change_sorter: OnceLock<Box<dyn ChangeSorter>>,
+    /// See [`Router::set_tracer`].
+    tracer: OnceLock<Box<dyn Tracer>>,
     /// The cached results of [`Router::recovered_at`].
     pub(crate) recoveries: Mutex<BTreeMap<(RangeId, Generation), Timestamp>>,
     /// See [`Router::cluster_version`].
@@ -116,6 +118,7 @@ impl Router {
         let shared = Shared {
             watches: Mutex::new(WatchRegistry::new(config.watch)),
             change_sorter: OnceLock::new(),
+            tracer: OnceLock::new(),
             recoveries: Mutex::default(),
             transport,
             clock,
@@ -296,6 +299,17 @@ impl Router {
     pub fn slow_request_threshold(&self) -> Option<Duration> {
         let nanos = self.shared.slow_request_threshold.load(Ordering::Relaxed);
         (nanos > 0).then(|| Duration::from_nanos(nanos))
+    }
+
+    /// Makes `tracer` available to the services that use this router. Only the first call has an effect.
+    pub fn set_tracer(&self, tracer: Box<dyn Tracer>) {
+        let _ = self.shared.tracer.set(tracer);
+    }
+
+    /// Returns the tracer, or `None` if this process exports no traces.
+    #[must_use]
+    pub fn tracer(&self) -> Option<&dyn Tracer> {
+        self.shared.tracer.get().map(AsRef::as_ref)
     }
 
     /// Sleeps for the next delay of `backoff`, with jitter from the router's seed.

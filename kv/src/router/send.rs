@@ -34,9 +34,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, LockedBy, RangeDescriptor, RangeError, RangeReply, RangeRequest,
-    Reply, RestoreOp, ScanResult, StoreId, Term, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult,
-    rounded,
+    CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, LockedBy, Origin, RangeDescriptor, RangeError, RangeReply,
+    RangeRequest, Reply, RestoreOp, ScanResult, StoreId, Term, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write,
+    WriteResult, rounded,
 };
 use futures::future::{BoxFuture, Either, select};
 use smallvec::SmallVec;
@@ -536,7 +536,9 @@ impl Router {
         let (limit, timeout, wait) = self.time_limits(store, route, command, left, delay, attempts);
         let conclusive = wait - timeout >= CONCLUSIVE_SLACK + delay;
         attempts.sent = Sent { limit, conclusive, relayed: route.is_some() };
-        let request = RangeRequest { range: descriptor.range, timeout, origin: self.origin, command: command.clone() };
+        let span = trace::begin_attempt(descriptor.range, store, command);
+        let origin = Origin { trace: span.as_ref().map(|span| span.context()), ..self.origin };
+        let request = RangeRequest { range: descriptor.range, timeout, origin, command: command.clone() };
         let progress = AttemptProgress::default();
         let mut sent = self.dispatch(store, route, request, progress.clone());
         let (mut time_left, mut ends_at) = (wait, started + wait);
@@ -583,7 +585,7 @@ impl Router {
         if may_be_late && duration >= shared.config.attempt_timeout && !matches!(command, Command::Admin(_)) {
             self.record_slow_attempt(store, &response, (timeout, duration));
         }
-        trace::record_attempt(Attempt { range: descriptor.range, store, duration }, response.as_ref().err());
+        trace::record_attempt(Attempt { range: descriptor.range, store, duration }, span, response.as_ref().err());
         response.iter().for_each(|reply| trace::record_reply(&reply.reply));
         response
     }

@@ -32,6 +32,7 @@ use super::writes::without_skip;
 use super::{KeyWrite, Txn, metrics};
 use crate::KvError;
 use crate::state::txn::buffer::{Mutation, cost, write_bytes};
+use crate::trace::span::{current_span, in_span};
 
 /// Limit on the bytes in flight, as a multiple of `--txn-buffer-max`.
 const BUFFERS_IN_FLIGHT: usize = 4;
@@ -318,9 +319,10 @@ impl Txn {
             let blind_condition = if self.is_serializable() { LockIf::Present } else { LockIf::Always };
             header.locking.condition = if must_be_absent { LockIf::Absent } else { blind_condition };
             let (router, (mut sender, receiver)) = (self.router.clone(), oneshot::channel());
+            let span = current_span();
             let task = async move {
                 let request = pin!(try_write_group(&router, &header, writes.to_vec(), deadline));
-                let written = match select(request, sender.cancellation()).await {
+                let written = match select(pin!(in_span(span.as_ref(), request)), sender.cancellation()).await {
                     Either::Left((written, _)) => written,
                     Either::Right(_) => return,
                 };

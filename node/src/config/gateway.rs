@@ -10,10 +10,11 @@ use humantime::parse_duration;
 
 use super::{
     ConfigError, EtcdArgs, EtcdPortConfig, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs,
-    ShutdownArgs, SpillArgs, check_address, check_serving, etcd, join_addresses,
+    ShutdownArgs, SpillArgs, TraceArgs, check_address, check_serving, etcd, join_addresses,
 };
 use crate::listener::ConnectionLimits;
 use crate::rpc::AdmissionConfig;
+use crate::traces::TraceConfig;
 
 /// Options of `flotilla gateway`. Each can also be set through the environment variable `FLOTILLA_<NAME>`.
 #[derive(Debug, Clone, Args)]
@@ -64,6 +65,9 @@ pub struct GatewayArgs {
     /// Logging and profiling.
     #[command(flatten)]
     pub process: ProcessArgs,
+    /// The export of traces.
+    #[command(flatten)]
+    pub traces: TraceArgs,
 }
 
 /// Configuration of a gateway. [`GatewayConfig::validate`] checks it.
@@ -89,6 +93,8 @@ pub struct GatewayConfig {
     pub etcd: Vec<EtcdPortConfig>,
     /// Whether the HTTP server offers CPU profiles.
     pub profiling: bool,
+    /// The export of traces. `None` disables it.
+    pub traces: Option<TraceConfig>,
     /// Failure domains of this gateway, largest first.
     pub locality: Locality,
     /// The memory budget. Its share for requests takes effect through `admission`.
@@ -127,6 +133,7 @@ impl TryFrom<GatewayArgs> for GatewayConfig {
             sql_listen: args.sql_listen,
             etcd: args.etcd.into_ports()?,
             profiling: args.process.profiling,
+            traces: args.traces.config()?,
             locality: args.locality,
             memory,
             spill: args.spill,
@@ -158,6 +165,7 @@ impl GatewayConfig {
             sql_listen: None,
             etcd: Vec::new(),
             profiling: false,
+            traces: None,
             locality: Locality::default(),
             memory: MemoryBudget::for_gateway(4 << 30),
             spill: SpillArgs::default(),

@@ -14,6 +14,7 @@ mod shutdown;
 mod single_node;
 mod spill;
 mod summary;
+mod traces;
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -44,9 +45,11 @@ pub(crate) use self::shutdown::ROLLBACK_TIMEOUT;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
 pub use self::single_node::SingleNodeArgs;
 pub use self::spill::SpillArgs;
+pub use self::traces::TraceArgs;
 use crate::listener::ConnectionLimits;
 use crate::rpc::AdmissionConfig;
 use crate::store::{FaultMarkers, OnFailure, ReadPoolConfig};
+use crate::traces::TraceConfig;
 
 /// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
 /// one network round trip and scheduling delays (docs/design/leases.md, section 2).
@@ -170,6 +173,9 @@ pub struct StartArgs {
     /// Logging and profiling.
     #[command(flatten)]
     pub process: ProcessArgs,
+    /// The export of traces.
+    #[command(flatten)]
+    pub traces: TraceArgs,
 }
 
 /// Values of `--sched-policy`.
@@ -219,6 +225,8 @@ pub struct NodeConfig {
     pub http_advertise: Option<String>,
     /// Whether the HTTP server offers CPU profiles.
     pub profiling: bool,
+    /// The export of traces. `None` disables it.
+    pub traces: Option<TraceConfig>,
     /// Peer addresses through which this node finds its cluster.
     pub join: Vec<String>,
     /// Whether the node creates its own cluster, and refuses the store of a cluster that has other nodes.
@@ -277,6 +285,14 @@ pub enum ConfigError {
     /// Both `--certs-dir` and `--insecure` were given.
     #[error("--certs-dir and --insecure exclude each other; also check FLOTILLA_CERTS_DIR and FLOTILLA_INSECURE")]
     InsecureWithCertificates,
+    /// The address of the collector is not an HTTP URL.
+    #[error("{origin} is '{given}', but must be an http or https URL, such as http://127.0.0.1:4318")]
+    OtlpEndpoint {
+        /// The option or the environment variable.
+        origin: &'static str,
+        /// Its value.
+        given: String,
+    },
     /// A file in `--require-crl` does not exist.
     #[error("--certs-dir lacks {0}, which --require-crl names: copy it there with `flotilla cert trust`")]
     NoRevocationList(String),
@@ -402,6 +418,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             etcd: args.etcd.into_ports()?,
             http_advertise: args.http_advertise,
             profiling: args.process.profiling,
+            traces: args.traces.config()?,
             join: join_addresses(&args.join),
             single_node: false,
             locality: args.locality,
@@ -457,6 +474,7 @@ impl NodeConfig {
             etcd: Vec::new(),
             http_advertise: None,
             profiling: false,
+            traces: None,
             join: Vec::new(),
             single_node: false,
             locality: Locality::default(),

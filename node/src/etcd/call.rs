@@ -1,6 +1,7 @@
 //! The steps that the handlers of single requests share: decoding, admission, the deadline, and the second attempt
 //! after a denial.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,7 +79,8 @@ impl Call {
         let timeout = given.map_or(REQUEST_TIMEOUT, |_| admission.effective_timeout(given).min(TIMEOUT_MAX));
         let deadline = endpoint.mono() + timeout;
         let attempt = |session, request| handle(session, request, deadline);
-        self.run(endpoint, slot.principal(), message, attempt).await
+        let work = pin!(self.run(endpoint, slot.principal(), message, attempt));
+        slot.traced(method.name()).run_unlogged(work).await
     }
 
     /// Runs a request that waits for other clients without a time limit, in a slot for watchers.
@@ -88,7 +90,8 @@ impl Call {
     ) -> CallResult {
         let message = self.receive().await?;
         let (endpoint, admitted) = (self.endpoint()?, self.admit_waiting().await?);
-        let work = self.run(endpoint, &admitted.principal, message, handle);
+        let work = pin!(self.run(endpoint, &admitted.principal, message, handle));
+        let work = admitted.traced(Method::EtcdOther.name()).run_unlogged(work);
         self.port.admission.wait(&admitted, &EtcdStream, work).await?
     }
 

@@ -46,7 +46,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_kv::{AttemptProgress, Clock as _, SendError};
+use flotilla_kv::{AttemptProgress, Clock as _, SendError, Tracer as _, error_class};
 use flotilla_proto::internal as wire;
 use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
@@ -81,6 +81,7 @@ use crate::listener::Dialer;
 use crate::ports::{Network, SnapshotSink};
 use crate::scan_threads::ScanThreads;
 use crate::store::{RangeMemory, ServiceTime, StoreHandle};
+use crate::traces::Traces;
 
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{Fence, check_offset, malformed, rejection};
@@ -153,6 +154,7 @@ pub struct Peers {
     range_memory: OnceLock<RangeMemory>,
     scan_threads: OnceLock<ScanThreads>,
     service_time: OnceLock<ServiceTime>,
+    traces: OnceLock<Traces>,
 }
 
 impl Peers {
@@ -198,6 +200,7 @@ impl Peers {
             range_memory: OnceLock::new(),
             scan_threads: OnceLock::new(),
             service_time: OnceLock::new(),
+            traces: OnceLock::new(),
         })
     }
 
@@ -221,6 +224,16 @@ impl Peers {
         let _ = self.scan_threads.set(threads);
     }
 
+    /// Makes this process record the spans of sampled requests. Call it before the router is started.
+    pub(crate) fn set_traces(&self, traces: Traces) {
+        let _ = self.traces.set(traces);
+    }
+
+    /// Returns the tracer, or `None` if this process exports no traces.
+    pub(crate) fn traces(&self) -> Option<&Traces> {
+        self.traces.get()
+    }
+
     /// Executes a request from `gateway` on this node's `store`.
     async fn execute(
         &self,
@@ -228,10 +241,19 @@ impl Peers {
         gateway: StoreId,
         request: RangeRequest,
     ) -> Result<RangeReply, SendError> {
+        let span = request.origin.trace.and_then(|parent| self.traces()?.resume("range.request", parent));
+        if let Some(span) = &span {
+            span.set_number("flotilla.range.id", request.range.0);
+        }
         let result = match self.scan_threads.get().filter(|_| request.needs_processing()) {
-            Some(threads) => Box::pin(threads.process(store, gateway, request, self.range_memory())).await,
-            None => store.request_from(gateway, request).await,
+            Some(threads) => {
+                Box::pin(threads.process(store, gateway, request, span.clone(), self.range_memory())).await
+            }
+            None => store.request_from(gateway, request, span.clone()).await,
         };
+        if let Some(span) = span {
+            span.finish(result.as_ref().err().map(error_class));
+        }
         result.map_err(SendError::Range)
     }
 

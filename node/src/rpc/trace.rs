@@ -1,18 +1,20 @@
-//! Tracing spans for key-value operations, and the log of slow ones.
+//! Observes each key-value operation, whether it arrives as a unary RPC, on a `Kv.Stream`, as a chunk of a scan or as a
+//! step of a transaction. None of the three outputs contains keys or values.
 //!
-//! Each operation runs in a span named `request`, whether it arrives as a unary RPC, on a `Kv.Stream`, as a chunk of a
-//! scan or as a step of a transaction. The span has the level DEBUG, so it costs next to nothing unless `RUST_LOG`
-//! enables the target `request`. The slow-request log does not depend on the span. Neither contains keys or values.
-//!
-//! Every RPC also has a span named `rpc` (router.rs). It ends with the response headers, so the operations of a stream
-//! are not its children.
+//! - A sampled operation gets a span that is exported (`crate::traces`).
+//! - A slow operation gets a line in the log.
+//! - If `RUST_LOG` enables DEBUG for the target `request`, the lines that an operation logs name it. Those of an RPC
+//!   also name its path (router.rs), except for the operations of a stream, which outlive the response headers.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
-use flotilla_kv::{Router, Trace};
-use flotilla_types::{RequestId, TxnId};
+use flotilla_kv::{Router, SharedSpan, Trace, in_span};
+use flotilla_types::{RequestId, TraceParent, TxnId};
 use parking_lot::Mutex;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+use tonic_types::StatusExt as _;
 use tracing::field::{Empty, debug, display};
 use tracing::{Instrument as _, Level, Span};
 
@@ -25,7 +27,24 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// Shared by the whole process, as the log is.
 static SLOW_LOG: Mutex<RateLimit> = Mutex::new(RateLimit::new(LINES_MAX, WINDOW));
 
-/// Identifies an operation in the log.
+/// An error that a span can report.
+pub(crate) trait TracedError {
+    /// Returns the error's stable reason or code. Its message may quote a key.
+    fn error_type(&self) -> String;
+}
+
+impl TracedError for Status {
+    fn error_type(&self) -> String {
+        self.get_details_error_info().map_or_else(|| format!("{:?}", self.code()), |info| info.reason)
+    }
+}
+
+/// Returns the caller's trace context. An invalid one is ignored, as the W3C specification requires.
+pub(super) fn traceparent(metadata: &MetadataMap) -> Option<TraceParent> {
+    metadata.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
+}
+
+/// Identifies an operation in the log and in its trace.
 #[derive(Clone, Copy)]
 pub(crate) struct Traced<'a> {
     pub(super) router: &'a Router,
@@ -33,28 +52,54 @@ pub(crate) struct Traced<'a> {
     /// The kind of operation, such as `put` or `txn.commit`.
     pub(super) operation: &'static str,
     pub(super) txn: Option<TxnId>,
+    pub(super) parent: Option<TraceParent>,
 }
 
 impl Traced<'_> {
     /// Runs `work` in the operation's span, and logs the operation if it is slow. The caller pins `work`, because a
     /// future that is passed by value would take up its size twice.
-    pub(super) async fn run<T, E>(self, work: Pin<&mut impl Future<Output = Result<T, E>>>) -> Result<T, E> {
-        let Self { router, user, operation, txn } = self;
+    pub(super) async fn run<T, E: TracedError>(
+        self,
+        work: Pin<&mut impl Future<Output = Result<T, E>>>,
+    ) -> Result<T, E> {
+        let Self { router, user, operation, txn, .. } = self;
         let span = tracing::debug_span!(
             target: "request", "request", operation, user, txn = txn.map(display), request_id = Empty
         );
-        let started = Instant::now();
-        let (result, trace) = Trace::collect(work).instrument(span.clone()).await;
+        let (started, sampled) = (Instant::now(), self.sample());
+        let (result, trace) = Trace::collect(pin!(in_span(sampled.as_ref(), work))).instrument(span.clone()).await;
+        finish(sampled.as_ref(), &result);
         let (elapsed, failed) = (started.elapsed(), result.is_err());
         tracing::debug!(target: "request", parent: &span, ?elapsed, failed, "request finished");
         if router.slow_request_threshold().is_some_and(|threshold| elapsed >= threshold) {
-            self.log_slow(elapsed, failed, &trace);
+            self.log_slow(elapsed, failed, &trace, sampled.as_ref());
         }
         result
     }
 
+    /// Runs `work` in the operation's span, but never logs it as slow. For operations that may wait for other clients.
+    pub(crate) async fn run_unlogged<T>(
+        self,
+        work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
+        let sampled = self.sample();
+        let result = in_span(sampled.as_ref(), work).await;
+        finish(sampled.as_ref(), &result);
+        result
+    }
+
+    fn sample(&self) -> Option<SharedSpan> {
+        let span = self.router.tracer()?.sample(self.operation, self.parent)?;
+        span.set_text("db.system.name", "flotilla");
+        span.set_text("user.name", self.user);
+        if let Some(txn) = self.txn {
+            span.set_text("flotilla.txn.id", &txn.to_string());
+        }
+        Some(span)
+    }
+
     #[cold]
-    fn log_slow(self, elapsed: Duration, failed: bool, trace: &Trace) {
+    fn log_slow(self, elapsed: Duration, failed: bool, trace: &Trace, sampled: Option<&SharedSpan>) {
         metrics::counter!("flotilla_slow_requests_total").increment(1);
         let Some(suppressed) = SLOW_LOG.lock().admit(Instant::now()) else { return };
         let millis = |time: Duration| debug(Duration::from_millis(flotilla_types::milliseconds(time)));
@@ -64,6 +109,7 @@ impl Traced<'_> {
             user = self.user,
             txn = self.txn.map(display),
             request_id = trace.request_id.map(display),
+            trace_id = sampled.map(|span| display(format!("{:032x}", u128::from_be_bytes(span.context().trace_id())))),
             elapsed = millis(elapsed),
             failed,
             attempts = trace.attempts,
@@ -75,6 +121,12 @@ impl Traced<'_> {
             suppressed = (suppressed > 0).then_some(suppressed),
             "slow request"
         );
+    }
+}
+
+fn finish<T>(span: Option<&SharedSpan>, result: &Result<T, impl TracedError>) {
+    if let Some(span) = span {
+        span.finish(result.as_ref().err().map(TracedError::error_type).as_deref());
     }
 }
 

@@ -15,7 +15,7 @@ use flotilla_etcd::KeyspaceName;
 use flotilla_kv::Router;
 use flotilla_system::nodes::last_recovery;
 use flotilla_types::{Contact, NodeId, VersionRange};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::{NodeState, Role};
 use super::routing::start_router;
 use super::servers::{Listeners, Servers};
-use super::{NodeError, ProcessMemory, Watchdog, first_panic, new_peers, thread_error};
+use super::{NodeError, ProcessMemory, Watchdog, first_panic, new_peers, start_traces, thread_error};
 use crate::clock::{NodeClock, Unverified, ticks};
 use crate::cluster::{Cluster, find_cluster};
 use crate::config::{GatewayConfig, ROLLBACK_TIMEOUT};
@@ -36,6 +36,7 @@ use crate::peer::directory::Directory;
 use crate::pg::{self, SpillFile, SqlConfig};
 use crate::rpc::NodeContext;
 use crate::sql_threads::SqlThreads;
+use crate::traces::Traces;
 
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the nodes may disagree with the clock before the gateway exits. The HLC never steps back, so only a restart
@@ -94,6 +95,7 @@ impl Gateway {
             sockets.certificate_status(),
             config.summary(),
         );
+        start_traces(config.traces.clone(), &contact, &context, &peers).await?;
         let spill = SpillFile::start(&config.spill, None).map_err(NodeError::SqlThreads)?;
         let sql_config =
             SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store: None };
@@ -177,6 +179,7 @@ impl Gateway {
         self.stop_lifecycle.cancel();
         let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
         self.peers.close().await;
+        OptionFuture::from(self.peers.traces().cloned().map(Traces::shut_down)).await;
         result
     }
 }

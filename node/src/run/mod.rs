@@ -31,7 +31,7 @@ use std::time::Duration;
 use flotilla_etcd::KeyspaceName;
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, Contact, RangeId};
+use flotilla_types::{ClusterId, Contact, NodeId, RangeId};
 use futures::future::{BoxFuture, OptionFuture};
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
@@ -57,6 +57,7 @@ use crate::rpc::{self, ServeError};
 use crate::sql_threads::SqlThreads;
 use crate::store::{DirError, FaultError, Opened, RangeMemory, StartError, StoreDir};
 use crate::system::{CatalogCache, System};
+use crate::traces::{TraceConfig, TraceError, Traces};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,6 +75,9 @@ pub enum NodeError {
     /// The limit on open files is too low. Exit code 2.
     #[error(transparent)]
     OpenFiles(#[from] TooFewFiles),
+    /// The exporter of traces could not be created. Exit code 2.
+    #[error(transparent)]
+    Traces(#[from] TraceError),
     /// TLS could not be set up. Exit code 2 if the certificates are the cause, and 1 otherwise.
     #[error(transparent)]
     Sockets(#[from] SocketsError),
@@ -144,6 +148,7 @@ impl NodeError {
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Config(_) | Self::OpenFiles(_) | Self::Sockets(SocketsError::Certificates(_)) => 2,
+            Self::Traces(_) => 2,
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) | Self::NotSingle(_) => 3,
             Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
@@ -250,6 +255,7 @@ impl Node {
             peers.set_cluster(Some(dir.identity().cluster));
         }
 
+        start_traces(config.traces.clone(), &contact, &context, &peers).await?;
         let job_thread = SqlThreads::start("jobs", 1).map_err(NodeError::SqlThreads)?;
         let spill = SpillFile::start(&config.spill, Some((config.store.as_path(), config.reserve_bytes)));
         let spill = spill.map_err(NodeError::SqlThreads)?;
@@ -418,8 +424,27 @@ impl Node {
         self.stop_lifecycle.cancel();
         let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
         self.peers.close().await;
+        OptionFuture::from(self.peers.traces().cloned().map(Traces::shut_down)).await;
         result
     }
+}
+
+/// Starts the export of traces if `config` is set, and gives the tracer to `peers`.
+async fn start_traces(
+    config: Option<TraceConfig>,
+    contact: &Contact,
+    context: &Arc<NodeState>,
+    peers: &Peers,
+) -> Result<(), NodeError> {
+    let Some(config) = config else { return Ok(()) };
+    // The context owns the router, which owns the tracer.
+    let (contact, context) = (contact.clone(), Arc::downgrade(context));
+    let node_id = Box::new(move || {
+        let (_, node) = rpc::NodeContext::identity(context.upgrade()?.as_ref())?;
+        Some(node).filter(|node| *node != NodeId::GATEWAY)
+    });
+    peers.set_traces(run_blocking("start-traces", move || Traces::start(&config, &contact, node_id)).await??);
+    Ok(())
 }
 
 async fn transfer_leaderships(context: &NodeState, peers: &Peers) {

@@ -21,7 +21,11 @@ pub(super) fn start_router(
     // The seed keeps the request ids and transaction ids of this process apart from those of all others.
     let config = RouterConfig { seed: rand::random(), txn, watch, ..RouterConfig::default() };
     let (transport, background) = (Arc::new(PeerNetwork(Arc::clone(peers))), Arc::new(BackgroundTasks::default()));
-    (Router::new(transport, Arc::clone(clock) as _, Arc::clone(&background) as _, config), background)
+    let router = Router::new(transport, Arc::clone(clock) as _, Arc::clone(&background) as _, config);
+    if let Some(traces) = peers.traces() {
+        router.set_tracer(Box::new(traces.clone()));
+    }
+    (router, background)
 }
 
 /// Runs the router's background work, such as lock resolution. All tasks are cancelled when the node stops.

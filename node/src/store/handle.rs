@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use flotilla_kv::SharedSpan;
 use flotilla_range::check::ChunkedHash;
 use flotilla_range::event::Event;
 use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage, SupportView};
@@ -164,16 +165,22 @@ impl StoreHandle {
     /// # Errors
     /// See [`request_from`](Self::request_from).
     pub async fn request(&self, request: RangeRequest) -> Result<RangeReply, RangeError> {
-        self.request_from(self.store(), request).await
+        self.request_from(self.store(), request, None).await
     }
 
-    /// Executes a request on this store's replica of a range. `gateway` is the store of the node that sent it.
+    /// Executes a request on this store's replica of a range. `gateway` is the store of the node that sent it. The
+    /// lock waits and the consensus round of a sampled request become children of `span`.
     ///
     /// # Errors
     /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store has
     /// stopped, is stalled or its clock issues no timestamps, and `Ambiguous` if the store stopped or stalled while a
     /// request other than a read was in flight.
-    pub async fn request_from(&self, gateway: StoreId, request: RangeRequest) -> Result<RangeReply, RangeError> {
+    pub async fn request_from(
+        &self,
+        gateway: StoreId,
+        request: RangeRequest,
+        span: Option<SharedSpan>,
+    ) -> Result<RangeReply, RangeError> {
         let is_read = matches!(request.command, Command::Read { .. } | Command::Feed(_));
         let not_serving = |reason: &str| RangeError::StoreNotServing { store: self.store(), reason: reason.to_owned() };
         let mut stalled = self.shared.stalled.subscribe();
@@ -181,7 +188,7 @@ impl StoreHandle {
             return Err(not_serving(STALLED));
         }
         let (responder, outcome) = Responder::channel();
-        self.shared.mailbox.request(QueuedRequest { request, gateway, responder, queued_at: Instant::now() })?;
+        self.shared.mailbox.request(QueuedRequest { request, gateway, responder, span, queued_at: Instant::now() })?;
         let reason = tokio::select! {
             biased;
             outcome = outcome => match outcome {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Account, Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, Origin, Purpose, RangeId, RangeRequest,
-    Read, ReadAt, RequestId, SequenceOp, SplitExpiry, StoreId, WorkClass, Write, nanoseconds,
+    Read, ReadAt, RequestId, SequenceOp, SplitExpiry, StoreId, TraceContext, WorkClass, Write, nanoseconds,
 };
 
 use super::{WireError, key_out, required, restore, txn};
@@ -34,6 +34,7 @@ impl From<&RangeRequest> for wire::RangeRequest {
             account: request.origin.account.0,
             purpose: purpose.into(),
             is_background: request.origin.class == WorkClass::Background,
+            trace: TraceContext::encode(request.origin.trace).into(),
             command: Some(command),
         }
     }
@@ -150,7 +151,8 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
             range_request::Purpose::Liveness => Purpose::Liveness,
         };
         let class = if request.is_background { WorkClass::Background } else { WorkClass::Foreground };
-        let origin = Origin { account: Account(request.account), purpose, class };
+        let trace = TraceContext::decode(&request.trace);
+        let origin = Origin { account: Account(request.account), purpose, class, trace };
         let command = match required(request.command, "a request's command")? {
             C::Feed(feed) => Command::Feed(Box::new(feed.try_into()?)),
             C::Bulk(step) => Command::Bulk(step.try_into()?),

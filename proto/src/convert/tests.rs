@@ -16,7 +16,8 @@ use crate::internal as wire;
 fn requests_replies_and_errors_round_trip() {
     for command in commands() {
         let (purpose, class) = (Purpose::Liveness, flotilla_types::WorkClass::Background);
-        let origin = Origin { account: Account::of_user("ann"), purpose, class };
+        let trace = flotilla_types::TraceContext::new([1; 16], [2; 8]);
+        let origin = Origin { account: Account::of_user("ann"), purpose, class, trace };
         let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1500), origin, command };
         let bytes = wire::RangeRequest::from(&request).encode_to_vec();
         let back = wire::RangeRequest::decode(&bytes[..]).unwrap();

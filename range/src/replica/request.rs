@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::eval::txn::conflicts::PushedTxns;
 use crate::eval::txn::resolve::FoundLocks;
-use crate::event::{CallerId, Effect, ReadClass};
+use crate::event::{CallerId, Effect, Phase, ReadClass};
 
 /// Maximum number of requests per range that hold latches or wait for latches, the clock, a ReadIndex round, the
 /// read pool or a leader: enough for several consensus rounds at full load. Requests that wait for locks have a
@@ -105,6 +105,16 @@ impl PendingRequest {
     /// Returns the transaction that has sent the request, if it is an operation on keys.
     pub(super) fn txn(&self) -> Option<TxnId> {
         if let Command::Txn { header, .. } = &self.request.command { Some(header.meta.id) } else { None }
+    }
+
+    /// Returns whether the request belongs to a trace.
+    pub(super) const fn is_sampled(&self) -> bool {
+        self.request.origin.trace.is_some()
+    }
+
+    /// Returns the report that the request begins `phase`, if it is sampled.
+    pub(super) fn begin_phase(&self, phase: Phase, blocker: Option<TxnId>) -> Option<Effect> {
+        self.is_sampled().then(|| Effect::PhaseBegan { caller: self.caller, phase, blocker })
     }
 
     /// Returns the number of keys that the request locks, writes or resolves, if it is bulk work or they are many.

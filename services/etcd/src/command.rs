@@ -28,6 +28,9 @@ pub(crate) struct Command {
     /// The time until the client's deadline when the command was sent. The sequencer starts no command after it.
     #[prost(uint64, tag = "13")]
     pub(crate) timeout_ms: u64,
+    /// The encoded `TraceContext` of a sampled request, and otherwise empty.
+    #[prost(bytes = "vec", tag = "14")]
+    pub(crate) trace: Vec<u8>,
 }
 
 impl Command {

@@ -14,6 +14,7 @@ mod stand_in;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod traceparent;
 mod tree;
 
 use pg_query::NodeEnum;
@@ -26,6 +27,7 @@ pub use self::script::Splitter;
 pub(crate) use self::shape::{LiteralToken, Shape};
 pub use self::stand_in::{created_names, stand_in};
 pub(crate) use self::tokens::normalize;
+pub(crate) use self::traceparent::find_traceparent;
 pub(crate) use self::tree::{child, malformed, required, string, strings};
 use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, error};

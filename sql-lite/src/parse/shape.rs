@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use super::rescans::{Scanner, continues_tag, is_operator, starts_name};
+use super::traceparent::find_traceparent;
 use crate::value::Type;
 
 /// Maximum length of a statement that is normalized, in bytes.
@@ -17,7 +18,8 @@ const BEFORE_OPERAND: &str = "( [ , and between case else from limit not offset 
 
 /// A statement's text without its literals: plain numbers, and strings in single quotes without escapes.
 pub(crate) struct Shape {
-    /// The text with a zero byte and a letter for the type in place of each literal. All else is unchanged.
+    /// The text with a zero byte and a letter for the type in place of each literal, and in place of a `traceparent`,
+    /// which differs in every execution. All else is unchanged.
     pub(crate) text: String,
     pub(crate) literals: Vec<LiteralToken>,
 }
@@ -50,6 +52,7 @@ impl Shape {
         }
         let mut shape = Self { text: String::with_capacity(sql.len() + 16), literals: Vec::new() };
         let (mut scanner, mut previous, mut copied) = (Scanner::new(sql), &b""[..], 0);
+        let traceparent = find_traceparent(sql).map(|(_, offsets)| offsets);
         while let Some(byte) = scanner.rest().first().copied() {
             let start = scanner.at;
             if byte.is_ascii_whitespace() {
@@ -71,6 +74,12 @@ impl Shape {
                 copied = scanner.at;
             } else {
                 skip_token(&mut scanner, byte);
+                if let Some(value) = traceparent.as_ref().filter(|value| start < value.start && value.end < scanner.at)
+                    && sql.as_bytes()[start..].starts_with(b"/*")
+                {
+                    shape.text.extend([sql.get(copied..value.start)?, "\0t"]);
+                    copied = value.end;
+                }
             }
             previous = sql.as_bytes().get(start..scanner.at).unwrap_or_default();
         }

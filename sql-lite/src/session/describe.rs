@@ -51,7 +51,7 @@ pub(super) async fn prepare(
         return Err(error!(INDETERMINATE_DATATYPE, "could not determine data type of parameter ${}", position + 1));
     }
     let columns = utility_columns(&query, session, &mut runner.portals)?;
-    Ok(Prepared { query: Some(query), parameters, domains: Vec::new(), columns })
+    Ok(Prepared { query: Some(query), parameters, domains: Vec::new(), columns, traceparent: None })
 }
 
 /// Resolves the type OIDs of a `Parse` message, in which 0 leaves the type open.

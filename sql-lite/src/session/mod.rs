@@ -46,6 +46,7 @@ mod snapshots;
 mod starvation;
 mod statistics;
 mod temporaries;
+mod trace;
 mod transaction;
 mod utility;
 
@@ -54,6 +55,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_kv::in_span;
+use flotilla_types::TraceParent;
 use futures::future::{Either, select};
 
 use self::calls::{Calls, before_parsing, check_script, simple_call};
@@ -74,9 +77,10 @@ use self::runner::Runner;
 use self::shared::Shared;
 pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
 pub use self::statistics::StatementTotals;
+use self::trace::finish_span;
 use crate::context::Settings;
 use crate::error::{Result, SqlError, error};
-use crate::parse::split_statements;
+use crate::parse::{find_traceparent, split_statements};
 use crate::schema::Snapshot;
 use crate::value::{Datum, Type};
 
@@ -89,11 +93,14 @@ pub struct Session {
     reported: Option<Arc<Settings>>,
     /// The errors of the stored settings that could not be applied at the start.
     skipped_settings: Vec<SqlError>,
+    /// The trace context of the last statement.
+    traceparent: Option<TraceParent>,
 }
 
 impl Session {
     fn new(shared: Arc<Shared>) -> Self {
-        Self { runner: Runner::new(Arc::clone(&shared)), shared, reported: None, skipped_settings: Vec::new() }
+        let runner = Runner::new(Arc::clone(&shared));
+        Self { runner, shared, reported: None, skipped_settings: Vec::new(), traceparent: None }
     }
 
     /// Lets the sessions of other users go first if this one's user takes much CPU time. Call this before each message.
@@ -104,8 +111,10 @@ impl Session {
 
     /// Runs a query string, including the commit of its implicit transaction.
     pub async fn simple_query(&mut self, sql: &str, client: &mut dyn Client) -> Result<(), SqlError> {
+        let span = self.begin_span("sql.query", |_| find_traceparent(sql).map(|(parent, _)| parent));
         let mut request = Request::new(&self.shared, Some(client));
-        let result = catch_panic(pin!(self.run_query_string(sql, &mut request))).await;
+        let result = in_span(span.as_ref(), pin!(catch_panic(pin!(self.run_query_string(sql, &mut request))))).await;
+        finish_span(span, &result);
         self.respond(result, request).await
     }
 
@@ -165,8 +174,14 @@ impl Session {
         sync_follows: bool,
         client: &mut dyn Client,
     ) -> Result<(), SqlError> {
+        let span = self.begin_span("sql.execute", |session| session.runner.portals.get(portal)?.statement.traceparent);
         let mut request = Request::new(&self.shared, Some(client));
-        let result = catch_panic(pin!(self.run_portal(portal, rows_max, sync_follows, &mut request))).await;
+        let result = in_span(
+            span.as_ref(),
+            pin!(catch_panic(pin!(self.run_portal(portal, rows_max, sync_follows, &mut request)))),
+        )
+        .await;
+        finish_span(span, &result);
         self.respond(result, request).await
     }
 
@@ -182,8 +197,11 @@ impl Session {
 
     /// Ends the implicit transaction, if there is one.
     pub async fn sync(&mut self) -> Result<(), SqlError> {
+        let commits = self.runner.txn.is_some() && self.status() == TransactionStatus::Idle;
+        let span = if commits && self.traceparent.is_some() { self.begin_span("sql.sync", |_| None) } else { None };
         let mut request = Request::new(&self.shared, None);
-        let result = catch_panic(pin!(self.runner.commit_implicit(&mut request))).await;
+        let result = in_span(span.as_ref(), pin!(catch_panic(pin!(self.runner.commit_implicit(&mut request))))).await;
+        finish_span(span, &result);
         self.end_message(result).await
     }
 
@@ -283,8 +301,9 @@ impl Session {
                 self.runner.check_accepts(&query)?;
                 describe::prepare(query, parameters, &self.shared, &mut self.runner).await?
             }
-            None => Prepared { query: None, parameters, domains: Vec::new(), columns: None },
+            None => Prepared { query: None, parameters, domains: Vec::new(), columns: None, traceparent: None },
         };
+        let statement = Prepared { traceparent: find_traceparent(sql).map(|(parent, _)| parent), ..statement };
         let (statement, time) = (Arc::new(statement.with_domains(&declared)), self.shared.node.wall_time());
         self.shared.prepared.insert(name, Registration { statement, time, is_from_sql: false, _memory: memory })
     }

@@ -102,6 +102,10 @@ impl Portals {
         Ok(())
     }
 
+    pub(super) fn get(&self, name: &str) -> Option<&Portal> {
+        self.by_name.get(name)
+    }
+
     pub(super) fn get_mut(&mut self, name: &str) -> Option<&mut Portal> {
         self.by_name.get_mut(name)
     }

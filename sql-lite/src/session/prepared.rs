@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_types::TraceParent;
 use parking_lot::Mutex;
 
 use super::Format;
@@ -29,6 +30,8 @@ pub(super) struct Prepared {
     pub(super) domains: Vec<(usize, DomainUse)>,
     /// `None` if the statement returns no rows.
     pub(super) columns: Option<Columns>,
+    /// The trace context in a comment of the `Parse` message.
+    pub(super) traceparent: Option<TraceParent>,
 }
 
 impl Prepared {
@@ -55,6 +58,7 @@ impl Prepared {
             parameters: statement.parameters.clone(),
             domains: Vec::new(),
             columns: output_columns(statement),
+            traceparent: None,
         }
     }
 

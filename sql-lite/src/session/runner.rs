@@ -16,6 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use flotilla_kv::current_span;
 use flotilla_types::Isolation;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -225,6 +226,9 @@ impl Runner {
     /// Shows `query` as the session's running statement in `pg_stat_activity`.
     fn show_activity(&self, query: &Query) {
         let summary = Arc::clone(query.summary());
+        if let Some(span) = current_span() {
+            span.set_text("db.query.text", &summary.normalized);
+        }
         let mut activity = self.session.activity.lock();
         activity.state = "active";
         activity.statement_time = self.session.node.wall_time();

@@ -13,6 +13,7 @@ use super::Admitted;
 use crate::auth::{Operation, Principal};
 use crate::rpc::buffers::ClientMemory;
 use crate::rpc::status::denial_status;
+use crate::rpc::trace::Traced;
 
 /// An admitted `Kv` request whose keys have not been checked against the user's grants. Dropping it releases its slot.
 pub(crate) struct Unauthorized(Admitted);
@@ -26,12 +27,17 @@ impl Unauthorized {
 
     /// Admits an operation for which its stream has already acquired a slot.
     pub(crate) fn for_stream(router: Router, principal: Principal, memory: ClientMemory, deadline: Duration) -> Self {
-        Self::new(Admitted { router, principal, memory, deadline, _slot: None })
+        Self::new(Admitted { router, principal, memory, deadline, traceparent: None, _slot: None })
     }
 
     /// Returns the user of the request.
     pub(crate) const fn principal(&self) -> &Principal {
         &self.0.principal
+    }
+
+    /// Returns the means to trace a request whose service checks the grants itself.
+    pub(crate) fn traced(&self, operation: &'static str) -> Traced<'_> {
+        self.0.traced(operation)
     }
 
     /// Checks that the user may execute `operation` now, and returns the means to do so. A request that consists of

@@ -22,7 +22,7 @@ use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
 use flotilla_system::versions::Versions;
 use flotilla_types::budget::{Budget, Consumer, Reservation};
-use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
+use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, TraceParent, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
@@ -34,7 +34,7 @@ use self::waiting::WaitingSlot;
 use super::buffers::{BufferLimits, Buffers, ClientMemory, Rpc};
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
-use super::trace::{Traced, record_request_id};
+use super::trace::{Traced, record_request_id, traceparent};
 use crate::auth::Principal;
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
@@ -129,6 +129,8 @@ pub(crate) struct Admitted {
     pub(crate) memory: ClientMemory,
     /// Deadline on the router's monotonic clock.
     pub(crate) deadline: Duration,
+    /// The caller's trace context. `None` on `Kv.Stream`, whose operations come from many callers.
+    traceparent: Option<TraceParent>,
     /// `None` for an operation on `Kv.Stream`, whose slot is held by the stream's [`StreamSlots`].
     _slot: Option<Slot>,
 }
@@ -175,7 +177,8 @@ impl Admission {
         };
         let slot = Slot::InFlight { _slot: RequestSlot::new(self, method, acquired.ok_or_else(too_many_requests)?) };
         let deadline = router.clock().mono() + self.timeout(request.metadata());
-        Ok(Admitted { router, principal, memory, deadline, _slot: Some(slot) })
+        let traceparent = traceparent(request.metadata());
+        Ok(Admitted { router, principal, memory, deadline, traceparent, _slot: Some(slot) })
     }
 
     /// Returns the shares of a request's user. The requests of the console and of other nodes have no [`Rpc`].
@@ -448,7 +451,7 @@ impl Admitted {
 
     /// Returns the means to run one `operation` of this request in a tracing span.
     pub(crate) fn traced(&self, operation: &'static str) -> Traced<'_> {
-        Traced { router: &self.router, user: self.principal.user(), operation, txn: None }
+        Traced { router: &self.router, user: self.principal.user(), operation, txn: None, parent: self.traceparent }
     }
 }
 

@@ -18,6 +18,7 @@ use super::{Admission, Admitted, Slot, Unauthorized, client_timeout, not_serving
 use crate::auth::{Operation, Principal};
 use crate::rpc::buffers::{Unbuffered, unbuffered_response};
 use crate::rpc::status::{denial_status, overloaded};
+use crate::rpc::trace::traceparent;
 
 /// Maximum value of `wait_ms`.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -70,8 +71,8 @@ impl Admission {
             Some(_) => (wait.min(timeout - (timeout / 4).min(WORK_MARGIN_MAX)), timeout),
             None => (wait, wait + timeout),
         };
-        let now = router.clock().mono();
-        let admitted = Admitted { router, principal, memory, deadline: now + timeout, _slot: Some(slot) };
+        let (now, traceparent) = (router.clock().mono(), traceparent(request.metadata()));
+        let admitted = Admitted { router, principal, memory, deadline: now + timeout, traceparent, _slot: Some(slot) };
         Ok((Unauthorized::new(admitted), now + wait))
     }
 

@@ -9,14 +9,14 @@ mod queues;
 mod sessions;
 mod topics;
 
-use std::pin::Pin;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::{Action, CoordinationError, Coordinator, Executed};
 use flotilla_proto::v1;
 use flotilla_types::BatchOp;
-use futures::future::{BoxFuture, FutureExt as _, ready};
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -94,8 +94,8 @@ impl Call<'_> {
     }
 
     /// Runs work that does not wait, and logs it if it is slow.
-    async fn run<T>(&self, mut work: Work<'_, T>) -> Result<T, Status> {
-        self.admitted.traced(self.name).run(Pin::new(&mut work)).await.map_err(|error| self.status(error))
+    async fn run<T>(&self, work: Work<'_, T>) -> Result<T, Status> {
+        self.admitted.traced(self.name).run(pin!(work.map_err(|error| self.status(error)))).await
     }
 
     /// Runs the work of a request from `admit_waiting`. A shutdown or a revocation interrupts its wait.
@@ -103,7 +103,10 @@ impl Call<'_> {
         if self.wait_until.is_none() {
             return self.run(work).await;
         }
-        self.admission.wait(&self.admitted, request, work).await?.map_err(|error| self.status(error))
+        let wait = pin!(async {
+            self.admission.wait(&self.admitted, request, work).await?.map_err(|error| self.status(error))
+        });
+        self.admitted.traced(self.name).run_unlogged(wait).await
     }
 
     /// Commits `action` and `writes` in one transaction under `fences`, at most once per request id.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use flotilla_kv::{ScanChunk, ScanMeter, ScanRequest};
 use flotilla_proto::v1;
 use flotilla_types::{Key, keys};
+use futures::TryFutureExt as _;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use prost::Message as _;
 use tonic::Status;
@@ -62,8 +63,8 @@ impl Scan {
         let read = || {
             let request = ScanRequest { bytes_max, ..next.clone() };
             async move {
-                let scan = pin!(router.scan(request, deadline));
-                let chunk = admitted.traced(Method::Scan.name()).run(scan).await.map_err(|error| kv_status(&error))?;
+                let scan = pin!(router.scan(request, deadline).map_err(|error| kv_status(&error)));
+                let chunk = admitted.traced(Method::Scan.name()).run(scan).await?;
                 let (resume, at, response) = (chunk.resume.clone(), chunk.timestamp, scan_response(chunk)?);
                 Ok((response.encoded_len(), response, resume, at))
             }

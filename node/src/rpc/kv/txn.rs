@@ -33,7 +33,7 @@ use crate::rpc::admission::{Admission, Admitted, Unauthorized, not_serving, reda
 use crate::rpc::buffers::{Decoded, Messages, Reservation, exhausted};
 use crate::rpc::coordination::convert::{self, coordination_status, parse_fences};
 use crate::rpc::status::{denial_status, error_status, kv_status, reason};
-use crate::rpc::trace::Traced;
+use crate::rpc::trace::{Traced, TracedError};
 
 const HANDLE_VERSION: u8 = 1;
 /// Maximum number of open savepoints per transaction.
@@ -63,6 +63,15 @@ impl From<KvError> for StepError {
 impl From<Status> for StepError {
     fn from(status: Status) -> Self {
         Self::Rejected(status)
+    }
+}
+
+impl TracedError for StepError {
+    fn error_type(&self) -> String {
+        match self {
+            Self::Txn(error) => reason(error).as_str().to_owned(),
+            Self::Rejected(status) => status.error_type(),
+        }
     }
 }
 

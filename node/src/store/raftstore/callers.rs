@@ -10,6 +10,7 @@ use flotilla_types::budget::Reservation;
 use parking_lot::Mutex;
 use slab::Slab;
 
+use super::phases::PhaseSpans;
 use super::responses::Responder;
 use crate::store::range_memory::ResultOwner;
 
@@ -17,6 +18,8 @@ use crate::store::range_memory::ResultOwner;
 pub(crate) struct Caller {
     pub(crate) responder: Responder,
     pub(crate) owner: ResultOwner,
+    /// Set if the request is sampled.
+    pub(crate) phases: Option<Box<PhaseSpans>>,
     /// Covers the request, unless that is small.
     pub(crate) _memory: Option<Reservation>,
 }
@@ -38,9 +41,22 @@ impl Callers {
         CallerId(((slot as u64) << u8::BITS) | u64::from(shard.0))
     }
 
+    /// Calls `change` with the spans of a caller's request, if it has any.
+    pub(crate) fn update_phases(&self, caller: CallerId, change: impl FnOnce(&mut PhaseSpans)) {
+        let Some((table, slot)) = self.locate(caller) else { return };
+        if let Some(phases) = table.lock().get_mut(slot).and_then(|caller| caller.phases.as_mut()) {
+            change(phases);
+        }
+    }
+
     /// Removes a caller and returns it. The id may be reused afterwards.
     pub(crate) fn remove(&self, caller: CallerId) -> Option<Caller> {
-        self.0.get(usize::from(caller.0 as u8))?.lock().try_remove((caller.0 >> u8::BITS) as usize)
+        let (table, slot) = self.locate(caller)?;
+        table.lock().try_remove(slot)
+    }
+
+    fn locate(&self, caller: CallerId) -> Option<(&Mutex<Slab<Caller>>, usize)> {
+        Some((self.0.get(usize::from(caller.0 as u8))?, (caller.0 >> u8::BITS) as usize))
     }
 }
 
@@ -67,7 +83,8 @@ mod tests {
     #[tokio::test]
     async fn caller_id_is_unique_until_removed() {
         let callers = Callers::new(2);
-        let caller = || Caller { responder: Responder::channel().0, owner: ResultOwner::default(), _memory: None };
+        let caller =
+            || Caller { responder: Responder::channel().0, owner: ResultOwner::default(), phases: None, _memory: None };
         let (a, b) = (callers.insert(ShardId(0), caller()), callers.insert(ShardId(1), caller()));
         assert_ne!(a, b);
         assert!(callers.remove(CallerId::NONE).is_none());

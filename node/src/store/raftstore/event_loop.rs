@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use flotilla_kv::error_class;
 use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, Now, Readers, ShardId};
 use flotilla_range::liveness::SupportView;
 use flotilla_range::message::PeerMessage;
@@ -35,6 +36,7 @@ use tokio::sync::oneshot;
 use super::callers::{Caller, Callers, WriteSample};
 use super::leaderless::LeaderlessTracker;
 use super::mailbox::Mailbox;
+use super::phases::PhaseSpans;
 use super::responses::{RangeResult, ResponseDispatcher};
 use super::service_time::ServiceTime;
 use super::shard_mailbox::{Batch, Query, QueuedRequest};
@@ -295,7 +297,7 @@ impl RaftStoreLoop {
 
     /// Returns the event for a request, or rejects the request if its user has no memory for it.
     fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Option<Event> {
-        let QueuedRequest { mut request, gateway, responder, queued_at } = queued;
+        let QueuedRequest { mut request, gateway, responder, span, queued_at } = queued;
         let memory = match self.memory.reserve_request(&request) {
             Ok(memory) => memory,
             Err(error) => {
@@ -308,7 +310,8 @@ impl RaftStoreLoop {
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let is_write = matches!(request.command, Command::Write { .. });
         let owner = ResultOwner::of(&request);
-        let caller = self.callers.insert(self.shard, Caller { responder, owner, _memory: memory });
+        let phases = span.map(|span| Box::new(PhaseSpans::new(span)));
+        let caller = self.callers.insert(self.shard, Caller { responder, owner, phases, _memory: memory });
         if is_write && state.sample.is_none() {
             let range = request.range;
             state.sample = Some(WriteSample {
@@ -399,6 +402,10 @@ impl RaftStoreLoop {
                 Effect::Timing(name, time) => {
                     state.histograms.entry(name).or_insert_with(|| metrics::histogram!(name)).record(time);
                 }
+                Effect::PhaseBegan { caller, phase, blocker } => {
+                    self.callers.update_phases(caller, |phases| phases.begin(phase, blocker));
+                }
+                Effect::PhaseEnded { caller, phase } => self.callers.update_phases(caller, |phases| phases.end(phase)),
             }
         }
         if !state.sends.is_empty() {
@@ -465,7 +472,10 @@ impl RaftStoreLoop {
                 self.metrics.quorum.record(durable.elapsed());
                 self.metrics.write.record(sample.queued_at.elapsed());
             }
-            if let Some(Caller { responder, owner, .. }) = self.callers.remove(caller) {
+            if let Some(Caller { responder, owner, phases, .. }) = self.callers.remove(caller) {
+                if let Some(phases) = phases {
+                    phases.finish(result.as_ref().err().map(error_class));
+                }
                 self.responses.push(responder, result.and_then(|reply| self.memory.charge_result(owner, reply)));
             }
         }

@@ -5,6 +5,7 @@ pub(super) mod callers;
 pub(super) mod event_loop;
 pub(super) mod leaderless;
 pub(super) mod mailbox;
+mod phases;
 mod queue_limit;
 pub(super) mod responses;
 pub(super) mod service_time;

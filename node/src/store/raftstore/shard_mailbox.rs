@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use flotilla_kv::SharedSpan;
 use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
@@ -38,6 +39,8 @@ pub(crate) struct QueuedRequest {
     pub(crate) request: RangeRequest,
     pub(crate) gateway: StoreId,
     pub(crate) responder: Responder,
+    /// Set if the request is sampled.
+    pub(crate) span: Option<SharedSpan>,
     pub(crate) queued_at: Instant,
 }
 

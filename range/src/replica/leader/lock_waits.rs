@@ -29,7 +29,7 @@ use flotilla_types::{
 use crate::concurrency::latches::LatchId;
 use crate::eval::Blocker;
 use crate::eval::txn::lock_view::{AbortedTxns, LockView};
-use crate::event::Effect;
+use crate::event::{Effect, Phase};
 use crate::raft::Ctx;
 use crate::replica::request::{MAX_QUEUED_REQUESTS, PendingRequest, overloaded};
 
@@ -202,6 +202,8 @@ impl LockWaits {
         effects: &mut Vec<Effect>,
     ) {
         let Some(mut pending) = self.admit(pending, effects) else { return };
+        let holder = self.queues.get(key).and_then(|queue| queue.holders.first());
+        effects.extend(pending.begin_phase(Phase::LockWait, holder.map(|holder| holder.txn.id)));
         self.join_queue(&mut pending, key, mono);
         self.insert(pending, Vec::new(), mono);
     }
@@ -220,6 +222,7 @@ impl LockWaits {
         // A locking read that only has to push the owners of compatible intents waits like a reader.
         let has_conflict = blockers.iter().any(|blocker| blocker.kind == PushKind::End);
         blockers.retain(|blocker| blocker.kind == PushKind::End || !has_conflict);
+        effects.extend(pending.begin_phase(Phase::LockWait, blockers.first().map(|blocker| blocker.txn.id)));
         pending.lock_wait.queue.take_if(|_| !has_conflict);
         if txn_of(&pending).is_some() && !is_nowait(&pending) {
             let locked_by = |blocker: &Blocker| Box::new(LockedBy { key: blocker.key.clone(), holder: blocker.txn.id });

@@ -88,7 +88,7 @@ use crate::codec::entry::EntryCommand;
 use crate::concurrency::latches::{Access, LatchId};
 use crate::eval::txn::lock_view::UnreplicatedLocks;
 use crate::eval::{EvalError, Evaluated, RETRY_WINDOW};
-use crate::event::{CallerId, Effect, ReadClass, Readers, Waiter};
+use crate::event::{CallerId, Effect, Phase, ReadClass, Readers, Waiter};
 use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
@@ -543,6 +543,8 @@ impl Leader {
             }
             self.propose(core, ctx, entry, effects);
         }
+        let is_sampled = pending.is_sampled();
+        effects.extend(pending.begin_phase(Phase::Consensus, None));
         let PendingRequest { caller, request, deadline, block, .. } = *pending;
         let _block = block.filter(|_| core.group.follows(SafetyRule::BlockedUntilApplied));
         let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
@@ -555,7 +557,7 @@ impl Leader {
         }
         entry.push(
             EntryCommand { request: id, body },
-            Proposal { caller: Some(caller), latch, reply, deadline, _block },
+            Proposal { caller: Some(caller), latch, reply, deadline, is_sampled, _block },
         );
     }
 
@@ -608,7 +610,7 @@ impl Leader {
         match self.admin.check_lease(core).and_then(|()| split::propose(core, &mut self.caches.txns, ctx, admin)) {
             Ok((pos, reply)) => {
                 let PendingRequest { caller, deadline, block: _block, .. } = pending;
-                let proposal = Proposal { caller: Some(caller), latch, reply, deadline, _block };
+                let proposal = Proposal { caller: Some(caller), latch, reply, deadline, is_sampled: false, _block };
                 self.proposals.insert(pos, ctx.mono, vec![proposal]);
                 if let Some(changes) = &mut self.changes {
                     changes.on_split_proposed(pos.index);
@@ -688,9 +690,12 @@ impl Leader {
         if self.proposals.is_empty() {
             self.sequencer.release_batch();
         }
-        for Proposal { caller, latch, reply, deadline, .. } in proposals {
+        for Proposal { caller, latch, reply, deadline, is_sampled, .. } in proposals {
             match caller {
-                Some(caller) if term == pos.term && accepted => core.reply(ctx, caller, reply, deadline, replies),
+                Some(caller) if term == pos.term && accepted => {
+                    replies.extend(is_sampled.then(|| Effect::PhaseEnded { caller, phase: Phase::Consensus }));
+                    core.reply(ctx, caller, reply, deadline, replies);
+                }
                 // Another entry replaced this one, or the lease had ended. The command has no effect and never will.
                 Some(caller) => replies.push(Effect::Reply { caller, result: Err(self.admin.not_leaseholder(core)) }),
                 None => {}
@@ -754,6 +759,8 @@ impl Leader {
     ) {
         for pending in requests {
             effects.push(lock_waits::wait_time(&pending, ctx.mono));
+            let (caller, phase) = (pending.caller, Phase::LockWait);
+            effects.extend(pending.is_sampled().then(|| Effect::PhaseEnded { caller, phase }));
             self.submit(core, ctx, pending, effects);
         }
     }

@@ -25,6 +25,8 @@ pub(super) struct Proposal {
     /// The reply to send if the command takes effect.
     pub(super) reply: RangeReply,
     pub(super) deadline: Duration,
+    /// Whether the beginning of `Phase::Consensus` was reported.
+    pub(super) is_sampled: bool,
     /// Keeps the holders of read leases from serving the written keys until the command is applied.
     pub(super) _block: Option<Block>,
 }
@@ -164,6 +166,7 @@ mod tests {
                 latch,
                 reply,
                 deadline: Duration::from_secs(second),
+                is_sampled: false,
                 _block: None,
             }
         };

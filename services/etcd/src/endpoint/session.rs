@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::KeySpan;
+use flotilla_kv::current_span;
+use flotilla_types::{KeySpan, TraceContext};
 use futures::stream::BoxStream;
 
 use super::Endpoint;
@@ -256,6 +257,7 @@ impl Session {
             operation: Some(operation),
             user: self.caller.consumer().name().unwrap_or_default().to_owned(),
             writes_all_keys: uses_lease_keys && self.caller.allows(Access::Write, &self.all_keys()),
+            trace: TraceContext::encode(current_span().map(|span| span.context())),
             ..Command::default()
         };
         let mut outcome = state.forwarder.submit(command, deadline).await?;

@@ -17,11 +17,15 @@ mod watchers;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use flotilla_kv::{Backoff, Router, ScanRequest, WatchCursor, WatchRequest};
+use flotilla_kv::{
+    Backoff, ChildKind, Router, ScanRequest, SharedSpan, WatchCursor, WatchRequest, current_span, in_span,
+    span_of_batch,
+};
 use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, Row, SafetyRule, Timestamp};
 use futures::FutureExt;
@@ -54,12 +58,19 @@ const SCANS_MAX: usize = 32;
 #[derive(Clone)]
 pub(crate) struct Log(Arc<Shared>);
 
+/// A call of [`Log::sync`] that waits for the next read of the head.
+struct Reader {
+    sender: oneshot::Sender<Result<()>>,
+    /// Set if the caller's request is sampled.
+    span: Option<SharedSpan>,
+}
+
 struct Shared {
     stored: StoredLog,
     config: EtcdConfig,
     memory: Mutex<Memory>,
     /// The linearizable reads that wait for the next read of the head.
-    readers: Batcher<oneshot::Sender<Result<()>>>,
+    readers: Batcher<Reader>,
     scans: Arc<Scans>,
 }
 
@@ -135,7 +146,8 @@ impl Log {
             return self.current();
         }
         let (sender, receiver) = oneshot::channel();
-        if self.0.readers.push(sender)? {
+        let span = current_span().and_then(|span| span.child("etcd.read_head", ChildKind::Internal));
+        if self.0.readers.push(Reader { sender, span })? {
             self.router().tasks().spawn(self.clone().serve_readers().boxed());
         }
         match self.router().before(deadline, receiver).await {
@@ -157,10 +169,14 @@ impl Log {
 
     async fn serve_readers(self) {
         while let Some(readers) = self.0.readers.take(|_| true) {
-            let result = self.read_to_head(self.mono() + SYNC_TIMEOUT).await;
-            for reader in readers {
+            let span = span_of_batch(readers.iter().filter_map(|reader| reader.span.as_ref()));
+            let result = in_span(span, pin!(self.read_to_head(self.mono() + SYNC_TIMEOUT))).await;
+            for Reader { sender, span } in readers {
+                if let Some(span) = span {
+                    span.finish(result.is_err().then_some("unavailable"));
+                }
                 // The reader may have given up.
-                let _ = reader.send(result.clone());
+                let _ = sender.send(result.clone());
             }
         }
     }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::StoreId;
 use flotilla_types::budget::{Budget, Consumer};
+use flotilla_types::{StoreId, TraceContext};
 use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use parking_lot::Mutex;
@@ -84,6 +84,8 @@ impl Host {
     /// Runs a command. The result is `Ambiguous` if the deadline passes first.
     pub(crate) async fn submit(self: &Arc<Self>, command: Command, deadline: Duration) -> Outcome {
         let large_for = command.is_large.then(|| command.consumer());
+        let parent = TraceContext::decode(&command.trace);
+        let span = parent.and_then(|parent| self.log.router().tracer()?.resume("etcd.sequencer", parent));
         let work = Work::Command(command);
         if let Some(consumer) = large_for
             && let Err(error) = Box::pin(self.read_ahead(&work, &consumer, deadline)).await
@@ -91,7 +93,7 @@ impl Host {
             return error.into();
         }
         let (reply, outcome) = oneshot::channel();
-        if let Err(error) = self.enqueue(Pending { work, deadline, reply: Some(reply) }) {
+        if let Err(error) = self.enqueue(Pending { work, deadline, reply: Some(reply), span }) {
             return error.into();
         }
         self.log.router().before(deadline, outcome).await.and_then(Result::ok).unwrap_or(Outcome::Ambiguous(()))

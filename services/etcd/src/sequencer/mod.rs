@@ -27,10 +27,12 @@ mod throttled;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use flotilla_kv::{SharedSpan, in_span, span_of_batch};
 use flotilla_types::Purpose;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{BoxFuture, RemoteHandle};
@@ -85,10 +87,20 @@ struct Pending {
     deadline: Duration,
     /// `None` for a lease expiry, which has no client. Dropping the sender reports an ambiguous outcome.
     reply: Option<oneshot::Sender<Outcome>>,
+    /// Set if the client's request is sampled.
+    span: Option<SharedSpan>,
 }
 
 impl Pending {
     fn respond(self, outcome: Outcome) {
+        if let Some(span) = self.span {
+            span.finish(match outcome {
+                Outcome::Rejected(_) => Some("rejected"),
+                Outcome::Unavailable(_) => Some("unavailable"),
+                Outcome::Ambiguous(()) => Some("ambiguous"),
+                _ => None,
+            });
+        }
         if let Some(reply) = self.reply {
             // The client may have gone.
             let _ = reply.send(outcome);
@@ -266,7 +278,7 @@ impl<'a> Sequencer<'a> {
         let is_ready = |id: &i64| !self.failed_expiries.contains_key(id) && !self.large_writes.has_expiry_of(*id);
         let expired: Vec<_> = self.leases.expired().filter(is_ready).take(EXPIRIES_MAX).collect();
         self.has_more_expiries = expired.len() == EXPIRIES_MAX;
-        let expire = |id| Pending { work: Work::Expire(id), deadline: Duration::MAX, reply: None };
+        let expire = |id| Pending { work: Work::Expire(id), deadline: Duration::MAX, reply: None, span: None };
         self.waiting.extend(expired.into_iter().map(expire));
     }
 
@@ -360,7 +372,8 @@ impl<'a> Sequencer<'a> {
             }
         }
         let append = evaluation.finish();
-        let result = self.commit(append, !evaluated.is_empty()).await;
+        let span = span_of_batch(evaluated.iter().filter_map(|(pending, _)| pending.span.as_ref()));
+        let result = in_span(span, pin!(self.commit(append, !evaluated.is_empty()))).await;
         let failure = match &result {
             Ok(()) => None,
             Err(EtcdError::Ambiguous) => Some(EtcdError::Ambiguous),

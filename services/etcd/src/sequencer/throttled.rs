@@ -84,7 +84,7 @@ mod tests {
 
     fn command(user: &str, is_large: bool) -> Pending {
         let work = Work::Command(Command { user: user.to_owned(), is_large, ..Command::default() });
-        Pending { work, deadline: Duration::MAX, reply: None }
+        Pending { work, deadline: Duration::MAX, reply: None, span: None }
     }
 
     fn users(batch: &VecDeque<Pending>) -> Vec<&str> {

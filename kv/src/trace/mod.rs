@@ -3,14 +3,21 @@
 //! [`Trace::collect`] puts a trace into a thread-local variable for the duration of each poll of the request's future,
 //! and the retry loop adds to it. This needs no allocation and no extra parameter. Work in other tasks, such as
 //! heartbeats and lock cleanup, is not recorded. A trace contains no keys and no values.
+//!
+//! Every request gets this summary. A sampled one also has a current span (span.rs), and each attempt gets a child.
+
+pub(crate) mod span;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::Duration;
 
-use flotilla_types::{RangeError, RangeId, Reply, RequestId, Row, StoreId, TxnOpResult, TxnRejection};
+use flotilla_types::{
+    Command, RangeError, RangeId, Read, Reply, RequestId, Row, StoreId, TxnOp, TxnOpResult, TxnRejection,
+};
 
+use self::span::{ChildKind, SharedSpan, current_span};
 use crate::SendError;
 
 thread_local! {
@@ -72,8 +79,20 @@ fn update(change: impl FnOnce(&mut Trace)) {
     CURRENT.with_borrow_mut(|trace| trace.as_mut().map(change));
 }
 
-pub(crate) fn record_attempt(attempt: Attempt, error: Option<&SendError>) {
+/// Starts the span of an attempt, if its request is sampled.
+pub(crate) fn begin_attempt(range: RangeId, store: StoreId, command: &Command) -> Option<SharedSpan> {
+    let span = current_span()?.child("kv.attempt", ChildKind::Request)?;
+    span.set_number("flotilla.range.id", range.0);
+    span.set_number("flotilla.store.id", store.0);
+    span.set_text("flotilla.command", command_name(command));
+    Some(span)
+}
+
+pub(crate) fn record_attempt(attempt: Attempt, span: Option<SharedSpan>, error: Option<&SendError>) {
     let failure = error.map(failure_name);
+    if let Some(span) = span {
+        span.finish(failure);
+    }
     let Attempt { range, store, duration } = attempt;
     tracing::debug!(target: "request", %range, %store, ?duration, failure, "attempt finished");
     update(|trace| {
@@ -106,25 +125,57 @@ pub(crate) fn record_backoff(duration: Duration) {
     update(|trace| trace.backoff += duration);
 }
 
-/// Classifies an error. Its message is not used, because that may quote a key.
+const fn command_name(command: &Command) -> &'static str {
+    match command {
+        Command::Read { read: Read::Get { .. }, .. } => "get",
+        Command::Read { read: Read::Scan { .. }, .. } => "scan",
+        Command::Read { .. } => "read",
+        Command::Write { .. } => "write",
+        Command::Txn { op, .. } => match op {
+            TxnOp::Get { .. } | TxnOp::GetMany { .. } => "txn.get",
+            TxnOp::Scan { .. } | TxnOp::ScanMany(_) => "txn.scan",
+            TxnOp::Write { .. }
+            | TxnOp::Batch { .. }
+            | TxnOp::CompareAndSet { .. }
+            | TxnOp::Increment(_)
+            | TxnOp::DeleteRange { .. } => "txn.write",
+            TxnOp::Refresh { .. } => "txn.refresh",
+            TxnOp::Commit(_) => "txn.commit",
+            _ => "txn.other",
+        },
+        Command::Record(_) => "txn.record",
+        Command::Resolve(_) => "resolve",
+        Command::Admin(_) => "admin",
+        Command::Feed(_) => "feed",
+        Command::Restore { .. } => "restore",
+        Command::Bulk(_) => "bulk",
+    }
+}
+
 const fn failure_name(error: &SendError) -> &'static str {
     match error {
         SendError::NotSent(_) => "not_connected",
         SendError::Lost(_) => "no_response",
-        SendError::Range(error) => match error {
-            RangeError::NotLeaseholder { .. } => "not_leaseholder",
-            RangeError::RangeNotFound { .. } | RangeError::RangeMismatch { .. } => "range_moved",
-            RangeError::StoreNotServing { .. } => "store_not_serving",
-            RangeError::RangeUnavailable { .. } => "range_unavailable",
-            RangeError::Overloaded { .. } => "overloaded",
-            RangeError::Ambiguous { .. } => "not_committed",
-            RangeError::DeadlineExceeded { .. } => "queued",
-            RangeError::Txn(TxnRejection::LockTimeout(_) | TxnRejection::LockHeld(_) | TxnRejection::Deadlock(_)) => {
-                "lock_wait"
-            }
-            RangeError::Txn(_) | RangeError::Uncertain { .. } => "conflict",
-            _ => "rejected",
-        },
+        SendError::Range(error) => error_class(error),
+    }
+}
+
+/// Classifies an error for logs and spans. Its message is not used, because that may quote a key.
+#[must_use]
+pub const fn error_class(error: &RangeError) -> &'static str {
+    match error {
+        RangeError::NotLeaseholder { .. } => "not_leaseholder",
+        RangeError::RangeNotFound { .. } | RangeError::RangeMismatch { .. } => "range_moved",
+        RangeError::StoreNotServing { .. } => "store_not_serving",
+        RangeError::RangeUnavailable { .. } => "range_unavailable",
+        RangeError::Overloaded { .. } => "overloaded",
+        RangeError::Ambiguous { .. } => "not_committed",
+        RangeError::DeadlineExceeded { .. } => "queued",
+        RangeError::Txn(TxnRejection::LockTimeout(_) | TxnRejection::LockHeld(_) | TxnRejection::Deadlock(_)) => {
+            "lock_wait"
+        }
+        RangeError::Txn(_) | RangeError::Uncertain { .. } => "conflict",
+        _ => "rejected",
     }
 }
 
@@ -143,9 +194,9 @@ mod tests {
         let attempt = |n| Attempt { range: RangeId(n), store: StoreId(1), duration: Duration::from_secs(n) };
         let (resume, resumed) = oneshot::channel();
         let first = pin!(async {
-            record_attempt(attempt(2), Some(&SendError::Lost(String::new())));
+            record_attempt(attempt(2), None, Some(&SendError::Lost(String::new())));
             resumed.await.unwrap();
-            record_attempt(attempt(1), None);
+            record_attempt(attempt(1), None, None);
         });
         let second = pin!(async {
             record_backoff(Duration::from_secs(3));
