@@ -159,8 +159,12 @@ networkPolicy:
   # May connect to the HTTP port, 26280.
   monitoring: []
 
-# Objects for the Prometheus Operator.
 monitoring:
+  # The base URL of a collector that receives traces with OTLP over HTTP, such as http://otel-collector:4318.
+  otlpEndpoint: ""
+  # The fraction of the requests without a traceparent that are traced.
+  traceRatio: 0
+  # Creates a PodMonitor for the Prometheus Operator.
   podMonitor: false
   # Creates a PrometheusRule. Use --set-file monitoring.rules=deploy/monitoring/alerts.yml.
   rules: ""

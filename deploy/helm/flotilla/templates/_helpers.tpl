@@ -76,6 +76,13 @@ are fewer than three zones. Adding nodes rarely changes them, and so rarely make
 {{- end }}
 {{- end }}
 
+{{- define "flotilla.tracesEnv" -}}
+{{- if .Values.monitoring.otlpEndpoint }}
+- {name: FLOTILLA_OTLP_ENDPOINT, value: {{ quote .Values.monitoring.otlpEndpoint }}}
+- {name: FLOTILLA_TRACE_RATIO, value: {{ quote .Values.monitoring.traceRatio }}}
+{{- end }}
+{{- end }}
+
 {{/* The fields that all pods share. They satisfy the Pod Security Standard `restricted`. */}}
 {{- define "flotilla.pod" -}}
 automountServiceAccountToken: false

@@ -59,6 +59,7 @@ spec:
             - {name: FLOTILLA_HTTP, value: "0.0.0.0:26280"}
             # Keeps serving until the Service has stopped sending new connections.
             - {name: FLOTILLA_DRAIN_WAIT, value: 5s}
+            {{- include "flotilla.tracesEnv" . | indent 12 }}
             {{- range .Values.gateways.env }}
             - {{ toJson . }}
             {{- end }}

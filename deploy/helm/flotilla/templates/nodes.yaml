@@ -86,6 +86,7 @@ spec:
             # Read at each start of the container, so an operator can clear a fault without changing the pod.
             - name: FLOTILLA_CLEAR_FAULT
               valueFrom: {configMapKeyRef: {name: {{ $name }}-clear-fault, key: id, optional: true}}
+            {{- include "flotilla.tracesEnv" $ | indent 12 }}
             {{- range $.Values.nodes.env }}
             - {{ toJson . }}
             {{- end }}
