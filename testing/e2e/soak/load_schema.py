@@ -14,8 +14,8 @@ from window import require_none_lost
 
 # Update n sets the column `serial` of row n % ROWS to n, so the table always holds the last ROWS numbers.
 ROWS, UPDATE_RATE, CHANGE_SECONDS = 1000, 10, 6
-# A conflict, a deadlock, an unknown outcome, an overloaded node, and a node that stops or is cut off.
-TRANSIENT = {"40001", "40P01", "40003", "53000", "57P01", "57P03"}
+# A conflict, a deadlock, an unknown outcome, an overloaded node, a node that stops or is cut off, an unreachable range.
+TRANSIENT = {"40001", "40P01", "40003", "53000", "57P01", "57P03", "58000"}
 # A statement is repeated after an unknown outcome, so each one is idempotent. The second item is an index to wait for.
 CHANGES = [
     ("CREATE UNIQUE INDEX IF NOT EXISTS items_serial ON items (serial)", "items_serial"),

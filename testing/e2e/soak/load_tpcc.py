@@ -3,7 +3,7 @@
 import itertools
 import json
 import re
-import time
+import statistics
 
 from cluster import require
 from load_schema import Session
@@ -19,15 +19,21 @@ INDEXED_TABLES = ("tpcc.customer", "tpcc.orders")
 
 
 class RunMeter(Meter):
-    """A meter that is updated once per run. Between two runs, it has no figures."""
+    """A meter that is updated once per run. It has no figures if no run has ended since they were last taken."""
 
-    _reported = 0
+    def __init__(self):
+        super().__init__()
+        self._rates = []
+
+    def add_run(self, count, seconds):
+        """Records a run's transactions, and their median latency or None."""
+        if count:
+            self.add(seconds, count)
+        self._rates.append(count / RUN_SECONDS)
 
     def take(self):
-        if self.total == self._reported and time.monotonic() - self.last_success < 2 * RUN_SECONDS:
-            return None, None
-        count, self._reported = self.total - self._reported, self.total
-        return count / RUN_SECONDS, super().take()[1]
+        rates, self._rates = self._rates, []
+        return (statistics.fmean(rates), super().take()[1]) if rates else (None, None)
 
 
 class Tpcc(SoakWorkload):
@@ -60,9 +66,8 @@ class Tpcc(SoakWorkload):
         self.journal.client_errors.update({f"TPC-C {code}": count for code, count in run["errors"].items()})
         kinds = {kind["kind"]: kind for kind in run["kinds"]}
         self._payments += kinds["payment"]["operations"] if "payment" in kinds else 0
-        if kinds:
-            latency = kinds["new_order"]["p50_us"] / 1e6 if "new_order" in kinds else None
-            self.meters["tpcc"].add(latency, count=sum(kind["operations"] for kind in kinds.values()))
+        latency = kinds["new_order"]["p50_us"] / 1e6 if "new_order" in kinds else None
+        self.meters["tpcc"].add_run(sum(kind["operations"] for kind in kinds.values()), latency)
 
     def acknowledged(self):
         return self._payments

@@ -57,24 +57,25 @@ class Soak:
 
     @contextlib.contextmanager
     def _sampling(self, sampler):
-        """Samples in a thread, so that faults do not interrupt the series. Yields the thread's future."""
+        """Samples and draws in threads, so that nothing interrupts the series. Yields the threads' futures."""
         stopped = threading.Event()
 
-        def repeat():
-            charted = time.monotonic()
+        def sample():
             while not stopped.wait(SAMPLE_SECONDS - (time.monotonic() - sampler.began) % SAMPLE_SECONDS):
                 sampler.take()
                 require(samples.disk_mib(self.out) < DISK_MIB_MAX, f"the run's files exceed {DISK_MIB_MAX} MiB")
-                if time.monotonic() - charted > CHART_SECONDS:
-                    charted = time.monotonic()
-                    self.draw_charts()
 
-        future = in_background(repeat)
+        def draw():
+            while not stopped.wait(CHART_SECONDS):
+                self.draw_charts()
+
+        threads = [in_background(sample), in_background(draw)]
         try:
-            yield future
+            yield threads
         finally:
             stopped.set()
-        future.result(self.arguments.timeout)
+        for thread in threads:
+            thread.result(self.arguments.timeout)
 
     def _inject_faults(self, cluster, load):
         """Runs for the requested time, and returns the totals of `samples.COUNTERS`."""
@@ -82,8 +83,8 @@ class Soak:
         log.write_text("minute,fault,seconds\n")
         sampler, interval = samples.Sampler(load, self.out / "samples.csv"), self.arguments.fault_seconds
         elapsed, due, self.fault_counts = lambda: time.monotonic() - sampler.began, interval / 2, faults.counts
-        with self._sampling(sampler) as sampling:
-            while elapsed() < 60 * self.arguments.minutes and not sampling.done():
+        with self._sampling(sampler) as threads:
+            while elapsed() < 60 * self.arguments.minutes and not any(thread.done() for thread in threads):
                 cluster.check_alive()
                 load.poll()
                 if (began := elapsed()) >= due:
@@ -93,8 +94,8 @@ class Soak:
                     load.wait_for_progress()
                     due = began + interval
                 self.figures |= {"minutes": round(elapsed() / 60), "faults": faults.counts.total()}
+                self.figures |= {name: round(sampler.totals[name]) for name in EXPECTED_AFTER_MINUTES}
                 time.sleep(0.5)
-        self.figures |= {name: round(sampler.totals[name]) for name in (*EXPECTED_AFTER_MINUTES, "snapshots")}
         return sampler.totals
 
     def _check_activity(self, totals, backups):

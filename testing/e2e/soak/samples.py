@@ -83,7 +83,8 @@ class Sampler:
         seconds, own, machine = (new - old for new, old in zip(now, self._previous))
         self._previous = now
         sample |= {"node_cores": own / seconds, "other_cores": max(0, machine - own) / seconds}
-        sample |= {"tpcc_transactions": self.mix.meters["tpcc"].total, **self.totals, **self._measure_ranges()}
+        sample |= {"tpcc_transactions": self.mix.meters["tpcc"].total, **self._measure_ranges()}
+        sample |= {name: self.totals[name] for name in COUNTERS}
         cells = ("" if sample.get(column) is None else str(round(sample[column], 3)) for column in self._columns)
         with open(self._path, "a") as file:
             print(",".join(cells), file=file)

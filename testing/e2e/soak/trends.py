@@ -9,7 +9,7 @@ import statistics
 
 # In a shorter run, the warm-up extends into the middle third.
 MINUTES_MIN = 30
-# TPC-C is the only workload whose live data grows. This is an upper bound for the average of its transactions.
+# TPC-C is the only workload whose live data grows. This is a generous estimate of what a transaction adds.
 TPCC_MIB_PER_TRANSACTION = 1.5 / 1024
 
 # The late value of a matching column may be `factor` times the middle one, plus `slack`, plus `per_tpcc_mib` for each
@@ -21,16 +21,15 @@ RULES = [
     Rule("node1_heap_mib", 1.1, slack=16),
     Rule("node1_fds", 1.1, slack=10, per_tpcc_mib=0.1),
     Rule("node1_threads", 1.1, slack=4),
-    # These rise and fall with every flush, compaction and purge, for which the mean is steadier than the median.
-    Rule("node*_engine_mib", 1.2, slack=16, per_tpcc_mib=2, summary=statistics.fmean),
+    Rule("node*_engine_mib", 1.2, slack=16, per_tpcc_mib=2),
+    # The Raft log and the backups grow and are then deleted in large steps, for which the mean is steadier.
     Rule("node*_log_mib", 1.2, slack=32, summary=statistics.fmean),
+    Rule("backup_mib", 1.2, per_tpcc_mib=4, summary=statistics.fmean),
     Rule("range_mib", 1.15, per_tpcc_mib=1),
     Rule("ranges", 1.15, slack=3, per_tpcc_mib=0.5),
-    # Up to four full backups exist at a time.
-    Rule("backup_mib", 1.2, per_tpcc_mib=4, summary=statistics.fmean),
     # The load is constant, so work that becomes more expensive shows in the CPU time long before throughput falls.
     Rule("node_cores", 1.25),
-    # This has no limit. It shows whether other processes on the machine explain a slow-down.
+    # This has no limit. It shows whether the clients or other work on the machine explain a slow-down.
     Rule("other_cores", None),
     Rule("*_p50_ms", 2, slack=5),
     Rule("*_per_second", 0.8, summary=statistics.fmean),
