@@ -132,7 +132,9 @@ impl Handshake<'_> {
         };
         let mut session = match engine.connect(options).await {
             Ok(session) => session,
-            Err(error) => return Err(server.cut_off_error(&error).await.unwrap_or(error)),
+            // The catalog or the clock is unavailable. Clients retry a login after 57P03, but not after 58000.
+            Err(error) if error.state == SqlState::SYSTEM_ERROR => return Err(not_ready(&error.message)),
+            Err(error) => return Err(error),
         };
         for warning in session.take_startup_warnings() {
             self.writer.push_output(warning)?;
