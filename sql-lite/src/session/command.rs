@@ -447,15 +447,22 @@ fn table_use(statement: &Statement, table: &Table, snapshot: &Snapshot) -> Table
     }
 }
 
-/// Returns whether a utility statement may change the descriptor or the rows of an existing table.
-fn may_alter_tables(query: &Query) -> bool {
-    use NodeEnum::{AlterSeqStmt, CreateSeqStmt, CreateStmt, CreateTableAsStmt, ViewStmt};
-    let only_adds = match query.node() {
-        Some(CreateTableAsStmt(create)) => {
+/// Returns whether a statement is a `CREATE TABLE AS` or a `SELECT INTO` whose query changes no table.
+pub(super) fn only_fills_new_table(query: &Query) -> bool {
+    match query.node() {
+        Some(NodeEnum::CreateTableAsStmt(create)) => {
             !create.query.as_ref().and_then(|query| query.node.as_ref()).is_some_and(cursor::modifies_in_with)
         }
-        node => matches!(node, Some(CreateStmt(_) | CreateSeqStmt(_) | AlterSeqStmt(_) | ViewStmt(_))),
-    };
+        Some(node @ NodeEnum::SelectStmt(select)) => select.into_clause.is_some() && !cursor::modifies_in_with(node),
+        _ => false,
+    }
+}
+
+/// Returns whether a utility statement may change the descriptor or the rows of an existing table.
+fn may_alter_tables(query: &Query) -> bool {
+    use NodeEnum::{AlterSeqStmt, CreateSeqStmt, CreateStmt, ViewStmt};
+    let only_adds = only_fills_new_table(query)
+        || matches!(query.node(), Some(CreateStmt(_) | CreateSeqStmt(_) | AlterSeqStmt(_) | ViewStmt(_)));
     !only_adds && !ddl::is_read_only(&query.parsed.ast)
 }
 

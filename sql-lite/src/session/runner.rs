@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use super::calls::{Calls, parse_statement, relocate, simple_call};
-use super::command::{Call, Executor};
+use super::command::{Call, Executor, only_fills_new_table};
 use super::portal::Portals;
 use super::query::Query;
 use super::request::{Checkpoint, Request};
@@ -195,6 +195,13 @@ impl Runner {
         if let Some(control) = call.query.as_control() {
             let tag = self.control(control, call.query, request).await?;
             return Ok(Output::CommandComplete(tag.to_owned()));
+        }
+        if position == TxnPosition::Only && only_fills_new_table(call.query) {
+            // A schema change commits well after its snapshot, so a source that keeps changing would fail every
+            // validation of its reads. The statement reads one snapshot at any level, and changes no existing row.
+            let mut modes = session.current_settings().modes();
+            modes.isolation = Isolation::ReadCommitted;
+            session.settings.lock().set_modes(modes);
         }
         let is_read_committed = session.current_settings().modes().isolation == Isolation::ReadCommitted;
         let outer_retries = is_read_committed.then(|| request.suspend_retries());

@@ -23,8 +23,7 @@ CHANGES = [
     ("CREATE INDEX IF NOT EXISTS items_extra ON items (extra, serial) WHERE amount > 500", "items_extra"),
     ("ALTER TABLE items ALTER COLUMN extra TYPE bigint", "items_extra"),
     ("ALTER TABLE items DROP CONSTRAINT IF EXISTS positive, ADD CONSTRAINT positive CHECK (amount >= 0)", None),
-    # Under SERIALIZABLE, this fails with 40001 whenever a row is updated meanwhile.
-    ("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; CREATE TABLE IF NOT EXISTS items_copy AS TABLE items", None),
+    ("CREATE TABLE IF NOT EXISTS items_copy AS TABLE items", None),
     ("TRUNCATE items_copy", None),
     ("DROP TABLE IF EXISTS items_copy", None),
     ("DROP INDEX IF EXISTS items_serial", None),

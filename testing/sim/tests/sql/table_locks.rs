@@ -196,6 +196,30 @@ fn a_read_committed_validation_or_copy_does_not_conflict_with_writers() {
 }
 
 #[test]
+fn a_copy_that_is_a_transaction_of_its_own_reads_one_snapshot_of_a_table_that_keeps_changing() {
+    with_stack(|| {
+        let (mut sql, [migration, writer, _]) = with_tables();
+        let columns = "v, (SELECT max(v) FROM t WHERE k >= outer_t.k AND pg_sleep(1) IS NOT NULL) AS later";
+        for copy in [
+            format!("CREATE TABLE copy AS SELECT {columns} FROM t outer_t"),
+            format!("SELECT {columns} INTO copy FROM t outer_t"),
+        ] {
+            sql.run(&writer, "UPDATE t SET v = 0");
+            let pending = sql.start(&migration, &copy, Recorder::default());
+            for _ in 0..100 {
+                sql.run(&writer, "UPDATE t SET v = v + 1");
+                sql.cluster.run_for(Duration::from_millis(100));
+            }
+            assert!(pending.is_complete(), "{copy} waits for the writer to stop");
+            assert_eq!(sql.wait(&pending).unwrap().tag(), Some("SELECT 2"));
+            assert_eq!(sql.run(&migration, "SELECT count(*), max(later) - min(v) FROM copy"), ["2 0"]);
+            assert_eq!(sql.run(&migration, "SHOW transaction_isolation"), ["serializable"]);
+            sql.run(&migration, "DROP TABLE copy");
+        }
+    });
+}
+
+#[test]
 fn a_wait_ends_with_a_timeout_or_a_cancel_request_and_a_savepoint_releases_the_lock() {
     with_stack(|| {
         let (mut sql, [migration, user, other]) = with_tables();
