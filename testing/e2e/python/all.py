@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Tests the installed wheel of the Python SDK on three TLS nodes.
 
-api.py and workloads.py are written for asyncio, and also run as blocking code after their `async` and `await` have been
-removed. This process never imports the SDK: it reads the final data with the generic gRPC client.
+api.py, traces.py and workloads.py are written for asyncio, and also run as blocking code after their `async` and
+`await` have been removed. This process never imports the SDK: it reads the final data with the generic gRPC client.
 """
 
 import argparse
@@ -30,6 +30,7 @@ from cluster import (
     in_background,
     layout,
     require,
+    reserve_address,
     run_script,
     wait_for,
 )
@@ -38,7 +39,8 @@ from load import is_replicated
 HERE = pathlib.Path(__file__).parent
 PACKAGE = ROOT / "client" / "python"
 FORMS = ("asyncio", "blocking")
-STAGES = ("lint", "guide", "api", "faults")
+STAGES = ("lint", "guide", "api", "traces", "faults")
+COLLECTOR = reserve_address()
 PASSWORD = "correct horse battery staple"
 SPLITS = ("load/bank/5", "load/counter", "load/log/m")
 ACCOUNTS = {f"load/bank/{number}": 100 for number in range(10)}
@@ -65,7 +67,7 @@ def write_programs(directory):
     """Writes the test programs in both forms, and those of the guide. Returns the output that the guide shows."""
     for form in FORMS:
         (directory / form).mkdir(parents=True)
-        for name in ("api.py", "workloads.py", "support.py", "proxy.py"):
+        for name in ("api.py", "traces.py", "workloads.py", "support.py", "proxy.py"):
             source = (HERE / name).read_text()
             for pattern, replacement in TO_BLOCKING.items() if form == "blocking" else ():
                 source = re.sub(pattern, replacement, source)
@@ -121,8 +123,10 @@ def environment(cluster, form):
         GRPC_VERBOSITY="NONE",
         SDK_ADDRESSES=",".join(cluster.addresses),
         SDK_CERTS=str(cluster.certs),
+        SDK_COLLECTOR=COLLECTOR,
         SDK_FLOTILLA=str(BINARY),
         SDK_FORM=form,
+        SDK_HTTP_ADDRESS=cluster.nodes[0].http,
         SDK_PASSWORD=PASSWORD,
     )
 
@@ -137,6 +141,17 @@ def run_api(cluster, directory, names):
                 )
                 print(f"{form}:", *output.split(), flush=True)
                 passed += len(output.split())
+    return passed
+
+
+def run_traces(cluster, directory):
+    passed = 0
+    for form, mode in itertools.product(FORMS, ("plain", "instrumented")):
+        output = execute(
+            f"{form} traces.py {mode}", directory / form / "traces.py", mode, env=environment(cluster, form)
+        )
+        print(f"{form}, {mode} traces:", *output.split(), flush=True)
+        passed += len(output.split())
     return passed
 
 
@@ -172,7 +187,7 @@ def wait_for_progress(workers):
 
 
 def inject_faults(cluster, workers, rounds):
-    """Kills and pauses each node in turn. Every workload must continue while the node is still down."""
+    """Kills, pauses and stops each node in turn. Every workload must continue while the node is still down."""
     wait_for_progress(workers)
     for node in itertools.islice(itertools.cycle(cluster.nodes), rounds):
         node.kill()
@@ -187,10 +202,12 @@ def inject_faults(cluster, workers, rounds):
             node.child.send_signal(signal.SIGCONT)
         node.wait_until_serving()
         wait_for_progress(workers)
-        print(
-            f"{node.name}: all workloads continued {killed:.1f} s after a kill, {paused:.1f} s after a pause",
-            flush=True,
-        )
+        node.stop()
+        stopped = wait_for_progress(workers)
+        node.start()
+        node.wait_until_serving()
+        delays = f"{killed:.1f} s after a kill, {paused:.1f} s after a pause, {stopped:.1f} s after a stop"
+        print(f"{node.name}: all workloads continued {delays}", flush=True)
 
 
 def verify(node, workers):
@@ -254,7 +271,7 @@ def run_faults(cluster, directory, rounds):
         node.kv.Put(key=b"load/log/end", timeout=60)
         for worker in workers:
             worker.wait("the end of the workloads", lambda w=worker: w.reading.done() and w.child.poll() == 0)
-    return {"kills": rounds, "pauses": rounds, **verify(node, workers)}
+    return {"kills": rounds, "pauses": rounds, "stops": rounds, **verify(node, workers)}
 
 
 def run(arguments, stores):
@@ -264,7 +281,10 @@ def run(arguments, stores):
     guide, figures = write_programs(directory), {"lost": 0}
     if "lint" in stages:
         lint(directory, guide)
-    with Cluster(stores, variables=layout(THREE_DATACENTERS), tls_users=["root"]) as cluster:
+    exporter = {"FLOTILLA_OTLP_ENDPOINT": f"http://{COLLECTOR}", "OTEL_BSP_SCHEDULE_DELAY": "100"}
+    with Cluster(
+        stores, variables=[own | exporter for own in layout(THREE_DATACENTERS)], tls_users=["root"]
+    ) as cluster:
         create_certificates(cluster.stores / "foreign", ["root"])
         password = cluster.stores / "password"
         password.write_text(PASSWORD)
@@ -275,6 +295,8 @@ def run(arguments, stores):
             figures["guide_programs"] = run_guide(cluster, guide)
         if "api" in stages:
             figures["checks"] = run_api(cluster, directory, arguments.check)
+        if "traces" in stages:
+            figures["trace_checks"] = run_traces(cluster, directory)
         if "faults" in stages:
             figures |= run_faults(cluster, directory, arguments.rounds)
     figures.update(seconds=round(time.monotonic() - began), lost=figures.pop("lost"))
@@ -286,7 +308,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--stage", action="append", choices=STAGES, help="run only this stage; may be repeated")
     parser.add_argument("--check", action="append", default=[], help="run only this check of api.py, or `interrupts`")
-    parser.add_argument("--rounds", type=int, default=3, help="how often a node is killed and then paused (default: 3)")
+    parser.add_argument("--rounds", type=int, default=3, help="how often to kill, pause and stop a node (default: 3)")
     return run_script(parser, run, "python")
 
 

@@ -75,6 +75,15 @@ async def cancellations() -> None:
                 while len(values) <= number:
                     await finishes(asyncio.create_task(receive()), 0.001)
             equal(values, [b"%d" % number for number in range(20)])
+
+        # The close releases the first candidate, so the second may become the holder for a moment.
+        async with client.session() as closing:
+            await closing.lock(KEY).acquire()
+            second = asyncio.create_task(closing.lock(KEY).acquire())
+            await asyncio.wait([second], timeout=0.5)
+        with raises(flotilla.SessionExpiredError):
+            await second
+
         waiting = asyncio.create_task(client.queue(KEY).claim())
         await client.get(KEY)
     await asyncio.wait([waiting])

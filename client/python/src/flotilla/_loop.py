@@ -58,6 +58,8 @@ def call(function: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[], None
             undo()
 
     try:
+        # asyncio runs the callback, and so the task, with a copy of this thread's context variables. They include
+        # OpenTelemetry's current span.
         loop.call_soon_threadsafe(start)
         finished.acquire()
     except BaseException:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import math
 import pathlib
+import sys
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -161,7 +162,7 @@ class Connection:
 
     async def unary(self, rpc: Rpc[M], request: Message, metadata: Metadata, timeout: float, silence: float) -> M:
         method = self._open_channel().unary_unary(f"/flotilla.v1.{rpc.name}", _serialize, rpc.response.FromString)
-        call = method(request, metadata=metadata)
+        call = method(request, metadata=metadata + _trace_context())
         self._track(call)
         try:
             return await self.wait(as_coroutine(call), timeout, silence)
@@ -170,13 +171,13 @@ class Connection:
 
     def server_stream(self, rpc: Rpc[M], request: Message, metadata: Metadata) -> "Stream[M]":
         method = self._open_channel().unary_stream(f"/flotilla.v1.{rpc.name}", _serialize, rpc.response.FromString)
-        call = method(request, metadata=metadata)
+        call = method(request, metadata=metadata + _trace_context())
         self._track(call)
         return Stream(self, call)
 
     def bidirectional_stream(self, rpc: Rpc[M], metadata: Metadata) -> "Stream[M]":
         method = self._open_channel().stream_stream(f"/flotilla.v1.{rpc.name}", _serialize, rpc.response.FromString)
-        call = method(metadata=metadata)
+        call = method(metadata=metadata + _trace_context())
         self._track(call)
         return Stream(self, call)
 
@@ -208,6 +209,19 @@ def _serialize(message: Message) -> bytes:
     return message.SerializeToString()
 
 
+def _trace_context() -> Metadata:
+    """Returns the W3C traceparent of OpenTelemetry's current span, if there is one.
+
+    An application that has not imported OpenTelemetry has no span, so the SDK need not depend on it or import it. The
+    application's propagators are not used, because they may write other formats, and would reveal its baggage.
+    """
+    # Another thread may be in the middle of importing the module.
+    current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
+    if current_span is None or not (span := current_span().get_span_context()).is_valid:
+        return ()
+    return (("traceparent", f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"),)
+
+
 class Stream(Generic[M]):
     """A streaming RPC. It is cancelled when a wait for it fails or is cancelled, and when it is garbage-collected."""
 
@@ -219,6 +233,7 @@ class Stream(Generic[M]):
         self.connection = connection
         self._call = call
         self._loop = asyncio.get_running_loop()
+        self._cancelled = False
 
     async def next(self, timeout: float, silence: float, request: Message | None = None) -> M:
         """Sends `request`, if there is one, and returns the next response. Raises `Failure` at the stream's end."""
@@ -240,6 +255,22 @@ class Stream(Generic[M]):
 
     def cancel(self) -> None:
         self._call.cancel()
+        if not self._cancelled:
+            self._cancelled = True
+            # The client or its event loop may have closed.
+            with contextlib.suppress(errors.ClosedError, RuntimeError):
+                self.connection._tasks.spawn(self._end_interceptors())
+
+    async def _end_interceptors(self) -> None:
+        """Ends both directions of the cancelled RPC, because interceptors do not notice a cancellation.
+
+        With OpenTelemetry's instrumentation, gRPC would leak the task that waits for requests, and the RPC's span would
+        not be exported before the stream is garbage-collected.
+        """
+        if isinstance(self._call, grpc.aio.StreamStreamCall):
+            await self._call.done_writing()
+        while isinstance(await self._call.read(), Message):
+            pass
 
     def __del__(self) -> None:
         # The garbage collector may run on any thread, and after the event loop has closed.

@@ -57,7 +57,7 @@ class Pool:
             self._failed.add(address)
             self.replace(connection)
             with contextlib.suppress(errors.ClosedError):
-                self._probes[address].start(lambda: self._probe(address))
+                self._probes[address].start(lambda: self._probe(address), background=True)
 
     def replace(self, connection: Connection) -> None:
         """Makes later requests open a new connection. Those in flight continue on the old one."""

@@ -75,7 +75,7 @@ class Session:
             _CREATE, lambda request_id: pb.CreateSessionRequest(ttl_ms=self._ttl_ms, request_id=request_id)
         )
         self._id, self._confirmed = lease.session, confirmed
-        self._renewing = self._context.transport.tasks.spawn(self._keep_alive())
+        self._renewing = self._context.transport.tasks.spawn(self._keep_alive(), background=True)
         self._open_sessions.add(self)
         return self
 
@@ -229,6 +229,9 @@ class Lock:
             this_wait = Deadline(min(wait.left(), REQUEST_WAIT_MAX))
             policy = Policy(self._context.timeout, this_wait.left(), stop_at="AMBIGUOUS")
             response = (await self._context.transport.call(_ACQUIRE, request, policy)).response
+            # Closing a session releases its locks one by one, which grants them to its own waiting candidates.
+            if self._session._closing:
+                raise errors.SessionExpiredError(f"the session was closed during the wait for {self._name!r}")
             if response.HasField("fence"):
                 return Fence(self._name, from_timestamp(response.fence.token))
             if not wait.left():

@@ -1,6 +1,7 @@
 """Deadlines, backoff, and the background tasks of a client."""
 
 import asyncio
+import contextvars
 import math
 import random
 import time
@@ -50,13 +51,15 @@ class Tasks:
         if loop is not self._loop:
             raise RuntimeError("the client belongs to the event loop that first used it: create one for each loop")
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn(self, coroutine: Coroutine[Any, Any, T], *, background: bool = False) -> asyncio.Task[T]:
+        """Starts a task. One in the `background` gets no context variables, or it would extend its caller's trace."""
         try:
             self.check_open()
         except BaseException:
             coroutine.close()
             raise
-        task = asyncio.create_task(coroutine)
+        context = contextvars.Context() if background else contextvars.copy_context()
+        task = context.run(asyncio.create_task, coroutine)
         self._running.add(task)
         task.add_done_callback(self._finished)
         return task
@@ -96,7 +99,7 @@ class SingleFlight(Generic[T]):
         self._tasks = tasks
         self._task: asyncio.Task[T] | None = None
 
-    def start(self, function: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
+    def start(self, function: Callable[[], Coroutine[Any, Any, T]], *, background: bool = False) -> asyncio.Task[T]:
         if self._task is None or self._task.done():
-            self._task = self._tasks.spawn(function())
+            self._task = self._tasks.spawn(function(), background=background)
         return self._task

@@ -254,7 +254,7 @@ class Login:
         if self._expiry.left():
             if not self._renewal.left():
                 self._renewal = Deadline(_RENEWAL_RETRY)
-                self._logins.start(self._log_in)
+                self._logins.start(self._log_in, background=True)
             return self._credentials
         if self._rejection and self._rejection_expiry.left():
             raise errors.AuthenticationError(self._rejection.args[0], self._rejection.reason)
