@@ -1,6 +1,7 @@
 """Checks each feature of the SDK, invalid input, and lost responses. Prints the name of each check that has passed."""
 
 import asyncio
+import os
 import pathlib
 import pickle
 import shutil
@@ -371,6 +372,12 @@ async def certificates(client: Client, key: str) -> None:
     async with connect(certs_dir=foreign) as suspicious:
         with raises(flotilla.TlsError, "cannot verify"):
             await suspicious.put(key, "1")
+    async with connect(certs_dir=None, user=None, insecure=True) as plaintext:
+        with raises(flotilla.TlsError, "requires TLS; pass certs_dir"):
+            await plaintext.put(key, "1")
+    async with connect([os.environ["SDK_HTTP_ADDRESS"]]) as misdirected:
+        with raises(flotilla.TlsError, "use the client port"):
+            await misdirected.put(key, "1")
     with tempfile.TemporaryDirectory() as mixed:
         shutil.copytree(foreign, mixed, dirs_exist_ok=True)
         shutil.copy(f"{CERTS}/ca.crt", mixed)
@@ -418,6 +425,22 @@ async def invalid_input(client: Client, key: str) -> None:
         with raises(kind):
             await request()
     equal(await client.get(key), b"text")
+    text: Any = "text"
+    mistakes: list[tuple[str, Callable[[], Awaitable[object]]]] = [
+        ("a number of seconds as timeout", lambda: client.with_timeout(text).get(key)),
+        ("a mapping", lambda: client.batch(text)),
+        ("a mapping", lambda: client.run(lambda txn: txn.batch(text))),
+        ("flotilla.RowLock.UPDATE", lambda: client.run(lambda txn: txn.get(key, lock=wrong))),
+        ("`lock.fence`", lambda: client.fenced(wrong).put(key, "")),
+        ("a task", lambda: client.queue(key).complete(wrong)),
+        ("HOST:PORT", lambda: connect(["localhost", wrong]).get(key)),
+    ]
+    if FORM == "blocking":
+        lazy: Any = lambda txn: (txn.put(key, value) for value in "ab")  # noqa: E731
+        mistakes.append(("a generator", lambda: client.run(lazy)))
+    for expected, request in mistakes:
+        with raises(TypeError, expected):
+            await request()
     for addresses in ([], ["nowhere"], ["host:0"], ["host:99999"], ["unix:/tmp/socket"]):
         with raises(ValueError, "HOST:PORT"):
             connect(addresses)
@@ -435,6 +458,7 @@ async def main() -> None:
             if function.__name__ in sys.argv[1:] or not sys.argv[1:]:
                 await function(client, f"api/{FORM}/{function.__name__}/")
                 print(function.__name__, flush=True)
+    assert "opentelemetry" not in sys.modules, "the SDK must work without OpenTelemetry"
 
 
 asyncio.run(main())

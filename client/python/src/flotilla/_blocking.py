@@ -278,6 +278,8 @@ class Client(_Wrapper[aio.Client]):
                     if inspect.iscoroutine(result):
                         result.close()
                         raise TypeError("this client cannot run an async function: use flotilla.aio.Client")
+                    if inspect.isgenerator(result):
+                        raise TypeError("a generator would run after its transaction has ended: return a list")
                     return result
             except Exception:
                 if not call(functools.partial(attempts.back_off, transaction)):

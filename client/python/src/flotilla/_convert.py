@@ -1,14 +1,22 @@
 """Validates arguments, and converts between the SDK's values and protobuf messages."""
 
 import math
+import numbers
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
 from flotilla._types import Data, Row, Task, Timestamp
 from flotilla.v1 import kv_pb2
 
+T = TypeVar("T")
 # Mapping is invariant in its key, so Mapping[Data, ...] would reject a dict[str, ...].
 KeyT = TypeVar("KeyT", bound=Data)
+
+
+def check_type(value: T, kind: type, expected: str) -> T:
+    if not isinstance(value, kind):
+        raise TypeError(f"expected {expected}, not {type(value).__name__}")
+    return value
 
 
 def to_bytes(data: Data) -> bytes:
@@ -31,6 +39,7 @@ def to_bytes_list(items: Iterable[Data]) -> list[bytes]:
 
 
 def check_seconds(name: str, seconds: float) -> float:
+    check_type(seconds, numbers.Real, f"a number of seconds as {name}")
     if not 0 <= seconds < math.inf:
         raise ValueError(f"{name} must be a finite number of seconds, and not negative, but is {seconds!r}")
     return seconds
@@ -55,8 +64,7 @@ def to_span(prefix: Data | None, start: Data | None, end: Data | None) -> tuple[
 def to_timestamp(timestamp: Timestamp | None) -> kv_pb2.Timestamp | None:
     if timestamp is None:
         return None
-    if not isinstance(timestamp, Timestamp):
-        raise TypeError(f"expected a flotilla.Timestamp, such as a write returns, not {type(timestamp).__name__}")
+    check_type(timestamp, Timestamp, "a flotilla.Timestamp, such as a write returns")
     return kv_pb2.Timestamp(wall=timestamp.wall, logical=timestamp.logical)
 
 
@@ -72,12 +80,17 @@ def value_of(message: kv_pb2.TxnValue | kv_pb2.TransactResult) -> bytes | None:
     return message.value if message.HasField("value") else None
 
 
+def to_writes(writes: Mapping[KeyT, Data | None]) -> list[tuple[bytes, bytes | None]]:
+    check_type(writes, Mapping, "a mapping from keys to values, such as a dict")
+    return [(to_bytes(key), to_optional_bytes(value)) for key, value in writes.items()]
+
+
 def to_batch(writes: Mapping[KeyT, Data | None]) -> list[kv_pb2.BatchOp]:
     return [
-        kv_pb2.BatchOp(delete=kv_pb2.BatchDelete(key=to_bytes(key)))
+        kv_pb2.BatchOp(delete=kv_pb2.BatchDelete(key=key))
         if value is None
-        else kv_pb2.BatchOp(put=kv_pb2.BatchPut(key=to_bytes(key), value=to_bytes(value)))
-        for key, value in writes.items()
+        else kv_pb2.BatchOp(put=kv_pb2.BatchPut(key=key, value=value))
+        for key, value in to_writes(writes)
     ]
 
 
@@ -89,6 +102,6 @@ def to_new_tasks(payloads: Iterable[Data], delay: float, max_attempts: int) -> l
 
 
 def to_claim(queue: str, task: Task) -> kv_pb2.TaskClaim:
-    if task.queue != queue:
+    if check_type(task, Task, "a task that `claim` has returned").queue != queue:
         raise ValueError(f"the task is from the queue {task.queue!r}, and not from {queue!r}")
     return kv_pb2.TaskClaim(task_id=task.id, number=task.claim)

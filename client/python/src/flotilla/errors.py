@@ -50,7 +50,7 @@ class OverloadedError(UnavailableError):
 
 
 class TlsError(FlotillaError):
-    """The certificate files cannot be read, or no node has a certificate that `ca.crt` verifies for its address."""
+    """The certificate files cannot be read, `ca.crt` verifies no node, or only one side uses TLS."""
 
 
 class ClosedError(FlotillaError):

@@ -13,6 +13,7 @@ from flotilla import errors
 from flotilla._convert import (
     KeyT,
     check_seconds,
+    check_type,
     from_timestamp,
     to_batch,
     to_bytes,
@@ -113,6 +114,7 @@ class Client:
 
     def fenced(self, fence: Fence) -> "Self":
         """Returns a view whose writes and transactions raise `FencedError` unless the fence's lock is still held."""
+        check_type(fence, Fence, "a flotilla.Fence, such as `lock.fence`")
         message = kv_pb2.Fence(name=fence.name, token=to_timestamp(fence.token))
         return self._view(fences=(*self._context.fences, message))
 
@@ -337,7 +339,8 @@ def _positive(name: str, seconds: float) -> float:
 
 
 def _parse(addresses: str | Iterable[str]) -> list[str]:
-    parsed = [address.strip() for address in (addresses.split(",") if isinstance(addresses, str) else addresses)]
+    given = addresses.split(",") if isinstance(addresses, str) else addresses
+    parsed = [check_type(address, str, "addresses as strings of the form HOST:PORT").strip() for address in given]
     for address in parsed or [""]:
         match = re.fullmatch(r"(?:[\w.-]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5})", address)
         if not match or not 0 < int(match[1]) < 65536:

@@ -52,9 +52,15 @@ _TRANSPORT_CODES = {
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.UNKNOWN,
 }
-# gRPC reports a rejected server certificate only in its message. If the wording changes, a request fails at its
+# gRPC reports why a TLS handshake has failed only in its message. If the wording changes, a request fails at its
 # deadline instead of at once.
-_TLS_MESSAGES = ("CERTIFICATE_VERIFY_FAILED", "Hostname Verification Check failed")
+_UNVERIFIED = "cannot verify {}; check ca.crt and the names in its certificate"
+_TLS_MESSAGES = {
+    "CERTIFICATE_VERIFY_FAILED": _UNVERIFIED,
+    "Hostname Verification Check failed": _UNVERIFIED,
+    "NO_APPLICATION_PROTOCOL": "{} does not serve gRPC; use the client port, by default 26257",
+    "WRONG_VERSION_NUMBER": "{} does not use TLS; pass insecure=True if the nodes run with --insecure",
+}
 
 
 class Failure(Exception):
@@ -95,9 +101,15 @@ def from_status(status: grpc.aio.AioRpcError, address: str) -> Failure:
         failure = rejected(info.reason, message)
         failure.retry_after = retry_info.retry_delay.ToNanoseconds() / 1e9
         return failure
-    if any(text in message for text in _TLS_MESSAGES):
-        error = errors.TlsError(f"cannot verify {address}; check ca.crt and the names in its certificate: {message}")
-        return Failure(error, Retry.OTHER_NODE, maybe_applied=True)
+    for text, advice in _TLS_MESSAGES.items():
+        if text in message:
+            return Failure(
+                errors.TlsError(f"{advice.format(address)}: {message}"), Retry.OTHER_NODE, maybe_applied=True
+            )
+    # A node's own advice names options of the command line.
+    if status.code() is grpc.StatusCode.UNAUTHENTICATED and "requires TLS" in message:
+        error = errors.TlsError(f"{address} requires TLS; pass certs_dir and user instead of insecure=True")
+        return Failure(error, Retry.OTHER_NODE)
     if status.code() in _TRANSPORT_CODES:
         return no_response(f"{address}: {message}")
     return Failure(errors.FlotillaError(f"{address}: {status.code().name}: {message}"), Retry.NEVER, maybe_applied=True)

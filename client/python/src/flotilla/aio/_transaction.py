@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from flotilla import errors
 from flotilla._convert import (
     KeyT,
+    check_type,
     from_row,
     from_timestamp,
     to_bytes,
@@ -20,9 +21,9 @@ from flotilla._convert import (
     to_claim,
     to_milliseconds,
     to_new_tasks,
-    to_optional_bytes,
     to_span,
     to_timestamp,
+    to_writes,
     value_of,
 )
 from flotilla._types import Data, Isolation, Priority, Row, RowLock, Task, Timestamp, TransactionOptions, Wait
@@ -108,7 +109,7 @@ class Transaction:
         key = to_bytes(key)
         if lock is None and wait is Wait.BLOCK and key in self._contended:
             lock = RowLock.UPDATE
-        get = kv_pb2.TxnGet(key=key, lock=lock and lock.name)
+        get = kv_pb2.TxnGet(key=key, lock=_lock_name(lock))
         return value_of((await self._step(TxnRequest(get=get, wait=wait.value))).value)
 
     async def get_many(
@@ -118,7 +119,7 @@ class Transaction:
         wanted = to_bytes_list(keys)
         if lock is None and wait is Wait.BLOCK and (contended := self._contended.intersection(wanted)):
             await self.get_many(sorted(contended), lock=RowLock.UPDATE)
-        get = kv_pb2.TxnGetMany(keys=wanted, lock=lock and lock.name)
+        get = kv_pb2.TxnGetMany(keys=wanted, lock=_lock_name(lock))
         response = await self._step(TxnRequest(get_many=get, wait=wait.value))
         return [value_of(value) for value in response.values.values]
 
@@ -156,7 +157,7 @@ class Transaction:
 
     async def batch(self, writes: Mapping[KeyT, Data | None]) -> None:
         """Sets up to 4,096 keys in one step. None deletes a key."""
-        many = [kv_pb2.TxnWrite(key=to_bytes(key), value=to_optional_bytes(value)) for key, value in writes.items()]
+        many = [kv_pb2.TxnWrite(key=key, value=value) for key, value in to_writes(writes)]
         await self._step(TxnRequest(write_many=kv_pb2.TxnWriteMany(writes=many)))
 
     async def delete_range(
@@ -313,6 +314,10 @@ class Attempts:
             return False
         await asyncio.sleep(pause)
         return True
+
+
+def _lock_name(lock: RowLock | None) -> str | None:
+    return None if lock is None else check_type(lock, RowLock, "flotilla.RowLock.UPDATE, SHARE or None").name
 
 
 async def outcome(context: Context, handle: bytes) -> Timestamp | None:
