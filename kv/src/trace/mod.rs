@@ -1,10 +1,12 @@
 //! Records what the router does for one request, so that a slow request can be explained.
 //!
 //! [`Trace::collect`] puts a trace into a thread-local variable for the duration of each poll of the request's future,
-//! and the retry loop adds to it. This needs no allocation and no extra parameter. Work in other tasks, such as
-//! heartbeats and lock cleanup, is not recorded. A trace contains no keys and no values.
+//! and the router's retry loop (router/send.rs) adds to it. This needs no allocation and no extra parameter. Work in
+//! other tasks, such as heartbeats and lock cleanup, is not recorded. A trace contains no keys and no values.
 //!
-//! Every request gets this summary. A sampled one also has a current span (span.rs), and each attempt gets a child.
+//! A [`Trace`] is a summary for the slow request log and `EXPLAIN ANALYZE`, and does not depend on sampling. A request
+//! that is sampled for distributed tracing also has a span (span.rs), with a child for each attempt, that is, for each
+//! message to a replica.
 
 pub(crate) mod span;
 
@@ -32,9 +34,9 @@ pub struct Trace {
     pub request_id: Option<RequestId>,
     /// The number of messages that were sent to replicas, including range lookups and retries.
     pub attempts: u32,
-    /// The size of the rows, or of the output of a program, in the responses to those messages, in bytes.
+    /// The size of the rows in all responses, in bytes. For a scan with a pushed-down program, the size of its output.
     pub bytes_received: u64,
-    /// The number of keys that the ranges have stepped over for those responses without finding a row.
+    /// The number of keys, mostly deleted ones, that the request's scans stepped over without finding a row.
     pub keys_skipped: u64,
     /// The attempt that took longest.
     pub slowest: Option<Attempt>,
@@ -56,7 +58,7 @@ pub struct Attempt {
 }
 
 impl Trace {
-    /// Runs `request` and returns its output with its trace.
+    /// Runs `request` and returns its output with its trace. If calls are nested, only the innermost records the work.
     pub async fn collect<F: Future>(mut request: Pin<&mut F>) -> (F::Output, Self) {
         let mut trace = Some(Self::default());
         let output = poll_fn(|context| {
@@ -88,6 +90,7 @@ pub(crate) fn begin_attempt(range: RangeId, store: StoreId, command: &Command) -
     Some(span)
 }
 
+/// Ends the span from [`begin_attempt`], if any, and adds the attempt to the current trace.
 pub(crate) fn record_attempt(attempt: Attempt, span: Option<SharedSpan>, error: Option<&SendError>) {
     let failure = error.map(failure_name);
     if let Some(span) = span {
@@ -169,7 +172,9 @@ pub const fn error_class(error: &RangeError) -> &'static str {
         RangeError::StoreNotServing { .. } => "store_not_serving",
         RangeError::RangeUnavailable { .. } => "range_unavailable",
         RangeError::Overloaded { .. } => "overloaded",
+        // Proposed to Raft, but not known to be committed. The command may still take effect.
         RangeError::Ambiguous { .. } => "not_committed",
+        // The deadline expired while the command waited at the replica, before it was proposed.
         RangeError::DeadlineExceeded { .. } => "queued",
         RangeError::Txn(TxnRejection::LockTimeout(_) | TxnRejection::LockHeld(_) | TxnRejection::Deadlock(_)) => {
             "lock_wait"

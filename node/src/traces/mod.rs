@@ -1,16 +1,18 @@
 //! Distributed traces (docs/guides/traces.md): samples requests, and records their spans with OpenTelemetry.
 //!
 //! ```text
+//!  process       span                     started in
 //!  gateway       put, sql.query, ...      rpc/trace.rs, sql-lite
-//!                └─ kv.attempt            the router, for each message to a replica
-//!  leaseholder      └─ range.request      peer
+//!                └─ kv.attempt            kv's router, for each message to a replica
+//!  leaseholder      └─ range.request      peer/mod.rs
 //!                      ├─ lock_wait       store/raftstore/phases.rs
 //!                      └─ consensus
 //! ```
 //!
-//! Only a gateway samples. It passes on the context of a sampled request and nothing for the others, which therefore
-//! never reach OpenTelemetry. Clients cannot make tracing expensive: the sampled requests per second, the spans of one
-//! request and the queue of finished spans (export.rs) are all limited.
+//! Only the gateway, the process that receives a client's request, decides whether to sample it. It sends the trace
+//! context to other nodes only for a sampled request, so no process calls OpenTelemetry for the other requests. Clients
+//! cannot make tracing expensive: the sampled requests per second, the spans of one request and the queue of finished
+//! spans (export.rs) are all limited.
 
 mod export;
 
@@ -35,8 +37,8 @@ use url::Url;
 use self::export::ExportQueue;
 use crate::rate_limit::RateLimit;
 
-/// Maximum number of descendants that the span of a request has in one process. A statement can send millions of
-/// requests to ranges.
+/// Maximum number of descendants that the span of a request has in one process. Without a limit, one SQL statement
+/// could record millions of attempts.
 const CHILDREN_MAX: u32 = 500;
 /// How long a process that stops waits for the export of its last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,7 +49,8 @@ const SERVICE_NAME: &str = "flotilla";
 pub struct TraceConfig {
     /// The complete URL to which spans are posted, such as `http://collector:4318/v1/traces`.
     pub url: Url,
-    /// The fraction of the requests without a `traceparent` that are sampled, from 0 to 1.
+    /// The fraction of the requests without a `traceparent` that are sampled, from 0 to 1. A request with one
+    /// follows its caller's decision.
     pub ratio: f64,
     /// Maximum number of requests that are sampled in a second.
     pub rate_max: u32,
@@ -58,7 +61,7 @@ pub struct TraceConfig {
 #[error("cannot export traces: {0}; check --otlp-endpoint, the OTEL_* variables and the system's CA certificates")]
 pub struct TraceError(String);
 
-/// Returns the id of this node, or `None` on a gateway and before the node has joined its cluster.
+/// Returns the id of this node, or `None` in a `flotilla gateway` process and before the node has joined its cluster.
 pub(crate) type NodeIdSource = Box<dyn Fn() -> Option<NodeId> + Send + Sync>;
 
 /// The tracer of a node or a gateway. Clones share their limits and their exporter.
@@ -79,7 +82,7 @@ impl Traces {
     /// Starts the exporter's threads, without contacting the collector. May block to read the CA certificates.
     pub(crate) fn start(config: &TraceConfig, contact: &Contact, node_id: NodeIdSource) -> Result<Self, TraceError> {
         let provider = SdkTracerProvider::builder()
-            // The SDK's samplers run only after a span and its parent context have been allocated.
+            // `sample` decides instead of the SDK, whose samplers run only after a span has been allocated.
             .with_sampler(Sampler::AlwaysOn)
             .with_resource(resource(contact))
             .with_span_processor(ExportQueue::start(&config.url)?)
@@ -130,6 +133,7 @@ impl Tracer for Traces {
 /// Describes this process. `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` take precedence.
 fn resource(contact: &Contact) -> Resource {
     let detected = Resource::builder().build();
+    // The SDK reports this name if neither variable sets one. It must not replace ours.
     let is_placeholder =
         |key: &Key, value: &str| key.as_str() == "service.name" && value.starts_with("unknown_service");
     let given = detected.iter().filter(|(key, value)| !is_placeholder(key, &value.as_str()));
@@ -159,7 +163,7 @@ struct RecordedSpan {
 
 struct OpenSpan {
     span: opentelemetry_sdk::trace::Span,
-    /// Kept until the span ends, because the SDK cannot replace an attribute.
+    /// Passed to the SDK only when the span ends, because it cannot replace an attribute that has been set.
     attributes: Vec<KeyValue>,
 }
 
@@ -171,11 +175,13 @@ impl RecordedSpan {
         kind: SpanKind,
         parent: Option<TraceContext>,
     ) -> Option<SharedSpan> {
+        // Only a request's first span in this process is a server span, and its parent is in another process.
         let is_remote = kind == SpanKind::Server;
         let parent = parent.map_or(SpanContext::NONE, |parent| span_context(parent, is_remote));
         let (shared, parent) = (&request.traces.0, Context::new().with_remote_span_context(parent));
         let span = SpanBuilder::from_name(name).with_kind(kind).start_with_context(&shared.tracer, &parent);
         let (ids, node) = (span.span_context(), (shared.node_id)());
+        // After shutdown, the SDK returns a span whose ids are zero, which `TraceContext::new` rejects.
         let context = TraceContext::new(ids.trace_id().to_bytes(), ids.span_id().to_bytes())?;
         let span = Self { request, context, open: Mutex::new(Some(OpenSpan { span, attributes: Vec::new() })) };
         if let Some(node) = node {
@@ -237,6 +243,7 @@ impl Span for RecordedSpan {
 
 impl Drop for RecordedSpan {
     fn drop(&mut self) {
+        // Has no effect on a span that has been finished.
         self.finish(Some("cancelled"));
     }
 }
