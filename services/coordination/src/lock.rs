@@ -109,6 +109,15 @@ struct CandidateRecord {
     value: Bytes,
 }
 
+impl CandidateRecord {
+    fn candidate(&self) -> Result<Candidate> {
+        Ok(Candidate {
+            session: SessionId::from_bytes(&self.session)?,
+            id: self.id.first_chunk().copied().map(RequestId),
+        })
+    }
+}
+
 #[derive(prost::Message)]
 struct WaitersRecord {
     #[prost(message, repeated, tag = "1")]
@@ -351,18 +360,29 @@ async fn lock_rows(rows: &mut Rows<'_>, name: &Name) -> Result<(Option<Candidate
 }
 
 /// Removes a candidate and, if it held the lock, hands that to the first waiter. Returns whether it was a candidate.
-pub(crate) async fn remove(rows: &mut Rows<'_>, name: &Name, candidate: Candidate) -> Result<bool> {
+async fn remove(rows: &mut Rows<'_>, name: &Name, candidate: Candidate) -> Result<bool> {
+    remove_matching(rows, name, |record| candidate.is(record)).await
+}
+
+/// Removes all candidates of a session that has ended. If they were removed one at a time, a waiter could receive the
+/// lock from a holder of the same session.
+pub(crate) async fn remove_session(rows: &mut Rows<'_>, name: &Name, session: SessionId) -> Result<()> {
+    remove_matching(rows, name, |record| record.session == session.0[..]).await.map(drop)
+}
+
+async fn remove_matching(rows: &mut Rows<'_>, name: &Name, matches: impl Fn(&CandidateRecord) -> bool) -> Result<bool> {
     let (holder, mut waiters) = lock_rows(rows, name).await?;
-    if holder.is_some_and(|holder| candidate.is(&holder)) {
+    let mut removed: Vec<_> = waiters.queue.extract_if(.., |waiter| matches(waiter)).collect();
+    if let Some(holder) = holder.filter(|holder| matches(holder)) {
         if waiters.queue.is_empty() {
             rows.delete(holder_key(name)).await?;
         } else {
             rows.put(holder_key(name), &waiters.queue.remove(0)).await?;
         }
         rows.delete(value_key(name)).await?;
-    } else if let Some(position) = waiters.queue.iter().position(|waiter| candidate.is(waiter)) {
-        waiters.queue.remove(position);
-    } else {
+        removed.push(holder);
+    }
+    if removed.is_empty() {
         return Ok(false);
     }
     if waiters.queue.is_empty() {
@@ -370,7 +390,10 @@ pub(crate) async fn remove(rows: &mut Rows<'_>, name: &Name, candidate: Candidat
     } else {
         rows.put(waiters_key(name), &waiters).await?;
     }
-    rows.delete(candidate.session_entry(name).key(candidate.session)).await?;
+    for record in removed {
+        let candidate = record.candidate()?;
+        rows.delete(candidate.session_entry(name).key(candidate.session)).await?;
+    }
     Ok(true)
 }
 
@@ -389,10 +412,9 @@ pub(crate) async fn repair(rows: &mut Rows<'_>, name: &Name) -> Result<u64> {
     }
     // The waiters come first, so that the lock is not handed to one that is about to be removed.
     for record in waiters.queue.into_iter().rev().chain(holder) {
-        let session = SessionId::from_bytes(&record.session)?;
-        if !session.exists(rows).await? {
-            let id = record.id.first_chunk().copied().map(RequestId);
-            changes += u64::from(remove(rows, name, Candidate { session, id }).await?);
+        let candidate = record.candidate()?;
+        if !candidate.session.exists(rows).await? {
+            changes += u64::from(remove(rows, name, candidate).await?);
         }
     }
     Ok(changes)

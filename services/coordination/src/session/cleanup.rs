@@ -11,7 +11,7 @@ use flotilla_types::{Key, KeySpan, Row, Timestamp, Write};
 
 use crate::owned::{Owned, list_key};
 use crate::rows::Rows;
-use crate::{Candidate, CoordinationError, Coordinator, Result, SessionId, barrier, lock};
+use crate::{CoordinationError, Coordinator, Result, SessionId, barrier, lock};
 
 /// Maximum number of keys that one transaction deletes, and maximum size of their rows in the list.
 const PAGE_LIMITS: (usize, u64) = (4096, 4 << 20);
@@ -76,7 +76,7 @@ impl Coordinator {
         let withdrawn = self.transact(deadline, |mut txn| async move {
             let rows = &mut Rows::new(&mut txn, deadline);
             match owned {
-                Owned::Lock(name, id) => drop(lock::remove(rows, name, Candidate { session, id: Some(*id) }).await?),
+                Owned::Lock(name, _) => lock::remove_session(rows, name, session).await?,
                 Owned::DoubleBarrier(name) => barrier::leave(rows, name, session).await?,
                 Owned::Key(key) => unreachable!("{key} is deleted with the other keys"),
             }

@@ -127,6 +127,21 @@ fn a_waiter_leaves_the_queue_when_it_releases_or_its_session_ends() {
 }
 
 #[test]
+fn a_closed_session_does_not_pass_its_lock_to_its_own_waiters() {
+    let sim = &mut Scenario::new();
+    let [holder, other] = [(); 2].map(|()| sim.candidate());
+    sim.hold(LOCK, holder);
+    let siblings = [(); 2].map(|()| Candidate { id: Some(sim.id()), ..holder });
+    let waits = siblings.map(|waiter| sim.waiting(sim.acquire(LOCK, waiter, Some(TIMEOUT))));
+    join_queue(sim, other);
+    sim.close(holder.session);
+    for wait in waits {
+        assert_matches!(sim.run(wait), Err(SessionExpired(_)));
+    }
+    assert_eq!(state(sim), (Some(other.session), 0));
+}
+
+#[test]
 fn an_expired_holder_loses_its_keys_before_the_next_one_gets_the_lock() {
     let sim = &mut Scenario::new();
     let (session, next) = (sim.session(2 * SECOND), sim.candidate());
