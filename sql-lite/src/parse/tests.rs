@@ -90,6 +90,11 @@ fn normalized_text_has_no_constants() {
     for password in ["'secret'", "E'sec\\'ret'", "$q$secret$q$", "U&'secret'", "'sec'\n'ret'"] {
         assert_eq!(normalize(&format!("ALTER ROLE r PASSWORD {password} LOGIN")), "ALTER ROLE r PASSWORD $1 LOGIN");
     }
+    assert_eq!(normalize("SET LOCAL app.tenant = acme;"), "SET LOCAL app.tenant = $1;");
+    assert_eq!(normalize("ALTER ROLE r SET search_path TO \"A\", public"), "ALTER ROLE r SET search_path TO $1, $2");
+    for unchanged in ["SET a TO DEFAULT", "SET ROLE r", "UPDATE t SET a = b", "ALTER ROLE r RENAME TO s"] {
+        assert_eq!(normalize(unchanged), unchanged);
+    }
 }
 
 proptest! {

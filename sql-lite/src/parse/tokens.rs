@@ -33,6 +33,11 @@ impl Token<'_> {
     pub(super) const fn is_constant(&self) -> bool {
         matches!(self.kind, Kind::Sconst | Kind::Usconst | Kind::Bconst | Kind::Xconst | Kind::Iconst | Kind::Fconst)
     }
+
+    /// Returns whether this is an identifier, or a keyword other than `DEFAULT`.
+    fn is_unquoted_value(&self) -> bool {
+        !self.is("DEFAULT") && self.text.starts_with(|c: char| c.is_alphabetic() || !c.is_ascii() || "_\"".contains(c))
+    }
 }
 
 /// Returns the tokens without the comments, or `None` if one is malformed.
@@ -93,14 +98,15 @@ pub(crate) fn normalize(sql: &str) -> String {
     let numbers = tokens.iter().filter_map(|token| token.text.strip_prefix('$')?.parse::<u32>().ok());
     let mut parameter = u64::from(numbers.max().unwrap_or(0));
     let (mut normalized, mut previous_end) = (String::new(), usize::MAX);
-    for token in &tokens {
+    let setting_value = start_of_setting_value(&tokens).unwrap_or(usize::MAX);
+    for (index, token) in tokens.iter().enumerate() {
         if normalized.len() > NORMALIZED_BYTES_MAX {
             return normalized + " ...";
         }
         if token.start > previous_end {
             normalized.push(' ');
         }
-        if token.is_constant() {
+        if token.is_constant() || (index >= setting_value && token.is_unquoted_value()) {
             parameter += 1;
             normalized.push('$');
             normalized.push_str(&parameter.to_string());
@@ -110,4 +116,17 @@ pub(crate) fn normalize(sql: &str) -> String {
         previous_end = token.end();
     }
     normalized
+}
+
+/// Returns the index of the value's first token in `SET name = value` or `ALTER ROLE ... SET name TO value`. Such a
+/// value is a constant even if it is written as an identifier.
+fn start_of_setting_value(tokens: &[Token<'_>]) -> Option<usize> {
+    let set = match tokens {
+        [verb, ..] if verb.is("SET") => 0,
+        [verb, object, ..] if verb.is("ALTER") && ["ROLE", "USER", "DATABASE"].iter().any(|word| object.is(word)) => {
+            tokens.iter().position(|token| token.is("SET"))?
+        }
+        _ => return None,
+    };
+    Some(set + 1 + tokens[set..].iter().position(|token| token.is("=") || token.is("TO"))?)
 }
