@@ -172,7 +172,7 @@ async fn back_off(pause: Duration, peer_connected: &mut watch::Receiver<()>) {
 /// Connects to the peer and runs the heartbeat connection until it fails. Returns the cause.
 pub(super) async fn heartbeats(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let cause = heartbeats_until_failure(&peers, &link).await;
-    link.reachability.lock().disconnected();
+    link.reachability.lock().disconnected(peers.clock.mono());
     link.heartbeats.shut();
     link.liveness.shut();
     cause
@@ -210,7 +210,7 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
             () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
         };
         match response {
-            Ok(Some(response)) if response.shutting_down => link.on_shutdown_notice(peers.clock.mono()),
+            Ok(Some(response)) if response.shutting_down => link.on_shutdown_notice(),
             Ok(Some(response)) if response.withdrawn_store_id != 0 => {
                 peers.on_notice(StoreId(response.withdrawn_store_id));
             }
@@ -218,7 +218,7 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
                 let mono = peers.clock.mono();
                 let sent_at = (response.ping_sent_ns != 0).then(|| Duration::from_nanos(response.ping_sent_ns));
                 let round_trip = sent_at.and_then(|sent_at| mono.checked_sub(sent_at));
-                link.reachability.lock().responded(mono, round_trip);
+                link.reachability.lock().responded(round_trip);
                 if let Some(round_trip) = round_trip {
                     peers.metrics(link.peer).locality.round_trip.record(round_trip);
                 }
@@ -265,6 +265,7 @@ impl HeartbeatSender {
             if mono >= self.ping_at {
                 frame.ping_sent_ns = nanoseconds(mono);
                 self.ping_at = mono + ROUND_TRIP_INTERVAL;
+                self.link.reachability.lock().pinged(mono);
             }
         }
         frame.synced = self.peers.store().map_or(0, |store| store.synced().0);

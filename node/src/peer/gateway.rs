@@ -89,11 +89,11 @@ impl Peers {
 pub(super) async fn ping(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let Err(cause) = ping_until_failure(&peers, &link).await;
     *link.shared_channel.lock() = None;
-    link.reachability.lock().disconnected();
+    link.reachability.lock().disconnected(peers.clock.mono());
     cause
 }
 
-async fn ping_until_failure(peers: &Arc<Peers>, link: &Link) -> Result<std::convert::Infallible, Status> {
+async fn ping_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Result<std::convert::Infallible, Status> {
     let channel = connection::channel(peers, link.peer).await?;
     let handshake = peers.local_node().map(|local_node| local_node.handshake(link.peer));
     let pings =
@@ -103,6 +103,8 @@ async fn ping_until_failure(peers: &Arc<Peers>, link: &Link) -> Result<std::conv
             let (boot, expires_after_ns) = (peers.gateway_id().boot, nanoseconds(expiry));
             Some((wire::GatewayPing { handshake, sent_ns, boot, expires_after_ns }, (peers, None, interval)))
         });
+    let pinged = Arc::clone(link);
+    let pings = pings.inspect(move |ping| pinged.reachability.lock().pinged(Duration::from_nanos(ping.sent_ns)));
     // hyper polls the pings from a task of its own, which would keep the connection open after this future is dropped.
     let ended = CancellationToken::new();
     let pings = pings.take_until(ended.clone().cancelled_owned());
@@ -119,7 +121,7 @@ async fn ping_until_failure(peers: &Arc<Peers>, link: &Link) -> Result<std::conv
         };
         let response = response.ok_or_else(|| Status::unavailable("the peer closed the stream"))?;
         if response.shutting_down {
-            link.on_shutdown_notice(peers.clock.mono());
+            link.on_shutdown_notice();
             continue;
         }
         if response.withdrawn_store_id != 0 {
@@ -128,7 +130,7 @@ async fn ping_until_failure(peers: &Arc<Peers>, link: &Link) -> Result<std::conv
         }
         let (sent_at, now) = (Duration::from_nanos(response.sent_ns), peers.clock.readings());
         let round_trip = now.mono.saturating_sub(sent_at);
-        link.reachability.lock().responded(now.mono, Some(round_trip));
+        link.reachability.lock().responded(Some(round_trip));
         let metrics = peers.metrics(link.peer);
         metrics.locality.round_trip.record(round_trip);
         if let Some(wall) = response.wall_ns.map(Duration::from_nanos) {

@@ -83,10 +83,10 @@ impl Link {
     }
 
     /// Records that the peer has announced a graceful shutdown.
-    pub(super) fn on_shutdown_notice(&self, mono: Duration) {
+    pub(super) fn on_shutdown_notice(&self) {
         tracing::info!(peer = %self.peer, "peer is shutting down");
         let mut reachability = self.reachability.lock();
-        reachability.responded(mono, None);
+        reachability.responded(None);
         reachability.expect_absence();
     }
 

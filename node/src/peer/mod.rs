@@ -347,8 +347,8 @@ impl Peers {
 
     /// Returns the state of the connection to every other member, ordered by store id.
     ///
-    /// A peer without a heartbeat connection counts as unreachable since its last response, or since this process
-    /// learned of it if it has never responded. The round-trip time is known about two seconds after connecting.
+    /// A peer without a heartbeat connection counts as unreachable since this process began to wait for its
+    /// response. The round-trip time is known about two seconds after connecting.
     #[must_use]
     pub fn statuses(&self) -> Vec<PeerStatus> {
         let mono = self.clock.mono();
