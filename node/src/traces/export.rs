@@ -3,6 +3,7 @@
 //! The SDK's batch processor has a bounded queue, which it never waits for, and a thread that exports one batch at a
 //! time. It does not report what it exports or drops, so [`ExportQueue`] and [`CountingExporter`] wrap its two ends.
 
+use std::error::Error;
 use std::num::NonZeroUsize;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use flotilla_security::rustls;
 use metrics::Counter;
 use opentelemetry::Context;
+use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{
     OTEL_EXPORTER_OTLP_TIMEOUT, OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, Protocol,
     WithExportConfig as _, WithHttpConfig as _,
@@ -99,21 +101,40 @@ impl SpanExporter for CountingExporter {
         let spans = batch.len();
         self.free_slots.fetch_add(spans, Ordering::AcqRel);
         let result = self.otlp.export(batch).await;
-        match &result {
-            Ok(()) => self.exported.increment(spans as u64),
-            Err(error) => {
-                self.failed.increment(spans as u64);
-                if FAILURE_LOG.lock().admit(Instant::now()).is_some() {
-                    tracing::warn!(%error, "cannot export spans; check that the collector accepts OTLP over HTTP");
-                }
-            }
-        }
+        if result.is_ok() { &self.exported } else { &self.failed }.increment(spans as u64);
         result
     }
 
     fn set_resource(&mut self, resource: &Resource) {
         self.otlp.set_resource(resource);
     }
+}
+
+/// Logs why a request to the collector has failed. The exporter itself reports only "network error".
+#[derive(Debug)]
+struct LoggingClient(reqwest::blocking::Client);
+
+#[tonic::async_trait]
+impl HttpClient for LoggingClient {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let uri = request.uri().clone();
+        let result = self.0.send_bytes(request).await;
+        let cause = match &result {
+            Ok(response) if response.status().is_success() => return result,
+            Ok(response) => format!("HTTP status {}", response.status()),
+            Err(error) => root_cause(&**error).to_string(),
+        };
+        if FAILURE_LOG.lock().admit(Instant::now()).is_some() {
+            // The other parts of the URL may contain credentials.
+            let (host, port, path) = (uri.host(), uri.port_u16(), uri.path());
+            tracing::warn!(host, port, path, cause, "cannot export spans; the collector must accept OTLP over HTTP");
+        }
+        result
+    }
+}
+
+fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a dyn Error {
+    error.source().map_or(error, root_cause)
 }
 
 #[expect(deprecated, reason = "ring is the only TLS provider in this build")]
@@ -131,7 +152,7 @@ fn otlp_exporter(url: &Url) -> Result<opentelemetry_otlp::SpanExporter, TraceErr
         .with_http()
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(url.as_str())
-        .with_http_client(client.build().map_err(|error| TraceError(error.to_string()))?)
+        .with_http_client(LoggingClient(client.build().map_err(|error| TraceError(error.to_string()))?))
         .build()
         .map_err(|error| TraceError(error.to_string()))
 }
