@@ -8,14 +8,19 @@ import time
 from cluster import require
 from load_kv import WINDOW
 
+# The shortest and the longest duration of a fault.
 DURATION_SECONDS = (2, 15)
+# The number of leases that the fault `transfer_leases` moves.
 TRANSFERS = 10
 
 
 class FaultSchedule:
-    """Injects the kinds of fault in rounds, each round in a new random order. `counts` has the number of each kind.
+    """Injects one fault at a time. A round has each kind of fault once, in a new random order.
 
-    The first node is paused and cut off, but never restarted, because a restart would hide a leak.
+    Each kind is a method that takes a random generator and a duration in seconds, and returns when the fault has ended.
+    `counts` maps its name to the number of injections.
+
+    The first node may be paused or cut off, but is never restarted, so that a leak in it accumulates for the whole run.
     """
 
     def __init__(self, cluster, seed, journal):
@@ -28,7 +33,8 @@ class FaultSchedule:
         """Injects the next fault, ends it, and waits until all nodes serve again. Returns the name of its kind."""
         self._round = self._round or self._rng.sample(self._kinds, len(self._kinds))
         kind = self._round.pop()
-        # Some faults draw a number of values that depends on the cluster's state. That must not change later faults.
+        # Each fault has its own generator. How many numbers it draws can depend on the cluster's state, which must not
+        # affect the later faults.
         rng = random.Random(self._rng.getrandbits(64))
         self.cluster.check_alive()
         kind(rng, round(rng.uniform(*DURATION_SECONDS), 1))
@@ -51,6 +57,7 @@ class FaultSchedule:
         self._kill([rng.choice(self._restartable)], seconds)
 
     def kill_majority(self, _, seconds):
+        """Kills two of the three nodes, so that no range has a quorum."""
         self._kill(self._restartable, seconds)
 
     def restart(self, rng, _):
@@ -86,6 +93,7 @@ class FaultSchedule:
         self._say(f"transfer {TRANSFERS} leases")
         ranges, moved = self.cluster.query("range", "ls"), 0
         for row in rng.choices(ranges, k=TRANSFERS):
+            # Only voters are listed as a plain number. The others have a suffix, as in "4 learner".
             store = rng.choice([store for store in row["replicas"] if store.isdigit() and int(store) != row["leader"]])
             # The range may have been merged since it was listed.
             done = self.cluster.cli("range", "transfer", str(row["range"]), "--to", store, check=False)
@@ -93,7 +101,10 @@ class FaultSchedule:
         require(moved, f"none of {TRANSFERS} lease transfers succeeded")
 
     def split_and_merge(self, rng, seconds):
-        """Separates a KV writer's head from its keys. The placement driver would merge only ranges that are cold."""
+        """Splits a busy range and merges it again. The placement driver merges only ranges with little load.
+
+        The split is at a KV writer's head key (window.py), so that the writer's transactions span two ranges meanwhile.
+        """
         key = WINDOW.head(rng.choice(WINDOW.writers)).decode()
         self._say(f"split at {key}, and merge after {seconds} s")
         self.cluster.query("range", "split", key)

@@ -1,4 +1,4 @@
-"""All workloads and a backup schedule on one cluster. The soak test and the upgrade test share them."""
+"""Runs all workloads and a backup schedule on one cluster, and checks them. Used by the soak and upgrade tests."""
 
 import collections
 import datetime
@@ -14,7 +14,8 @@ from load_tpcc import Tpcc
 from soak_cluster import FullCluster
 from soak_workload import Meter, SoakWorkload
 
-# Everything that a cluster keeps for hours or days by default must expire within a run.
+# Cluster settings under which garbage collection, splits, merges, consistency checks and the expiry of jobs and events
+# all happen many times within a run. By default, they take hours or need much more data.
 SETTINGS = [
     "gc.ttl=4m",
     "range.max_size=4MiB",
@@ -26,8 +27,9 @@ SETTINGS = [
     "backup.duty_cycle=100",
 ]
 SCHEDULE = ("--every=1m", "--full-every=3m", "--retain=4m")
-# Acknowledged writes are remembered for this many seconds, which must exceed the age of the newest backup.
-REMEMBERED_SECONDS = 3600
+# `check_restore` needs to know which writes were acknowledged before the newest backup. They are recorded every second,
+# and this many records are kept, which must reach back to that backup.
+RECORDED_SECONDS = 3600
 
 
 def add_arguments(parser):
@@ -36,19 +38,25 @@ def add_arguments(parser):
 
 
 def backup_time(backup):
+    """Returns the Unix time of the snapshot that a row of `flotilla backup ls` describes."""
     return datetime.datetime.strptime(backup["to"], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp()
 
 
 class Mix:
-    """A context manager that starts the workloads and the schedule. The owner calls `poll` every few seconds."""
+    """A context manager that starts the workloads and the backup schedule.
+
+    The clients run in threads, so call `poll` every few seconds to learn of their failures. `meters` has a `Meter` for
+    each kind of operation, by name. `journal` is the run's `Journal`.
+    """
 
     def __init__(self, cluster, arguments, journal):
         self.cluster, self.arguments, self.journal = cluster, arguments, journal
         self.workloads = [kind(cluster, arguments, journal) for kind in (Tpcc, Schema, Kv, Queue, Etcd)]
         self.backup_directory, self.meters = cluster.stores / "backups", {}
         # For each second: the Unix time, and what each workload had acknowledged before it.
-        self._acknowledged = collections.deque(maxlen=REMEMBERED_SECONDS)
+        self._acknowledged = collections.deque(maxlen=RECORDED_SECONDS)
         self._backups, self._newest_backup = Meter(), None
+        # Sends no requests. It only owns the threads of `_record_acknowledged` and `_look_for_backup`.
         self._observer = SoakWorkload(cluster, arguments, journal)
 
     def __enter__(self):
@@ -57,9 +65,9 @@ class Mix:
                 workload.start()
                 workload.every(workload.CHECK_SECONDS, workload.check_now)
                 self.meters |= workload.meters
-            self._remember()
+            self._record_acknowledged()
             self.cluster.query("backup", "schedule", "set", "regular", str(self.backup_directory), *SCHEDULE)
-            self._observer.every(1, self._remember)
+            self._observer.every(1, self._record_acknowledged)
             self._observer.every(1, self._look_for_backup)
         except BaseException:
             self.__exit__()
@@ -73,13 +81,13 @@ class Mix:
             workload.close()
 
     def _save_diagnostics(self):
-        """Saves what the stores and logs cannot tell: the state of the running cluster, and where each client waits."""
+        """Saves the stack traces of the clients' threads, and a diagnostics archive of the running cluster."""
         with open(self.cluster.stores / "client-threads.txt", "w") as file:
             faulthandler.dump_traceback(file)
         hosts = ",".join(self.cluster.addresses)
         self.cluster.cli("debug", "zip", self.cluster.stores / "debug.zip", "--host", hosts, check=False)
 
-    def _remember(self):
+    def _record_acknowledged(self):
         acknowledged = [workload.acknowledged() for workload in self.workloads]
         self._acknowledged.append((time.time(), acknowledged))
 
@@ -88,7 +96,8 @@ class Mix:
         return self.cluster.query("backup", "ls", str(self.backup_directory))
 
     def _look_for_backup(self):
-        # A manifest is named after its time, and is written last, under a temporary name that does not end in Z.
+        """Counts a backup whenever a newer one has completed."""
+        # A backup's manifest is written last, and is named after its UTC time. Only its temporary name lacks the Z.
         newest = max((path.name for path in self.backup_directory.glob("manifests/*Z")), default=None)
         if newest != self._newest_backup:
             self._newest_backup = newest
@@ -104,6 +113,7 @@ class Mix:
             require(stall < self.arguments.timeout, f"no {name} has succeeded for {stall:.0f} s")
 
     def wait(self, description, condition):
+        """Waits until `condition()` is true, and calls `poll` meanwhile."""
         return wait_for(description, lambda: self.poll() or condition(), self.arguments.timeout, pause=0.5)
 
     def wait_for_progress(self):
@@ -138,8 +148,9 @@ class Mix:
         return figures | {"backups": self._backups.total, "checks": sum(each.checks for each in self.workloads)}
 
     def check_restore(self, backup):
-        """Restores the newest backup, a row of `backups`, into a new cluster, and checks every workload there."""
-        # The backup's timestamp comes from a clock of this machine, so it follows every earlier acknowledgement.
+        """Restores the newest backup into a new cluster, and checks every workload there. `backup` is its row."""
+        # The nodes and this script share one clock, so the backup must contain every write that was acknowledged before
+        # its timestamp.
         at, acknowledged = next(entry for entry in reversed(self._acknowledged) if entry[0] < backup_time(backup))
         with FullCluster(self.cluster.stores / "restored", self.arguments.timeout) as restored:
             restored.cli("restore", self.backup_directory, "--cluster")

@@ -1,8 +1,9 @@
 """The data of the KV and etcd workloads, whose correct contents follow from a few counters.
 
 Each writer commits a sequence of transactions. Transaction n puts the writer's key n, deletes its key n - size, and
-sets its head to n. The live data is therefore bounded, any snapshot can be verified without a history, and the data
-moves through the key space, so that ranges split in front of it and merge behind it.
+sets its *head*, a key that sorts after the others, to n. The live data is therefore bounded, any snapshot can be
+verified without a history, and the data moves through the key space, so that ranges split in front of it and merge
+behind it.
 """
 
 import hashlib
