@@ -117,8 +117,9 @@ def run_all(_arguments, directory):
         root = debian_root("systemd", "--variant=apt", "--include=systemd,adduser,ca-certificates", suite=suite)
         engine.docker("import", root, "machine")
         engine.docker("network", "create", "site")
-        engine.join_network()
+        # Building the package may download crates for their licence texts, and the engine's network is isolated.
         site = Site(engine, directory)
+        engine.join_network()
         nodes, gateway = [Machine(site, name) for name in NODES], Machine(site, "east-gateway", "flotilla-gateway")
         for machine in [*nodes, gateway]:
             machine.start()
