@@ -2,4 +2,10 @@
 
 use flotilla_node::etcd_fuzz::{check, seeds};
 
-libfuzzer_sys::fuzz_target!(init: flotilla_fuzz::init(seeds), |input| flotilla_fuzz::run(check, input, 0));
+fn init() {
+    flotilla_fuzz::init(seeds);
+    // The first request decodes the protobuf descriptors, which must not count against the memory limit of an input.
+    assert!(check(&seeds()[0]), "the first seed is invalid");
+}
+
+libfuzzer_sys::fuzz_target!(init: init(), |input| flotilla_fuzz::run(check, input, 0));
