@@ -39,7 +39,7 @@ from load import is_replicated
 HERE = pathlib.Path(__file__).parent
 PACKAGE = ROOT / "client" / "python"
 FORMS = ("asyncio", "blocking")
-STAGES = ("lint", "guide", "api", "traces", "faults")
+STAGES = ("lint", "guide", "api", "traces", "faults", "replacement")
 COLLECTOR = reserve_address()
 PASSWORD = "correct horse battery staple"
 SPLITS = ("load/bank/5", "load/counter", "load/log/m")
@@ -72,7 +72,8 @@ def write_programs(directory):
             for pattern, replacement in TO_BLOCKING.items() if form == "blocking" else ():
                 source = re.sub(pattern, replacement, source)
             (directory / form / name).write_text(source)
-        shutil.copy(HERE / "interrupts.py", directory / form)
+        for name in ("interrupts.py", "lifecycle.py", "replacement.py"):
+            shutil.copy(HERE / name, directory / form)
     # A block that begins with an import begins a program. The others continue it.
     programs, outputs = [], []
     for language, text in re.findall(
@@ -128,19 +129,19 @@ def environment(cluster, form):
         SDK_FORM=form,
         SDK_HTTP_ADDRESS=cluster.nodes[0].http,
         SDK_PASSWORD=PASSWORD,
+        SDK_PEER_ADDRESS=cluster.nodes[0].settings["FLOTILLA_PEER_LISTEN"],
     )
 
 
 def run_api(cluster, directory, names):
     passed = 0
-    for form in FORMS:
-        for program in ("api.py", "interrupts.py"):
-            if program == "api.py" or not names or "interrupts" in names:
-                output = execute(
-                    f"{form} {program}", directory / form / program, *names, env=environment(cluster, form)
-                )
-                print(f"{form}:", *output.split(), flush=True)
-                passed += len(output.split())
+    # lifecycle.py covers both forms in one run.
+    for form, program in [*itertools.product(FORMS, ("api", "interrupts")), (FORMS[0], "lifecycle")]:
+        if program == "api" or not names or program in names:
+            command = [directory / form / f"{program}.py", *(names if program == "api" else ())]
+            output = execute(f"{form} {program}.py", *command, env=environment(cluster, form))
+            print(f"{form} {program}.py:", *output.split(), flush=True)
+            passed += len(output.split())
     return passed
 
 
@@ -274,6 +275,31 @@ def run_faults(cluster, directory, rounds):
     return {"kills": rounds, "pauses": rounds, "stops": rounds, **verify(node, workers)}
 
 
+def run_replacement(cluster, directory):
+    """Replaces all nodes with ones in another region while a client is idle. Returns their number."""
+    command, pipe = [sys.executable, directory / "blocking" / "replacement.py"], subprocess.PIPE
+    old = list(cluster.nodes)
+    with subprocess.Popen(command, env=environment(cluster, "blocking"), stdin=pipe, stdout=pipe, text=True) as client:
+
+        def wait_until_known(nodes):
+            print(*(node.listen for node in nodes), file=client.stdin, flush=True)
+            ports = set(client.stdout.readline().split())
+            require(ports, "the client has not discovered the nodes")
+            return ports
+
+        near = wait_until_known(old)
+        require(len(near) == len(old), f"the client uses only the ports {near}")
+        ids = [str(json.loads(line)["node"]) for line in cluster.cli("node", "ls", "--json").stdout.splitlines()]
+        new = [cluster.add(variables) for variables in layout(f"region=there,dc=dc-{n}" for n in (1, 2, 3))]
+        require(wait_until_known(old + new) == near, "the client uses nodes in another region, although its own work")
+        cluster.cli("node", "decommission", *ids, "--host", new[0].listen)
+        for node in old:
+            node.stop()
+        wait_until_known(new)
+    require(client.returncode == 0, "the client has failed after the replacement of all nodes")
+    return len(old)
+
+
 def run(arguments, stores):
     began, directory, stages = time.monotonic(), pathlib.Path(stores).resolve() / "programs", arguments.stage or STAGES
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("grpcio", "protobuf"))
@@ -299,6 +325,8 @@ def run(arguments, stores):
             figures["trace_checks"] = run_traces(cluster, directory)
         if "faults" in stages:
             figures |= run_faults(cluster, directory, arguments.rounds)
+        if "replacement" in stages:
+            figures["replaced_nodes"] = run_replacement(cluster, directory)
     figures.update(seconds=round(time.monotonic() - began), lost=figures.pop("lost"))
     print("result", *(f"{key}={value}" for key, value in figures.items()), flush=True)
     return 1 if figures["lost"] else 0
@@ -307,7 +335,9 @@ def run(arguments, stores):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--stage", action="append", choices=STAGES, help="run only this stage; may be repeated")
-    parser.add_argument("--check", action="append", default=[], help="run only this check of api.py, or `interrupts`")
+    parser.add_argument(
+        "--check", action="append", default=[], help="run only this check of api.py, `interrupts` or `lifecycle`"
+    )
     parser.add_argument("--rounds", type=int, default=3, help="how often to kill, pause and stop a node (default: 3)")
     return run_script(parser, run, "python")
 

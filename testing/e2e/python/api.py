@@ -1,20 +1,25 @@
 """Checks each feature of the SDK, invalid input, and lost responses. Prints the name of each check that has passed."""
 
 import asyncio
+import concurrent.futures
+import inspect
 import os
 import pathlib
 import pickle
 import shutil
 import sys
 import tempfile
+import threading
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import grpc
+
 import flotilla
-from flotilla import Isolation, RowLock, SessionState, Wait
+from flotilla import Isolation, RowLock, SessionState, Wait, aio
 from flotilla.aio._tasks import Deadline
 from proxy import Proxy
-from support import ADDRESSES, CERTS, FORM, PASSWORD, cli, connect, equal, eventually, raises
+from support import ADDRESSES, CERTS, FORM, PASSWORD, TIMEOUT, cli, connect, equal, eventually, raises
 
 Client = flotilla.aio.Client
 Transaction = flotilla.aio.Transaction
@@ -276,6 +281,7 @@ async def locks(client: Client, name: str) -> None:
             lambda: stale.delete_range(prefix=name),
             lambda: stale.run(lambda txn: txn.put(name, "stale")),
             lambda: stale.queue(name).enqueue("stale"),
+            lambda: stale.topic(name).publish("stale"),
         ):
             with raises(flotilla.FencedError):
                 await write()
@@ -339,6 +345,98 @@ async def queues(client: Client, name: str) -> None:
 
 
 @check
+async def topics(client: Client, name: str) -> None:
+    topic = client.topic(name)
+    first, second = topic.subscription("first"), topic.subscription("second")
+    with raises(flotilla.FlotillaError, "SUBSCRIPTION_NOT_FOUND"):
+        await first.pull()
+    equal([await first.create(), await second.create()], [0, 0])
+    equal(await first.pull(timeout=0.2), [])
+    proxy = Proxy(ADDRESSES[0])
+    async with connect([proxy.address]) as proxied:
+        await proxied.topic(name).publish("a")
+        proxy.lose_responses()
+        await proxied.topic(name).publish_many(["b", "c"])
+    a, b, c = await first.pull()
+    equal([(message.offset, message.payload) for message in (a, b, c)], [(0, b"a"), (1, b"b"), (2, b"c")])
+    equal(await first.pull(max_messages=1), [a])
+    for subscription, messages in ((first, []), (first, [a, c]), (first, [b, a]), (second, [a])):
+        with raises(ValueError):
+            await subscription.acknowledge(*messages)
+    await first.acknowledge(a, b, writes={name: "once"})
+    with raises(flotilla.FencedError):
+        await first.acknowledge(a, b, writes={name: "twice"})
+    equal(await client.get(name), b"once")
+    async with client.transaction() as txn:
+        await txn.acknowledge(c)
+        await txn.publish(name, "d")
+    equal([message.payload for message in await first.pull()], [b"d"])
+    equal(await topic.stats(), flotilla.TopicStats(4, {"first": 3, "second": 0}))
+    await second.remove()
+    equal((await topic.stats()).cursors, {"first": 3})
+
+
+@check
+async def barriers(client: Client, name: str) -> None:
+    barrier = client.barrier(name)
+    equal([await barrier.wait(), await barrier.raise_(), await barrier.raise_()], [True, True, False])
+    equal([await barrier.wait(0), await barrier.wait(0.2)], [False, False])
+    await barrier.lower()
+    async with client.session() as owner:
+        assert await client.owned_by(owner).barrier(name).raise_()
+    assert await barrier.wait(0)
+
+    assert await barrier.raise_()
+    lowering = threading.Timer(0.5, cli, ["barrier", "lower", name])
+    lowering.start()
+    assert await barrier.wait(TIMEOUT)
+    lowering.join()
+
+    async with client.session() as one, client.session() as other:
+        first, second = one.double_barrier(name + "double", 2), other.double_barrier(name + "double", 2)
+        equal([await first.enter(0.2), await second.enter(), await first.enter()], [False, True, True])
+        equal([await first.leave(0.2), await second.leave(), await first.leave()], [False, True, True])
+
+
+@check
+async def discovery(client: Client, key: str) -> None:
+    proxy = Proxy(ADDRESSES[0])
+    async with (
+        connect([proxy.address]) as behind_proxy,
+        connect(ADDRESSES[:1], discovery="never") as never,
+        connect([proxy.address], discovery="always") as always,
+    ):
+        for each in (behind_proxy, never, always):
+            await each.get(key)
+
+        def known(client: Client) -> set[str]:
+            return set(getattr(client, "_inner", client)._context.transport.pool.working())
+
+        async def has_discovered() -> bool:
+            return known(always) == {proxy.address, *ADDRESSES}
+
+        await eventually("the discovery of all nodes", has_discovered)
+        equal([known(behind_proxy), known(never)], [{proxy.address}, {ADDRESSES[0]}])
+        proxy.lose_responses(also_on_new_connections=True)
+        for _ in range(4):
+            await always.get(key)
+
+
+@check
+async def same_methods(client: Client, key: str) -> None:
+    def describe(function: Any) -> object:
+        return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
+
+    def members(kind: type) -> dict[str, object]:
+        public = {name: member for name, member in inspect.getmembers(kind) if not name.startswith("_")}
+        return {name: describe(member) if callable(member) else None for name, member in public.items()}
+
+    equal(describe(flotilla.Client), describe(aio.Client))
+    for name in aio.__all__:
+        equal(members(getattr(flotilla, name)), members(getattr(aio, name)))
+
+
+@check
 async def logins(client: Client, key: str) -> None:
     async with connect(user="app", password=PASSWORD) as app, app.watch(key) as watch:
         with raises(flotilla.PermissionDeniedError):
@@ -378,6 +476,9 @@ async def certificates(client: Client, key: str) -> None:
     async with connect([os.environ["SDK_HTTP_ADDRESS"]]) as misdirected:
         with raises(flotilla.TlsError, "use the client port"):
             await misdirected.put(key, "1")
+    async with connect([os.environ["SDK_PEER_ADDRESS"]], timeout=3) as misdirected:
+        with raises(flotilla.UnavailableError, "not its peer port"):
+            await misdirected.put(key, "1")
     with tempfile.TemporaryDirectory() as mixed:
         shutil.copytree(foreign, mixed, dirs_exist_ok=True)
         shutil.copy(f"{CERTS}/ca.crt", mixed)
@@ -387,6 +488,18 @@ async def certificates(client: Client, key: str) -> None:
             # A new connection reads the files again.
             shutil.copytree(CERTS, mixed, dirs_exist_ok=True)
             equal(await impostor.with_timeout(30).get(key), None)
+
+
+@check
+async def plaintext_peer_port(client: Client, key: str) -> None:
+    # Like the peer port of a node with --insecure, this server responds to every RPC with UNIMPLEMENTED.
+    server = grpc.server(concurrent.futures.ThreadPoolExecutor(1))
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    async with connect([f"127.0.0.1:{port}"], certs_dir=None, user=None, insecure=True, timeout=3600) as misdirected:
+        with raises(flotilla.UnavailableError, "not its peer port"):
+            await misdirected.put(key, "1")
+    server.stop(None).wait()
 
 
 @check
@@ -444,6 +557,8 @@ async def invalid_input(client: Client, key: str) -> None:
     for addresses in ([], ["nowhere"], ["host:0"], ["host:99999"], ["unix:/tmp/socket"]):
         with raises(ValueError, "HOST:PORT"):
             connect(addresses)
+    with raises(ValueError, "discovery"):
+        connect(discovery=True)
     with raises(ValueError, "insecure"):
         connect(insecure=True, password="never sent without TLS")
     for parse in (flotilla.Timestamp.parse, flotilla.Cursor.parse, flotilla.Fence.parse):

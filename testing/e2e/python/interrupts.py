@@ -12,6 +12,8 @@ import signal
 import warnings
 from collections.abc import Callable
 
+from opentelemetry.instrumentation.grpc import GrpcAioInstrumentorClient
+
 import flotilla
 from flotilla import RowLock
 from support import ADDRESSES, CERTS, FORM, TIMEOUT, equal, raises
@@ -91,6 +93,21 @@ async def cancellations() -> None:
     equal(asyncio.all_tasks(), {asyncio.current_task()})
 
 
+async def instrumented_claim() -> None:
+    GrpcAioInstrumentorClient().instrument()  # type: ignore[no-untyped-call]
+    async with flotilla.aio.Client(ADDRESSES[0], certs_dir=CERTS, user="root", discovery="never") as client:
+        queue, empty = client.queue(f"{KEY}/instrumented"), client.queue(f"{KEY}/empty")
+        await empty.claim(timeout=0)
+        # Each wait on the empty queue gives the node time to act on the other claim.
+        waiting = asyncio.create_task(queue.claim())
+        await empty.claim(timeout=0.5)
+        waiting.cancel()
+        await empty.claim(timeout=0.5)
+        await queue.enqueue("task")
+        await empty.claim(timeout=0.5)
+        assert await queue.claim(timeout=0), "the cancelled claim has taken the task"
+
+
 def keyboard_interrupts() -> None:
     signal.signal(signal.SIGALRM, signal.default_int_handler)
 
@@ -143,6 +160,7 @@ def keyboard_interrupts() -> None:
 
 if FORM == "asyncio":
     asyncio.run(cancellations())
+    asyncio.run(instrumented_claim())
 else:
     keyboard_interrupts()
 print("interrupts")

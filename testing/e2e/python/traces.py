@@ -120,7 +120,7 @@ async def main() -> None:
     threading.Thread(target=http.server.HTTPServer((host, int(port)), Collector).serve_forever, daemon=True).start()
     if MODE == "instrumented":
         GrpcAioInstrumentorClient().instrument()  # type: ignore[no-untyped-call]
-    async with connect(ADDRESSES[:1]) as client:
+    async with connect(ADDRESSES[:1], discovery="never") as client:
         for function in (requests, transactions, keepalives, sampling):
             await function(client)
             assert not any(SECRET.encode() in export for export in exports), "a span has a key, a value or a name"

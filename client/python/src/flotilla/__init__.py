@@ -7,12 +7,27 @@ docs/guides/python.md is the guide.
 """
 
 from flotilla import aio
-from flotilla._blocking import Client, Lock, Observer, Queue, Results, Scan, Session, Transaction, Watch
+from flotilla._blocking import (
+    Barrier,
+    Client,
+    DoubleBarrier,
+    Lock,
+    Observer,
+    Queue,
+    Results,
+    Scan,
+    Session,
+    Subscription,
+    Topic,
+    Transaction,
+    Watch,
+)
 from flotilla._types import (
     Changes,
     Cursor,
     Data,
     DeadLetter,
+    Discovery,
     Event,
     Fence,
     Isolation,
@@ -25,6 +40,8 @@ from flotilla._types import (
     Swap,
     Task,
     Timestamp,
+    TopicMessage,
+    TopicStats,
     TransactionOptions,
     Wait,
 )
@@ -52,6 +69,7 @@ from flotilla.errors import (
 __all__ = [
     "AmbiguousError",
     "AuthenticationError",
+    "Barrier",
     "Changes",
     "Client",
     "ClosedError",
@@ -60,6 +78,8 @@ __all__ = [
     "Cursor",
     "Data",
     "DeadLetter",
+    "Discovery",
+    "DoubleBarrier",
     "Event",
     "Fence",
     "FencedError",
@@ -85,11 +105,15 @@ __all__ = [
     "Session",
     "SessionExpiredError",
     "SessionState",
+    "Subscription",
     "Swap",
     "Task",
     "Timestamp",
     "TlsError",
     "TooLargeError",
+    "Topic",
+    "TopicMessage",
+    "TopicStats",
     "Transaction",
     "TransactionOptions",
     "UnavailableError",

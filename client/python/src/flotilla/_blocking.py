@@ -1,6 +1,7 @@
 """The blocking client. Each class wraps its counterpart in `flotilla.aio`, and contains no protocol logic.
 
-The wrappers take their signatures and docstrings from the methods that they wrap, so the two forms cannot diverge.
+Most wrappers take their signatures and docstrings from the methods that they wrap. The others are written out, and a
+test compares their parameters.
 """
 
 import functools
@@ -10,8 +11,18 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from flotilla import aio
-from flotilla._loop import call, call_plain, call_soon
-from flotilla._types import Changes, DeadLetter, Fence, Leader, Row, SessionState, Timestamp, TransactionOptions
+from flotilla._loop import call, call_soon, clean_up, clean_up_plain
+from flotilla._types import (
+    Changes,
+    DeadLetter,
+    Discovery,
+    Fence,
+    Leader,
+    Row,
+    SessionState,
+    Timestamp,
+    TransactionOptions,
+)
 from flotilla.aio._transaction import Attempts
 
 if TYPE_CHECKING:
@@ -89,7 +100,7 @@ class Results(_Wrapper[aio.Results[T]]):
 
     def close(self) -> None:
         """Ends the stream. A pending or later wait for an item, on any thread, raises `ClosedError`."""
-        call_plain(self._inner.close)
+        clean_up_plain(self._inner.close)
 
 
 class Scan(Results[Row]):
@@ -117,11 +128,14 @@ class Transaction(_Wrapper[aio.Transaction]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        call(lambda: self._inner.__aexit__(kind), undo=self._inner.rollback)
+        if kind is None:
+            call(lambda: self._inner.__aexit__(None), undo=self._inner.rollback)
+        else:
+            self.rollback()
 
     def rollback(self) -> None:
         """Rolls back, unless the transaction has ended. The node releases the row locks shortly afterwards."""
-        call_plain(self._inner.rollback)
+        clean_up_plain(self._inner.rollback)
 
     get = _blocking(aio.Transaction.get)
     get_many = _blocking(aio.Transaction.get_many)
@@ -134,6 +148,8 @@ class Transaction(_Wrapper[aio.Transaction]):
     increment = _blocking(aio.Transaction.increment)
     enqueue = _blocking(aio.Transaction.enqueue)
     complete = _blocking(aio.Transaction.complete)
+    publish = _blocking(aio.Transaction.publish)
+    acknowledge = _blocking(aio.Transaction.acknowledge)
     savepoint = _blocking(aio.Transaction.savepoint)
     rollback_to = _blocking(aio.Transaction.rollback_to)
     release = _blocking(aio.Transaction.release)
@@ -155,7 +171,7 @@ class Lock(_Wrapper[aio.Lock]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        call(lambda: self._inner.__aexit__(kind), undo=self._inner._abandon)
+        clean_up(lambda: self._inner.__aexit__(kind), self._inner._abandon)
         self._in_block = False
 
     def __del__(self) -> None:
@@ -172,6 +188,21 @@ class Lock(_Wrapper[aio.Lock]):
 
     release = _blocking(aio.Lock.release)
     proclaim = _blocking(aio.Lock.proclaim)
+
+
+class Barrier(_Wrapper[aio.Barrier]):
+    __doc__ = aio.Barrier.__doc__
+
+    raise_ = _blocking(aio.Barrier.raise_)
+    lower = _blocking(aio.Barrier.lower)
+    wait = _blocking(aio.Barrier.wait)
+
+
+class DoubleBarrier(_Wrapper[aio.DoubleBarrier]):
+    __doc__ = aio.DoubleBarrier.__doc__
+
+    enter = _blocking(aio.DoubleBarrier.enter)
+    leave = _blocking(aio.DoubleBarrier.leave)
 
 
 class Session(_Wrapper[aio.Session]):
@@ -192,12 +223,16 @@ class Session(_Wrapper[aio.Session]):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        call(lambda: self._inner.__aexit__(kind), undo=self._inner._start_closing)
+        clean_up(lambda: self._inner.__aexit__(kind), self._inner._start_closing)
 
-    close = _blocking(aio.Session.close)
+    def close(self) -> None:
+        """Ends the session, and waits until its keys and locks are gone. If this fails, the session expires."""
+        clean_up(self._inner.close, self._inner._start_closing)
+
     wait_unconfirmed = _blocking(aio.Session.wait_unconfirmed)
     lock = _factory(aio.Session.lock, Lock._wrap)
     campaign = _factory(aio.Session.campaign, Lock._wrap)
+    double_barrier = _factory(aio.Session.double_barrier, DoubleBarrier._wrap)
 
 
 class Queue(_Wrapper[aio.Queue]):
@@ -213,6 +248,24 @@ class Queue(_Wrapper[aio.Queue]):
     dead_letters = _factory(aio.Queue.dead_letters, Results[DeadLetter]._wrap)
     requeue_dead_letters = _blocking(aio.Queue.requeue_dead_letters)
     delete_dead_letters = _blocking(aio.Queue.delete_dead_letters)
+
+
+class Subscription(_Wrapper[aio.Subscription]):
+    __doc__ = aio.Subscription.__doc__
+
+    create = _blocking(aio.Subscription.create)
+    remove = _blocking(aio.Subscription.remove)
+    pull = _blocking(aio.Subscription.pull)
+    acknowledge = _blocking(aio.Subscription.acknowledge)
+
+
+class Topic(_Wrapper[aio.Topic]):
+    __doc__ = aio.Topic.__doc__
+
+    publish = _blocking(aio.Topic.publish)
+    publish_many = _blocking(aio.Topic.publish_many)
+    subscription = _factory(aio.Topic.subscription, Subscription._wrap)
+    stats = _blocking(aio.Topic.stats)
 
 
 class Client(_Wrapper[aio.Client]):
@@ -231,6 +284,7 @@ class Client(_Wrapper[aio.Client]):
         insecure: bool = False,
         timeout: float = 30,
         silence_timeout: float = 1,
+        discovery: Discovery = "auto",
     ) -> None:
         self._inner = aio.Client(
             addresses,
@@ -240,6 +294,7 @@ class Client(_Wrapper[aio.Client]):
             insecure=insecure,
             timeout=timeout,
             silence_timeout=silence_timeout,
+            discovery=discovery,
         )
 
     def __enter__(self) -> "Self":
@@ -247,6 +302,10 @@ class Client(_Wrapper[aio.Client]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def close(self) -> None:
+        """Closes the sessions and the connections of the client and all its views. Open transactions roll back."""
+        clean_up(self._inner.close, self._inner._context.transport.close_soon)
 
     def with_timeout(self, seconds: float) -> "Self":
         """Returns a view of the client with another timeout; see `flotilla.aio.Client.with_timeout`."""
@@ -287,7 +346,6 @@ class Client(_Wrapper[aio.Client]):
 
     run.__doc__ = aio.Client.run.__doc__
 
-    close = _blocking(aio.Client.close)
     now = _blocking(aio.Client.now)
     get = _blocking(aio.Client.get)
     get_row = _blocking(aio.Client.get_row)
@@ -306,3 +364,5 @@ class Client(_Wrapper[aio.Client]):
     leader = _blocking(aio.Client.leader)
     observe_leader = _factory(aio.Client.observe_leader, Observer._wrap)
     queue = _factory(aio.Client.queue, Queue._wrap)
+    topic = _factory(aio.Client.topic, Topic._wrap)
+    barrier = _factory(aio.Client.barrier, Barrier._wrap)

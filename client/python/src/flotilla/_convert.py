@@ -2,10 +2,10 @@
 
 import math
 import numbers
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 
-from flotilla._types import Data, Row, Task, Timestamp
+from flotilla._types import Data, Row, Task, Timestamp, TopicMessage
 from flotilla.v1 import kv_pb2
 
 T = TypeVar("T")
@@ -105,3 +105,18 @@ def to_claim(queue: str, task: Task) -> kv_pb2.TaskClaim:
     if check_type(task, Task, "a task that `claim` has returned").queue != queue:
         raise ValueError(f"the task is from the queue {task.queue!r}, and not from {queue!r}")
     return kv_pb2.TaskClaim(task_id=task.id, number=task.claim)
+
+
+def to_acknowledgement(messages: Sequence[TopicMessage]) -> kv_pb2.Acknowledgement:
+    if not messages:
+        raise ValueError("give at least one message to acknowledge")
+    # The node gets only the first and the last offset, so it would also acknowledge the messages in a gap.
+    first = messages[0]
+    for index, message in enumerate(messages):
+        check_type(message, TopicMessage, "messages that `pull` has returned, as separate arguments")
+        same_subscription = (message.topic, message.subscription) == (first.topic, first.subscription)
+        if not same_subscription or message.offset != first.offset + index:
+            raise ValueError("the messages must be consecutive, in order, and from one subscription")
+    return kv_pb2.Acknowledgement(
+        topic=first.topic, subscription=first.subscription, first_offset=first.offset, last_offset=messages[-1].offset
+    )

@@ -4,12 +4,15 @@ import base64
 import enum
 import re
 from dataclasses import dataclass
-from typing import TypeAlias, TypedDict
+from typing import Literal, TypeAlias, TypedDict
 
 from flotilla.v1 import kv_pb2
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
 """A key, value or payload. A `str` is encoded as UTF-8. Results are always `bytes`."""
+
+Discovery: TypeAlias = Literal["auto", "always", "never"]
+"""Whether a client uses nodes whose addresses it was not given; see `flotilla.aio.Client`."""
 
 
 @dataclass(frozen=True, order=True, slots=True)
@@ -226,3 +229,22 @@ class QueueStats:
     delayed: int
     dead: int
     partial: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TopicMessage:
+    """A message that was pulled through a subscription. `offset` is its position in the topic."""
+
+    topic: str
+    subscription: str
+    offset: int
+    payload: bytes
+    published_at: Timestamp
+
+
+@dataclass(frozen=True, slots=True)
+class TopicStats:
+    """The offset that a topic's next message will get, and that of each subscription's first unacknowledged one."""
+
+    next_offset: int
+    cursors: dict[str, int]

@@ -42,7 +42,7 @@ class CommitUnknownError(FlotillaError):
 
 
 class UnavailableError(FlotillaError):
-    """No node could serve the request in time. It may succeed later."""
+    """No node could serve the request in time, or no address accepts this client. It may succeed later."""
 
 
 class OverloadedError(UnavailableError):
@@ -86,7 +86,7 @@ class KeyExistsError(FlotillaError):
 
 
 class FencedError(FlotillaError):
-    """The lock of a fence has been released or lost, or a task is no longer claimed by this worker."""
+    """The lock of a fence has been released or lost, a claim has ended, or a subscription's cursor has moved."""
 
 
 class SessionExpiredError(FlotillaError):

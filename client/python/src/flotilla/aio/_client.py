@@ -7,7 +7,7 @@ import os
 import pathlib
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 from flotilla import errors
 from flotilla._convert import (
@@ -24,12 +24,14 @@ from flotilla._convert import (
     to_timestamp,
     value_of,
 )
-from flotilla._types import Cursor, Data, Fence, Leader, Row, Swap, Timestamp, TransactionOptions
+from flotilla._types import Cursor, Data, Discovery, Fence, Leader, Row, Swap, Timestamp, TransactionOptions
+from flotilla.aio._barrier import Barrier
 from flotilla.aio._connection import Certificates, Rpc
-from flotilla.aio._context import Context
+from flotilla.aio._context import Context, TransportOwner
 from flotilla.aio._queue import Queue
 from flotilla.aio._session import Session
 from flotilla.aio._streams import Observer, Scan, Watch, from_lock_state, rows_max
+from flotilla.aio._topic import Topic
 from flotilla.aio._transaction import Attempts, Transaction, outcome
 from flotilla.aio._transport import Password, Transport
 from flotilla.v1 import coordination_pb2, kv_pb2, watch_pb2
@@ -48,6 +50,7 @@ _BATCH = Rpc("Kv/Batch", kv_pb2.BatchResponse)
 _INCREMENT = Rpc("Kv/Increment", kv_pb2.IncrementResponse)
 _TRANSACT = Rpc("Kv/Transact", kv_pb2.TransactResponse)
 _GET_LOCK = Rpc("Locks/Get", coordination_pb2.LockState)
+# The number of keys that one request of `delete_range` deletes.
 _DELETE_PAGE = 10_000
 
 
@@ -56,6 +59,9 @@ class Client:
 
     `addresses` are the HOST:PORT of nodes, gateways or a load balancer, as a list or separated by commas. Requests go
     to each in turn, and avoid those that have failed.
+
+    `discovery` decides whether the client also uses the other nodes of the cluster: "auto" if one of the addresses is
+    that of a node, "always" also behind a load balancer, or "never". Nodes in other regions are only a fallback.
 
     `certs_dir` contains `ca.crt`. `user` logs in with `password` if there is one, and otherwise with the files
     `client.USER.crt` and `client.USER.key`. Pass `insecure=True` instead for nodes that run with --insecure.
@@ -74,6 +80,7 @@ class Client:
         insecure: bool = False,
         timeout: float = 30,
         silence_timeout: float = 1,
+        discovery: Discovery = "auto",
     ) -> None:
         certificates = login = None
         if insecure:
@@ -86,7 +93,10 @@ class Client:
             certificates.load()
             login = None if password is None else Password(user, password)
         timeout, silence = _positive("timeout", timeout), _positive("silence_timeout", silence_timeout)
-        self._context = Context(Transport(_parse(addresses), certificates, login, timeout, silence), timeout)
+        if discovery not in get_args(Discovery):
+            raise ValueError(f"discovery must be one of {get_args(Discovery)}, but is {discovery!r}")
+        transport = Transport(_parse(addresses), certificates, login, timeout, silence, discovery)
+        self._context = Context(transport, TransportOwner(transport), timeout)
         self._sessions: set[Session] = set()
 
     async def __aenter__(self) -> "Self":
@@ -330,6 +340,14 @@ class Client:
     def queue(self, name: str) -> Queue:
         """Returns a work queue, which needs no creation."""
         return Queue(self._context, name)
+
+    def topic(self, name: str) -> Topic:
+        """Returns a topic, which needs no creation."""
+        return Topic(self._context, name)
+
+    def barrier(self, name: str) -> Barrier:
+        """Returns a barrier, which needs no creation."""
+        return Barrier(self._context, name)
 
 
 def _positive(name: str, seconds: float) -> float:

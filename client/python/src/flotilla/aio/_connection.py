@@ -11,7 +11,7 @@ import math
 import pathlib
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
@@ -19,14 +19,14 @@ import grpc
 from google.protobuf.message import Message
 
 from flotilla import errors
-from flotilla.aio._failure import Failure, Retry, from_status, no_response
+from flotilla.aio._failure import Failure, Retry, from_status, no_response, not_connected
 from flotilla.aio._tasks import Deadline, SingleFlight, Tasks, as_coroutine
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
 Metadata: TypeAlias = tuple[tuple[str, str], ...]
 
-# The default --request-max of 16 MiB, and room for the message around it.
+# The default --request-max of 16 MiB, plus the other fields of the message.
 MESSAGE_BYTES_MAX = 17 << 20
 # The time for the TCP and TLS handshakes of a new connection, in multiples of the silence limit.
 _CONNECT_FACTOR = 2
@@ -78,9 +78,11 @@ class Connection:
             self._channel = grpc.aio.secure_channel(address, certificates.load(), _OPTIONS)
         else:
             self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
+        self._uses_tls = certificates is not None
         self._tasks = tasks
         self._calls: set[grpc.aio.Call] = set()
         self._checks: SingleFlight[bool] = SingleFlight(tasks)
+        # When the last response arrived, on the monotonic clock.
         self._heard_at = -math.inf
         self._on_idle: Callable[[], None] | None = None
         self._closed = False
@@ -102,8 +104,7 @@ class Connection:
             if not await self.check(min(timeout, silence * _CONNECT_FACTOR)):
                 raise no_response(f"{self.address} is not serving; check that the cluster has been initialized")
         except Failure as failure:
-            failure.maybe_applied = False
-            raise
+            raise not_connected(failure, self._uses_tls) from failure.__cause__
 
     async def check(self, timeout: float) -> bool:
         """Returns whether the node reports that it serves requests. Raises `Failure` if it reports nothing."""
@@ -169,11 +170,33 @@ class Connection:
         finally:
             call.cancel()
 
+    async def long_poll(self, rpc: Rpc[M], request: Message, metadata: Metadata, timeout: float, silence: float) -> M:
+        """Like `unary`, for a request that waits on the node, and so must end there when it is cancelled.
+
+        OpenTelemetry's interceptor passes on the cancellation of a streaming RPC, but not that of a unary one. On the
+        wire, a unary RPC is the same as a stream of one response.
+        """
+        call = self._start_server_stream(rpc, request, metadata)
+        try:
+            return await self.wait(self._only_response(call), timeout, silence)
+        finally:
+            call.cancel()
+
+    async def _only_response(self, call: AsyncIterable[M]) -> M:
+        if responses := [response async for response in call]:
+            return responses[0]
+        raise no_response(f"{self.address} has ended the RPC without a response")
+
     def server_stream(self, rpc: Rpc[M], request: Message, metadata: Metadata) -> "Stream[M]":
+        return Stream(self, self._start_server_stream(rpc, request, metadata))
+
+    def _start_server_stream(
+        self, rpc: Rpc[M], request: Message, metadata: Metadata
+    ) -> "grpc.aio.UnaryStreamCall[Message, M]":
         method = self._open_channel().unary_stream(f"/flotilla.v1.{rpc.name}", _serialize, rpc.response.FromString)
         call = method(request, metadata=metadata + _trace_context())
         self._track(call)
-        return Stream(self, call)
+        return call
 
     def bidirectional_stream(self, rpc: Rpc[M], metadata: Metadata) -> "Stream[M]":
         method = self._open_channel().stream_stream(f"/flotilla.v1.{rpc.name}", _serialize, rpc.response.FromString)

@@ -64,16 +64,21 @@ _TLS_MESSAGES = {
 
 
 class Failure(Exception):
-    """A failed attempt. Applications never see it: they get its `error` if no other attempt follows."""
+    """A failed attempt. Applications never see it: they get its `error` if no other attempt follows.
+
+    If `misconfigured`, waiting does not help with this address. The request fails once that is so for all addresses.
+    """
 
     def __init__(
-        self, error: errors.FlotillaError, retry: Retry, *, maybe_applied: bool = False, retry_after: float = 0
+        self, error: errors.FlotillaError, retry: Retry, *, maybe_applied: bool = False, misconfigured: bool = False
     ) -> None:
         super().__init__(error)
         self.error = error
         self.retry = retry
         self.maybe_applied = maybe_applied
-        self.retry_after = retry_after
+        self.misconfigured = misconfigured
+        # The delay in seconds that the node has requested.
+        self.retry_after = 0.0
 
 
 def rejected(reason: str, message: str, key: bytes | None = None) -> Failure:
@@ -85,6 +90,21 @@ def rejected(reason: str, message: str, key: bytes | None = None) -> Failure:
 def no_response(message: str, retry: Retry = Retry.OTHER_NODE) -> Failure:
     """Returns the failure of a request that may have reached its node."""
     return Failure(errors.UnavailableError(message), retry, maybe_applied=True)
+
+
+def not_connected(failure: Failure, uses_tls: bool) -> Failure:
+    """Returns the failure of a request that was not sent, because the health check before it ended with `failure`."""
+    failure.maybe_applied = False
+    status = failure.__cause__
+    if not isinstance(status, grpc.aio.AioRpcError) or failure.misconfigured or failure.error.reason:
+        return failure
+    advice = "check that a node is running, and that this is its client port (by default 26257) and not its peer port"
+    if uses_tls:
+        advice += ", and that the client certificate was issued for this cluster"
+    # A peer port has no health service, and with TLS it rejects every client certificate. gRPC reports the TLS alert
+    # of a rejection as corrupted data.
+    misconfigured = status.code() is grpc.StatusCode.UNIMPLEMENTED or "TSI_DATA_CORRUPTED" in str(failure.error)
+    return Failure(errors.UnavailableError(f"{failure.error}; {advice}"), Retry.OTHER_NODE, misconfigured=misconfigured)
 
 
 def from_status(status: grpc.aio.AioRpcError, address: str) -> Failure:
@@ -103,13 +123,13 @@ def from_status(status: grpc.aio.AioRpcError, address: str) -> Failure:
         return failure
     for text, advice in _TLS_MESSAGES.items():
         if text in message:
-            return Failure(
-                errors.TlsError(f"{advice.format(address)}: {message}"), Retry.OTHER_NODE, maybe_applied=True
-            )
+            error = errors.TlsError(f"{advice.format(address)}: {message}")
+            return Failure(error, Retry.OTHER_NODE, maybe_applied=True, misconfigured=True)
     # A node's own advice names options of the command line.
     if status.code() is grpc.StatusCode.UNAUTHENTICATED and "requires TLS" in message:
         error = errors.TlsError(f"{address} requires TLS; pass certs_dir and user instead of insecure=True")
-        return Failure(error, Retry.OTHER_NODE)
+        return Failure(error, Retry.OTHER_NODE, misconfigured=True)
     if status.code() in _TRANSPORT_CODES:
         return no_response(f"{address}: {message}")
-    return Failure(errors.FlotillaError(f"{address}: {status.code().name}: {message}"), Retry.NEVER, maybe_applied=True)
+    description = ": ".join(filter(None, [address, status.code().name, status.details()]))
+    return Failure(errors.FlotillaError(description), Retry.NEVER, maybe_applied=True)

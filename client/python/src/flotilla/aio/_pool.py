@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from flotilla import errors
 from flotilla.aio._connection import Certificates, Connection
 from flotilla.aio._failure import Failure
-from flotilla.aio._tasks import Backoff, SingleFlight, Tasks
+from flotilla.aio._tasks import Backoff, Tasks
 
 # Seconds for the health check of a node that has failed, including the handshakes.
 _PROBE_TIMEOUT = 5.0
@@ -21,25 +21,43 @@ class Pool:
     A new connection reads the certificate files again, and behind a load balancer it may reach another node.
     """
 
-    def __init__(self, addresses: Sequence[str], certificates: Certificates | None, tasks: Tasks) -> None:
-        self.addresses = addresses
+    def __init__(self, seeds: Sequence[str], certificates: Certificates | None, tasks: Tasks) -> None:
+        # The addresses that the application has given. They are never removed.
+        self.seeds = seeds
+        # The seeds, followed by the discovered addresses.
+        self.addresses = seeds
+        self._distant: Collection[str] = ()
         self._certificates = certificates
         self._tasks = tasks
         self._current: dict[str, Connection] = {}
         self._retired: set[Connection] = set()
-        self._failed: set[str] = set()
-        self._probes: dict[str, SingleFlight[None]] = {address: SingleFlight(tasks) for address in addresses}
-        self._turn = itertools.count(random.randrange(len(addresses)))
+        # The addresses that requests avoid, each with the task that repeats its health check.
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._round_robin = itertools.count(random.randrange(len(seeds)))
 
     def pick(self, tried: Collection[str]) -> Connection:
-        """Returns the next connection in turn. Prefers nodes that have not failed, and then those not in `tried`."""
+        """Returns the next connection. Prefers nodes that are not in `tried`, then working ones, then near ones."""
         self._tasks.check_open()
-        untried = [address for address in self.addresses if address not in tried]
-        candidates = [address for address in untried if address not in self._failed] or untried
-        return self._connection(candidates[next(self._turn) % len(candidates)])
+        untried = [address for address in self.addresses if address not in tried] or self.addresses
+        working = [address for address in untried if address not in self._probes] or untried
+        near = [address for address in working if address not in self._distant] or working
+        return self._connection(near[next(self._round_robin) % len(near)])
 
     def working(self) -> set[str]:
-        return set(self.addresses) - self._failed
+        return set(self.addresses) - self._probes.keys()
+
+    def set_discovered(self, addresses: Sequence[str], distant: Collection[str]) -> None:
+        """Replaces the discovered addresses. Those in `distant` are in other regions, and are only a fallback."""
+        before = set(self.addresses)
+        self.addresses, self._distant = list(dict.fromkeys([*self.seeds, *addresses])), distant
+        # A firewall may block a new address, so requests avoid it until it has passed a health check.
+        for address in set(self.addresses) - before:
+            self._avoid(address)
+        for address in before - set(self.addresses):
+            if probe := self._probes.pop(address, None):
+                probe.cancel()
+            if connection := self._current.get(address):
+                self.replace(connection)
 
     def _connection(self, address: str) -> Connection:
         if address not in self._current:
@@ -50,14 +68,12 @@ class Pool:
         """Avoids the connection's node until it passes a health check."""
         address = connection.address
         # The probe allows more time for the handshakes than a request may have.
-        if address in self._failed and connection.is_connecting():
+        if address in self._probes and connection.is_connecting():
             return
         # Of the many requests that fail together, only the first replaces the connection.
         if self._current.get(address) is connection:
-            self._failed.add(address)
             self.replace(connection)
-            with contextlib.suppress(errors.ClosedError):
-                self._probes[address].start(lambda: self._probe(address), background=True)
+            self._avoid(address)
 
     def replace(self, connection: Connection) -> None:
         """Makes later requests open a new connection. Those in flight continue on the old one."""
@@ -74,16 +90,21 @@ class Pool:
             self._retired.add(self._current.pop(connection.address))
             connection.retire(on_idle)
 
+    def _avoid(self, address: str) -> None:
+        if address not in self._probes:
+            with contextlib.suppress(errors.ClosedError):
+                self._probes[address] = self._tasks.spawn(self._probe(address), background=True)
+
     async def _probe(self, address: str) -> None:
         backoff = Backoff(0.25, 2)
-        while address in self._failed:
+        while True:
             await asyncio.sleep(backoff.next())
             # The certificate files may be in the middle of a renewal.
             with contextlib.suppress(errors.TlsError):
                 connection = self._connection(address)
                 with contextlib.suppress(Failure):
                     if await connection.check(_PROBE_TIMEOUT):
-                        self._failed.discard(address)
+                        del self._probes[address]
                         return
                 self.replace(connection)
 

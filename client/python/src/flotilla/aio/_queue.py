@@ -1,16 +1,13 @@
 """Work queues with leased claims, retries and dead letters."""
 
-import dataclasses
-import math
 from collections.abc import Iterable, Mapping
 
-from flotilla._convert import KeyT, check_seconds, from_timestamp, to_batch, to_claim, to_milliseconds, to_new_tasks
+from flotilla._convert import KeyT, from_timestamp, to_batch, to_claim, to_milliseconds, to_new_tasks
 from flotilla._types import Data, DeadLetter, QueueStats, Task, Timestamp
 from flotilla.aio._connection import Rpc
 from flotilla.aio._context import Context
 from flotilla.aio._streams import Pages, Results
 from flotilla.aio._tasks import Deadline
-from flotilla.aio._transport import REQUEST_WAIT_MAX
 from flotilla.v1 import messaging_pb2 as pb
 
 _ENQUEUE = Rpc("Queues/Enqueue", pb.EnqueueResponse)
@@ -56,22 +53,15 @@ class Queue:
         """
         if max_tasks < 1:
             raise ValueError(f"max_tasks must be at least 1, but is {max_tasks}")
-        context, lease_ms = self._context, to_milliseconds("lease", lease)
-        wait = Deadline(None if timeout is None else check_seconds("timeout", timeout))
+        lease_ms, wait = to_milliseconds("lease", lease), Deadline.from_timeout(timeout)
 
-        def request(id: bytes) -> pb.ClaimRequest:
-            wait_ms = math.ceil(this_wait.left() * 1000)
+        def request(id: bytes, wait_ms: int) -> pb.ClaimRequest:
             return pb.ClaimRequest(
                 queue=self._name, tasks_max=max_tasks, lease_ms=lease_ms, wait_ms=wait_ms, request_id=id
             )
 
-        while True:
-            this_wait = Deadline(min(wait.left(), REQUEST_WAIT_MAX))
-            tasks = (await context.write(_CLAIM, request, this_wait.left())).tasks
-            if tasks or not wait.left():
-                return [Task(self._name, t.claim.task_id, t.payload, t.attempt, t.claim.number) for t in tasks]
-            # A resumed request now has its result, which the same id would only return again.
-            context = dataclasses.replace(context, resumed_id=None)
+        tasks = (await self._context.write_until(_CLAIM, request, lambda response: response.tasks, wait)).tasks
+        return [Task(self._name, t.claim.task_id, t.payload, t.attempt, t.claim.number) for t in tasks]
 
     async def complete(self, *tasks: Task, writes: Mapping[KeyT, Data | None] | None = None) -> Timestamp:
         """Deletes 1 to 1,024 claimed tasks and applies `writes` in one transaction. Returns the commit timestamp."""

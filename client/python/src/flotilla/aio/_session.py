@@ -10,12 +10,12 @@ task repeats until it succeeds or the session ends.
 import asyncio
 import contextlib
 import dataclasses
-import math
 from typing import TYPE_CHECKING
 
 from flotilla import errors
 from flotilla._convert import check_seconds, from_timestamp, to_bytes, to_milliseconds, to_timestamp
 from flotilla._types import Data, Fence, SessionState
+from flotilla.aio._barrier import DoubleBarrier
 from flotilla.aio._connection import Rpc
 from flotilla.aio._context import Context
 from flotilla.aio._tasks import Backoff, Deadline, join
@@ -103,7 +103,7 @@ class Session:
 
         Others may then hold its locks, so stop all work that relies on them and is not fenced.
         """
-        deadline = Deadline(None if timeout is None else check_seconds("timeout", timeout))
+        deadline = Deadline.from_timeout(timeout)
         while self._renewing and self.state is SessionState.ALIVE:
             if not deadline.left():
                 return False
@@ -121,11 +121,16 @@ class Session:
         """Like `lock`, for an election. Observers see the leader's `value` of up to 1 KiB, such as its address."""
         return Lock(self, name, to_bytes(value), timeout)
 
+    def double_barrier(self, name: str, participants: int) -> DoubleBarrier:
+        """Returns a double barrier for 1 to 4,096 sessions, which must all give the same number."""
+        return DoubleBarrier(self._context, name, self.id, participants)
+
     async def _keep_alive(self) -> None:
         ttl = self._ttl_ms / 1000
         # Two thirds of the TTL are left when a keepalive begins. That is enough to get past two nodes that hang.
         failover = min(ttl / 8, _FAILOVER_MAX)
         policy = Policy(failover * 8, attempt_timeout=failover * 2, silence=failover)
+        # The TTL counts from when the last attempt was sent, because the node may have renewed the session right then.
         sent = self._confirmed
 
         def request() -> pb.KeepAliveRequest:
@@ -202,6 +207,7 @@ class Lock:
 
     async def _acquire(self) -> Fence | None:
         wait, backoff = Deadline(self._timeout), Backoff()
+        # Limits for how long the request is repeated with new ids.
         give_up: Deadline | None = None
         while True:
             request_id = await self._context.transport.request_ids.next(self._context.timeout)
@@ -220,7 +226,7 @@ class Lock:
     async def _wait_in_queue(self, request_id: bytes, wait: Deadline) -> Fence | None:
         def request() -> pb.AcquireRequest:
             # With 0, the candidate does not join the queue.
-            wait_ms = max(math.ceil(this_wait.left() * 1000), 0 if self._timeout == 0 else 1)
+            wait_ms = max(this_wait.left_ms(), 0 if self._timeout == 0 else 1)
             return pb.AcquireRequest(
                 name=self._name, session=self._session.id, request_id=request_id, value=self._value, wait_ms=wait_ms
             )

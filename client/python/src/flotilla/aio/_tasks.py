@@ -1,16 +1,38 @@
 """Deadlines, backoff, and the background tasks of a client."""
 
 import asyncio
+import contextlib
 import contextvars
 import math
+import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from flotilla import errors
+from flotilla._convert import check_seconds
 
 T = TypeVar("T")
+
+# The process that has sent the first request.
+_pid: int | None = None
+
+
+def is_forked() -> bool:
+    """Returns whether this process was forked after a client had been used."""
+    return _pid not in (None, os.getpid())
+
+
+def check_not_forked() -> None:
+    """Records that this process uses gRPC. Raises `RuntimeError` if its parent had, because gRPC could then crash."""
+    global _pid
+    if is_forked():
+        raise RuntimeError(
+            "the process was forked after a Flotilla client had been used, and gRPC's threads do not survive that: "
+            "fork before the first request, or use the start method 'spawn' of multiprocessing"
+        )
+    _pid = _pid or os.getpid()
 
 
 class Deadline:
@@ -19,8 +41,17 @@ class Deadline:
     def __init__(self, seconds: float | None) -> None:
         self._end = math.inf if seconds is None else time.monotonic() + seconds
 
+    @classmethod
+    def from_timeout(cls, timeout: float | None) -> "Deadline":
+        """Validates the application's argument `timeout`."""
+        return cls(None if timeout is None else check_seconds("timeout", timeout))
+
     def left(self) -> float:
         return max(0.0, self._end - time.monotonic())
+
+    def left_ms(self) -> int:
+        """Rounds up, because a wait that ends just too early would cost another request."""
+        return math.ceil(self.left() * 1000)
 
 
 class Backoff:
@@ -46,6 +77,7 @@ class Tasks:
     def check_open(self) -> None:
         if self._closed:
             raise errors.ClosedError("the client is closed")
+        check_not_forked()
         loop = asyncio.get_running_loop()
         self._loop = self._loop or loop
         if loop is not self._loop:
@@ -64,6 +96,17 @@ class Tasks:
         task.add_done_callback(self._finished)
         return task
 
+    def spawn_threadsafe(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Starts a task from any thread, unless the client was never used, or it or its event loop has closed."""
+
+        def spawn() -> None:
+            with contextlib.suppress(errors.ClosedError):
+                self.spawn(function(), background=True)
+
+        if self._loop and not is_forked():
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(spawn)
+
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         # The caller that wanted the result may have been cancelled. asyncio would then log the exception.
@@ -72,10 +115,11 @@ class Tasks:
 
     async def close(self) -> None:
         self._closed = True
-        for task in self._running:
+        others = self._running - {asyncio.current_task()}
+        for task in others:
             task.cancel()
-        if self._running:
-            await asyncio.wait(self._running)
+        if others:
+            await asyncio.wait(others)
 
 
 async def join(task: asyncio.Task[T], timeout: float | None, description: str) -> T:

@@ -16,6 +16,7 @@ from flotilla._convert import (
     check_type,
     from_row,
     from_timestamp,
+    to_acknowledgement,
     to_bytes,
     to_bytes_list,
     to_claim,
@@ -26,7 +27,18 @@ from flotilla._convert import (
     to_writes,
     value_of,
 )
-from flotilla._types import Data, Isolation, Priority, Row, RowLock, Task, Timestamp, TransactionOptions, Wait
+from flotilla._types import (
+    Data,
+    Isolation,
+    Priority,
+    Row,
+    RowLock,
+    Task,
+    Timestamp,
+    TopicMessage,
+    TransactionOptions,
+    Wait,
+)
 from flotilla.aio._connection import Rpc, Stream
 from flotilla.aio._context import Context
 from flotilla.aio._failure import Failure, Retry, rejected
@@ -43,8 +55,10 @@ _TXN = Rpc("Kv/Txn", TxnResponse)
 _OUTCOME = Rpc("Kv/Outcome", kv_pb2.OutcomeResponse)
 # Seconds for resolving a lost commit response, even if the transaction's deadline has passed.
 _RESOLVE_TIMEOUT_MIN = 1.0
+# The number of keys that `Attempts.contended` remembers.
 _CONTENDED_MAX = 64
-# After these reasons, a step has changed nothing, or an earlier failure has decided whether to run again.
+# These reasons do not decide whether the transaction runs again. It can continue after all but TXN_FAILED, which only
+# reports an earlier failure.
 _HARMLESS = ("LOCKED", "KEY_EXISTS", "INVALID", "TOO_LARGE", "PERMISSION_DENIED", "TXN_FAILED")
 
 
@@ -72,7 +86,8 @@ class Transaction:
         self._deadline = attempts.deadline if attempts else None
         self._contended = attempts.contended if attempts else set()
         self._stream: Stream[TxnResponse] | None = None
-        self._turn = asyncio.Lock()
+        # Steps from concurrent tasks run one at a time.
+        self._step_lock = asyncio.Lock()
         self._began = 0.0
         # Known once the transaction has written or locked a key.
         self._handle: bytes | None = None
@@ -180,6 +195,14 @@ class Transaction:
         """Deletes a claimed task if the transaction commits. Raises `FencedError` if the claim has ended."""
         await self._step(TxnRequest(complete=kv_pb2.TxnComplete(queue=task.queue, claims=[to_claim(task.queue, task)])))
 
+    async def publish(self, topic: str, payload: Data) -> None:
+        """Appends a message if the transaction commits. Other publishers of the topic wait until it ends."""
+        await self._step(TxnRequest(publish=kv_pb2.TxnPublish(topic=topic, payloads=[to_bytes(payload)])))
+
+    async def acknowledge(self, *messages: TopicMessage) -> None:
+        """Moves a subscription's cursor past `messages` if the transaction commits. See `Subscription.acknowledge`."""
+        await self._step(TxnRequest(acknowledge=to_acknowledgement(messages)))
+
     async def savepoint(self, name: str) -> None:
         """Creates a savepoint."""
         await self._step(TxnRequest(savepoint=name))
@@ -204,14 +227,15 @@ class Transaction:
 
         Raises `CommitUnknownError` if the outcome cannot be determined. After any other error, nothing was written.
         """
-        async with self._turn:
+        async with self._step_lock:
             try:
                 return await self._commit()
             finally:
                 self.rollback()
 
     async def _commit(self) -> Timestamp:
-        # The commit of buffered writes may wait for locks. Half of the time is kept for resolving a lost response.
+        # The commit of buffered writes may wait for locks. Without writes, it only checks the reads again, which takes
+        # at most as long as they did. Half of the time is kept for resolving a lost response.
         left = self._time_left()
         needed = left if self._handle else time.monotonic() - self._began
         timeout = max(min(ATTEMPT_TIMEOUT, left), min(needed, left / 2))
@@ -247,7 +271,7 @@ class Transaction:
         return self._deadline.left() if self._deadline else self._context.timeout
 
     async def _step(self, request: TxnRequest) -> TxnResponse:
-        async with self._turn:
+        async with self._step_lock:
             try:
                 return await self._exchange(request, self._time_left())
             except Failure as failure:

@@ -10,6 +10,7 @@ ambiguous attempt. A later rejection does not, because the earlier attempt may s
 """
 
 import asyncio
+import contextlib
 import itertools
 import math
 import os
@@ -22,8 +23,9 @@ from google.protobuf.message import Message
 
 from flotilla import errors
 from flotilla._convert import from_timestamp
-from flotilla._types import Timestamp
+from flotilla._types import Discovery, Timestamp
 from flotilla.aio._connection import MESSAGE_BYTES_MAX, Certificates, Connection, M, Metadata, Rpc, Stream
+from flotilla.aio._discovery import discover
 from flotilla.aio._failure import Failure, Retry
 from flotilla.aio._pool import Pool
 from flotilla.aio._tasks import Backoff, Deadline, SingleFlight, Tasks, join
@@ -43,10 +45,14 @@ _ATTEMPT_MIN = 0.05
 _SILENCE_MIN = 0.5
 # A rejected password is not tried again for this long, or a busy client would get its user throttled.
 _REJECTION_REUSE = 1.0
+# The pause after a failed renewal of the token.
 _RENEWAL_RETRY = 10.0
+# The cluster's time is read again after this long.
 _CLOCK_AGE_MAX = 60.0
+_DISCOVERY_TIMEOUT = 10.0
 
 _LOGIN = Rpc("Auth/Login", auth_pb2.LoginResponse)
+_NODES = Rpc("Admin/Nodes", admin_pb2.NodesResponse)
 _STATUS = Rpc("Admin/Status", admin_pb2.StatusResponse)
 
 
@@ -63,6 +69,7 @@ class Policy:
     timeout: float
     wait: float = 0
     attempt_timeout: float = ATTEMPT_TIMEOUT
+    # Lowers the client's silence limit, after which a node that responds to nothing counts as failed.
     silence: float = math.inf
     # Set for a write, whose failure may be ambiguous.
     request_id: bytes | None = None
@@ -70,7 +77,8 @@ class Policy:
     resumed: bool = False
     # A reason that is normally retried, but that the caller handles itself.
     stop_at: str | None = None
-    logs_in: bool = True
+    # False for the login itself.
+    needs_token: bool = True
 
 
 @dataclass(frozen=True)
@@ -97,6 +105,7 @@ class Completed(Generic[T]):
 
 
 def node_timeout(timeout: float) -> float:
+    """Returns the part of `timeout` that the node may use. The rest is for the delivery of its response."""
     return timeout * 7 / 8
 
 
@@ -116,12 +125,15 @@ class Transport:
         password: Password | None,
         timeout: float,
         silence: float,
+        discovery: Discovery,
     ) -> None:
         self.tasks = Tasks()
         self.pool = Pool(addresses, certificates, self.tasks)
         self.request_ids = RequestIds(self, timeout)
         self._silence = silence
         self._login = Login(self, password, timeout) if password else None
+        self._discovery = discovery
+        self._discovering: SingleFlight[None] = SingleFlight(self.tasks)
 
     def silence_within(self, timeout: float) -> float:
         """Returns for how long a node may be silent, so that a request with `timeout` has time to try others."""
@@ -133,7 +145,8 @@ class Transport:
         async def send(attempt: Attempt) -> M:
             message = request()
             check_size(message)
-            return await attempt.connection.unary(rpc, message, attempt.metadata(), attempt.timeout, attempt.silence)
+            method = attempt.connection.long_poll if policy.wait else attempt.connection.unary
+            return await method(rpc, message, attempt.metadata(), attempt.timeout, attempt.silence)
 
         return await self.retry(send, policy)
 
@@ -163,10 +176,11 @@ class Transport:
         # One node must not use up the deadline, however short that is.
         timeout = min(policy.attempt_timeout, policy.timeout / 2) + policy.wait
         silence = min(self.silence_within(policy.timeout), policy.silence)
-        login = self._login if policy.logs_in else None
+        login = self._login if policy.needs_token else None
         backoff, ambiguous, token_rejected = Backoff(), policy.resumed, False
+        # The addresses of the current round, which ends when every working node has been tried.
         tried: set[str] = set()
-        unverified: set[str] = set()
+        misconfigured: set[str] = set()
         rejection: errors.FlotillaError | None = None
         try:
             while True:
@@ -176,18 +190,21 @@ class Transport:
                 try:
                     await connection.establish(deadline.left(), silence)
                     attempt = Attempt(connection, credentials, min(timeout, deadline.left()), silence)
-                    return Completed(await send(attempt), ambiguous)
+                    response = await send(attempt)
                 except Failure as caught:
                     failure = caught
+                else:
+                    self._start_discovery()
+                    return Completed(response, ambiguous)
                 error, elapsed = failure.error, time.monotonic() - began
                 ambiguous |= failure.maybe_applied and policy.request_id is not None
-                if isinstance(error, errors.TlsError):
-                    unverified.add(address)
+                if failure.misconfigured:
+                    misconfigured.add(address)
                 if login and error.reason == "UNAUTHENTICATED" and not token_rejected:
                     login.reject(credentials)
                     token_rejected = True
                     continue
-                if failure.retry is Retry.NEVER or len(unverified) == len(self.pool.addresses):
+                if failure.retry is Retry.NEVER or misconfigured.issuperset(self.pool.addresses):
                     raise error
                 if policy.stop_at and error.reason == policy.stop_at:
                     raise error
@@ -223,6 +240,18 @@ class Transport:
                 raise errors.AmbiguousError(message, policy.request_id) from error
             raise
 
+    def _start_discovery(self) -> None:
+        """Starts the discovery unless it is running. It follows a success, so it does not retry a wrong password."""
+        if self._discovery != "never":
+            # An error here would hide the success of the request.
+            with contextlib.suppress(errors.ClosedError):
+                always = self._discovery == "always"
+                self._discovering.start(lambda: discover(self.pool, self._list_nodes, always=always), background=True)
+
+    async def _list_nodes(self) -> Sequence[admin_pb2.Node]:
+        request = admin_pb2.NodesRequest(for_discovery=True)
+        return (await self.call(_NODES, lambda: request, Policy(_DISCOVERY_TIMEOUT))).response.nodes
+
     async def now(self, timeout: float) -> Timestamp:
         """Returns the time of a node's clock."""
         deadline, backoff = Deadline(timeout), Backoff()
@@ -238,6 +267,10 @@ class Transport:
             await self.tasks.close()
         finally:
             await self.pool.close()
+
+    def close_soon(self) -> None:
+        """Starts `close` from any thread, without waiting for it."""
+        self.tasks.spawn_threadsafe(self.close)
 
 
 class Login:
@@ -268,7 +301,7 @@ class Login:
     async def _log_in(self) -> Metadata:
         request = auth_pb2.LoginRequest(user=self._password.user, password=self._password.secret)
         try:
-            completed = await self._transport.call(_LOGIN, lambda: request, Policy(self._timeout, logs_in=False))
+            completed = await self._transport.call(_LOGIN, lambda: request, Policy(self._timeout, needs_token=False))
         except errors.AuthenticationError as error:
             self._rejection, self._rejection_expiry = error, Deadline(_REJECTION_REUSE)
             raise
@@ -284,7 +317,8 @@ class RequestIds:
     def __init__(self, transport: Transport, timeout: float) -> None:
         self._transport, self._timeout = transport, timeout
         self._readings: SingleFlight[None] = SingleFlight(transport.tasks)
-        self._numbers = itertools.count(int.from_bytes(os.urandom(6), "big") << 32)
+        # The last 10 bytes of an id, which start at a random number after each reading of the clock.
+        self._numbers = itertools.count()
         # The cluster's time minus the monotonic clock, in nanoseconds.
         self._offset = 0
         self._read_at = -math.inf
@@ -302,3 +336,6 @@ class RequestIds:
     async def _read_clock(self) -> None:
         now = await self._transport.now(self._timeout)
         self._offset, self._read_at = now.wall - time.monotonic_ns(), time.time()
+        # Not in the constructor: the processes that are forked from an unused client would issue the same ids, and the
+        # cluster would drop the write of one as a duplicate of another's.
+        self._numbers = itertools.count(int.from_bytes(os.urandom(6), "big") << 32)
