@@ -9,6 +9,7 @@ import contextlib
 import os
 import random
 import signal
+import sys
 import warnings
 from collections.abc import Callable
 
@@ -110,6 +111,8 @@ async def instrumented_claim() -> None:
 
 def keyboard_interrupts() -> None:
     signal.signal(signal.SIGALRM, signal.default_int_handler)
+    # Python discards an interrupt that arrives in a weak reference's callback, and prints it. Output fails this test.
+    sys.unraisablehook = lambda error: error.exc_type is KeyboardInterrupt or sys.__unraisablehook__(error)
 
     def finishes(function: Callable[[], object], seconds: float) -> bool:
         try:
