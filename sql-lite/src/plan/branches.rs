@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use super::in_list::is_constant;
 use super::{Comparison, Expr, ExprKind, Inputs, Results};
 use crate::context::Reservation;
+use crate::error::Result;
 use crate::value::Datum;
 
 /// Minimum number of branches for which an index is built.
@@ -33,18 +34,20 @@ pub(super) struct BranchIndex {
 }
 
 impl BranchIndex {
-    /// Indexes the branches of an `OR` or a `CASE`. Returns `None` if most of them have no suitable condition, or if
-    /// the index does not fit in memory.
-    pub(super) fn new(expr: &Expr, inputs: Inputs<'_>) -> Option<Self> {
+    /// Indexes the branches of an `OR` or a `CASE`. Returns `None` if most of them have no suitable condition. Fails
+    /// with SQLSTATE 53200 if the index does not fit in memory.
+    pub(super) fn new(expr: &Expr, inputs: Inputs<'_>) -> Result<Option<Self>> {
         let conditions: Vec<&Expr> = match &expr.kind {
             ExprKind::Or(args) => args.iter().collect(),
             ExprKind::Case { branches, .. } => branches.iter().map(|(condition, _)| condition).collect(),
-            _ => return None,
+            _ => return Ok(None),
         };
         // The first and the last branch are often special cases.
-        let typical = conditions.get(conditions.len() / 2)?;
+        let typical = conditions[conditions.len() / 2];
         let keys: Vec<Expr> = equalities(typical).take(KEYS_MAX).map(|(key, _)| key.clone()).collect();
-        keys.first()?;
+        if keys.is_empty() {
+            return Ok(None);
+        }
         let memory = inputs.env.memory.reserve();
         let mut index = Self { keys, by_values: HashMap::new(), others: Positions::new(), memory };
         for (position, condition) in conditions.iter().enumerate() {
@@ -55,13 +58,13 @@ impl BranchIndex {
             };
             match index.keys.iter().map(required).collect::<Option<Vec<Datum>>>() {
                 Some(values) => {
-                    index.memory.grow(ENTRY_BYTES + values.iter().map(Datum::size_bytes).sum::<usize>()).ok()?;
+                    index.memory.grow(ENTRY_BYTES + values.iter().map(Datum::size_bytes).sum::<usize>())?;
                     index.by_values.entry(values).or_default().push(position);
                 }
                 None => index.others.push(position),
             }
         }
-        (index.others.len() <= conditions.len() / 2).then_some(index)
+        Ok((index.others.len() <= conditions.len() / 2).then_some(index))
     }
 
     /// Returns the branches whose conditions may be true for a row that has `values` for the keys. The conditions of

@@ -330,19 +330,19 @@ impl<'a> Evaluator<'a> {
 
     /// Returns those of the `count` branches of an `OR` or `CASE` whose conditions may be true. Also returns whether
     /// one of the others may be NULL instead of false.
-    fn candidates(&mut self, expr: &Expr, count: usize) -> (Positions, bool) {
-        let index = self.inputs.in_lists.and_then(|lists| lists.branch_index(expr, self.inputs));
+    fn candidates(&mut self, expr: &Expr, count: usize) -> Result<(Positions, bool)> {
+        let index = self.inputs.in_lists.map_or(Ok(None), |lists| lists.branch_index(expr, self.inputs))?;
         let found = index.and_then(|index| {
             // A cast that fails may be in a branch that is never reached.
             let values = self.eval_all(&index.keys).ok()?;
             Some((index.candidates(&values), values.iter().any(Datum::is_null)))
         });
-        found.unwrap_or_else(|| ((0..count).collect(), false))
+        Ok(found.unwrap_or_else(|| ((0..count).collect(), false)))
     }
 
     #[inline(never)]
     fn long_or<'p>(&mut self, expr: &'p Expr, args: &'p [Expr]) -> Evaluated<'p, Option<bool>> {
-        let (candidates, may_be_null) = self.candidates(expr, args.len());
+        let (candidates, may_be_null) = self.candidates(expr, args.len())?;
         let result = connective(true, candidates.into_iter().map(|at| self.test(&args[at])))?;
         if may_be_null && result == Some(false) {
             for arg in args {
@@ -356,7 +356,7 @@ impl<'a> Evaluator<'a> {
 
     #[inline(never)]
     fn long_case<'p>(&mut self, expr: &'p Expr, branches: &'p [(Expr, Expr)], otherwise: &'p Expr) -> Evaluated<'p> {
-        for at in self.candidates(expr, branches.len()).0 {
+        for at in self.candidates(expr, branches.len())?.0 {
             if self.eval(&branches[at].0)?.is_true() {
                 return self.eval(&branches[at].1);
             }
@@ -416,10 +416,12 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Returns the result of `value = ANY (array)` if there is a hash table for it.
-    fn search_list(&self, array: &Expr, value: &Datum) -> Option<Datum> {
-        let lists = self.inputs.in_lists?;
+    fn search_list(&self, array: &Expr, value: &Datum) -> Result<Option<Datum>> {
+        let Some(lists) = self.inputs.in_lists else { return Ok(None) };
         match array.kind {
-            ExprKind::Var(_) => lists.variable_contains(array, self.existing(array)?, value, self.inputs),
+            ExprKind::Var(_) => {
+                self.existing(array).map_or(Ok(None), |list| lists.variable_contains(array, list, value, self.inputs))
+            }
             _ => lists.contains(array, value, self.inputs),
         }
     }
@@ -427,7 +429,7 @@ impl<'a> Evaluator<'a> {
     fn quantified<'p>(&mut self, op: QuantifiedOp, all: bool, left: &'p Expr, array: &'p Expr) -> Evaluated<'p> {
         let value = self.eval(left)?;
         if op == QuantifiedOp::Compare(if all { Comparison::NotEqual } else { Comparison::Equal })
-            && let Some(found) = self.search_list(array, &value)
+            && let Some(found) = self.search_list(array, &value)?
         {
             return Ok(if found.is_null() { found } else { (found.is_true() != all).into() });
         }

@@ -1,30 +1,42 @@
-//! Hash sets for long `IN` lists, `= ANY ($1)` and `= ANY (ARRAY(SELECT ...))`, so that testing a row does not cost
+//! Hash tables for long `IN` lists, `= ANY ($1)` and `= ANY (ARRAY(SELECT ...))`, so that testing a row does not cost
 //! time for each element. The values of folded constants are kept with them.
+//!
+//! A statement fails if a table does not fit in memory. Without the table, it could run for hours.
 
-use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, OnceLock, Weak};
 
+use hashbrown::HashTable;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
 use super::branches::BranchIndex;
-use super::{Expr, ExprKind, Inputs, Results};
+use super::{Expr, ExprKind, Inputs};
 use crate::context::Reservation;
+use crate::error::Result;
 use crate::value::{Array, Datum};
 
-/// Minimum number of elements for which a set is built, as in PostgreSQL.
+/// Minimum number of elements for which a hash table is built, as in PostgreSQL.
 const ELEMENTS_MIN: usize = 9;
+/// The memory of an [`ElementIndex`] for each element, in bytes. A slot has 5, and there are up to 16/7 slots.
+const INDEX_ENTRY_BYTES: usize = 12;
 /// Maximum size of a folded constant that is kept, in bytes. A larger one is computed for each row.
 const FOLDED_BYTES_MAX: usize = 8 << 10;
 
 /// The hash tables of one execution of a statement, by the address of their array, `OR` or `CASE` expression.
 #[derive(Default)]
 pub(crate) struct InLists {
-    sets: Mutex<FxHashMap<usize, Option<Set>>>,
+    constants: Mutex<FxHashMap<usize, Option<ConstantList>>>,
     variables: Mutex<FxHashMap<usize, VariableList>>,
     branches: Mutex<FxHashMap<usize, Option<Arc<BranchIndex>>>>,
     /// The values of the [`ExprKind::Folded`] nodes, by their slot.
     folded: OnceLock<Box<[OnceLock<Datum>]>>,
+}
+
+/// An array that is the same for all rows.
+struct ConstantList {
+    array: Arc<Array>,
+    index: ElementIndex,
 }
 
 /// The latest array in a variable. It may be the same for many rows, like the result of `ARRAY(SELECT ...)`.
@@ -33,11 +45,14 @@ struct VariableList {
     /// Keeps the address from being reused.
     array: Weak<Array>,
     searches: usize,
-    set: Option<Set>,
+    index: Option<ElementIndex>,
 }
 
-struct Set {
-    values: HashSet<Datum>,
+/// The positions of an array's distinct elements. It does not copy the elements, because the syntax tree and the plan
+/// of a long list can leave little memory.
+struct ElementIndex {
+    positions: HashTable<u32>,
+    hasher: RandomState,
     _memory: Reservation,
 }
 
@@ -58,32 +73,32 @@ impl InLists {
     }
 
     /// Returns the index of a long `OR` or `CASE`, or `None` if the caller has to evaluate each branch.
-    pub(super) fn branch_index(&self, expr: &Expr, inputs: Inputs<'_>) -> Option<Arc<BranchIndex>> {
+    pub(super) fn branch_index(&self, expr: &Expr, inputs: Inputs<'_>) -> Result<Option<Arc<BranchIndex>>> {
         let address = std::ptr::from_ref(expr).addr();
         if let Some(index) = self.branches.lock().get(&address) {
-            return index.clone();
+            return Ok(index.clone());
         }
         // The lock is not held meanwhile, because a constant in a branch can contain another such expression.
-        let index = BranchIndex::new(expr, inputs).map(Arc::new);
+        let index = BranchIndex::new(expr, inputs)?.map(Arc::new);
         self.branches.lock().insert(address, index.clone());
-        index
+        Ok(index)
     }
 
     /// Returns the result of `value = ANY (array)`, or `None` if the caller has to compare with each element.
-    pub(super) fn contains(&self, array: &Expr, value: &Datum, inputs: Inputs<'_>) -> Option<Datum> {
+    pub(super) fn contains(&self, array: &Expr, value: &Datum, inputs: Inputs<'_>) -> Result<Option<Datum>> {
         let list = if let ExprKind::Folded { value, .. } = &array.kind { &**value } else { array };
         match &list.kind {
-            ExprKind::Array(elements) if elements.len() < ELEMENTS_MIN => return None,
-            ExprKind::Constant(Datum::Array(array)) if array.elements.len() < ELEMENTS_MIN => return None,
+            ExprKind::Array(elements) if elements.len() < ELEMENTS_MIN => return Ok(None),
+            ExprKind::Constant(Datum::Array(array)) if array.elements.len() < ELEMENTS_MIN => return Ok(None),
             _ => {}
         }
-        let (address, mut sets) = (std::ptr::from_ref(array).addr(), self.sets.lock());
-        if !sets.contains_key(&address) {
+        let (address, mut lists) = (std::ptr::from_ref(array).addr(), self.constants.lock());
+        if !lists.contains_key(&address) {
             // A folded constant in the array can contain another list.
-            let set = MutexGuard::unlocked(&mut sets, || Set::new(array, inputs));
-            sets.insert(address, set);
+            let list = MutexGuard::unlocked(&mut lists, || ConstantList::new(array, inputs))?;
+            lists.insert(address, list);
         }
-        Some(sets.get(&address)?.as_ref()?.contains(value))
+        Ok(lists[&address].as_ref().map(|list| list.index.contains(&list.array, value)))
     }
 
     /// Like [`Self::contains`], for a `variable` whose value is `list`.
@@ -93,47 +108,59 @@ impl InLists {
         list: &Datum,
         value: &Datum,
         inputs: Inputs<'_>,
-    ) -> Option<Datum> {
+    ) -> Result<Option<Datum>> {
         /// Building a hash table costs about as much as this many linear searches.
         const SEARCHES_MIN: usize = 16;
-        let Datum::Array(array) = list else { return None };
+        let Datum::Array(array) = list else { return Ok(None) };
         if array.elements.len() < ELEMENTS_MIN {
-            return None;
+            return Ok(None);
         }
         let mut variables = self.variables.lock();
         let latest = variables.entry(std::ptr::from_ref(variable).addr()).or_default();
         if !std::ptr::eq(latest.array.as_ptr(), Arc::as_ptr(array)) {
-            *latest = VariableList { array: Arc::downgrade(array), searches: 0, set: None };
+            *latest = VariableList { array: Arc::downgrade(array), searches: 0, index: None };
         }
         latest.searches += 1;
         if latest.searches == SEARCHES_MIN {
-            latest.set = Set::of(list, inputs);
+            latest.index = Some(ElementIndex::new(array, inputs)?);
         }
-        Some(latest.set.as_ref()?.contains(value))
+        Ok(latest.index.as_ref().map(|index| index.contains(array, value)))
     }
 }
 
-impl Set {
-    /// Returns `None` if the array is short, may differ between rows, or does not fit in memory. An error is left for
-    /// the caller's own evaluation to report.
-    fn new(array: &Expr, inputs: Inputs<'_>) -> Option<Self> {
-        let array = is_constant(array).then(|| array.evaluate(inputs, &mut Results::default()))?.ok()?;
-        Self::of(&array, inputs)
+impl ConstantList {
+    /// Returns `None` if the array is short, is NULL, or may differ between rows.
+    fn new(array: &Expr, inputs: Inputs<'_>) -> Result<Option<Self>> {
+        match is_constant(array).then(|| array.evaluate_now(inputs)).transpose()? {
+            Some(Datum::Array(array)) if array.elements.len() >= ELEMENTS_MIN => {
+                Ok(Some(Self { index: ElementIndex::new(&array, inputs)?, array }))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+impl ElementIndex {
+    fn new(array: &Array, inputs: Inputs<'_>) -> Result<Self> {
+        let _memory = inputs.env.memory.reserve_bytes(array.elements.len() * INDEX_ENTRY_BYTES)?;
+        let (mut positions, hasher) = (HashTable::with_capacity(array.elements.len()), RandomState::new());
+        let element_at = |position: &u32| &array.elements[*position as usize];
+        for (position, element) in (0..).zip(&array.elements) {
+            let (is_equal, hash) = (|at: &u32| element_at(at) == element, |at: &u32| hasher.hash_one(element_at(at)));
+            positions.entry(hasher.hash_one(element), is_equal, hash).or_insert(position);
+        }
+        Ok(Self { positions, hasher, _memory })
     }
 
-    fn of(array: &Datum, inputs: Inputs<'_>) -> Option<Self> {
-        let elements = &array.as_array().ok().filter(|array| array.elements.len() >= ELEMENTS_MIN)?.elements;
-        // A hash table can have twice as many slots as entries.
-        let _memory = inputs.env.memory.reserve_bytes(array.size_bytes() + size_of_val(&elements[..])).ok()?;
-        Some(Self { values: elements.iter().cloned().collect(), _memory })
-    }
-
-    /// Returns the result of `value = ANY (array)`.
-    fn contains(&self, value: &Datum) -> Datum {
+    /// Returns the result of `value = ANY (array)`, for the array from which the index was built.
+    fn contains(&self, array: &Array, value: &Datum) -> Datum {
+        let has = |value: &Datum| {
+            self.positions.find(self.hasher.hash_one(value), |at| array.elements[*at as usize] == *value).is_some()
+        };
         match value {
             Datum::Null => Datum::Null,
-            value if self.values.contains(value) => true.into(),
-            _ if self.values.contains(&Datum::Null) => Datum::Null,
+            value if has(value) => true.into(),
+            _ if has(&Datum::Null) => Datum::Null,
             _ => false.into(),
         }
     }
@@ -151,9 +178,31 @@ pub(super) fn is_constant(expr: &Expr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::Environment;
+    use crate::context::{Environment, MemoryBudget};
+    use crate::error::SqlState;
     use crate::plan::{Comparison, QuantifiedOp, Var};
     use crate::value::Type;
+
+    /// Tests a row against a list of 10,000 constants twice, and returns the work of the second test.
+    fn steps_per_row(free_bytes: usize) -> Result<usize> {
+        let elements = (0..10_000_i64).map(|number| Expr::constant(number, Type::INT8)).collect();
+        let (left, array) = (Expr::var(Var(0), Type::INT8), Expr::new(ExprKind::Array(elements), Type::INT8.array()));
+        let (op, left, array) = (QuantifiedOp::Compare(Comparison::Equal), left.into(), array.into());
+        let test = Expr::new(ExprKind::Quantified { op, all: false, left, array }, Type::BOOL);
+        let env = Environment { memory: MemoryBudget::unlimited().for_session(free_bytes), ..Environment::for_test() };
+        let lists = InLists::default();
+        let inputs = Inputs { slots: &[Datum::Int(9_999)], parameters: &[], env: &env, in_lists: Some(&lists) };
+        assert!(test.holds_now(inputs)?);
+        let before = env.work.steps();
+        assert!(test.holds_now(inputs)?);
+        Ok(env.work.steps() - before)
+    }
+
+    #[test]
+    fn a_lack_of_memory_does_not_make_each_row_evaluate_a_long_list() {
+        assert!(steps_per_row(128 << 10).unwrap() < 100);
+        assert_eq!(steps_per_row(16 << 10).unwrap_err().state, SqlState::OUT_OF_MEMORY);
+    }
 
     #[test]
     fn a_variable_that_keeps_its_array_is_not_searched_linearly_for_each_row() {
