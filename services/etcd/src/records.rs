@@ -286,15 +286,14 @@ impl Head {
     /// revision, so every client lists its keys again.
     ///
     /// The rows do not show the revisions and epochs that were issued after a backup, after an earlier restore of it,
-    /// or by lost nodes. The revision is therefore at least the Unix time in microseconds, and the epoch at least that
-    /// in seconds.
+    /// or by lost nodes. The revision and the epoch are therefore at least the Unix time in microseconds.
     ///
     /// HAZARD: the results are above those only if the clock is right, and if the keyspace has had fewer than one
-    /// revision per microsecond and one takeover per second since its log last started in this way.
+    /// revision or takeover per microsecond since its log last started in this way.
     pub(crate) fn above_lost_history(self, highest_revision: i64, at: Timestamp) -> Self {
-        let elapsed = at.since(Timestamp::ZERO);
-        let revision = highest_revision.saturating_add(1).max(elapsed.as_micros() as i64);
-        let (epoch, checkpoint) = (self.epoch.max(elapsed.as_secs()), Checkpoint::new(revision, at));
+        let micros = at.since(Timestamp::ZERO).as_micros() as u64;
+        let revision = highest_revision.saturating_add(1).max(micros.cast_signed());
+        let (epoch, checkpoint) = (self.epoch.max(micros), Checkpoint::new(revision, at));
         Self { epoch, revision, compact_revision: revision, log_start: revision, checkpoint, ..self }
     }
 
@@ -357,4 +356,19 @@ pub(crate) struct Lease {
     /// The user that has created the lease. Empty without authentication, and after an import.
     #[prost(string, tag = "4")]
     pub(crate) owner: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_epoch_grows_if_one_backup_is_restored_twice_in_a_second() {
+        let first = Timestamp::ZERO.plus(Duration::from_secs(1_800_000_000));
+        let backed_up = Head::initial(1, first.minus(Duration::from_secs(60)));
+        let seen = backed_up.above_lost_history(1, first).next_epoch(7);
+        assert!(backed_up.above_lost_history(1, first.plus(Duration::from_millis(10))).epoch > seen.epoch);
+    }
 }
