@@ -6,7 +6,7 @@ import grpc
 from google.protobuf import json_format, message_factory
 
 from abuse_cluster import APPLICATION, ATTACKER, PRIVATE, REQUEST_TIMEOUT_SECONDS
-from cluster import require
+from cluster import require, wait_for
 from flotilla_grpc import reason
 from harness import DEFAULT, SERVICES, prefix_end
 
@@ -165,9 +165,21 @@ def etcd_watch_after_revocation(cluster):
 def etcd_password_guessing(cluster):
     """Failures count together in gRPC and JSON, are audited, and soon delay all further attempts."""
     password, guesses = "correct horse battery", 15
+
+    def failed_logins():
+        return [record.get("user") for record in cluster.audit_records() if record["message"] == "audit: denied"]
+
     with cluster.session("root") as root:
         root.execute(f"CREATE USER guessed PASSWORD '{password}'")
     with cluster.etcd(None) as etcd:
+
+        def failures_are_logged():
+            before = len(failed_logins())
+            first_responses(etcd, "Range", key=b"key")
+            return len(failed_logins()) > before
+
+        # Earlier attacks may have used up the audit log's limit on failures, which is renewed every ten seconds.
+        wait_for("the audit log to record failures again", failures_are_logged, seconds=30)
         for text in first_responses(etcd, "Authenticate", name="guessed", password=password):
             require("token" in text, f"the correct password got {text}")
         attempts = (first_responses(etcd, "Authenticate", name="guessed", password=f"{n}") for n in range(guesses))
@@ -175,8 +187,7 @@ def etcd_password_guessing(cluster):
     require(not any('token"' in text or "token:" in text for text in texts), "a wrong password got a token")
     checked = sum("invalid user ID or password" in text for text in texts)
     require(0 < checked < guesses, f"{checked} of {len(texts)} guesses were checked; the last got {texts[-1]}")
-    records = [record for record in cluster.audit_records() if "guessed" in str(record)]
-    require(len(records) >= checked, f"{checked} failed logins left these audit records: {records}")
+    wait_for(f"{checked} audit records", lambda: failed_logins().count("guessed") >= checked, seconds=30)
 
 
 ATTACKS = [
