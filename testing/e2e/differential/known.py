@@ -36,6 +36,13 @@ def large_offset(difference, _):
     return difference.kind == "22009 INSTEAD OF SUCCESS" and str(difference.statement).startswith('SELECT "timezone"')
 
 
+def date_after_timestamps(difference, _):
+    """A date after the last timestamp is compared with a timestamp. The date is converted first, which fails."""
+    is_listed = re.search(r"\d{6}-\d\d-\d\d'::date", str(difference.statement))
+    is_conversion = difference.actual.message == "date out of range for timestamp"
+    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed and is_conversion
+
+
 def invalid_datetime(difference, _):
     """Both reject the text of a date, a time or an interval, but blame different parts of it."""
     return {difference.expected.sqlstate, difference.actual.sqlstate} <= {"22007", "22008", "22009", "22015", "22023"}
@@ -73,6 +80,7 @@ CHECKS = [
     date_of_timetz,
     no_overflow,
     large_offset,
+    date_after_timestamps,
     invalid_datetime,
     invalid_number,
     cube_root,
