@@ -19,7 +19,7 @@ import psycopg
 import flotilla_grpc
 import latency
 import readers
-from cluster import BENCH, layout, require, run_script, wait_for
+from cluster import BENCH, Failed, layout, require, run_script, wait_for
 from delayed import NINE, REGIONS, DelayedCluster, region_of
 from traffic import Histories
 
@@ -69,7 +69,12 @@ class Regions(DelayedCluster):
             leader, holders = self.replicas(prefix)
             return leader and {region_of(node.locality) for node in [leader, *holders]} == set(REGIONS)
 
-        wait_for(f"read leases on {prefix} in every region", cover_all_regions, TIMEOUT_SECONDS, 0.5)
+        try:
+            wait_for(f"read leases on {prefix} in every region", cover_all_regions, TIMEOUT_SECONDS, 0.5)
+        except Failed:
+            for command in (["node", "ls"], ["range", "ls", "--user-keys"], ["placement", "status"]):
+                print(self.cli(*command).stdout, file=sys.stderr)
+            raise
         return leader, holders
 
     @contextlib.contextmanager

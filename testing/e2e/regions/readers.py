@@ -105,7 +105,7 @@ def is_unavailable(error):
 class Readers:
     """Reads two counters at every node, and increments them at random nodes, for the duration of a `with` block.
 
-    `counts` has the number of reads, increments and failed operations.
+    `counts` has the number of reads, increments, serialization failures (40001) and other failed operations.
     """
 
     def __init__(self, grpc_nodes, dsns):
@@ -113,7 +113,7 @@ class Readers:
             Counter("the key"): lambda: [GrpcClient(node) for node in grpc_nodes],
             Counter("the row"): lambda: [SqlClient(dsn) for dsn in dsns],
         }
-        self.counts, self.avoided = collections.Counter(), set()
+        self.counts, self.avoided = collections.Counter(failed=0), set()
         self.stop, self.futures = threading.Event(), []
 
     def __enter__(self):
@@ -156,7 +156,9 @@ class Readers:
             check()
         except (grpc.RpcError, psycopg.Error) as error:
             require(is_unavailable(error), f"unexpected error: {error}")
-            kind = "failed"
+            # These also occur without a fault, when the second read of a transaction finds a version within its
+            # uncertainty interval and the first row has changed too.
+            kind = "serialization_failures" if isinstance(error, psycopg.errors.SerializationFailure) else "failed"
         self.counts[kind] += 1
 
     def _read(self, counter, number, client):
