@@ -23,6 +23,7 @@ from support import ADDRESSES, CERTS, FORM, PASSWORD, TIMEOUT, cli, connect, equ
 
 Client = flotilla.aio.Client
 Transaction = flotilla.aio.Transaction
+Requests = list[tuple[str, Callable[[], Awaitable[object]]]]
 CHECKS: list[Callable[[Client, str], Awaitable[None]]] = []
 
 
@@ -35,6 +36,18 @@ async def next_events(watch: flotilla.aio.Watch) -> flotilla.Changes:
     while not (changes := await anext(watch)).events:
         pass
     return changes
+
+
+async def all_raise(kind: type[Exception], requests: Requests) -> None:
+    """Requires that each request raises `kind` with its text in the message, and reports all that do not."""
+    failures = []
+    for index, (text, request) in enumerate(requests):
+        try:
+            with raises(kind, text):
+                await request()
+        except Exception as error:
+            failures.append(f"request {index}: expected {text!r}, but got {error!r}")
+    assert not failures, "\n".join(failures)
 
 
 @check
@@ -399,6 +412,77 @@ async def barriers(client: Client, name: str) -> None:
 
 
 @check
+async def unsupported_views(client: Client, name: str) -> None:
+    written = await client.put(name, "")
+    await client.queue(name).enqueue("task")
+    (task,) = await client.queue(name).claim(lease=3600)
+    message = flotilla.TopicMessage(name, "s", 0, b"", written)
+    calls: list[tuple[str, Callable[[Client], Awaitable[object]]]] = [
+        ("fenced after", lambda view: view.barrier(name).raise_()),
+        ("fenced after", lambda view: view.barrier(name).lower()),
+        ("fenced after owned_by", lambda view: view.topic(name).subscription("s").create()),
+        ("after owned_by", lambda view: view.topic(name).publish("")),
+        ("after", lambda view: view.topic(name).subscription("s").acknowledge(message)),
+        ("fenced after", lambda view: view.topic(name).subscription("s").remove()),
+        ("after owned_by", lambda view: view.queue(name).enqueue("")),
+        ("fenced after owned_by", lambda view: view.queue(name).claim(timeout=0)),
+        ("fenced after", lambda view: view.queue(name).extend(task, 30)),
+        ("fenced after", lambda view: view.queue(name).fail(task, "")),
+        ("after", lambda view: view.queue(name).complete(task)),
+        ("fenced after", lambda view: view.queue(name).requeue_dead_letters(task.id)),
+        ("fenced after", lambda view: view.queue(name).delete_dead_letters(task.id)),
+        ("fenced after owned_by", lambda view: view.session().__aenter__()),
+        ("after", lambda view: anext(view.watch(name))),
+        ("resuming", lambda view: view.run(lambda txn: txn.put(name, ""))),
+    ]
+    async with client.session() as session:
+        async with session.lock(name) as stale:
+            pass
+        views = {
+            "fenced": client.fenced(stale.fence),
+            "after": client.after(written),
+            "owned_by": client.owned_by(session),
+            "resuming": client.resuming(bytes(16)),
+        }
+
+        def bind(call: Callable[[Client], Awaitable[object]], view: str) -> Callable[[], Awaitable[object]]:
+            return lambda: call(views[view])
+
+        requests = [(f"the view `{view}`", bind(call, view)) for names, call in calls for view in names.split()]
+        await all_raise(ValueError, requests)
+        with raises(flotilla.FencedError):
+            await views["fenced"].queue(name).complete(task)
+        async with session.lock(name) as lock:
+            await client.fenced(lock.fence).queue(name).complete(task)
+
+
+@check
+async def view_in_with_statement(client: Client, key: str) -> None:
+    for view in (client.with_timeout(3), client.after(await client.now())):
+        with raises(TypeError, "a view"):
+            async with view:
+                pass
+    equal(await client.get(key), None)
+
+
+@check
+async def waits_during_outage(client: Client, key: str) -> None:
+    proxy = Proxy(ADDRESSES[0])
+    async with connect([proxy.address]) as proxied:
+        impatient = proxied.with_timeout(2)
+        async with impatient.watch(key) as watch:
+            proxy.lose_responses(also_on_new_connections=True)
+            await client.put(key, "during the outage")
+            with raises(flotilla.UnavailableError):
+                await next_events(watch)
+            with raises(flotilla.UnavailableError):
+                await impatient.barrier(key).wait(0)
+            proxy.reset()
+            await proxied.get(key)
+            equal([event.value for event in (await next_events(watch)).events], [b"during the outage"])
+
+
+@check
 async def discovery(client: Client, key: str) -> None:
     proxy = Proxy(ADDRESSES[0])
     async with (
@@ -526,7 +610,6 @@ async def invalid_input(client: Client, key: str) -> None:
         (flotilla.InvalidRequestError, lambda: client.get(key, at=future)),
         (flotilla.InvalidRequestError, lambda: client.outcome(b"garbage")),
         (flotilla.InvalidRequestError, lambda: client.queue("\0").enqueue("")),
-        (flotilla.InvalidRequestError, lambda: client.session(ttl=0.001).__aenter__()),
         (flotilla.InvalidRequestError, lambda: anext(client.scan(start="b", end="a"))),
         (flotilla.TooLargeError, lambda: client.put("k" * 20_000, "")),
         (flotilla.TooLargeError, lambda: client.put(key, bytes(9 << 20))),
@@ -539,7 +622,22 @@ async def invalid_input(client: Client, key: str) -> None:
             await request()
     equal(await client.get(key), b"text")
     text: Any = "text"
-    mistakes: list[tuple[str, Callable[[], Awaitable[object]]]] = [
+    none: Any = None
+    exception: Any = LookupError()
+    task = flotilla.Task(key, bytes(18), b"", 1, 1)
+    mistakes: Requests = [
+        ("an integer as by", lambda: client.increment(key + "n", none)),
+        ("an integer as by", lambda: client.run(lambda txn: txn.increment(key + "n", none))),
+        ("flotilla.Timestamp", lambda: client.after(none).get(key)),
+        ("`client.session()`", lambda: client.owned_by(none).get(key)),
+        ("request_id", lambda: client.resuming(none).get(key)),
+        ("handle", lambda: client.outcome(none)),
+        ("Cursor.parse", lambda: anext(client.watch(key, after=text))),
+        ("`str(error)`", lambda: client.queue(key).fail(task, exception)),
+        ("`str(error)`", lambda: client.queue(key).fail(task, none)),
+        ("a task", lambda: client.run(lambda txn: txn.complete(none))),
+        ("flotilla.Wait", lambda: client.run(lambda txn: txn.get(key, wait=none))),
+        ("flotilla.Wait", lambda: client.run(lambda txn: txn.get_many([key], wait=none))),
         ("a number of seconds as timeout", lambda: client.with_timeout(text).get(key)),
         ("a mapping", lambda: client.batch(text)),
         ("a mapping", lambda: client.run(lambda txn: txn.batch(text))),
@@ -551,9 +649,7 @@ async def invalid_input(client: Client, key: str) -> None:
     if FORM == "blocking":
         lazy: Any = lambda txn: (txn.put(key, value) for value in "ab")  # noqa: E731
         mistakes.append(("a generator", lambda: client.run(lazy)))
-    for expected, request in mistakes:
-        with raises(TypeError, expected):
-            await request()
+    await all_raise(TypeError, mistakes)
     for addresses in ([], ["nowhere"], ["host:0"], ["host:99999"], ["unix:/tmp/socket"]):
         with raises(ValueError, "HOST:PORT"):
             connect(addresses)
@@ -565,6 +661,18 @@ async def invalid_input(client: Client, key: str) -> None:
         for text in ("", "7", "1.5,0", "a@", "0.000000007,3/?"):
             with raises(ValueError):
                 parse(text)
+
+
+@check
+async def invalid_values(client: Client, key: str) -> None:
+    queue, task = client.queue(key), flotilla.Task(key, bytes(18), b"", 1, 1)
+    mistakes: Requests = [
+        ("give a key", lambda: anext(client.watch())),
+        ("ttl must be at least 2 seconds, but is 0", lambda: client.session(0).__aenter__()),
+        ("lease must be at least 0.1 seconds, but is 0", lambda: queue.claim(lease=0)),
+        ("lease must be at least 0.1 seconds, but is 0", lambda: queue.extend(task, 0)),
+    ]
+    await all_raise(ValueError, mistakes)
 
 
 async def main() -> None:

@@ -91,7 +91,39 @@ async def cancellations() -> None:
         await client.get(KEY)
     await asyncio.wait([waiting])
     assert isinstance(waiting.exception(), flotilla.ClosedError | flotilla.AmbiguousError), waiting
+    # gRPC's own tasks end once its thread has reported the status of the cancelled calls.
+    if calls := [task for task in asyncio.all_tasks() if "_AioCall." in repr(task)]:
+        await asyncio.wait(calls, timeout=5)
     equal(asyncio.all_tasks(), {asyncio.current_task()})
+
+
+async def cancellation_after_conflict() -> None:
+    """`run` retries if a conflict cancels another step, as in an asyncio.TaskGroup, but not if it cancels a commit."""
+    key, runs = f"{KEY}/conflict", 0
+
+    async def work(txn: flotilla.aio.Transaction, *, commit: bool) -> None:
+        nonlocal runs
+        runs += 1
+        await txn.get(key)
+        if runs > 1:
+            return
+        await client.put(key, "other")
+        # Python 3.10 has no TaskGroup. The sibling waits for the step below, and is then cancelled in flight.
+        sibling = asyncio.create_task(txn.commit() if commit else txn.get(key))
+        try:
+            await txn.get(key, lock=RowLock.UPDATE)
+        finally:
+            await asyncio.sleep(0)
+            sibling.cancel()
+            await asyncio.wait([sibling])
+
+    async with flotilla.aio.Client(ADDRESSES, certs_dir=CERTS, user="root") as client:
+        with raises(flotilla.ConflictError):
+            await client.run(lambda txn: work(txn, commit=True))
+        equal(runs, 1)
+        runs = 0
+        await client.run(lambda txn: work(txn, commit=False))
+        equal(runs, 2)
 
 
 async def instrumented_claim() -> None:
@@ -162,6 +194,7 @@ def keyboard_interrupts() -> None:
 
 
 if FORM == "asyncio":
+    asyncio.run(cancellation_after_conflict())
     asyncio.run(cancellations())
     asyncio.run(instrumented_claim())
 else:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from flotilla import aio
+from flotilla._convert import check_type
 from flotilla._loop import call, call_soon, clean_up, clean_up_plain
 from flotilla._types import (
     Changes,
@@ -298,6 +299,7 @@ class Client(_Wrapper[aio.Client]):
         )
 
     def __enter__(self) -> "Self":
+        self._inner._check_not_view()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -312,11 +314,15 @@ class Client(_Wrapper[aio.Client]):
         return self._wrap(self._inner.with_timeout(seconds))
 
     def fenced(self, fence: Fence) -> "Self":
-        """Returns a view whose writes and transactions raise `FencedError` unless the fence's lock is still held."""
+        """Returns a view whose writes and transactions raise `FencedError` unless the fence's lock is still held.
+
+        This covers keys, enqueuing, completing, publishing and acknowledging. Other writes raise `ValueError`.
+        """
         return self._wrap(self._inner.fenced(fence))
 
     def owned_by(self, session: Session) -> "Self":
         """Returns a view whose `put`, `compare_and_swap` and `batch` write keys that end with `session`."""
+        check_type(session, Session, "an open session from `client.session()`")
         return self._wrap(self._inner.owned_by(session._inner))
 
     def after(self, timestamp: Timestamp) -> "Self":

@@ -38,6 +38,11 @@ def to_bytes_list(items: Iterable[Data]) -> list[bytes]:
     return [to_bytes(item) for item in items]
 
 
+def check_integer(name: str, value: int) -> int:
+    """Rejects other types, including None, which protobuf would send as 0."""
+    return check_type(value, numbers.Integral, f"an integer as {name}")
+
+
 def check_seconds(name: str, seconds: float) -> float:
     check_type(seconds, numbers.Real, f"a number of seconds as {name}")
     if not 0 <= seconds < math.inf:
@@ -45,9 +50,11 @@ def check_seconds(name: str, seconds: float) -> float:
     return seconds
 
 
-def to_milliseconds(name: str, seconds: float) -> int:
+def to_milliseconds(name: str, seconds: float, *, minimum: float = 0) -> int:
     """Rounds up, and to at least 1, because 0 selects the node's default in most fields."""
-    return max(1, math.ceil(check_seconds(name, seconds) * 1000))
+    if check_seconds(name, seconds) < minimum:
+        raise ValueError(f"{name} must be at least {minimum:g} seconds, but is {seconds!r}")
+    return max(1, math.ceil(seconds * 1000))
 
 
 def to_span(prefix: Data | None, start: Data | None, end: Data | None) -> tuple[bytes, bytes | None]:
@@ -101,8 +108,12 @@ def to_new_tasks(payloads: Iterable[Data], delay: float, max_attempts: int) -> l
     return [kv_pb2.NewTask(payload=p, delay_ms=delay_ms, attempts_max=max_attempts) for p in to_bytes_list(payloads)]
 
 
+def queue_of(task: Task) -> str:
+    return check_type(task, Task, "a task that `claim` has returned").queue
+
+
 def to_claim(queue: str, task: Task) -> kv_pb2.TaskClaim:
-    if check_type(task, Task, "a task that `claim` has returned").queue != queue:
+    if queue_of(task) != queue:
         raise ValueError(f"the task is from the queue {task.queue!r}, and not from {queue!r}")
     return kv_pb2.TaskClaim(task_id=task.id, number=task.claim)
 

@@ -23,6 +23,7 @@ class Barrier:
 
         A barrier that is raised through `client.owned_by(session)` is lowered when that session ends.
         """
+        self._context.reject_views("raising a barrier", "fenced", "after")
         owner = self._context.session
         response = await self._context.write(
             _RAISE, lambda id: pb.RaiseBarrierRequest(name=self._name, session=owner, request_id=id)
@@ -31,10 +32,14 @@ class Barrier:
 
     async def lower(self) -> None:
         """Lowers the barrier, if it is raised."""
+        self._context.reject_views("lowering a barrier", "fenced", "after")
         await self._context.write(_LOWER, lambda id: pb.LowerBarrierRequest(name=self._name, request_id=id))
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """Waits until the barrier is not raised, however briefly. Returns False if `timeout` seconds pass first."""
+        """Waits until the barrier is not raised, however briefly. Returns False if `timeout` seconds pass first.
+
+        During an outage, the client's timeout is added to `timeout`, and also ends a wait without a limit.
+        """
         wait = Deadline.from_timeout(timeout)
         # The first request does not wait. It gives all later ones the same start, so that they miss no lowering.
         first = await self._context.read(_WAIT, pb.WaitBarrierRequest(name=self._name))
@@ -58,6 +63,8 @@ class DoubleBarrier:
 
         The session counts as a participant even after False, an error or a cancellation. Call `enter` again, call
         `leave`, or close the session.
+
+        During an outage, the client's timeout is added to `timeout`, and also ends a wait without a limit.
         """
 
         def request(id: bytes, wait_ms: int) -> pb.EnterBarrierRequest:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 from flotilla import errors
 from flotilla._convert import (
     KeyT,
+    check_integer,
     check_seconds,
     check_type,
     from_timestamp,
@@ -98,8 +99,10 @@ class Client:
         transport = Transport(_parse(addresses), certificates, login, timeout, silence, discovery)
         self._context = Context(transport, TransportOwner(transport), timeout)
         self._sessions: set[Session] = set()
+        self._is_view = False
 
     async def __aenter__(self) -> "Self":
+        self._check_not_view()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -113,8 +116,14 @@ class Client:
         finally:
             await self._context.transport.close()
 
+    def _check_not_view(self) -> None:
+        # Doing nothing instead would let `with client.fenced(fence): client.put(...)` write without the fence.
+        if self._is_view:
+            raise TypeError("a `with` statement on a view would close its client: assign the view to a variable")
+
     def _view(self, **changes: Any) -> "Self":
         view = copy.copy(self)
+        view._is_view = True
         view._context = dataclasses.replace(self._context, **changes)
         return view
 
@@ -123,17 +132,22 @@ class Client:
         return self._view(timeout=_positive("timeout", seconds))
 
     def fenced(self, fence: Fence) -> "Self":
-        """Returns a view whose writes and transactions raise `FencedError` unless the fence's lock is still held."""
+        """Returns a view whose writes and transactions raise `FencedError` unless the fence's lock is still held.
+
+        This covers keys, enqueuing, completing, publishing and acknowledging. Other writes raise `ValueError`.
+        """
         check_type(fence, Fence, "a flotilla.Fence, such as `lock.fence`")
         message = kv_pb2.Fence(name=fence.name, token=to_timestamp(fence.token))
         return self._view(fences=(*self._context.fences, message))
 
     def owned_by(self, session: Session) -> "Self":
         """Returns a view whose `put`, `compare_and_swap` and `batch` write keys that end with `session`."""
+        check_type(session, Session, "an open session from `client.session()`")
         return self._view(session=session.id)
 
     def after(self, timestamp: Timestamp) -> "Self":
         """Returns a view whose key-value requests and transactions are ordered after the one that had `timestamp`."""
+        check_type(timestamp, Timestamp, "a flotilla.Timestamp, such as a write returns")
         return self._view(causality_token=to_timestamp(timestamp))
 
     def resuming(self, request_id: bytes) -> "Self":
@@ -141,6 +155,7 @@ class Client:
 
         Never use it for another write, which the cluster could mistake for a duplicate.
         """
+        check_type(request_id, bytes, "the request_id of an AmbiguousError")
         if len(request_id) != 16:
             raise ValueError("a request id has 16 bytes: pass the request_id of an AmbiguousError")
         return self._view(resumed_id=request_id)
@@ -204,7 +219,7 @@ class Client:
         A counter is stored as a big-endian signed integer of 8 bytes. A key that does not exist counts as 0.
         """
         self._context.fences_without_session()
-        fields = self._write_fields(key=to_bytes(key), by=by)
+        fields = self._write_fields(key=to_bytes(key), by=check_integer("by", by))
         return (
             await self._context.write(_INCREMENT, lambda id: kv_pb2.IncrementRequest(request_id=id, **fields))
         ).value
@@ -276,7 +291,15 @@ class Client:
         It starts `after` a cursor or the timestamp of a scan. By default, it includes every write that begins after its
         `with` block was entered. While nothing changes, it yields its cursor every `progress_interval` seconds. Raises
         `HistoryLostError` if the changes after its position are no longer known.
+
+        Raises `UnavailableError` if no node serves it for about the client's timeout. Iterate again to resume.
         """
+        self._context.reject_views("a watch, which has its own argument `after`,", "after")
+        if not isinstance(after, Cursor | Timestamp | None):
+            kind = type(after).__name__
+            raise TypeError(f"after must be a Cursor or a Timestamp, not {kind}: use flotilla.Cursor.parse for text")
+        if (key, prefix, start, end) == (None, None, None, None):
+            raise ValueError('give a key, a prefix, or start and end or one of them; prefix="" watches all keys')
         if key is not None:
             if (prefix, start, end) != (None, None, None):
                 raise ValueError("give either a key or a span to watch")
@@ -323,6 +346,7 @@ class Client:
 
         Raises `CommitUnknownError` again if the cluster has forgotten the outcome, as it does after at most a minute.
         """
+        check_type(handle, bytes, "the handle of a CommitUnknownError")
         return await outcome(self._context, handle)
 
     def session(self, ttl: float = 10) -> Session:

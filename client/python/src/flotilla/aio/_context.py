@@ -3,6 +3,7 @@
 import dataclasses
 import weakref
 from collections.abc import Callable
+from typing import Literal
 
 from google.protobuf.message import Message
 
@@ -95,6 +96,18 @@ class Context:
                 raise
         # This machine's clock has run fast. No attempt was applied, and the next id has a new reading of the time.
         return await send()
+
+    def reject_views(self, operation: str, *views: Literal["fenced", "owned_by", "after", "resuming"]) -> None:
+        """Raises `ValueError` if one of `views` is in use. The request has no field for them, and would ignore them."""
+        options = {
+            "fenced": self.fences,
+            "owned_by": self.session,
+            "after": self.causality_token,
+            "resuming": self.resumed_id,
+        }
+        for view in views:
+            if options[view]:
+                raise ValueError(f"{operation} does not support the view `{view}`: use a client without that view")
 
     def fences_without_session(self) -> tuple[kv_pb2.Fence, ...]:
         """Returns the fences for a write whose keys cannot belong to a session, and so would silently outlive it."""

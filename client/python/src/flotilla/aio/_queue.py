@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from flotilla._convert import KeyT, from_timestamp, to_batch, to_claim, to_milliseconds, to_new_tasks
+from flotilla._convert import KeyT, check_type, from_timestamp, to_batch, to_claim, to_milliseconds, to_new_tasks
 from flotilla._types import Data, DeadLetter, QueueStats, Task, Timestamp
 from flotilla.aio._connection import Rpc
 from flotilla.aio._context import Context
@@ -19,12 +19,16 @@ _STATS = Rpc("Queues/Stats", pb.QueueStatsResponse)
 _DEAD_LETTERS = Rpc("Queues/DeadLetters", pb.DeadLettersResponse)
 _REQUEUE = Rpc("Queues/RequeueDeadLetters", pb.CommitResponse)
 _DELETE = Rpc("Queues/DeleteDeadLetters", pb.CommitResponse)
+# The shortest lease in seconds that a node accepts.
+_LEASE_MIN = 0.1
 
 
 class Queue:
     """A work queue, created by `Client.queue`. A task may be delivered several times, but is completed only once.
 
     `complete`, `fail` and `extend` raise `FencedError` if the task has been completed, failed or claimed again.
+
+    Only enqueuing and completing can be fenced. Claim without the fence, and complete through `Client.fenced`.
     """
 
     def __init__(self, context: Context, name: str) -> None:
@@ -39,6 +43,7 @@ class Queue:
 
     async def enqueue_many(self, payloads: Iterable[Data], *, delay: float = 0, max_attempts: int = 5) -> list[bytes]:
         """Adds 1 to 1,024 tasks atomically, and returns their ids. See `enqueue`."""
+        self._context.reject_views("enqueuing a task", "owned_by", "after")
         tasks, fences = to_new_tasks(payloads, delay, max_attempts), self._context.fences
         response = await self._context.write(
             _ENQUEUE, lambda id: pb.EnqueueRequest(queue=self._name, tasks=tasks, fences=fences, request_id=id)
@@ -50,10 +55,13 @@ class Queue:
 
         Waits for the first task, and returns an empty list after `timeout` seconds. None waits without a limit. After
         `AmbiguousError` or a cancellation, tasks may have been claimed. They are due again when their lease ends.
+
+        During an outage, the client's timeout is added to `timeout`, and also ends a wait without a limit.
         """
+        self._context.reject_views("claiming a task", "fenced", "owned_by", "after")
         if max_tasks < 1:
             raise ValueError(f"max_tasks must be at least 1, but is {max_tasks}")
-        lease_ms, wait = to_milliseconds("lease", lease), Deadline.from_timeout(timeout)
+        lease_ms, wait = to_milliseconds("lease", lease, minimum=_LEASE_MIN), Deadline.from_timeout(timeout)
 
         def request(id: bytes, wait_ms: int) -> pb.ClaimRequest:
             return pb.ClaimRequest(
@@ -65,6 +73,7 @@ class Queue:
 
     async def complete(self, *tasks: Task, writes: Mapping[KeyT, Data | None] | None = None) -> Timestamp:
         """Deletes 1 to 1,024 claimed tasks and applies `writes` in one transaction. Returns the commit timestamp."""
+        self._context.reject_views("completing a task", "after")
         claims, ops = [to_claim(self._name, task) for task in tasks], to_batch(writes or {})
         fences = self._context.fences_without_session()
         response = await self._context.write(
@@ -78,6 +87,8 @@ class Queue:
 
         Otherwise it is due after `retry_after` seconds. None starts at one second, and doubles up to five minutes.
         """
+        self._context.reject_views("failing a task", "fenced", "after")
+        check_type(error, str, "a description of the error, such as `str(error)`")
         claim = to_claim(self._name, task)
         delay = None if retry_after is None else to_milliseconds("retry_after", retry_after)
         await self._context.write(
@@ -89,7 +100,8 @@ class Queue:
 
     async def extend(self, task: Task, lease: float) -> None:
         """Renews a claim, so that its lease ends `lease` seconds from now."""
-        claim, lease_ms = to_claim(self._name, task), to_milliseconds("lease", lease)
+        self._context.reject_views("extending a claim", "fenced", "after")
+        claim, lease_ms = to_claim(self._name, task), to_milliseconds("lease", lease, minimum=_LEASE_MIN)
         await self._context.write(
             _EXTEND, lambda id: pb.ExtendRequest(queue=self._name, claim=claim, lease_ms=lease_ms, request_id=id)
         )
@@ -121,6 +133,7 @@ class Queue:
         await self._change_dead_letters(_DELETE, ids)
 
     async def _change_dead_letters(self, rpc: Rpc[pb.CommitResponse], ids: Iterable[bytes]) -> None:
+        self._context.reject_views("changing dead letters", "fenced", "after")
         await self._context.write(
             rpc, lambda id: pb.ChangeDeadLettersRequest(queue=self._name, task_ids=ids, request_id=id)
         )

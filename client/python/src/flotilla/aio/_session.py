@@ -34,6 +34,8 @@ _RELEASE = Rpc("Locks/Release", pb.ReleaseResponse)
 _PROCLAIM = Rpc("Locks/Proclaim", pb.ProclaimResponse)
 # Seconds. After an outage, the cluster gives sessions only five seconds to renew, whatever their TTL.
 _FAILOVER_MAX = 1.0
+# The shortest TTL in seconds that a node accepts.
+_TTL_MIN = 2.0
 
 
 class Session:
@@ -43,8 +45,10 @@ class Session:
     """
 
     def __init__(self, context: Context, ttl: float, open_sessions: set["Session"]) -> None:
+        # This also covers the session's locks and double barriers, which share its context.
+        context.reject_views("a session", "fenced", "owned_by", "after")
         self._context = dataclasses.replace(context, resumed_id=None)
-        self._ttl_ms = to_milliseconds("ttl", ttl)
+        self._ttl_ms = to_milliseconds("ttl", ttl, minimum=_TTL_MIN)
         self._open_sessions = open_sessions
         self._id: bytes | None = None
         # HAZARD: the monotonic clock stops while the machine is suspended, so the session may appear alive for too
@@ -114,6 +118,9 @@ class Session:
         """Returns a lock, without acquiring it yet.
 
         `timeout` is the wait in seconds for other holders. None waits as long as necessary, and 0 does not wait.
+
+        During an outage, the client's timeout is added to `timeout`, and also ends a wait without a limit.
+        Acquiring the lock then raises `UnavailableError`.
         """
         return Lock(self, name, b"", timeout)
 

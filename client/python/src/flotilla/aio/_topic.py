@@ -29,6 +29,7 @@ class Topic:
 
     async def publish_many(self, payloads: Iterable[Data]) -> Timestamp:
         """Appends 1 to 1,024 messages atomically. Prefer it to `publish`: a topic commits one request at a time."""
+        self._context.reject_views("publishing", "owned_by", "after")
         messages, fences = to_bytes_list(payloads), self._context.fences
         response = await self._context.write(
             _PUBLISH, lambda id: pb.PublishRequest(topic=self._name, payloads=messages, fences=fences, request_id=id)
@@ -53,10 +54,12 @@ class Subscription:
 
     async def create(self) -> int:
         """Creates the subscription at the end of its topic unless it exists. Returns the offset of its next message."""
+        self._context.reject_views("creating a subscription", "fenced", "owned_by", "after")
         return (await self._context.write(_SUBSCRIBE, self._request)).cursor
 
     async def remove(self) -> None:
         """Removes the subscription, if it exists."""
+        self._context.reject_views("removing a subscription", "fenced", "after")
         await self._context.write(_UNSUBSCRIBE, self._request)
 
     def _request(self, request_id: bytes) -> pb.SubscriptionRequest:
@@ -67,6 +70,8 @@ class Subscription:
 
         Waits for the first message, and returns an empty list after `timeout` seconds. None waits without a limit.
         Raises `FlotillaError` with the reason SUBSCRIPTION_NOT_FOUND if the subscription has not been created.
+
+        During an outage, the client's timeout is added to `timeout`, and also ends a wait without a limit.
         """
         if max_messages < 1:
             raise ValueError(f"max_messages must be at least 1, but is {max_messages}")
@@ -83,6 +88,7 @@ class Subscription:
 
         Raises `FencedError` unless the cursor is at the first message, as when another consumer was faster.
         """
+        self._context.reject_views("acknowledging", "after")
         offsets, ops = to_acknowledgement(messages), to_batch(writes or {})
         if (offsets.topic, offsets.subscription) != (self._topic, self._name):
             raise ValueError(f"the messages are not from the subscription {self._name!r} of {self._topic!r}")

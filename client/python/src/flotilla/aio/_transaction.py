@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING
 from flotilla import errors
 from flotilla._convert import (
     KeyT,
+    check_integer,
     check_type,
     from_row,
     from_timestamp,
+    queue_of,
     to_acknowledgement,
     to_bytes,
     to_bytes_list,
@@ -73,6 +75,7 @@ class Transaction:
     def __init__(self, context: Context, options: TransactionOptions, attempts: "Attempts | None" = None) -> None:
         if unknown := options.keys() - TransactionOptions.__annotations__:
             raise TypeError(f"unknown options {sorted(unknown)}: use {', '.join(TransactionOptions.__annotations__)}")
+        context.reject_views("a transaction", "resuming")
         self._begin = kv_pb2.TxnBegin(
             isolation=Isolation(options.get("isolation", Isolation.SERIALIZABLE)).name,
             priority=Priority(options.get("priority", Priority.NORMAL)).name,
@@ -125,7 +128,7 @@ class Transaction:
         if lock is None and wait is Wait.BLOCK and key in self._contended:
             lock = RowLock.UPDATE
         get = kv_pb2.TxnGet(key=key, lock=_lock_name(lock))
-        return value_of((await self._step(TxnRequest(get=get, wait=wait.value))).value)
+        return value_of((await self._step(TxnRequest(get=get, wait=_check_wait(wait).value))).value)
 
     async def get_many(
         self, keys: Iterable[Data], *, lock: RowLock | None = None, wait: Wait = Wait.BLOCK
@@ -135,7 +138,7 @@ class Transaction:
         if lock is None and wait is Wait.BLOCK and (contended := self._contended.intersection(wanted)):
             await self.get_many(sorted(contended), lock=RowLock.UPDATE)
         get = kv_pb2.TxnGetMany(keys=wanted, lock=_lock_name(lock))
-        response = await self._step(TxnRequest(get_many=get, wait=wait.value))
+        response = await self._step(TxnRequest(get_many=get, wait=_check_wait(wait).value))
         return [value_of(value) for value in response.values.values]
 
     def scan(
@@ -184,6 +187,7 @@ class Transaction:
 
     async def increment(self, key: Data, by: int = 1) -> int:
         """Adds to a counter like `Client.increment`, and returns its new value."""
+        check_integer("by", by)
         return (await self._step(TxnRequest(increment=kv_pb2.TransactIncrement(key=to_bytes(key), by=by)))).number
 
     async def enqueue(self, queue: str, payload: Data, *, delay: float = 0, max_attempts: int = 5) -> bytes:
@@ -193,7 +197,8 @@ class Transaction:
 
     async def complete(self, task: Task) -> None:
         """Deletes a claimed task if the transaction commits. Raises `FencedError` if the claim has ended."""
-        await self._step(TxnRequest(complete=kv_pb2.TxnComplete(queue=task.queue, claims=[to_claim(task.queue, task)])))
+        queue = queue_of(task)
+        await self._step(TxnRequest(complete=kv_pb2.TxnComplete(queue=queue, claims=[to_claim(queue, task)])))
 
     async def publish(self, topic: str, payload: Data) -> None:
         """Appends a message if the transaction commits. Other publishers of the topic wait until it ends."""
@@ -299,7 +304,10 @@ class Transaction:
             raise
         except BaseException:
             self._broken = errors.ClosedError("a step was interrupted, which has ended the transaction")
-            self._retryable = False
+            # An interrupted commit may have succeeded. Any other step leaves an earlier conflict retryable, because an
+            # asyncio.TaskGroup responds to that conflict by cancelling its other steps.
+            if request.HasField("commit"):
+                self._retryable = False
             raise
         if response.HasField("handle"):
             self._handle = response.handle
@@ -342,6 +350,10 @@ class Attempts:
 
 def _lock_name(lock: RowLock | None) -> str | None:
     return None if lock is None else check_type(lock, RowLock, "flotilla.RowLock.UPDATE, SHARE or None").name
+
+
+def _check_wait(wait: Wait) -> Wait:
+    return check_type(wait, Wait, "flotilla.Wait.BLOCK, NOWAIT or SKIP_LOCKED")
 
 
 async def outcome(context: Context, handle: bytes) -> Timestamp | None:
