@@ -202,10 +202,22 @@ impl Client {
     pub(crate) fn fences_without_session(&self) -> Result<Vec<v1::Fence>, Error> {
         let WriteConditions { fences, session: None } = self.conditions() else {
             let message = "a session cannot own the keys of this request: use put, compare_and_swap, batch or transact";
-            let (message, node) = (message.to_owned(), self.shared.pool.first().address.clone());
-            return Err(Error::Rejected { reason: Reason::Invalid, message, node, retry_after: None, conflict: None });
+            return Err(self.invalid_request(message));
         };
         Ok(fences)
+    }
+
+    /// Fails if this clone has fences. A write whose request cannot carry them would succeed after the lock is lost.
+    pub(crate) fn reject_fences(&self) -> Result<(), Error> {
+        if self.conditions().fences.is_empty() {
+            return Ok(());
+        }
+        Err(self.invalid_request("this request cannot be fenced: use a client without fences"))
+    }
+
+    fn invalid_request(&self, message: &str) -> Error {
+        let (message, node) = (message.to_owned(), self.shared.pool.first().address.clone());
+        Error::Rejected { reason: Reason::Invalid, message, node, retry_after: None, conflict: None }
     }
 
     /// Returns the request id for the next write. Fetches the cluster time first if it is unknown.

@@ -47,6 +47,27 @@ async fn proclaim_is_retried_with_the_same_request_id() {
 }
 
 #[tokio::test]
+async fn writes_that_cannot_carry_a_fence_are_rejected() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client().await;
+    let guard = client.session(LONG_TTL).await.unwrap().lock("free").await.unwrap();
+    let fenced = client.fenced(guard.fence());
+    let (barrier, queue, subscription) = (fenced.barrier("b"), fenced.queue("q"), fenced.topic("t").subscription("s"));
+    let errors = [
+        barrier.raise(None).await.unwrap_err(),
+        barrier.lower().await.unwrap_err(),
+        queue.requeue_dead_letters(&["task".into()]).await.unwrap_err(),
+        queue.delete_dead_letters(&["task".into()]).await.unwrap_err(),
+        subscription.create().await.unwrap_err(),
+        subscription.remove().await.unwrap_err(),
+    ];
+    for error in errors {
+        assert_eq!(error.reason(), Some(Reason::Invalid), "{error}");
+        assert!(error.to_string().contains("cannot be fenced"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn fenced_after_a_lost_response_is_ambiguous() {
     let cluster = Cluster::start(2).await;
     let client = cluster.client().await;

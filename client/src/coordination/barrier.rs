@@ -51,6 +51,7 @@ impl Barrier {
     /// # Errors
     /// See [`Error`].
     pub async fn raise(&self, owner: Option<&Session>) -> Result<bool, Error> {
+        self.client.reject_fences()?;
         let request = |request_id| v1::RaiseBarrierRequest {
             name: self.name.clone(),
             session: owner.map(Session::id),
@@ -64,6 +65,7 @@ impl Barrier {
     /// # Errors
     /// See [`Error`].
     pub async fn lower(&self) -> Result<(), Error> {
+        self.client.reject_fences()?;
         let request = |request_id| v1::LowerBarrierRequest { name: self.name.clone(), request_id };
         self.client.call_once(request, rpc!(BarriersClient::lower)).await.map(drop)
     }

@@ -118,6 +118,10 @@ impl Client {
     /// fail with `FENCED`. This includes enqueuing, completing, publishing and acknowledging. Call it again on the
     /// clone to require up to 16 locks.
     ///
+    /// Changes to barriers, subscriptions and dead letters cannot be fenced, and fail with `INVALID`. The fence does
+    /// not apply to claiming, extending and failing a task, which depend on the task's own lease, nor to the requests
+    /// of a [`Session`] or to administration.
+    ///
     /// Like any rejection, `FENCED` is reported as [`Error::Ambiguous`] if an earlier attempt may have been applied.
     #[must_use]
     pub fn fenced(&self, fence: &Fence) -> Self {

@@ -213,6 +213,7 @@ impl Queue {
         ids: &[Bytes],
         method: Method<v1::ChangeDeadLettersRequest, v1::CommitResponse>,
     ) -> Result<Timestamp, Error> {
+        self.client.reject_fences()?;
         let request =
             |request_id| v1::ChangeDeadLettersRequest { queue: self.name.clone(), task_ids: ids.to_vec(), request_id };
         self.client.commit_once(request, method).await

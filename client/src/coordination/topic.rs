@@ -74,6 +74,7 @@ impl Subscription {
     /// # Errors
     /// See [`Error`].
     pub async fn create(&self) -> Result<u64, Error> {
+        self.client.reject_fences()?;
         let request = |request_id| v1::SubscriptionRequest { request_id, ..self.names.clone() };
         Ok(self.client.call_once(request, rpc!(TopicsClient::subscribe)).await?.cursor)
     }
@@ -83,6 +84,7 @@ impl Subscription {
     /// # Errors
     /// See [`Error`].
     pub async fn remove(&self) -> Result<(), Error> {
+        self.client.reject_fences()?;
         let request = |request_id| v1::SubscriptionRequest { request_id, ..self.names.clone() };
         self.client.call_once(request, rpc!(TopicsClient::unsubscribe)).await.map(drop)
     }

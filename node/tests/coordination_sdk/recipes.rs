@@ -54,7 +54,7 @@ async fn every_write_of_a_fenced_client_carries_the_fence(client: &Client) {
     let fenced = client.fenced(guard.fence());
     let (queue, topic) = (fenced.queue("f/q"), fenced.topic("f/t"));
     let subscription = topic.subscription("s");
-    let offset = subscription.create().await.unwrap();
+    let offset = client.topic("f/t").subscription("s").create().await.unwrap();
     let write = async |offset| {
         [
             fenced.put("f/a", "1").await.err(),
