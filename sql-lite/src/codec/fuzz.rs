@@ -6,7 +6,7 @@
 use super::key::{self, KeyReader, Order};
 use super::value::{self, ValueReader};
 pub use crate::value::fuzz::BUFFER_BYTES;
-use crate::value::{Datum, Inet, Interval, Numeric, TimeWithZone};
+use crate::value::{Datum, EnumValue, Inet, Interval, Numeric, TimeWithZone};
 
 /// Checks that only canonical keys decode, that they sort as their values do, and that values round-trip. Returns
 /// whether all of the input was valid.
@@ -61,10 +61,9 @@ pub(super) fn encoded_field(value: &Datum) -> Vec<u8> {
     bytes
 }
 
-/// Returns values of each type as keys in both directions, and in the value encoding.
-#[must_use]
-pub fn seeds() -> Vec<Vec<u8>> {
-    let values = [
+/// Returns a value of each type that a key can contain.
+pub(super) fn samples() -> Vec<Datum> {
+    vec![
         Datum::Bool(true),
         Datum::Int(-300),
         Datum::Float(-1.5),
@@ -80,11 +79,17 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Inet::from_octets(&[10, 1, 2, 3], 9).into(),
         Inet::from_octets(&[1; 16], 128).into(),
         TimeWithZone::checked(1, -3600).into(),
+        Datum::Enum(EnumValue::new("m", "label")),
         Datum::array(vec![Datum::Int(1), Datum::Null]),
-    ];
+    ]
+}
+
+/// Returns values of each type as keys in both directions, and in the value encoding.
+#[must_use]
+pub fn seeds() -> Vec<Vec<u8>> {
     let seeds = |value: &Datum| {
         let keys = [vec![0b0100], encoded_key(value, order(0)), encoded_key(value, order(1))];
         [keys.concat(), encoded_field(value)]
     };
-    values.iter().flat_map(seeds).collect()
+    samples().iter().flat_map(seeds).collect()
 }

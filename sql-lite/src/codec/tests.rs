@@ -135,6 +135,14 @@ fn entry(table: &Table, index: &Index, row: &[Datum]) -> (flotilla_types::Key, b
     IndexCodec::new(table, index).entry(&values, row).unwrap()
 }
 
+#[test]
+fn keys_preserve_order_across_types() {
+    let values = super::fuzz::samples();
+    for left in &values {
+        values.iter().for_each(|right| check_order(left, right, order(0)));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 

@@ -271,7 +271,8 @@ impl Datum {
         }
     }
 
-    /// Returns the position of the variant. It puts NULL last, and makes the order total across types.
+    /// Returns the position of the variant. It puts NULL last, and makes the order total across types. It must agree
+    /// with the order of the tags in the key encoding.
     const fn rank(&self) -> u8 {
         match self {
             Self::Bool(_) => 0,
@@ -283,15 +284,15 @@ impl Datum {
             Self::Bytes(_) => 6,
             Self::Date(_) => 7,
             Self::Time(_) => 8,
-            Self::Timestamp(_) => 9,
-            Self::Interval(_) => 10,
-            Self::Uuid(_) => 11,
-            Self::Jsonb(_) => 12,
-            Self::Array(_) => 13,
-            Self::Record(_) => 14,
-            Self::TimeWithZone(_) => 15,
-            Self::Inet(_) => 16,
-            Self::Enum(_) => 17,
+            Self::TimeWithZone(_) => 9,
+            Self::Timestamp(_) => 10,
+            Self::Interval(_) => 11,
+            Self::Uuid(_) => 12,
+            Self::Inet(_) => 13,
+            Self::Enum(_) => 14,
+            Self::Jsonb(_) => 15,
+            Self::Array(_) => 16,
+            Self::Record(_) => 17,
             Self::Null => 18,
         }
     }
