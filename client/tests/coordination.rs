@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use flotilla_client::{Client, Reason, SessionState, Span, Timestamp, WatchOptions};
+use flotilla_client::{ClaimOptions, Client, Reason, Retry, SessionState, Span, Timestamp, WatchOptions};
+use flotilla_proto::v1::TaskClaim;
 use tokio::time::timeout;
 
 use crate::fake::{Cluster, Fault};
@@ -54,6 +55,10 @@ async fn writes_that_cannot_carry_a_fence_are_rejected() {
     let fenced = client.fenced(guard.fence());
     let (barrier, queue, subscription) = (fenced.barrier("b"), fenced.queue("q"), fenced.topic("t").subscription("s"));
     let errors = [
+        fenced.session(LONG_TTL).await.map(drop).unwrap_err(),
+        queue.claim(ClaimOptions::default()).await.unwrap_err(),
+        queue.extend(&TaskClaim::default(), LONG_TTL).await.unwrap_err(),
+        queue.fail(&TaskClaim::default(), "error", Retry::Never).await.unwrap_err(),
         barrier.raise(None).await.unwrap_err(),
         barrier.lower().await.unwrap_err(),
         queue.requeue_dead_letters(&["task".into()]).await.unwrap_err(),

@@ -118,9 +118,8 @@ impl Client {
     /// fail with `FENCED`. This includes enqueuing, completing, publishing and acknowledging. Call it again on the
     /// clone to require up to 16 locks.
     ///
-    /// Changes to barriers, subscriptions and dead letters cannot be fenced, and fail with `INVALID`. The fence does
-    /// not apply to claiming, extending and failing a task, which depend on the task's own lease, nor to the requests
-    /// of a [`Session`] or to administration.
+    /// These requests cannot be fenced, and fail with `INVALID`: creating a [`Session`]; claiming, extending and
+    /// failing a task; and changing barriers, subscriptions and dead letters. Fences do not apply to administration.
     ///
     /// Like any rejection, `FENCED` is reported as [`Error::Ambiguous`] if an earlier attempt may have been applied.
     #[must_use]

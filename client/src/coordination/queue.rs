@@ -116,6 +116,7 @@ impl Queue {
     /// become due when their leases run out. The same holds if the future is dropped. A worker can simply claim again.
     /// See also [`Error`].
     pub async fn claim(&self, options: ClaimOptions) -> Result<Vec<Task>, Error> {
+        self.client.reject_fences()?;
         let (tasks_max, lease_ms) = (options.tasks_max, milliseconds(options.lease).max(1));
         let request = |request_id, wait_ms| v1::ClaimRequest {
             queue: self.name.clone(),
@@ -147,6 +148,7 @@ impl Queue {
     /// # Errors
     /// The same as [`Queue::complete`].
     pub async fn fail(&self, claim: &TaskClaim, error: &str, retry: Retry) -> Result<Timestamp, Error> {
+        self.client.reject_fences()?;
         let request = |request_id| v1::FailRequest {
             queue: self.name.clone(),
             claim: Some(claim.clone()),
@@ -163,6 +165,7 @@ impl Queue {
     /// # Errors
     /// The same as [`Queue::complete`].
     pub async fn extend(&self, claim: &TaskClaim, lease: Duration) -> Result<(), Error> {
+        self.client.reject_fences()?;
         let lease_ms = milliseconds(lease).max(1);
         let request = |request_id| v1::ExtendRequest {
             queue: self.name.clone(),

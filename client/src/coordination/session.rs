@@ -86,6 +86,7 @@ impl Client {
     /// # Errors
     /// `INVALID` unless `ttl` is between 2 seconds and 24 hours. See also [`Error`].
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
+        self.reject_fences()?;
         let (mut client, sent) = (self.clone(), Instant::now());
         // The session and each of its acquisitions need new ids.
         client.resumed = None;

@@ -67,7 +67,7 @@ async fn every_write_of_a_fenced_client_carries_the_fence(client: &Client) {
             fenced.run(TxnOptions::default(), |txn| async move { txn.put("f/e", "5").await }).await.err(),
             queue.enqueue(["x", "y"].map(NewTask::new)).await.err(),
             {
-                let task = soon("a task", queue.claim(ClaimOptions::default())).await.unwrap().remove(0);
+                let task = soon("a task", client.queue("f/q").claim(ClaimOptions::default())).await.unwrap().remove(0);
                 queue.complete([task.claim], Batch::new()).await.err()
             },
             topic.publish(["x", "y"]).await.err(),
