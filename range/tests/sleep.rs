@@ -6,7 +6,8 @@ use flotilla_range::event::Event;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_types::{Command, RangeId, Read, ReadAt, StoreId, WriteResult, keys};
 
-use crate::world::{USER, World, get, put, text};
+use crate::merges::{RIGHT, merge_at, split_in_two};
+use crate::world::{USER, World, get, put, text, user};
 
 const RANGES: usize = 4_000;
 
@@ -29,7 +30,8 @@ fn terms(world: &World) -> Vec<u64> {
 fn idle_ranges_fall_asleep_and_send_nothing() {
     let mut world = settled();
     let (terms_before, sent) = (terms(&world), world.range_messages);
-    world.run_for(Duration::from_secs(30));
+    world.run_for(Duration::from_secs(130));
+    assert_eq!(world.descriptor_lookups, 0);
     assert!(world.all_asleep());
     assert_eq!(world.range_messages, sent, "a sleeping range sends no messages");
     assert_eq!(terms(&world), terms_before);
@@ -149,6 +151,72 @@ fn returning_follower_catches_up_and_sleeps() {
     let applied = |store: StoreId| world.nodes[&store].raftstore.status_of(USER).unwrap().applied;
     assert_eq!(applied(other), applied(leader));
     assert_eq!(world.leader(USER), Some(leader), "the leader kept its lease");
+}
+
+/// What a store misses while its sleeping replica is removed.
+#[derive(Debug, Clone, Copy)]
+enum Outage {
+    /// The messages of ranges. It keeps supporting the leader's store.
+    RangeMessages,
+    /// All messages. It withdraws its support, but the other stores do not, so it cannot win an election.
+    AllMessages,
+}
+
+/// Removes store 4's sleeping replica of `RIGHT` during `outage`, calls `then`, and expects the store to destroy it.
+fn assert_missed_removal_is_detected(outage: Outage, then: fn(&mut World)) {
+    let store = StoreId(4);
+    for (voters, learners) in [(&[1, 2, 3][..], &[4][..]), (&[1, 2, 3, 4], &[])] {
+        let mut world = split_in_two(World::with(&[1, 2, 3], 4));
+        world.configure(RIGHT, voters, learners);
+        let replica = |world: &World| world.nodes[&store].raftstore.status_of(RIGHT);
+        world.run_until("all replicas sleep", |world| replica(world).is_some() && world.all_asleep());
+        let links = match outage {
+            Outage::RangeMessages => &mut world.cut_ranges,
+            Outage::AllMessages => &mut world.cut,
+        };
+        World::isolate(&[1, 2, 3, 4], store, links);
+        world.run_for(Duration::from_secs(10));
+        world.configure(RIGHT, &[1, 2, 3], &[]);
+        then(&mut world);
+        world.run_for(Duration::from_secs(1));
+        world.cut.clear();
+        world.cut_ranges.clear();
+        assert!(replica(&world).is_some_and(|status| status.asleep), "learners: {learners:?}");
+        world.run_until("the removed replica is destroyed", |world| replica(world).is_none());
+    }
+}
+
+#[test]
+fn sleeping_replica_is_destroyed_if_the_messages_of_its_removal_are_lost() {
+    assert_missed_removal_is_detected(Outage::RangeMessages, |_| {});
+}
+
+#[test]
+fn sleeping_replica_is_destroyed_if_it_is_removed_during_a_partition() {
+    assert_missed_removal_is_detected(Outage::AllMessages, |_| {});
+}
+
+#[test]
+fn sleeping_replica_is_destroyed_if_it_misses_its_removal_and_a_merge() {
+    for outage in [Outage::RangeMessages, Outage::AllMessages] {
+        assert_missed_removal_is_detected(outage, |world| merge_at(world, &user("m")));
+    }
+}
+
+#[test]
+fn sleeping_replica_is_destroyed_while_its_store_follows_other_ranges_of_the_leader() {
+    let mut world = split_in_two(World::new());
+    world.run_until("all ranges sleep", World::all_asleep);
+    assert_eq!(world.leader(RIGHT), world.leader(USER));
+    let store = world.follower();
+    let others: Vec<_> = (1..=3).filter(|other| *other != store.0).collect();
+    World::isolate(&[1, 2, 3], store, &mut world.cut_ranges);
+    world.configure(RIGHT, &others, &[]);
+    world.run_for(Duration::from_secs(1));
+    world.cut_ranges.clear();
+    let replica = |world: &World| world.nodes[&store].raftstore.status_of(RIGHT);
+    world.run_until("the removed replica is destroyed", |world| replica(world).is_none());
+    assert_eq!(world.descriptor_lookups, 1);
 }
 
 #[test]

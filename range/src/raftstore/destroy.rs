@@ -27,6 +27,8 @@ use flotilla_storage::log::LogOp;
 use flotilla_storage::state::{ALL_REPLICAS, ReplicaTombstone, encode_replica_id};
 use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaId};
 
+use super::closed::ClosedStreams;
+use super::sleep::SleepTracker;
 use super::table::ReplicaTable;
 use crate::event::Effect;
 use crate::flush::PostFlushAction;
@@ -45,13 +47,17 @@ pub(super) struct Destroyer {
     destroying: BTreeMap<RangeId, Option<KeySpan>>,
     /// When to next look up the descriptors of the unstartable replicas, which have data but no running Raft group.
     next_lookup: Duration,
+    /// When to next search for sleeping followers that may have been removed.
+    next_sleeping_check: Duration,
     /// When to next search for idle uninitialized replicas.
     next_unload: Duration,
 }
 
 impl Destroyer {
     pub(super) const fn new(mono: Duration) -> Self {
-        Self { destroying: BTreeMap::new(), next_lookup: mono, next_unload: mono }
+        // A store that has just started has not received any closed timestamps yet.
+        let next_sleeping_check = mono.saturating_add(ORPHAN_TIMEOUT);
+        Self { destroying: BTreeMap::new(), next_lookup: mono, next_sleeping_check, next_unload: mono }
     }
 
     /// Returns whether the range's previous replica is being destroyed. No new replica may be created until then,
@@ -125,6 +131,27 @@ impl Destroyer {
         }
     }
 
+    /// Periodically looks up the descriptors of the sleeping followers for which their leader no longer sends closed
+    /// timestamps. A sleeping follower expects no heartbeats, so nothing else shows that it missed its removal.
+    pub(super) fn look_up_sleeping(
+        &mut self,
+        mono: Duration,
+        sleep: &SleepTracker,
+        closed: &ClosedStreams,
+        replicas: &ReplicaTable,
+        out: &mut IterationOutput,
+    ) {
+        if mono < self.next_sleeping_check {
+            return;
+        }
+        self.next_sleeping_check = mono + ORPHAN_TIMEOUT;
+        for (range, leader) in sleep.followers() {
+            if !closed.is_receiving(leader, range, mono) {
+                out.effects.extend(replicas.get(range).map(|replica| lookup(replica.descriptor())));
+            }
+        }
+    }
+
     /// Periodically writes the tombstones of the idle uninitialized replicas. They are unloaded after the flush.
     pub(super) fn start_unloading(&mut self, mono: Duration, replicas: &ReplicaTable, out: &mut IterationOutput) {
         if replicas.uninit_ranges().len() == 0 || mono < self.next_unload {
@@ -139,10 +166,11 @@ impl Destroyer {
         }
     }
 
-    pub(super) fn next_wake(&self, replicas: &ReplicaTable) -> Option<Duration> {
+    pub(super) fn next_wake(&self, sleep: &SleepTracker, replicas: &ReplicaTable) -> Option<Duration> {
         let lookup = (replicas.unstartable().len() > 0).then_some(self.next_lookup);
         let unload = (replicas.uninit_ranges().len() > 0).then_some(self.next_unload);
-        lookup.into_iter().chain(unload).min()
+        let sleeping = (sleep.asleep_count() > 0).then_some(self.next_sleeping_check);
+        [lookup, unload, sleeping].into_iter().flatten().min()
     }
 }
 
@@ -157,9 +185,7 @@ pub(super) fn tombstone_if_idle(replicas: &ReplicaTable, range: RangeId, mono: D
 pub(super) fn look_up_if_leaderless(ctx: &Ctx<'_>, replica: &mut Replica, out: &mut IterationOutput) {
     if replica.next_descriptor_lookup().is_some_and(|at| ctx.mono >= at) {
         replica.record_descriptor_lookup(ctx.mono);
-        if !(replica.is_asleep() && replica.group().supports_current_leader(ctx)) {
-            out.effects.push(lookup(replica.descriptor()));
-        }
+        out.effects.push(lookup(replica.descriptor()));
     }
 }
 

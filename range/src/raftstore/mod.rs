@@ -240,7 +240,7 @@ impl RaftStore {
             self.reporter.next_wake(),
             self.health.next_wake(),
             self.shard.next_wake(),
-            self.destroyer.next_wake(&self.replicas),
+            self.destroyer.next_wake(&self.sleep, &self.replicas),
         ];
         timers.into_iter().flatten().min()
     }
@@ -503,6 +503,7 @@ impl RaftStore {
             self.sleep.wake_leaders();
         }
         self.destroyer.look_up_unstartable(ctx.mono, &self.replicas, out);
+        self.destroyer.look_up_sleeping(ctx.mono, &self.sleep, &self.closed, &self.replicas, out);
         self.destroyer.start_unloading(ctx.mono, &self.replicas, out);
         self.sleep.wake_slowly(self.gc.check_sleeping_leaders(ctx, self.health.is_disk_full(), &self.replicas));
         self.sleep.wake_queued(ctx, &mut self.replicas, &mut self.scheduler);

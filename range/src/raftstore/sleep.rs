@@ -255,6 +255,11 @@ impl SleepTracker {
         self.sleepers.awaiting_election()
     }
 
+    /// Returns the sleeping followers, each with the store of its last known leader.
+    pub(super) fn followers(&self) -> impl Iterator<Item = (RangeId, StoreId)> {
+        self.sleepers.followers()
+    }
+
     pub(super) fn asleep_count(&self) -> usize {
         self.sleepers.len()
     }

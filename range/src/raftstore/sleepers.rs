@@ -213,6 +213,13 @@ impl Sleepers {
         self.awaiting_election.values().flat_map(|(_, ranges)| ranges).copied()
     }
 
+    /// Returns the followers that are not queued to be woken, each with the store of its last known leader.
+    pub(super) fn followers(&self) -> impl Iterator<Item = (RangeId, StoreId)> {
+        let leaderless = self.awaiting_election.iter().map(|(key, (_, ranges))| (key, ranges));
+        let groups = self.following.iter().chain(leaderless);
+        groups.flat_map(|(key, ranges)| ranges.iter().map(|range| (*range, key.leader)))
+    }
+
     pub(super) fn len(&self) -> usize {
         self.group_of.len()
     }

@@ -234,16 +234,18 @@ impl Replica {
     }
 
     /// Returns when this replica should look up its descriptor: it may have been removed from the range without being
-    /// notified. Returns `None` on the leader, unless the range is frozen.
+    /// notified. Returns `None` on the leader and on its sleeping followers, unless the range is frozen.
     pub(crate) fn next_descriptor_lookup(&self) -> Option<Duration> {
         if self.core.state.frozen_for().is_some() {
             // The replicas that have missed the merge of their range can be a quorum, and have a leader.
             return Some(self.looked_up_at + ORPHAN_TIMEOUT);
         }
-        // A sleeping follower receives no heartbeats, so silence from its leader is normal.
-        let silence_expected = self.is_asleep() && self.group().role().leader.is_some();
-        let timeout = if silence_expected { ORPHAN_TIMEOUT * 60 } else { ORPHAN_TIMEOUT };
-        let at = self.group().last_leader_contact()?.max(self.looked_up_at) + timeout;
+        // A sleeping follower receives no heartbeats, so silence from its leader is normal. The raftstore checks these
+        // together, in `Destroyer::look_up_sleeping`.
+        if self.is_asleep() && self.group().role().leader.is_some() {
+            return None;
+        }
+        let at = self.group().last_leader_contact()?.max(self.looked_up_at) + ORPHAN_TIMEOUT;
         // Rounding up to a second lets ranges that are due at about the same time share one iteration.
         Some(Duration::from_secs(at.as_secs() + 1))
     }

@@ -207,6 +207,8 @@ pub struct World {
     pub snapshots: u32,
     /// The number of range messages sent, without those that are sent per store: closed timestamps and renewals.
     pub range_messages: u32,
+    /// The number of descriptor lookups that the stores have requested.
+    pub descriptor_lookups: u32,
     /// The number of those that were batches of heartbeats.
     pub heartbeat_messages: u32,
     /// The number of store liveness messages sent.
@@ -291,6 +293,7 @@ impl World {
             flushes: Vec::new(),
             held_flushes: BTreeSet::new(),
             lookups: Vec::new(),
+            descriptor_lookups: 0,
             measured: Vec::new(),
             hold_measurements: false,
             snapshots: 0,
@@ -649,6 +652,7 @@ impl World {
             }
         }
         for (store, range, key) in std::mem::take(&mut self.lookups) {
+            self.descriptor_lookups += 1;
             let own = self.descriptor_of(range).filter(|descriptor| descriptor.span.contains(&key));
             if let Some(current) = own.or_else(|| self.owner_of(&key)) {
                 self.nodes.get_mut(&store).unwrap().events.push(Event::DescriptorFound { range, current });

@@ -17,7 +17,7 @@ mod sender;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{CLOSED_TIMESTAMP_LAG, StoreId, Timestamp};
+use flotilla_types::{CLOSED_TIMESTAMP_LAG, RangeId, StoreId, Timestamp};
 use parking_lot::RwLock;
 
 use self::receiver::Streams;
@@ -28,6 +28,10 @@ use crate::iteration::IterationOutput;
 use crate::message::{ClosedMessage, PeerMessage};
 use crate::raft::Ctx;
 use crate::replica::Replica;
+
+/// A stream counts as ended after this many intervals without an update. A sender does not announce that the last range
+/// has left it.
+const ENDED_AFTER_INTERVALS: u32 = 10;
 
 /// The streams that a store receives. All shards share them, because a follower can be on any shard.
 #[derive(Debug, Clone, Default)]
@@ -103,6 +107,12 @@ impl ClosedStreams {
             let gap = ClosedMessage { shard, sent_at, update: None };
             out.messages.push((from, PeerMessage::Closed(Box::new(gap))));
         }
+    }
+
+    /// Returns whether `leader` still sends this store closed timestamps for `range`.
+    pub(super) fn is_receiving(&self, leader: StoreId, range: RangeId, mono: Duration) -> bool {
+        let updated_at = self.received.0.read().updated_at(leader, range);
+        updated_at.is_some_and(|at| mono < at + self.interval * ENDED_AFTER_INTERVALS)
     }
 
     /// Returns the highest timestamp that a stream has closed for the state that `replica` has applied, or zero.

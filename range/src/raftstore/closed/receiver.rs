@@ -66,11 +66,19 @@ impl Streams {
         true
     }
 
+    fn of_store(&self, store: StoreId) -> impl Iterator<Item = &Stream> {
+        self.by_shard.range((store, 0)..=(store, u8::MAX)).map(|(_, stream)| stream)
+    }
+
+    /// Returns the monotonic time of the last update for `range` from `store`, or `None` if it is in no stream.
+    pub(super) fn updated_at(&self, store: StoreId, range: RangeId) -> Option<Duration> {
+        self.of_store(store).filter(|stream| stream.members.contains_key(&range)).map(|stream| stream.received_at).max()
+    }
+
     /// Returns the highest timestamp that `store` has closed for a replica of `range` that has applied `applied`, or
     /// zero.
     pub(super) fn closed(&self, store: StoreId, range: RangeId, applied: LogIndex) -> Timestamp {
-        let streams = self.by_shard.range((store, 0)..=(store, u8::MAX)).map(|(_, stream)| stream);
-        let facts = streams.flat_map(|stream| {
+        let facts = self.of_store(store).flat_map(|stream| {
             let current = stream.members.get(&range).map(|index| (*index, stream.closed));
             current.into_iter().chain(stream.former.iter().filter_map(move |former| former.get(&range).copied()))
         });

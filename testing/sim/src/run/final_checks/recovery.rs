@@ -129,7 +129,7 @@ pub(crate) fn merges_end(run: &mut Run) {
             let Some(node) = &host.node else { continue };
             for status in node.raftstore.status() {
                 match ranges.get(&status.descriptor.range) {
-                    None => return Err(format!("{store} still has a replica of the merged {:?}", status.descriptor)),
+                    None => return Err(format!("{store} still has a replica of a merged range: {status:?}")),
                     Some(range) if range.on_store(*store).is_some() && status.merge.is_some() => {
                         return Err(format!("{} on {store} is still in a merge: {:?}", range.range, status.merge));
                     }
