@@ -134,6 +134,7 @@ impl Cluster {
         let registrar = Arc::new(Registrar { cluster: Arc::clone(&cluster), local });
         peers.set_cluster_handler(Arc::clone(&registrar) as Arc<dyn ClusterHandler>);
         tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone(), system.events.clone()));
+        tasks.spawn(Arc::clone(range_worker).run_lookups(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(range_worker).run_pushes(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(&registrar).follow_registry());
         tasks.spawn(rediscover_peers(registrar, config.join));

@@ -38,6 +38,9 @@ pub struct RangeWorker {
     pending: Mutex<Pending>,
     /// Notified when an entry is added to `pending`.
     work_added: Notify,
+    /// For each requesting range, the key whose current owner must be looked up.
+    lookups: Mutex<BTreeMap<RangeId, Key>>,
+    lookup_added: Notify,
     /// Queue of pushes. `push_receiver` holds the other end until `run_pushes` takes it.
     pushes: mpsc::Sender<Push>,
     push_receiver: Mutex<Option<mpsc::Receiver<Push>>>,
@@ -51,8 +54,6 @@ pub struct RangeWorker {
 struct Pending {
     /// Descriptors to write to their addressing records.
     descriptors: BTreeMap<RangeId, RangeDescriptor>,
-    /// For each requesting range, the key whose current owner must be looked up.
-    lookups: BTreeMap<RangeId, Key>,
     /// Why replicas were quarantined. The store can report this at startup, before there is an event log.
     quarantined: BTreeMap<RangeId, String>,
 }
@@ -66,6 +67,8 @@ impl RangeWorker {
         Arc::new(Self {
             pending: Mutex::default(),
             work_added: Notify::new(),
+            lookups: Mutex::default(),
+            lookup_added: Notify::new(),
             pushes,
             push_receiver: Mutex::new(Some(push_receiver)),
             system_range_published: Notify::new(),
@@ -93,22 +96,21 @@ impl RangeWorker {
         pushed.await;
     }
 
-    /// Processes addressing record updates, owner lookups and quarantines until the task is aborted.
+    /// Processes addressing record updates and quarantines until the task is aborted.
     pub(super) async fn run(self: Arc<Self>, router: Router, store: StoreHandle, events: EventLog) {
         loop {
             self.work_added.notified().await;
             loop {
-                let Pending { descriptors, lookups, quarantined } = std::mem::take(&mut *self.pending.lock());
+                let Pending { descriptors, quarantined } = std::mem::take(&mut *self.pending.lock());
                 for (range, reason) in quarantined {
                     let message = format!("the replica on node {} is quarantined: {reason}", store.store().0);
                     events
                         .record(Event::new("replica.quarantined", message).with_range(range).with_store(store.store()));
                 }
-                if descriptors.is_empty() && lookups.is_empty() {
+                if descriptors.is_empty() {
                     break;
                 }
                 let failed = self.publish_descriptors(&router, descriptors).await;
-                self.look_up_descriptors(&router, &store, lookups).await;
                 if failed {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -139,15 +141,22 @@ impl RangeWorker {
         failed
     }
 
-    async fn look_up_descriptors(&self, router: &Router, store: &StoreHandle, lookups: BTreeMap<RangeId, Key>) {
-        let requests = stream::iter(lookups).map(|(range, key)| async move {
-            let deadline = router.clock().mono() + REQUEST_TIMEOUT;
-            // If the lookup fails, the replica requests it again.
-            if let Ok(current) = router.owner(&key, deadline).await {
-                store.descriptor_found(range, current);
-            }
-        });
-        requests.buffer_unordered(CONCURRENCY).collect::<Vec<()>>().await;
+    /// Looks up the owners of keys until the task is aborted. A store that was cut off can have a lookup queued for
+    /// every replica, so this is separate from [`Self::run`], whose updates must not wait for them.
+    pub(super) async fn run_lookups(self: Arc<Self>, router: Router, store: StoreHandle) {
+        let (router, store) = (&router, &store);
+        loop {
+            self.lookup_added.notified().await;
+            let lookups = std::mem::take(&mut *self.lookups.lock());
+            let requests = stream::iter(lookups).map(|(range, key)| async move {
+                let deadline = router.clock().mono() + REQUEST_TIMEOUT;
+                // If the lookup fails, the replica requests it again.
+                if let Ok(current) = router.owner(&key, deadline).await {
+                    store.descriptor_found(range, current);
+                }
+            });
+            requests.buffer_unordered(CONCURRENCY).collect::<Vec<()>>().await;
+        }
     }
 }
 
@@ -164,8 +173,8 @@ impl RangeTasks for RangeWorker {
     }
 
     fn lookup_descriptor(&self, range: RangeId, key: Key) {
-        self.pending.lock().lookups.insert(range, key);
-        self.work_added.notify_one();
+        self.lookups.lock().insert(range, key);
+        self.lookup_added.notify_one();
     }
 
     fn push(&self, push: Push) {
