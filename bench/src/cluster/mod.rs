@@ -60,8 +60,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The nodes count as idle when together they use less than this fraction of one core.
 const IDLE_CORES: f64 = 0.15;
-/// Maximum time to wait for the nodes to become idle. Compactions take several seconds.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time to wait for the nodes to become idle. Compactions take several seconds. An unoptimised build waits only
+/// briefly, because its figures are not meaningful anyway.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(if cfg!(unoptimised) { 3 } else { 30 });
 /// Length of each CPU sample. It must exceed half a second, because Flotilla starts deferred compactions up to that
 /// long after the last write.
 const IDLE_SAMPLE: Duration = Duration::from_millis(750);
