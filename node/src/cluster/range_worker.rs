@@ -4,7 +4,7 @@
 //! The first three queues keep only the newest entry per range, so the number of replicas on the store bounds them. The
 //! push queue has a fixed size; if a push is dropped, the range requests it again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,8 +38,9 @@ pub struct RangeWorker {
     pending: Mutex<Pending>,
     /// Notified when an entry is added to `pending`.
     work_added: Notify,
-    /// For each requesting range, the key whose current owner must be looked up.
-    lookups: Mutex<BTreeMap<RangeId, Key>>,
+    /// For each requesting range, the key whose current owner must be looked up. The order is random, so that
+    /// a batch that times out does not always omit the same ranges.
+    lookups: Mutex<HashMap<RangeId, Key>>,
     lookup_added: Notify,
     /// Queue of pushes. `push_receiver` holds the other end until `run_pushes` takes it.
     pushes: mpsc::Sender<Push>,
@@ -148,9 +149,11 @@ impl RangeWorker {
         loop {
             self.lookup_added.notified().await;
             let lookups = std::mem::take(&mut *self.lookups.lock());
-            let requests = stream::iter(lookups).map(|(range, key)| async move {
-                let deadline = router.clock().mono() + REQUEST_TIMEOUT;
-                // If the lookup fails, the replica requests it again.
+            // One deadline for the batch keeps an unavailable meta range from delaying later lookups for long. A
+            // replica whose lookup fails or is omitted requests it again.
+            let deadline = router.clock().mono() + REQUEST_TIMEOUT;
+            let in_time = lookups.into_iter().take_while(|_| router.clock().mono() < deadline);
+            let requests = stream::iter(in_time).map(|(range, key)| async move {
                 if let Ok(current) = router.owner(&key, deadline).await {
                     store.descriptor_found(range, current);
                 }
