@@ -67,15 +67,17 @@ fn rewrite_with_crashes(world: &World, store: StoreId) {
     assert!(everything(engine) == everything(&expected), "the crashes have changed the result on {store}");
 }
 
+fn apply_on(world: &mut World, plan: &Plan, store: StoreId) {
+    assert!(recovery::stage(&world.disk(store).0, plan, txns::now(world)).unwrap());
+    world.kill(store);
+    rewrite_with_crashes(world, store);
+    world.restart(store);
+}
+
 /// Applies `plan` on one store after the other, and waits until the leaders cover the keyspace exactly once.
 fn apply(world: &mut World, plan: &Plan) {
     plan.survivors.iter().for_each(|store| recovery::announce(&world.disk(*store).0, plan.base).unwrap());
-    for &store in &plan.survivors {
-        assert!(recovery::stage(&world.disk(store).0, plan, txns::now(world)).unwrap());
-        world.kill(store);
-        rewrite_with_crashes(world, store);
-        world.restart(store);
-    }
+    plan.survivors.iter().for_each(|store| apply_on(world, plan, *store));
     world.run_until("one leader for every key", |world| {
         let next = |at: Key, (_, range): (_, RangeDescriptor)| (range.span.start == at).then_some(range.span.end);
         leaders(world).into_iter().try_fold(Key::MIN, next) == Some(Key::MAX)
@@ -265,6 +267,38 @@ fn store_that_applies_the_plan_late_does_not_take_a_new_range_for_a_merge() {
     };
     assert!(keeps_replica(Generation(plan.base)));
     assert!(!keeps_replica(Generation(plan.base - 1)), "an older range does prove a merge");
+}
+
+/// The system range keeps its id, and an old replica that has missed a split can be the source of another new range.
+#[test]
+fn store_that_applies_the_plan_late_keeps_its_replica_of_the_system_range() {
+    let mut world = World::replicated_on(5, 0);
+    world.run_for(SETTLE);
+    [3, 4, 5].into_iter().for_each(|store| world.kill(StoreId(store)));
+    world.run_for(SETTLE);
+    let (plan, _) = plan(&world).unwrap();
+    let early = plan.ranges.iter().find(|range| range.range == RangeId::SYSTEM).unwrap().store;
+    let late = running(&world).into_iter().find(|store| *store != early).unwrap();
+    let descriptor = |world: &World| Some(world.nodes[&late].raftstore.status_of(RangeId::SYSTEM)?.descriptor);
+    let old = descriptor(&world);
+    plan.survivors.iter().for_each(|store| recovery::announce(&world.disk(*store).0, plan.base).unwrap());
+    apply_on(&mut world, &plan, early);
+
+    // After a restart, the old replica campaigns and looks up its descriptor.
+    world.kill(late);
+    world.restart(late);
+    world.run_for(Duration::from_secs(70));
+    assert_eq!(descriptor(&world), old);
+
+    // The new range sends messages to a newer replica on the late store.
+    let target = ConfTarget { voters: vec![early].into(), learners: vec![late].into() };
+    let add = Admin::ChangeReplicas { generation: Generation(plan.base), target };
+    world.request_to(early, RangeId::SYSTEM, Command::Admin(add)).unwrap();
+    world.run_for(SETTLE);
+    assert_eq!(descriptor(&world), old);
+
+    apply_on(&mut world, &plan, late);
+    world.run_until("the new replica", |world| descriptor(world).is_some_and(|new| new.generation.0 > plan.base));
 }
 
 /// A cluster under random writes, splits, merges, membership changes, partitions and crashes.

@@ -25,7 +25,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::LogOp;
 use flotilla_storage::state::{ALL_REPLICAS, ReplicaTombstone, encode_replica_id};
-use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaId};
+use flotilla_types::{Generation, KeySpan, RangeDescriptor, RangeId, ReplicaId};
 
 use super::closed::ClosedStreams;
 use super::sleep::SleepTracker;
@@ -213,11 +213,18 @@ pub(super) fn read_tombstone(engine: &dyn Reader, range: RangeId) -> Option<Repl
     tombstone.inspect_err(log).ok()
 }
 
-/// Returns whether `current` may descend from a quorum recovery that this store has yet to apply. It then proves no
-/// merge, and the recovery still needs the data of the replicas that it replaces. An unreadable record counts too.
-pub(super) fn is_from_pending_recovery(engine: &dyn Reader, current: &RangeDescriptor) -> bool {
-    let generation = current.generation.0.to_be_bytes();
-    !engine.get(&keys::pending_recovery()).is_ok_and(|base| base.is_none_or(|base| generation[..] < base[..]))
+/// Returns whether `number`, a generation or a replica id, may come from a quorum recovery that this store has yet to
+/// apply. It then proves no merge or removal, because the recovery still needs the data of the replicas that it
+/// replaces. An unreadable record counts too.
+pub(super) fn is_from_pending_recovery(engine: &dyn Reader, number: u64) -> bool {
+    let number = number.to_be_bytes();
+    !engine.get(&keys::pending_recovery()).is_ok_and(|base| base.is_none_or(|base| number[..] < base[..]))
+}
+
+/// Returns the first replica id of the last quorum recovery before `replica` was allocated, or 0 if there was none.
+/// Every recovery counts from a multiple of [`Generation::RECOVERED_MIN`].
+pub(super) const fn recovery_base(replica: ReplicaId) -> ReplicaId {
+    ReplicaId(replica.0 - replica.0 % Generation::RECOVERED_MIN.0)
 }
 
 /// Returns whether a readable tombstone proves that `replica` was destroyed on this store.

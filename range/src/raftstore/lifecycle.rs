@@ -208,7 +208,11 @@ impl RaftStore {
         engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
-        if self.replicas.with_data(range).is_some() || self.pending_splits.contains(range) {
+        let local = self.replicas.with_data(range).map(|(id, _)| id);
+        if local.is_some_and(|id| id < to) && destroy::is_from_pending_recovery(engine, to.0) {
+            return;
+        }
+        if local.is_some() || self.pending_splits.contains(range) {
             // An unstartable replica or a pending split child must not start afresh under the same id: it would forget
             // the votes and entries that it has acknowledged.
             return self.destroy_if_older(ctx, range, to, out);
@@ -506,10 +510,13 @@ impl RaftStore {
             self.scheduler.enqueue(range);
         }
         let Some((me, local)) = self.replicas.with_data(range) else { return };
+        if destroy::is_from_pending_recovery(engine, current.generation.0) {
+            return;
+        }
         // Only a merge takes its start key from a range.
         if current.range != range && current.generation > local.generation && current.span.contains(&local.span.start) {
             // A left replica that has yet to learn of the merge needs the data.
-            if self.replicas.left_of_frozen(range).is_none() && !destroy::is_from_pending_recovery(engine, current) {
+            if self.replicas.left_of_frozen(range).is_none() {
                 self.destroy_if_older(ctx, range, ALL_REPLICAS, out);
             }
         } else if current.range == range && current.generation >= local.generation && current.replica(me).is_none() {

@@ -378,7 +378,9 @@ impl RaftStore {
     fn notify_if_removed(&self, store: StoreId, envelope: &Envelope, out: &mut IterationOutput) {
         let Some(replica) = self.replicas.get(envelope.range) else { return };
         let (sender, descriptor) = (envelope.from, replica.descriptor());
-        if sender < descriptor.next_replica && descriptor.replica(sender).is_none() {
+        // A replica from before a quorum recovery must keep its data until its store applies the plan.
+        let removable = destroy::recovery_base(descriptor.next_replica)..descriptor.next_replica;
+        if removable.contains(&sender) && descriptor.replica(sender).is_none() {
             out.messages.push((store, PeerMessage::Removed { range: envelope.range, next: sender.next() }));
         }
     }

@@ -234,7 +234,7 @@ impl Replica {
     }
 
     /// Returns when this replica should look up its descriptor: it may have been removed from the range without being
-    /// notified. Returns `None` on the leader and on its sleeping followers, unless the range is frozen.
+    /// notified. Returns `None` on the leader and on sleeping followers that know it, unless the range is frozen.
     pub(crate) fn next_descriptor_lookup(&self) -> Option<Duration> {
         if self.core.state.frozen_for().is_some() {
             // The replicas that have missed the merge of their range can be a quorum, and have a leader.

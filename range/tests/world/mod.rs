@@ -207,12 +207,12 @@ pub struct World {
     pub snapshots: u32,
     /// The number of range messages sent, without those that are sent per store: closed timestamps and renewals.
     pub range_messages: u32,
-    /// The number of descriptor lookups that the stores have requested.
-    pub descriptor_lookups: u32,
     /// The number of those that were batches of heartbeats.
     pub heartbeat_messages: u32,
     /// The number of store liveness messages sent.
     pub liveness_messages: u32,
+    /// The number of descriptor lookups that the stores have requested.
+    pub descriptor_lookups: u32,
     /// The number of raftstore iterations, over all stores.
     pub iterations: u32,
     /// The hashes computed by consistency checks.
