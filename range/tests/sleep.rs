@@ -220,6 +220,24 @@ fn sleeping_replica_is_destroyed_while_its_store_follows_other_ranges_of_the_lea
 }
 
 #[test]
+fn only_removed_replicas_are_looked_up_among_many_sleeping_ranges() {
+    const REMOVED: usize = 100;
+    let (mut world, store) = (World::with_ranges(RANGES as u64), StoreId(3));
+    world.run_for(Duration::from_secs(61));
+    assert!(world.all_asleep());
+    let replicas = world.nodes[&store].raftstore.status();
+    World::isolate(&[1, 2, 3], store, &mut world.cut_ranges);
+    for follower in replicas.iter().rev().filter(|replica| !replica.leads).take(REMOVED) {
+        world.configure(follower.descriptor.range, &[1, 2], &[]);
+    }
+    world.run_for(Duration::from_secs(1));
+    world.cut_ranges.clear();
+    let remaining = replicas.len() - REMOVED;
+    world.run_until("the replicas are destroyed", |world| world.nodes[&store].raftstore.replica_count() == remaining);
+    assert_eq!(world.descriptor_lookups as usize, REMOVED);
+}
+
+#[test]
 fn flapping_link_between_followers_causes_no_election() {
     let mut world = settled();
     let leader = world.leader(USER).unwrap();
