@@ -48,7 +48,7 @@ fn call(function: &Function, args: Args<'_>) -> Result<Vec<Datum>> {
             }
             Ok(vec![state.result(args.env)?])
         }
-        // These need a session. The random statements of `testing/sim/tests/sql/random` call them.
+        // These need a session. The random statements of `testing/sim-tests/tests/sql/random` call them.
         Body::Window(_) | Body::Effect(_) => Ok(Vec::new()),
     }
 }

@@ -1,5 +1,5 @@
 -- Catalog queries about one table, as clients send them but with fewer output columns. Each must return rows, and must
--- not build those of the other tables. tables.py and testing/sim/tests/sql/many_tables.rs run them.
+-- not build those of the other tables. tables.py and testing/sim-tests/tests/sql/many_tables.rs run them.
 --
 -- Empty lines separate the queries. These statements create what they describe.
 CREATE TABLE parent (id serial PRIMARY KEY, code text UNIQUE);

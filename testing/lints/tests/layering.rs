@@ -59,6 +59,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "types",
         ],
     ),
+    ("sim-tests", &[]),
     ("bench", &["client", "check", "proxy", "security", "types"]),
     ("lints", &[]),
 ];

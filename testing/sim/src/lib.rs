@@ -30,9 +30,7 @@
 //!
 //! The same seed and options always produce the same trace, so a seed is a complete bug report. To keep this true, all
 //! randomness must derive from the seed, all time must come from the virtual clock, and no decision may depend on the
-//! iteration order of a randomly seeded hash map. `tests/seeds.rs` checks this by comparing trace hashes.
-
-#![cfg_attr(test, allow(clippy::unwrap_used))]
+//! iteration order of a randomly seeded hash map. A test checks this by comparing trace hashes.
 
 mod admin;
 mod checks;

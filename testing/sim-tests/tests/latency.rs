@@ -4,7 +4,7 @@
 //! round trips. That number is a property of the protocol, so it is asserted. Use `make bench` to measure real
 //! machines.
 //!
-//! `cargo test --workspace --test all latency:: -- --nocapture` prints the table.
+//! `cargo test --workspace --test sim latency:: -- --nocapture` prints the table.
 
 #![allow(clippy::print_stdout, reason = "the tests print their measurements")]
 

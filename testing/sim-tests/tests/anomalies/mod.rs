@@ -3,7 +3,7 @@
 //!
 //! Each file in `scripts/` contains one script followed by its expected traces. The table in
 //! `docs/reference/isolation.md` is generated from the same runs. After an intended change of behaviour, regenerate
-//! both with `UPDATE=1 cargo test --workspace --test all anomalies` and review the diff.
+//! both with `UPDATE=1 cargo test --workspace --test sim anomalies` and review the diff.
 
 mod play;
 mod script;
