@@ -23,9 +23,11 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 
 use super::cleanup::divide_locks;
-use super::parallel::{GROUP_MAX, Writes};
-use super::refresh::refresh_failed;
-use super::{REQUEST_BYTES_MAX, Timestamps, Txn, metrics};
+use super::parts::Timestamps;
+use super::read::refresh::refresh_failed;
+use super::step::unexpected_reply;
+use super::write::parallel::{GROUP_MAX, Writes};
+use super::{REQUEST_BYTES_MAX, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::Mutation;
 use crate::state::txn::lock_set::{Locks, covering_spans};
@@ -88,7 +90,7 @@ impl Txn {
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
     pub fn commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
         Box::pin(async move {
-            if let Some(purpose) = self.purpose_of_values {
+            if let Some(purpose) = self.writes.purpose_of_values() {
                 self.set_purpose(purpose);
             }
             let committed = match self.check_fences(deadline).await {
@@ -97,7 +99,7 @@ impl Txn {
             };
             match committed {
                 Err(error) => {
-                    let is_definite = self.meta.is_some() && !matches!(error, KvError::CommitUnknown { .. });
+                    let is_definite = self.record.meta().is_some() && !matches!(error, KvError::CommitUnknown { .. });
                     assert!(
                         !(is_definite && self.state.may_have_committed()),
                         "{:?} was reported as {error}",
@@ -139,9 +141,13 @@ impl Txn {
             if self.state.has_failed() {
                 return Err(KvError::TxnFailed);
             }
-            let at = match self.meta.clone() {
+            let at = match self.record.meta().cloned() {
                 None => {
-                    assert!(self.buffer.is_empty(), "transaction {} has buffered writes but no record", self.id);
+                    assert!(
+                        self.writes.buffer().is_empty(),
+                        "transaction {} has buffered writes but no record",
+                        self.record.id()
+                    );
                     // Guards and the commit deadline do not apply without a record; see the module `guards`.
                     let read = self.timestamps()?.read;
                     self.state.commit_read_only();
@@ -170,7 +176,8 @@ impl Txn {
     /// passes. After that, a request with `Wait::Error` or `Wait::Skip` no longer finds the locks held.
     pub fn rollback_and_confirm(self, deadline: Duration) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let (router, meta) = (self.router.clone(), self.meta.clone().filter(|_| self.holds_any_lock()));
+            let (router, meta) =
+                (self.router.clone(), self.record.meta().filter(|_| self.held.holds_any_lock()).cloned());
             self.rollback().await;
             // This repeats the request of the background task, which finishes the work even if this future is dropped.
             if let Some(meta) = meta {
@@ -184,7 +191,7 @@ impl Txn {
     pub(super) async fn await_clock(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
         // Without a record there are only reads, and a store responds to a read only after its clock has reached it.
         if self.router.await_clocks(at, self.options.strict, deadline).await
-            && (self.meta.is_none() || self.router.await_store_clock(at, deadline).await)
+            && (self.record.meta().is_none() || self.router.await_store_clock(at, deadline).await)
         {
             return Ok(());
         }
@@ -197,7 +204,7 @@ impl Txn {
 
     /// Returns the timestamp at which to attempt the commit, after validating the reads or the locks up to it.
     async fn prepare_commit(&mut self, deadline: Duration) -> Result<Timestamp, KvError> {
-        if self.heartbeat.is_aborted() {
+        if self.record.heartbeat().is_aborted() {
             return Err(self.aborted());
         }
         let at = loop {
@@ -219,7 +226,7 @@ impl Txn {
 
     /// Asserts the conditions for committing or staging the record at `at`, which its range cannot check.
     pub(super) fn assert_may_commit_at(&self, at: Timestamp) {
-        let Timestamps { read, write, .. } = self.timestamps.expect("a transaction with a record has timestamps");
+        let Timestamps { read, write, .. } = self.timestamps.get().expect("a transaction with a record has timestamps");
         assert!(write <= at, "a commit at {at} would be below an intent or a push at {write}");
         if self.is_serializable() && !self.reads.is_empty() {
             assert_eq!(read, at, "serializable reads must be refreshed to the commit timestamp");
@@ -229,17 +236,11 @@ impl Txn {
         }
     }
 
-    pub(super) fn raise_write_timestamp(&mut self, to: Timestamp) {
-        if let Some(timestamps) = &mut self.timestamps {
-            timestamps.write = timestamps.write.max(to);
-        }
-    }
-
     /// Sends the buffered writes together with the commit. Returns the commit timestamp, or `None` if there were no
     /// such writes, or if they are now intents and the record must be committed explicitly.
     async fn commit_with_buffer(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Option<Timestamp>, KvError> {
-        self.savepoints.clear();
-        let Some(layer) = self.buffer.oldest_layer(&[]) else { return Ok(None) };
+        self.writes.release_all();
+        let Some(layer) = self.writes.oldest_layer() else { return Ok(None) };
         self.check_usable(true)?;
         // At SERIALIZABLE, a write waits for any other holder of its key and lands above it, as a new lock would.
         layer.writes.iter().for_each(|(key, _)| self.held.forget_unreplicated(key));
@@ -294,12 +295,12 @@ impl Txn {
                         self.state.recover();
                     }
                     let now = self.router.shared.clock.now()?;
-                    self.raise_write_timestamp(now);
+                    self.timestamps.forward_write(now);
                     commit.reads = None;
                 }
                 Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
                     let now = self.router.shared.clock.now()?;
-                    self.raise_write_timestamp(above.next().max(now));
+                    self.timestamps.forward_write(above.next().max(now));
                     // The range checks the limit before the reads, so it may still be able to refresh those.
                     if commit.commit_max.is_none_or(|max| above <= max) {
                         commit.reads = None;
@@ -331,12 +332,13 @@ impl Txn {
     ) -> Option<OnePhaseCommit> {
         let router = &self.router;
         let commit_max = self.guards.commit_max();
-        let is_small = writes.len().max(self.heartbeat.locks().count()) <= GROUP_MAX && self.bytes <= REQUEST_BYTES_MAX;
+        let is_small =
+            writes.len().max(self.held.all().count()) <= GROUP_MAX && self.writes.bytes() <= REQUEST_BYTES_MAX;
         if !router.shared.config.txn.one_phase || !is_small {
             return None;
         }
         let owner = router.find(&Target::Key(meta.anchor.clone()), deadline).await.ok()?;
-        let locks = self.heartbeat.locks().keys().iter().filter(|key| !self.buffer.contains(key)).cloned().collect();
+        let locks = self.held.all().keys().iter().filter(|key| !self.writes.buffer().contains(key)).cloned().collect();
         let count_max = if self.is_serializable() { GROUP_MAX + 1 } else { 0 };
         let reads: Vec<&KeySpan> = self.reads.spans().take(count_max).collect();
         let is_refreshable = reads.len() <= GROUP_MAX
@@ -354,10 +356,10 @@ impl Txn {
         commit: OnePhaseCommit,
         deadline: Duration,
     ) -> Result<Outcome, Failed> {
-        self.seq = self.seq.next();
-        let mut header = Box::new(self.header(&meta.anchor, self.seq, Wait::Block)?);
+        let seq = self.writes.next_seq();
+        let mut header = Box::new(self.header(&meta.anchor, seq, Wait::Block)?);
         header.has_unreplicated_locks = self.held.has_unreplicated(&KeySpan::ALL);
-        self.rely_on_locks(&mut header, commit.keys());
+        self.held.rely_on(&mut header, commit.keys(), &self.writes);
         let command = Command::Txn { header, op: TxnOp::Commit(Box::new(commit)) };
         let build = |owner: &RangeDescriptor| {
             if command.span().is_some_and(|span| owner.span.covers(&span)) {
@@ -366,27 +368,27 @@ impl Txn {
                 Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() })
             }
         };
-        let (target, heartbeat) = (Target::Key(meta.anchor.clone()), Arc::clone(&self.heartbeat));
+        let (target, heartbeat) = (Target::Key(meta.anchor.clone()), Arc::clone(self.record.heartbeat()));
         heartbeat.mark_committing();
         let Some(sent) = heartbeat.unless_aborted(self.router.send(&target, deadline, build)).await else {
             return Err(self.aborted().into());
         };
-        let Reply::Ended(outcome) = sent?.0.reply else { return Err(self.unexpected_reply().into()) };
+        let Reply::Ended(outcome) = sent?.0.reply else { return Err(unexpected_reply().into()) };
         Ok(outcome)
     }
 
     fn raise_write_timestamp_to_now(&mut self) -> Result<(), KvError> {
         let now = self.router.shared.clock.now()?;
         // Fences have just been checked, and a commit above that check would have to repeat it.
-        let checked_at = self.guards.commit_max().filter(|_| !self.fences.is_empty());
-        self.raise_write_timestamp(checked_at.map_or(now, |checked_at| checked_at.min(now)));
+        let checked_at = self.guards.commit_max().filter(|_| self.guards.has_fences());
+        self.timestamps.forward_write(checked_at.map_or(now, |checked_at| checked_at.min(now)));
         Ok(())
     }
 
     /// Turns the writes that a large transaction has streamed or buffered into intents.
     fn write_remaining(&mut self, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
         Box::pin(async move {
-            self.savepoints.clear();
+            self.writes.release_all();
             if let Some(write) = self.finish_writes(Wait::Block, deadline).await?.pop() {
                 return Err(KvError::KeyExists { key: write.key });
             }
@@ -402,18 +404,18 @@ impl Txn {
             // The commit itself meets any other result again.
             let sent = self.router.send_to_record(announce, deadline).await;
             if let Err(Failed::Rejected(TxnRejection::Pushed { above })) = sent {
-                self.raise_write_timestamp(above.next());
+                self.timestamps.forward_write(above.next());
             }
         })
     }
 
     async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
-        let is_large = self.is_large();
+        let is_large = self.held.are_condensed();
         if is_large {
             self.write_remaining(deadline).await?;
         }
-        let is_flushed = self.buffer.is_empty() && (is_large || self.held.has_intents(&self.ignored));
-        if is_flushed && self.options.isolation == Isolation::ReadCommitted && self.has_explicit_statements {
+        let is_flushed = self.writes.buffer().is_empty() && (is_large || self.held.has_intents(self.writes.ignored()));
+        if is_flushed && self.options.isolation == Isolation::ReadCommitted && self.statement.is_explicit() {
             // At the timestamp of its intents, the commit would be uncertain for the statements that wait for it.
             self.raise_write_timestamp_to_now()?;
         }
@@ -438,9 +440,7 @@ impl Txn {
                     // timestamps that are a second old, so a commit at the current time is above them. The first retry
                     // does not use the current time, because a refresh over a longer interval fails more often.
                     let ahead = self.router.clock().now().ok().filter(|_| attempt > 0).unwrap_or_default();
-                    if let Some(timestamps) = &mut self.timestamps {
-                        timestamps.write = timestamps.write.max(above.next()).max(ahead);
-                    }
+                    self.timestamps.forward_write(above.next().max(ahead));
                 }
                 Err(Failed::Kv(KvError::Ambiguous { message }) | Failed::TooOld(message)) => {
                     return Err(self.commit_unknown(meta, message));
@@ -461,7 +461,7 @@ impl Txn {
         deadline: Duration,
     ) -> BoxFuture<'a, Result<Outcome, Failed>> {
         Box::pin(async move {
-            let (locks, condensed) = match self.heartbeat.locks() {
+            let (locks, condensed) = match self.held.all() {
                 locks if locks.is_condensed() => (BTreeSet::new(), Some(locks.spans())),
                 locks => (locks.keys().clone(), None),
             };
@@ -472,21 +472,21 @@ impl Txn {
                 remaining = others;
                 let lock_spans = condensed.clone().unwrap_or_else(|| covering_spans(&remaining));
                 let end = EndTxn {
-                    succeeded: self.succeeded,
+                    succeeded: self.record.succeeded(),
                     commit_max: self.commit_max(),
-                    ignored: self.ignored.to_vec(),
+                    ignored: self.writes.ignored().to_vec(),
                     local,
                     ..EndTxn::new(meta.clone(), kind.clone(), lock_spans)
                 };
                 Action::Send(Command::Record(Box::new(RecordOp::End(end))))
             };
             let (reply, _) = self.router.send(&Target::Key(meta.anchor.clone()), deadline, build).await?;
-            let Reply::Ended(outcome) = reply.reply else { return Err(self.unexpected_reply().into()) };
+            let Reply::Ended(outcome) = reply.reply else { return Err(unexpected_reply().into()) };
             if matches!(outcome, Outcome::Committed { .. }) {
                 metrics::count_commit(if remaining.is_empty() && !locks.is_empty() { "local" } else { "explicit" });
                 if condensed.is_some() || !remaining.is_empty() {
                     let locks = condensed.map_or_else(|| Locks::Keys(remaining.into_iter().collect()), Locks::Spans);
-                    self.router.clean_up(meta.clone(), outcome, self.ignored.to_vec(), locks);
+                    self.router.clean_up(meta.clone(), outcome, self.writes.ignored().to_vec(), locks);
                 }
             }
             Ok(outcome)
@@ -495,7 +495,7 @@ impl Txn {
 
     /// Returns whether the commit request may resolve locks: that is enabled, and all values would fit in one command.
     pub(super) fn may_be_local(&self) -> bool {
-        self.bytes <= REQUEST_BYTES_MAX && self.router.shared.config.txn.local_commit
+        self.writes.bytes() <= REQUEST_BYTES_MAX && self.router.shared.config.txn.local_commit
     }
 
     /// Returns the error for a commit with an unknown outcome, and starts a background task that settles the record.
@@ -509,15 +509,15 @@ impl Txn {
     /// Ends a transaction whose record is committed, explicitly or implicitly.
     pub(super) fn mark_committed(&mut self) {
         self.state.commit();
-        self.heartbeat.stop();
+        self.record.heartbeat().stop();
     }
 
     /// Adds the cause from the record to a `TxnAborted` error, and passes other errors through. Also releases the
     /// aborted transaction's locks immediately, because the client may be slow to roll back.
     pub(super) fn explain_abort(&self, error: KvError) -> BoxFuture<'_, KvError> {
         Box::pin(async move {
-            let (KvError::TxnAborted { .. }, Some(meta)) = (&error, &self.meta) else { return error };
-            self.heartbeat.mark_aborted();
+            let (KvError::TxnAborted { .. }, Some(meta)) = (&error, self.record.meta()) else { return error };
+            self.record.heartbeat().mark_aborted();
             self.abort_in_background();
             if meta.is_one_shot() {
                 // A one-shot is retried automatically, so the details are not needed.
@@ -541,7 +541,7 @@ impl Txn {
 
     /// Counts the abort and rolls back in the background. `default_reason` is the metric label if there was no error.
     pub(super) fn abort(&self, default_reason: &'static str) {
-        if self.timestamps.is_some() {
+        if self.timestamps.get().is_some() {
             metrics::count_abort(self.state.cause(), default_reason);
         }
         self.abort_in_background();
@@ -549,20 +549,20 @@ impl Txn {
 
     /// Stops the heartbeats and aborts the record in the background. Does nothing if they were already stopped.
     fn abort_in_background(&self) {
-        if self.heartbeat.stop() {
+        if self.record.heartbeat().stop() {
             return;
         }
         let in_flight = self.state.lock_in_flight();
-        if let Some(meta) = self.meta.as_ref().or(in_flight.map(|(meta, _)| meta)) {
-            let mut locks = self.heartbeat.locks();
+        if let Some(meta) = self.record.meta().or(in_flight.map(|(meta, _)| meta)) {
+            let mut locks = self.held.all();
             if let Some((_, key)) = in_flight {
                 locks.insert(key.clone());
             }
             let (count, unresolved) = (locks.count(), locks.to_resolve());
             drop(locks);
             // A short transaction that has only buffered writes has left nothing in any range.
-            if count > 0 || self.state.has_sent_commit() || self.heartbeat.was_sent() {
-                self.router.abandon(meta.clone(), self.ignored.to_vec(), unresolved);
+            if count > 0 || self.state.has_sent_commit() || self.record.heartbeat().was_sent() {
+                self.router.abandon(meta.clone(), self.writes.ignored().to_vec(), unresolved);
             }
         }
     }

@@ -26,19 +26,20 @@ impl Txn {
     pub fn fence(&mut self, fence: Fence) -> Result<(), KvError> {
         check_token(fence.token, self.router.max_cluster_time()?).map_err(|_| KvError::Fenced(fence.clone()))?;
         self.options.causality_token = self.options.causality_token.max(Some(fence.token));
-        self.raise_write_timestamp(fence.token.next());
-        self.fences.insert(fence);
+        self.timestamps.forward_write(fence.token.next());
+        self.guards.fences.insert(fence);
         Ok(())
     }
 
     /// Checks that all fences hold now, and guards their keys from there on.
     pub(super) async fn check_fences(&mut self, deadline: Duration) -> Result<(), KvError> {
-        if self.fences.is_empty() {
+        if self.guards.fences.is_empty() {
             return Ok(());
         }
-        let reads: Vec<_> = self.fences.iter().map(|fence| self.router.get(fence.key.clone(), deadline)).collect();
+        let reads: Vec<_> =
+            self.guards.fences.iter().map(|fence| self.router.get(fence.key.clone(), deadline)).collect();
         let reads = try_join_all(reads).await?;
-        for (fence, read) in self.fences.clone().into_iter().zip(reads) {
+        for (fence, read) in self.guards.fences.clone().into_iter().zip(reads) {
             // After a recovery, the key may be back at a version whose successor was lost.
             if read.row.is_none_or(|row| row.timestamp != fence.token)
                 || fence.token < self.router.recovered_at(&fence.key, deadline).await?
@@ -53,7 +54,7 @@ impl Txn {
     /// Turns a failed refresh of a fence's key into `Fenced`, unless only an uncommitted write caused it.
     pub(super) async fn explain_fence_conflict(&mut self, error: KvError, deadline: Duration) -> KvError {
         if let KvError::RetryTxn { reason: RetryReason::RefreshFailed, key: Some(key), .. } = &error
-            && self.fences.iter().any(|fence| fence.key == *key)
+            && self.guards.fences.iter().any(|fence| fence.key == *key)
             && let Err(fenced @ KvError::Fenced(_)) = self.check_fences(deadline).await
         {
             return fenced;

@@ -14,16 +14,17 @@
 //! validates those with [`Txn::check_guards`] before it uses them. Another check at the commit could only cost a round
 //! trip, or fail a READ COMMITTED transaction whose results were all valid.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use flotilla_types::{Key, KeySpan, RefreshSpan, Seq, Timestamp, Wait};
+use flotilla_types::{Fence, Key, KeySpan, RefreshSpan, Seq, Timestamp, Wait};
 use futures::future::{BoxFuture, Either, pending, select};
 
-use super::compare::Comparison;
-use super::refresh::refresh;
-use super::{Projection, Txn};
+use super::Txn;
+use super::parts::Projection;
+use super::read::compare::Comparison;
+use super::read::refresh::refresh;
 use crate::{KvError, RetryReason};
 
 /// Maximum total size of a transaction's row guards, in bytes.
@@ -53,11 +54,14 @@ pub(super) struct Guards {
     rows: BTreeMap<Projection, BTreeMap<Key, Timestamp>>,
     row_bytes: usize,
     commit_deadline: Option<Timestamp>,
-    /// The highest timestamp that was passed to [`Txn::commit_at_or_above`].
-    pub(super) commit_min: Timestamp,
+    pub(super) fences: BTreeSet<Fence>,
 }
 
 impl Guards {
+    pub(super) fn has_fences(&self) -> bool {
+        !self.fences.is_empty()
+    }
+
     /// Returns the highest timestamp at which the transaction can commit without another check, if there is a limit.
     pub(super) fn commit_max(&self) -> Option<Timestamp> {
         let rows = self.rows.values().flat_map(BTreeMap::values);
@@ -137,8 +141,7 @@ impl Txn {
     /// Fails if the clock is unavailable.
     pub fn commit_at_or_above(&mut self, at: Timestamp) -> Result<(), KvError> {
         self.timestamps()?;
-        self.raise_write_timestamp(at);
-        self.guards.commit_min = self.guards.commit_min.max(at);
+        self.timestamps.commit_at_or_above(at);
         Ok(())
     }
 

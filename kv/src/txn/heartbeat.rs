@@ -9,6 +9,7 @@ use flotilla_types::{Outcome, RecordOp, Reply, TxnMeta};
 use futures::FutureExt;
 use futures::future::{Either, select};
 
+use super::parts::Record;
 use crate::state::txn::heartbeat::Heartbeat;
 use crate::{Router, TxnHandle};
 
@@ -24,13 +25,17 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for rolling back a transaction that exceeded the maximum age. If that fails, its heartbeats expire.
 const ROLLBACK_TIME: Duration = Duration::from_secs(10);
 
-impl Heartbeat {
-    pub(super) fn start(self: &Arc<Self>, router: &Router, meta: TxnMeta) {
-        self.set_meta(&meta);
-        let (shared, router_of_task) = (Arc::clone(self), router.clone());
-        router.shared.tasks.spawn(async move { shared.run(&router_of_task, &meta).await }.boxed());
+impl Router {
+    /// Sets the metadata of `record` and starts its heartbeats, unless that has been done.
+    pub(super) fn start_heartbeat(&self, record: &mut Record, meta: &TxnMeta) {
+        if record.set_meta(meta) {
+            let (heartbeat, router, meta) = (Arc::clone(record.heartbeat()), self.clone(), meta.clone());
+            self.shared.tasks.spawn(async move { heartbeat.run(&router, &meta).await }.boxed());
+        }
     }
+}
 
+impl Heartbeat {
     async fn run(&self, router: &Router, meta: &TxnMeta) {
         let (mut pause, mut timeout, mut is_first) = (INTERVAL, TIMEOUT, true);
         loop {

@@ -8,7 +8,7 @@ use crate::KvError;
 
 /// The error that kept a transaction from committing, with its `reason` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     /// The transaction should be restarted.
     Restart(&'static str),
     /// An immediate restart would not help.

@@ -1,31 +1,47 @@
 //! The transaction coordinator, which runs at the gateway (docs/design/transactions.md).
 //!
+//! # An example
+//!
+//! A SERIALIZABLE transaction T copies the value of `a` to `b`, which lies in another range. Its writes are
+//! [unbuffered](TxnOptions::unbuffered), so that each call sends a request.
+//!
+//! ```text
+//!                                                                  T reads at   T can commit at
+//! 1. read      T takes its timestamps from the clock, and reads a.     10             10
+//!              The read set now holds a.
+//! 2. write     T writes an intent on b, which becomes the anchor of    10             10
+//!              its record. The heartbeats start.
+//! 3. push      R reads b at 20 and finds the intent. It pushes T's     10             10
+//!              record above 20, and reads the older value.
+//! 4. commit    T tries to commit at 10. The record reports the push.   10             21
+//! 5. refresh   The range of a has no version of it in (10, 21], and    21             21
+//!              from now on accepts none.
+//! 6. commit    The record commits at 21, and the intent becomes a version at 21.
+//! ```
+//!
+//! The serial order is R, T, although T began first. If another transaction had written `a` at 15, the refresh would
+//! fail, and T would return `RetryTxn`: it has read a value that is out of date at every timestamp at which it can
+//! commit. Below SERIALIZABLE, T skips the refresh and commits.
+//!
+//! # Modules
+//!
+//! The state of a [`Txn`] is divided among the types in `parts`, which send nothing. The other modules send the
+//! requests, and report the results to those types.
+//!
 //! | module | responsibility |
 //! |---|---|
-//! | `operations` | sends single operations and scans of a [`Txn`], range by range |
-//! | `get_many` | reads, and optionally locks, several keys with one request per range |
-//! | `scan_many` | scans many spans with concurrent requests, and reads ahead |
-//! | `skip_locked` | reads the candidates for `SKIP LOCKED`, without waiting and without validation |
-//! | `statement` | limits the restarts of a READ COMMITTED statement, and finds what has changed since its snapshot |
-//! | `uncertainty` | lowers the uncertainty limit by polling the clocks of all stores, or by asking the ranges |
-//! | `writes` | keeps writes at the gateway until the commit, or sends them at once |
-//! | `stream` | sends the writes of a large statement in the background, and hides them from its reads |
-//! | `condense` | keeps the locks of a large transaction in bounded memory |
-//! | `reads` | keeps the spans that were read, in bounded memory |
-//! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
-//! | `compare` | finds out whether a newer version has changed the part of a value that was read |
-//! | `locks` | tracks the locks, detects their loss, and releases them after a rollback to a savepoint |
+//! | `step` | builds headers, sends a single operation, and records failures |
+//! | `statement` | begins and repeats statements, and takes the snapshots of READ COMMITTED |
+//! | `read` | gets and scans, refreshes what they have read, and lowers the uncertainty limit |
+//! | `write` | buffers writes, sends them as intents, or streams them |
+//! | `locks` | detects the loss of locks, condenses them, and releases them after a rollback to a savepoint |
 //! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
 //! | `fences` | makes the commit depend on locks that are still held |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
-//! | `commit_state` | checks the transitions from the first operation to the outcome |
 //! | `commit` | commits or rolls back |
-//! | `cleanup`, `limiter` | make the commit explicit and resolve the locks, in the background |
-//! | `collect` | replaces the records of committed transactions with dedup records, in batches |
-//! | `parallel` | writes intents with one request per range, and stages the record along with them |
+//! | `cleanup` | makes the commit explicit, resolves the locks and collects the record, in the background |
 //! | `one_shot` | runs and retries transactions that are submitted as a whole |
-//! | `push`, `deadlock` | push lock holders for waiting requests, recover staged transactions, break deadlocks |
-//! | `reported_waits` | tells the deadlock detector about waits that no range sees |
+//! | `conflict` | pushes lock holders for waiting requests, recovers staged transactions, and breaks deadlocks |
 //! | `metrics` | counts transactions and their outcomes |
 //!
 //! Beginning a transaction writes nothing, and a transaction that only reads needs no record. The coordinator lives
@@ -33,62 +49,37 @@
 //! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
 mod cleanup;
-mod collect;
 mod commit;
-mod commit_state;
-mod compare;
-mod condense;
-mod deadlock;
+mod conflict;
 mod fences;
-mod get_many;
 mod guards;
 mod heartbeat;
-mod limiter;
 mod locks;
 mod metrics;
 mod one_shot;
-mod operations;
-mod parallel;
-mod push;
-mod reads;
-mod refresh;
-mod reported_waits;
-mod scan_many;
-mod skip_locked;
+mod parts;
+mod read;
 mod statement;
-mod stream;
-mod uncertainty;
-mod writes;
+mod step;
+mod write;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use commit_state::CommitState;
 use flotilla_types::budget::Consumer;
-use flotilla_types::{
-    Fence, Isolation, Key, Priority, Purpose, RequestId, Seq, SeqRange, Timestamp, TxnId, TxnMeta, Wait, WorkClass,
-};
+use flotilla_types::{Isolation, Key, Priority, Purpose, RequestId, SeqRange, Timestamp, TxnId};
 use guards::Guards;
-use locks::HeldLocks;
-use reads::Reads;
-use stream::WriteStream;
+use parts::{CommitState, HeldLocks, ReadSet, Record, Statement, Timestamps, TxnTimestamps, WriteSet};
 
-use crate::router::local_limit::LocalLimit;
-use crate::state::txn::buffer::WriteBuffer;
-use crate::state::txn::clock_polls::ClockPoll;
-use crate::state::txn::heartbeat::Heartbeat;
-use crate::state::txn::ignored::Ignored;
-use crate::state::txn::memory::LockMemory;
-use crate::{KvError, Router, ScanMeter, TxnHandle};
+use crate::{KvError, Router, TxnHandle};
 
 pub use commit::Committed;
-pub use get_many::GetManyRequest;
+pub use conflict::reported_waits::WaitHandle;
 pub use guards::GuardCache;
 pub use one_shot::TxnResult;
-pub use reads::{Projected, Projection};
-pub use reported_waits::WaitHandle;
-pub use writes::KeyWrite;
+pub use parts::{KeyWrite, Projection, Savepoint};
+pub use read::Projected;
+pub use read::get_many::GetManyRequest;
 
 /// Options for one transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -132,19 +123,6 @@ const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// The time that [`Txn::time_allowance`] grants for each key, which is many times what a refresh takes.
 const TIME_PER_KEY: Duration = Duration::from_micros(50);
 
-/// A transaction remembers one rollback of locks for this many bytes of `TxnConfig::exact_locks_bytes_max`, which makes
-/// 64 by default.
-const LOCK_BYTES_PER_ROLLBACK: usize = 128 << 10;
-
-/// A point within a transaction that it can roll back to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Savepoint {
-    /// The sequence number of the last operation before the savepoint.
-    seq: Seq,
-    /// The number of older savepoints. It distinguishes savepoints with the same sequence number.
-    depth: usize,
-}
-
 /// An interactive transaction. Dropping it without a commit rolls it back.
 ///
 /// # Cancellation
@@ -154,96 +132,14 @@ pub struct Savepoint {
 pub struct Txn {
     router: Router,
     options: TxnOptions,
-    id: TxnId,
-    /// The deduplication id; see [`TxnMeta::commit_id`].
-    commit_id: RequestId,
     state: CommitState,
-    /// The read and commit timestamps. `None` until the first operation, which also adds the transaction to the
-    /// registry.
-    timestamps: Option<Timestamps>,
-    /// The poll that may lower the uncertainty limit. It must have been joined after that limit was set.
-    clock_poll: Option<Arc<ClockPoll>>,
-    /// A lower uncertainty limit for some keys. It too must have been requested after that limit was set.
-    local_limit: Option<Arc<LocalLimit>>,
-    /// Whether a scan of the current statement has not waited for the uncertainty limit, and should move there later.
-    has_deferred_limit: bool,
-    /// Whether [`Self::fix_snapshot`] has succeeded.
-    has_fixed_snapshot: bool,
-    /// The metadata that is stored with every lock. `None` until the first write or lock.
-    meta: Option<TxnMeta>,
-    /// The sequence number of the last operation.
-    seq: Seq,
-    /// The sequence number at each open savepoint, oldest first.
-    savepoints: Vec<Seq>,
-    ignored: Ignored,
-    buffer: WriteBuffer,
-    stream: WriteStream,
-    /// `None` unless the transaction is charged to a user.
-    lock_memory: Option<LockMemory>,
-    /// The layers of the buffer, and the streamed writes, that were sent after a later savepoint, in that order.
-    flushed: Vec<FlushedLayer>,
-    reads: Reads,
-    /// The part of each value that the current read uses. Set only while a [`Projected`] exists.
-    projection: Option<Projection>,
-    /// An estimate of the number of keys that a refresh has to examine.
-    keys_read: u64,
-    guards: Guards,
-    fences: BTreeSet<Fence>,
-    /// Whether the caller marks the start of each statement. Otherwise every step is a statement.
-    has_explicit_statements: bool,
-    /// The resume key of the last scan, if that scan is incomplete.
-    scan_resume: Option<Key>,
-    /// The work class of the handle that began the transaction.
-    work_class: WorkClass,
-    /// Counts what the current statement has scanned.
-    scanned: ScanMeter,
-    /// The total size of the locked keys and written values, which `TxnConfig::bytes_max` limits.
-    bytes: usize,
-    /// The number of times that writes were accepted. A suspended scan notices them by it.
-    write_count: u64,
-    /// The key of the transaction record, if it was chosen before `meta` was set. Unless it is set earlier, the first
-    /// locking request sets it, even if that request fails.
-    anchor: Option<Key>,
-    heartbeat: Arc<Heartbeat>,
+    timestamps: TxnTimestamps,
+    record: Record,
+    statement: Statement,
+    reads: ReadSet,
+    writes: WriteSet,
     held: HeldLocks,
-    /// For a conditional transaction, whether all its comparisons were true, and hence which branch it runs. `None` if
-    /// there are no comparisons. This is unrelated to whether the transaction commits.
-    succeeded: Option<bool>,
-    /// The purpose of the values written so far, with which the commit sends those that are buffered. `None` if there
-    /// are none, and `Data` if any had that purpose.
-    purpose_of_values: Option<Purpose>,
-}
-
-/// Buffered writes that became intents under a new sequence number. A rollback to a savepoint between the two numbers
-/// must keep them.
-#[derive(Debug, Clone, Copy)]
-struct FlushedLayer {
-    /// The sequence number of the last step that wrote to the layer.
-    written: Seq,
-    /// The sequence number of the intents.
-    sent: Seq,
-}
-
-/// The timestamps of a transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Timestamps {
-    /// The initial read timestamp, from which the transaction's age is measured.
-    started: Timestamp,
-    /// The read timestamp.
-    read: Timestamp,
-    /// The lowest timestamp at which the transaction can commit.
-    write: Timestamp,
-    /// The uncertainty limit. All writes acknowledged before the transaction began are at or below it.
-    limit: Timestamp,
-}
-
-impl Timestamps {
-    /// Moves the read timestamp up to at least `to`. The other timestamps stay at or above it.
-    fn forward_read(&mut self, to: Timestamp) {
-        self.read = self.read.max(to);
-        self.write = self.write.max(self.read);
-        self.limit = self.limit.max(self.read);
-    }
+    guards: Guards,
 }
 
 impl Router {
@@ -290,43 +186,20 @@ impl Router {
     /// Begins transaction `id` with the deduplication id `commit_id`. All attempts of a one-shot transaction share that
     /// id, so that at most one of them commits.
     fn begin_as(&self, commit_id: RequestId, options: TxnOptions, id: TxnId) -> Txn {
-        let (mut router, heartbeat) = (self.clone(), Arc::<Heartbeat>::default());
-        router.txn = Some(Arc::clone(&heartbeat));
+        let (mut router, record) = (self.clone(), Record::new(id, commit_id));
+        router.txn = Some(Arc::clone(record.heartbeat()));
+        let writes = WriteSet::new(self.shared.txn_memory.node_buffer(), &options, &self.shared.config.txn);
         let mut txn = Txn {
+            state: CommitState::default(),
+            timestamps: TxnTimestamps::default(),
+            statement: Statement::new(&options, self.origin.class),
+            reads: ReadSet::default(),
+            held: HeldLocks::new(&options, &writes, Arc::clone(record.heartbeat())),
+            guards: Guards::default(),
             router,
             options,
-            id,
-            commit_id,
-            state: CommitState::default(),
-            timestamps: None,
-            clock_poll: None,
-            local_limit: None,
-            has_deferred_limit: false,
-            has_fixed_snapshot: false,
-            meta: None,
-            seq: Seq::default(),
-            savepoints: Vec::new(),
-            ignored: Ignored::default(),
-            buffer: self.shared.txn_memory.node_buffer(),
-            stream: WriteStream::default(),
-            lock_memory: None,
-            flushed: Vec::new(),
-            reads: Reads::default(),
-            projection: None,
-            keys_read: 0,
-            guards: Guards::default(),
-            fences: BTreeSet::new(),
-            has_explicit_statements: false,
-            scan_resume: None,
-            work_class: self.origin.class,
-            scanned: ScanMeter::default(),
-            bytes: 0,
-            write_count: 0,
-            anchor: None,
-            heartbeat,
-            held: HeldLocks::default(),
-            succeeded: None,
-            purpose_of_values: None,
+            record,
+            writes,
         };
         if let Some(consumer) = &self.consumer {
             txn.charge_to(consumer);
@@ -339,7 +212,7 @@ impl Txn {
     /// Returns the transaction id.
     #[must_use]
     pub const fn id(&self) -> TxnId {
-        self.id
+        self.record.id()
     }
 
     /// Charges the memory of the write buffer and of the locks to `consumer`. A step whose own keys exceed what is
@@ -348,21 +221,22 @@ impl Txn {
     /// # Panics
     /// Panics if the transaction has buffered a write.
     pub fn charge_to(&mut self, consumer: &Consumer) {
-        assert!(self.buffer.is_empty(), "transaction {} is charged to a user after its first write", self.id);
-        let (buffer, lock_memory) = self.router.shared.txn_memory.for_consumer(consumer);
-        (self.buffer, self.lock_memory) = (buffer, Some(lock_memory));
+        let (buffer, lock_memory, read_memory) = self.router.shared.txn_memory.for_consumer(consumer);
+        self.writes.replace_buffer(buffer);
+        self.held.charge_to(lock_memory);
+        self.reads.charge_to(read_memory);
     }
 
     /// Returns the handle for querying the transaction's outcome, or `None` if it has not written or locked a key.
     #[must_use]
     pub fn handle(&self) -> Option<TxnHandle> {
-        self.meta.as_ref().map(TxnHandle::from)
+        self.record.meta().map(TxnHandle::from)
     }
 
     /// Returns the read timestamp, or `None` before the first operation.
     #[must_use]
     pub fn read_timestamp(&self) -> Option<Timestamp> {
-        self.timestamps.map(|timestamps| timestamps.read)
+        self.timestamps.get().map(|timestamps| timestamps.read)
     }
 
     /// Returns whether the transaction can take another step without a rollback.
@@ -375,14 +249,14 @@ impl Txn {
     /// read or locked: a commit, a rollback that releases locks, or any step that may refresh.
     #[must_use]
     pub fn time_allowance(&self) -> Duration {
-        let keys = self.keys_read + (self.heartbeat.locks().count() + self.bytes / 1024) as u64;
+        let keys = self.reads.key_count() + (self.held.all().count() + self.writes.bytes() / 1024) as u64;
         TIME_PER_KEY * u32::try_from(keys).unwrap_or(u32::MAX)
     }
 
     /// Sets the purpose of the following steps (see [`Router::for_purpose`]). Does nothing if the transaction has
     /// written a value as [`Purpose::Data`], because that may still be buffered and would be admitted along with them.
     pub fn set_purpose(&mut self, purpose: Purpose) {
-        if self.purpose_of_values != Some(Purpose::Data) {
+        if self.writes.purpose_of_values() != Some(Purpose::Data) {
             self.router.origin.purpose = purpose;
         }
     }
@@ -390,8 +264,12 @@ impl Txn {
     /// Records that a transaction from [`Router::begin_once`] has found its condition to be false, which
     /// [`Router::committed_result`] then reports. The transaction must have locked a key, and must write nothing.
     pub fn fail_condition(&mut self) {
-        assert!(self.meta.is_some() && self.buffer.is_empty(), "the record of {} would not store the result", self.id);
-        self.succeeded = Some(false);
+        assert!(
+            self.record.meta().is_some() && self.writes.buffer().is_empty(),
+            "the record of {} would not store the result",
+            self.record.id()
+        );
+        self.record.set_succeeded(false);
     }
 
     /// Creates a savepoint.
@@ -401,12 +279,7 @@ impl Txn {
     /// first.
     pub fn savepoint(&mut self) -> Result<Savepoint, KvError> {
         self.state.check_active()?;
-        self.savepoints.push(self.seq);
-        Ok(Savepoint { seq: self.seq, depth: self.savepoints.len() - 1 })
-    }
-
-    fn has_savepoint(&self, savepoint: Savepoint) -> bool {
-        self.savepoints.get(savepoint.depth) == Some(&savepoint.seq)
+        Ok(self.writes.savepoint())
     }
 
     /// Undoes all writes since `savepoint`. The savepoint and all locks are kept. A failed transaction becomes usable
@@ -417,96 +290,46 @@ impl Txn {
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
     /// Returns `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
-        if !self.has_savepoint(savepoint) {
+        if !self.writes.has_savepoint(savepoint) {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
         }
-        if self.heartbeat.is_aborted() {
+        if self.record.heartbeat().is_aborted() {
             return Err(self.aborted());
         }
         if let Some((meta, key)) = self.state.undo_interruption() {
             self.track_possible_lock(&meta, &key);
         }
-        self.savepoints.truncate(savepoint.depth + 1);
-        self.buffer.remove(|seq| seq > savepoint.seq);
-        self.stream.roll_back(savepoint.seq);
-        self.reads.restore_replaced(savepoint.seq);
-        self.flushed.retain(|layer| layer.written <= savepoint.seq);
-        // Roll back all sequence numbers since the savepoint, except those under which older writes were flushed.
-        let kept: Vec<Seq> = self.flushed.iter().map(|layer| layer.sent).filter(|sent| *sent > savepoint.seq).collect();
-        let mut from = savepoint.seq.next();
-        for end in kept.into_iter().chain([self.seq.next()]) {
-            if from < end {
-                self.ignore(SeqRange { from, to: Seq(end.0 - 1) });
-            }
-            from = end.next();
-        }
+        self.writes.roll_back(savepoint, |forgotten| self.held.remove_grants(forgotten));
+        self.reads.roll_back(savepoint);
         self.state.recover();
         Ok(())
     }
 
-    /// Records that the buffered writes up to `written` have become intents with the current sequence number.
-    fn record_flushed_layer(&mut self, written: Seq) {
-        assert!(written < self.seq, "writes up to {written:?} were flushed under the older {:?}", self.seq);
-        self.flushed.push(FlushedLayer { written, sent: self.seq });
-        let savepoints = &self.savepoints;
-        self.flushed.retain(|layer| {
-            let next = savepoints.partition_point(|savepoint| *savepoint < layer.written);
-            savepoints.get(next).is_some_and(|savepoint| *savepoint < layer.sent)
-        });
-    }
-
-    /// Returns [`flotilla_types::TxnHeader::recent_views`]. A rollback can also end at a layer that it keeps.
-    fn recent_views(&self) -> Vec<Seq> {
-        const VIEWS_MAX: usize = 16;
-        let savepoints = self.savepoints.iter().rev().take(VIEWS_MAX).copied();
-        let layers = self.flushed.iter().rev().take(VIEWS_MAX).map(|layer| layer.sent);
-        let mut views: Vec<Seq> = savepoints.chain(layers).chain(self.stream.read_seq()).collect();
-        views.sort_unstable();
-        views.drain(..views.len().saturating_sub(VIEWS_MAX));
-        views
-    }
-
     /// Marks a range of sequence numbers as rolled back.
     fn ignore(&mut self, rolled_back: SeqRange) {
-        let lock_only_max = self.router.shared.config.txn.exact_locks_bytes_max / LOCK_BYTES_PER_ROLLBACK;
-        let forgotten = self.ignored.insert(rolled_back, self.seq, lock_only_max.max(1));
-        if !forgotten.is_empty() {
-            self.held.remove_grants(&forgotten);
-        }
+        self.held.remove_grants(&self.writes.ignore(rolled_back));
     }
 
     /// Releases `savepoint` and all later savepoints. The writes made since are kept.
     pub fn release(&mut self, savepoint: Savepoint) {
-        if self.has_savepoint(savepoint) {
-            self.savepoints.truncate(savepoint.depth);
-        }
+        self.writes.release(savepoint);
     }
 
     /// Returns the transaction's timestamps. The first call reads the clock and registers the transaction.
     fn timestamps(&mut self) -> Result<Timestamps, KvError> {
-        if let Some(polled) = self.polled_limit()
-            && let Some(timestamps) = &mut self.timestamps
-        {
-            timestamps.limit = timestamps.limit.min(polled).max(timestamps.read);
-        }
-        if let Some(timestamps @ Timestamps { started, read, write, limit }) = self.timestamps {
-            assert!(started <= read && read <= write.min(limit), "timestamps are out of order: {timestamps:?}");
+        if let Some(timestamps) = self.timestamps.apply_poll() {
             return Ok(timestamps);
         }
         let (now, limit) = (self.router.shared.clock.now()?, self.router.max_cluster_time()?);
-        let floor = self.options.causality_token.map_or(now, |token| now.max(token.next()));
-        // A historical read has no uncertainty interval.
-        let as_of = |at| Timestamps { started: at, read: at, write: at, limit: at };
-        let timestamps = match self.options.as_of {
-            Some(AsOf::At(at)) => as_of(at),
-            Some(AsOf::MaxStaleness(bound)) => {
-                as_of(now.minus(bound).max(self.options.causality_token.unwrap_or_default()))
-            }
-            None => Timestamps { started: floor, read: floor, write: floor, limit: limit.max(floor) },
-        };
-        self.timestamps = Some(timestamps);
+        let timestamps = self.timestamps.start(&self.options, now, limit);
         let (shared, options) = (&self.router.shared, &self.options);
-        shared.registry.insert(self.id, options.isolation, options.priority, &self.heartbeat, shared.clock.mono());
+        shared.registry.insert(
+            self.record.id(),
+            options.isolation,
+            options.priority,
+            self.record.heartbeat(),
+            shared.clock.mono(),
+        );
         Ok(timestamps)
     }
 
@@ -515,8 +338,9 @@ impl Txn {
     /// snapshot.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
         let max = self.router.txn_age_max();
-        let is_exempt = self.options.as_of.is_some() || (self.has_fixed_snapshot && self.meta.is_none());
-        let Some(timestamps) = self.timestamps.filter(|_| !is_exempt) else { return Ok(()) };
+        let is_exempt =
+            self.options.as_of.is_some() || (self.timestamps.has_fixed_snapshot() && self.record.meta().is_none());
+        let Some(timestamps) = self.timestamps.get().filter(|_| !is_exempt) else { return Ok(()) };
         let now = self.router.shared.clock.now().unwrap_or_default();
         if now.max(at) <= timestamps.started.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
     }
@@ -530,15 +354,7 @@ impl Txn {
     /// Places the transaction record at `key`, unless its place has been chosen. Use this before a batch whose lowest
     /// key may be far from the keys that the transaction writes.
     pub fn prefer_anchor(&mut self, key: &Key) {
-        if self.meta.is_none() {
-            self.anchor.get_or_insert_with(|| key.clone());
-        }
-    }
-
-    /// Sets the key of the transaction record, which otherwise defaults to the first key locked.
-    fn anchor_at(&mut self, key: Key) {
-        let chosen = self.anchor.get_or_insert_with(|| key.clone());
-        assert_eq!(*chosen, key, "the anchor of transaction {} must not change", self.id);
+        self.record.prefer_anchor(key);
     }
 
     fn is_serializable(&self) -> bool {
@@ -555,35 +371,14 @@ fn check_token(token: Timestamp, upper_bound: Timestamp) -> Result<(), KvError> 
     Err(KvError::Invalid { message })
 }
 
-/// Options for executing one operation of a transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Call {
-    wait: Wait,
-    /// The deadline, on the router's monotonic clock.
-    deadline: Duration,
-    /// Whether the operation may acquire locks.
-    locks: bool,
-    /// Whether it may also write.
-    writes: bool,
-    /// Whether READ COMMITTED keeps its current snapshot instead of taking a new one. Set for the per-range requests of
-    /// a scan, which together form one statement.
-    keeps_snapshot: bool,
-}
-
-impl Call {
-    const fn new(wait: Wait, deadline: Duration) -> Self {
-        Self { wait, deadline, locks: false, writes: false, keeps_snapshot: false }
-    }
-}
-
 impl Drop for Txn {
     fn drop(&mut self) {
         if !self.state.has_ended() {
             self.state.abandon();
             self.abort("dropped");
         }
-        if self.timestamps.is_some() {
-            self.router.shared.registry.remove(self.id);
+        if self.timestamps.get().is_some() {
+            self.router.shared.registry.remove(self.record.id());
         }
     }
 }

@@ -20,9 +20,10 @@ use flotilla_types::{
 };
 use futures::future::BoxFuture;
 
-use super::get_many::Batch;
-use super::parallel::Writes;
-use super::{Committed, Txn, TxnOptions};
+use super::commit::Committed;
+use super::read::get_many::Batch;
+use super::write::parallel::Writes;
+use super::{Txn, TxnOptions};
 use crate::backoff::Backoff;
 use crate::error::not_empty;
 use crate::router::send::{Action, Target};
@@ -145,7 +146,7 @@ impl Router {
     /// Fails if the clock is unavailable.
     pub fn begin_once(&self, id: RequestId, anchor: Key) -> Result<Txn, KvError> {
         let mut txn = self.begin_as(id, TxnOptions::default(), self.request_id()?.into());
-        txn.anchor_at(anchor);
+        txn.record.anchor_at(&anchor);
         Ok(txn)
     }
 
@@ -223,7 +224,7 @@ impl Router {
             for attempt in 1.. {
                 let attempt_id = self.request_id()?;
                 let mut txn = self.begin_as(id, one_shot_options(), attempt_id.into());
-                txn.anchor_at(anchor.clone());
+                txn.record.anchor_at(anchor);
                 fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
                 let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
                 if let Err(error) = &done {
@@ -302,7 +303,7 @@ impl Router {
             return Err(KvError::AlreadyCommitted { at, succeeded });
         }
         let mut txn = self.begin_as(id, one_shot_options(), self.request_id()?.into());
-        txn.anchor_at(span.start.clone());
+        txn.record.anchor_at(&span.start);
         fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
         let (keys, resume) = txn.delete_range(span.clone(), keys_max, Wait::Block, deadline).await?;
         if keys == 0 {
@@ -389,11 +390,14 @@ impl Txn {
         let found = self.read_all(compared, deadline).await?;
         let value = |key: &Key| found.get(key).map(|row| &row.value);
         let succeeded = conditional.compares.iter().all(|compare| value(&compare.key) == compare.expected.as_ref());
-        self.succeeded = (!conditional.compares.is_empty()).then_some(succeeded);
+        if !conditional.compares.is_empty() {
+            self.record.set_succeeded(succeeded);
+        }
         // The writes may wait for locks, and must not keep the compared values meanwhile.
         drop(found);
         let branch = conditional.branch(succeeded);
-        if self.succeeded.is_some() && !branch.iter().any(ConditionalOp::writes) && !conditional.is_read_only() {
+        if self.record.succeeded().is_some() && !branch.iter().any(ConditionalOp::writes) && !conditional.is_read_only()
+        {
             // Another attempt may take the other branch, before or after this one. The record decides which counts.
             self.require_record(&conditional.keys().min().cloned().unwrap_or_default())?;
         }
@@ -424,7 +428,7 @@ impl Txn {
         self.count_bytes(plan.writes.size())?;
         // A retry that is fenced must learn from the dedup record whether the request has committed. A staged record
         // would not show that.
-        let needs_record = self.succeeded.is_some() || !self.fences.is_empty();
+        let needs_record = self.record.succeeded().is_some() || self.guards.has_fences();
         let stage = self.router.shared.config.txn.parallel_commit && !needs_record && plan.writes.may_stage();
         let outcome = match self.write_parallel(plan.writes, stage, Wait::Block, deadline).await {
             Ok(outcome) => outcome,

@@ -1,4 +1,4 @@
-//! What lets a READ COMMITTED statement finish beside concurrent writers (docs/design/sql.md, "Row locks").
+//! Begins statements, and lets those at READ COMMITTED finish beside writers (docs/design/sql.md, "Row locks").
 //!
 //! A statement's snapshot can only be invalidated by an uncertain version. The uncertainty limit belongs to the moment
 //! at which the client sent the statement, so a new attempt keeps it, and the conflicts end once the snapshot has
@@ -6,25 +6,59 @@
 
 use std::time::Duration;
 
-use flotilla_types::{Key, KeySpan, RefreshSpan, Seq, Timestamp, Wait};
+use flotilla_types::{Key, KeySpan, RefreshSpan, SafetyRule, Seq, Timestamp, Wait};
 
-use super::refresh::refresh;
-use super::{Timestamps, Txn};
+use super::Txn;
+use super::parts::Timestamps;
+use super::read::refresh::refresh;
 use crate::{KvError, RetryReason};
 
 impl Txn {
+    /// Starts a statement that consists of all steps until the next call. Without any call, each step is a statement.
+    ///
+    /// Under READ COMMITTED this takes a new snapshot. A step that finds a newer version refreshes the statement's
+    /// earlier reads. If that fails with `RetryTxn`, the caller can roll back to a savepoint and repeat the statement.
+    ///
+    /// # Errors
+    /// Fails if the transaction cannot take another step, or the clock is unavailable.
+    pub fn begin_statement(&mut self) -> Result<(), KvError> {
+        self.show_writes();
+        self.begin_attempt()
+    }
+
+    /// Starts a statement, or another attempt or a further part of one.
+    fn begin_attempt(&mut self) -> Result<(), KvError> {
+        self.check_usable(false)?;
+        self.timestamps.clear_deferred_limit();
+        if self.statement.begin() { self.take_snapshot() } else { Ok(()) }
+    }
+
+    /// Takes a new snapshot if the transaction is READ COMMITTED and each step is a statement.
+    pub(super) fn start_statement(&mut self) -> Result<(), KvError> {
+        if self.statement.has_snapshot_per_step() { self.take_snapshot() } else { Ok(()) }
+    }
+
+    fn take_snapshot(&mut self) -> Result<(), KvError> {
+        let clock = &self.router.shared.clock;
+        let now = clock.now()?;
+        // Only a statement of several steps can be restarted by an uncertain version.
+        let poll = if self.statement.is_explicit() { self.router.join_clock_poll_if_near() } else { None };
+        let drops_local_limit = self.router.follows(SafetyRule::LimitPerStatement);
+        self.timestamps.take_snapshot(now, now.plus(clock.max_offset()), poll, drops_local_limit);
+        self.reads.clear();
+        Ok(())
+    }
+
     /// Like [`Self::begin_statement`], but keeps the uncertainty limit, and streamed writes stay hidden. Use it for
     /// another attempt or a further part of the current statement.
     ///
     /// # Errors
     /// See [`Self::begin_statement`].
     pub fn continue_statement(&mut self) -> Result<(), KvError> {
-        let (limit, lower_limits) = (self.timestamps()?.limit, (self.clock_poll.clone(), self.local_limit.clone()));
+        self.timestamps()?;
+        let earlier = self.timestamps.clone();
         self.begin_attempt()?;
-        (self.clock_poll, self.local_limit) = lower_limits;
-        if let Some(timestamps) = &mut self.timestamps {
-            timestamps.limit = limit.max(timestamps.read);
-        }
+        self.timestamps.restore_limits(earlier);
         Ok(())
     }
 
@@ -42,7 +76,7 @@ impl Txn {
         let limit = self.await_limit(spans, deadline).await?;
         self.forward_to(limit, deadline).await?;
         // A later move to the full limit could fail, and the statement can then no longer be repeated.
-        self.has_deferred_limit = false;
+        self.timestamps.clear_deferred_limit();
         self.check_guards(deadline).await
     }
 

@@ -1,4 +1,4 @@
-//! The committed transactions whose records a gateway has yet to collect. `txn::collect` sends them.
+//! The committed transactions whose records a gateway has yet to collect. `txn::cleanup` sends them.
 
 use flotilla_types::TxnMeta;
 use parking_lot::Mutex;

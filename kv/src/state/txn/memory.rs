@@ -44,39 +44,32 @@ impl TxnMemory {
         WriteBuffer::new(self.buffer_bytes_max, &self.node_buffers)
     }
 
-    /// Returns an empty write buffer and the accounting of locks for a transaction of `consumer`.
-    pub(crate) fn for_consumer(&self, consumer: &Consumer) -> (WriteBuffer, LockMemory) {
-        let [memory, reads] = [&self.locks, &self.reads].map(|budget| budget.share(consumer).reservation());
-        let locks = LockMemory { memory, reads };
-        (WriteBuffer::new(self.buffer_bytes_max, &self.buffers.share(consumer)), locks)
+    /// Returns an empty write buffer and the charges for the locks and for the reads of a transaction of `consumer`.
+    pub(crate) fn for_consumer(&self, consumer: &Consumer) -> (WriteBuffer, MemoryCharge, MemoryCharge) {
+        let charge = |budget: &Budget| MemoryCharge(Some(budget.share(consumer).reservation()));
+        let (locks, reads) = (charge(&self.locks), charge(&self.reads));
+        (WriteBuffer::new(self.buffer_bytes_max, &self.buffers.share(consumer)), locks, reads)
     }
 }
 
-/// The memory that is reserved for the locks and the read spans of one transaction.
-#[derive(Debug)]
-pub(crate) struct LockMemory {
-    memory: Reservation,
-    reads: Reservation,
-}
+/// The memory that is reserved for the locks, or for the read spans, of one transaction. The default is charged to no
+/// user and has no limit.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryCharge(Option<Reservation>);
 
-impl LockMemory {
-    /// Sets the memory for reads to `bytes`. Changes nothing if that fails.
-    pub(crate) fn cover_reads(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        self.reads.try_grow((bytes - bytes % GRANULE_BYTES).saturating_sub(self.reads.amount()))?;
-        self.charge_reads(bytes);
+impl MemoryCharge {
+    /// Sets the memory to `bytes`. Changes nothing if that fails.
+    pub(crate) fn try_set(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        let Some(memory) = &mut self.0 else { return Ok(()) };
+        memory.try_grow((bytes - bytes % GRANULE_BYTES).saturating_sub(memory.amount()))?;
+        self.set(bytes);
         Ok(())
     }
 
-    /// Sets the memory for reads to `bytes`, even if that exceeds the user's share.
-    pub(crate) fn charge_reads(&mut self, bytes: usize) {
-        self.reads.resize(bytes - bytes % GRANULE_BYTES);
-    }
-
-    /// Sets the memory for locks to `bytes`. Changes nothing if that fails.
-    pub(crate) fn cover_locks(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        let bytes = bytes - bytes % GRANULE_BYTES;
-        self.memory.try_grow(bytes.saturating_sub(self.memory.amount()))?;
-        self.memory.resize(bytes);
-        Ok(())
+    /// Sets the memory to `bytes`, even if that exceeds the user's share.
+    pub(crate) fn set(&mut self, bytes: usize) {
+        if let Some(memory) = &mut self.0 {
+            memory.resize(bytes - bytes % GRANULE_BYTES);
+        }
     }
 }

@@ -12,37 +12,35 @@
 //!
 //! Any other write is sent at once. The buffer is flushed first if it holds a write of the same key, so the writes of
 //! one key always reach its range in order. Nothing is buffered while a statement hides its writes (see `stream`).
+//! A range deletion has to lock what it finds, so it flushes the buffer first if that has a write in its span.
+
+pub(super) mod parallel;
+pub(super) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::counter::{self, CounterError};
-use flotilla_types::{Increment, Isolation, Key, LockIf, LockOptions, SeqRange, Strength, TxnOp, TxnOpResult, Wait};
+use flotilla_types::counter::CounterError;
+use flotilla_types::{
+    Increment, Isolation, Key, KeySpan, LockIf, LockOptions, SeqRange, Strength, TxnOp, TxnOpResult, Wait, counter,
+};
 use futures::future::BoxFuture;
+use parallel::Writes;
+use stream::{overlaps, shares_key};
 
-use super::get_many::Batch;
-use super::parallel::Writes;
-use super::stream::shares_key;
-use super::{Call, Txn, metrics};
+use super::parts::KeyWrite;
+use super::read::get_many::Batch;
+use super::step::{Call, unexpected_reply};
+use super::{Txn, metrics};
 use crate::KvError;
+use crate::router::send::Target;
 use crate::state::txn::buffer::{Full, Mutation, write_bytes};
 use crate::state::txn::lock_set::lock_bytes;
 
 /// Size limit of the read that checks `must_be_absent` keys, in bytes. One row proves a violation. But a range also
 /// returns rows whose deletion is still buffered, and with a limit of one row, each of those would cost a round trip.
 const EXISTING_BYTES_MAX: u64 = 1 << 20;
-
-/// One write of [`Txn::write_many`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyWrite {
-    /// The key to write.
-    pub key: Key,
-    /// The new value. `None` deletes the key.
-    pub value: Option<Bytes>,
-    /// Whether the key must not exist before this write, as for an `INSERT` into a unique index.
-    pub must_be_absent: bool,
-}
 
 impl Txn {
     /// Sets a key, or deletes it if `value` is `None`. If the write is buffered, a conflict with another transaction
@@ -90,6 +88,65 @@ impl Txn {
         self.end_step(written).await
     }
 
+    /// Deletes up to `keys_max` keys (0 for no limit) in `span`. Returns the number of keys deleted, and a resume key
+    /// if the limit was reached first.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub fn delete_range(
+        &mut self,
+        span: KeySpan,
+        keys_max: u64,
+        wait: Wait,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<(u64, Option<Key>), KvError>> {
+        Box::pin(async move {
+            let waited = self.await_streamed(|writes| overlaps(writes, &span), wait, deadline).await;
+            self.end_step(waited).await?;
+            if self.writes.buffer().newest_in(&span).next().is_some() {
+                let flushed = match self.check_usable(true) {
+                    Ok(()) => self.flush("overlap", wait, deadline).await,
+                    failed => failed,
+                };
+                self.end_step(flushed).await?;
+            }
+            let (mut rest, mut removed, before) = (span, 0, self.writes.seq());
+            let keys_max = if keys_max == 0 { u64::MAX } else { keys_max };
+            while rest.start < rest.end {
+                if removed == keys_max {
+                    return Ok((removed, Some(rest.start)));
+                }
+                let mut requested = rest.clone();
+                let call = Call { locks: true, writes: true, ..Call::new(wait, deadline) };
+                let piece = self
+                    .step_at(&Target::Key(rest.start.clone()), &rest.start, call, |owner| {
+                        requested = owner.span.intersection(&rest)?;
+                        Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
+                    })
+                    .await;
+                if matches!(piece, Err(KvError::Locked(_) | KvError::Invalid { .. })) && self.writes.seq() > before {
+                    // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
+                    self.ignore(SeqRange { from: before.next(), to: self.writes.seq() });
+                }
+                let (reply, _) = piece?;
+                let TxnOpResult::Deleted { keys, resume } = reply else { return Err(unexpected_reply()) };
+                let done =
+                    KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| requested.end.clone()) };
+                removed += keys.len() as u64;
+                keys.iter().for_each(|key| self.held.confirm_intent(key, Strength::Exclusive, false, &self.writes));
+                let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
+                self.reads.count_keys(keys.len() as u64);
+                self.track_locks(keys)?;
+                self.count_write(bytes)?;
+                rest.start = done.end.clone();
+                self.reads.record(done);
+                // Only what needs no request, so that an error of this step can roll back all its sequence numbers.
+                self.condense_if_large();
+            }
+            Ok((removed, None))
+        })
+    }
+
     /// Sends the buffered writes now, so that they lock their keys.
     ///
     /// # Errors
@@ -119,7 +176,7 @@ impl Txn {
                 }
             }
             let batch = Batch::new(Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline);
-            let locking = LockOptions { omit_values: true, ..self.lock_if(LockIf::Absent) };
+            let locking = LockOptions { omit_values: true, ..self.held.lock_if(LockIf::Absent) };
             let mut existing = self.read_keys(absent, Batch { locking, ..batch }).await?;
             if let Some((key, _)) = existing.pop_first() {
                 return Err(KvError::KeyExists { key });
@@ -144,7 +201,7 @@ impl Txn {
         if !self.modifies_at_gateway(&key) {
             return match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::new(wait, deadline)).await? {
                 (TxnOpResult::Compared { swapped, actual }, _) => Ok((swapped, actual)),
-                _ => Err(self.unexpected_reply()),
+                _ => Err(unexpected_reply()),
             };
         }
         let actual = self.value_to_modify(&key, wait, deadline).await?;
@@ -162,7 +219,7 @@ impl Txn {
         if !self.modifies_at_gateway(&key) {
             return match self.point(TxnOp::Increment(Increment { key, by }), Call::new(wait, deadline)).await? {
                 (TxnOpResult::Number(value), _) => Ok(value),
-                _ => Err(self.unexpected_reply()),
+                _ => Err(unexpected_reply()),
             };
         }
         let value = self.value_to_modify(&key, wait, deadline).await?;
@@ -175,23 +232,16 @@ impl Txn {
     /// the range. Returns false if its locking read would need a new replicated lock, which costs a round of consensus
     /// like the write itself, or if buffering is disabled.
     fn modifies_at_gateway(&self, key: &Key) -> bool {
-        let is_written_or_locked = self.buffer.contains(key) || self.holds(key, Strength::NoKeyExclusive);
-        self.buffers_writes() && (self.locks_in_memory() || is_written_or_locked)
+        let is_written_or_locked =
+            self.writes.buffer().contains(key) || self.held.holds(key, Strength::NoKeyExclusive, &self.writes);
+        self.writes.is_buffering() && (self.held.are_in_memory() || is_written_or_locked)
     }
 
     /// Returns the value of `key`, and locks the key unless the transaction has a buffered write of it.
     async fn value_to_modify(&mut self, key: &Key, wait: Wait, deadline: Duration) -> Result<Option<Bytes>, KvError> {
-        let lock = (!self.buffer.contains(key)).then_some(Strength::NoKeyExclusive);
+        let lock = (!self.writes.buffer().contains(key)).then_some(Strength::NoKeyExclusive);
         let row = self.get_with(key.clone(), lock, Call::new(without_skip(wait), deadline)).await?;
         Ok(row.map(|row| row.value))
-    }
-
-    pub(super) fn buffers_writes(&self) -> bool {
-        !self.options.unbuffered && self.router.shared.config.txn.buffer_bytes_max > 0
-    }
-
-    fn is_locked_for(&self, (key, value): &Mutation) -> bool {
-        self.holds(key, Strength::of_write(value.as_ref()))
     }
 
     /// Acquires the locks that `writes` need and the transaction does not hold yet.
@@ -199,14 +249,14 @@ impl Txn {
         for strength in [Strength::Exclusive, Strength::NoKeyExclusive] {
             let mut keys = BTreeSet::new();
             for write @ (key, value) in writes {
-                if Strength::of_write(value.as_ref()) == strength && !self.is_locked_for(write) {
+                if Strength::of_write(value.as_ref()) == strength && !self.held.is_locked_for(write, &self.writes) {
                     keys.insert(key.clone());
                 }
             }
             if !keys.is_empty() {
                 let batch = Batch::new(Some(strength), u64::MAX, without_skip(wait), deadline);
                 // A condensed lock may have been granted on a version above the snapshot of the current statement.
-                let newest = self.options.isolation == Isolation::ReadCommitted && self.is_large();
+                let newest = self.options.isolation == Isolation::ReadCommitted && self.held.are_condensed();
                 let locking = LockOptions { omit_values: true, newest, ..batch.locking };
                 self.read_keys(keys, Batch { locking, ..batch }).await?;
             }
@@ -239,38 +289,39 @@ impl Txn {
             self.start_statement()?;
             let Some((first, _)) = writes.first() else { return Ok(()) };
             if writes.iter().any(|(_, value)| value.is_some()) {
-                self.purpose_of_values = Some(self.router.origin.purpose);
+                self.writes.record_purpose(self.router.origin.purpose);
             }
             let bytes: usize = writes.iter().map(|(key, value)| write_bytes(key, value.as_ref())).sum();
             let needs_locks = !(is_covered || (self.is_serializable() && wait == Wait::Block));
-            let is_hidden = self.stream.read_seq().is_some();
+            let is_hidden = self.writes.read_seq().is_some();
             let may_fit = !is_hidden && bytes <= self.router.shared.config.txn.buffer_bytes_max;
-            if needs_locks && may_fit && !self.is_serializable() && self.locks_in_memory() {
+            if needs_locks && may_fit && !self.is_serializable() && self.held.are_in_memory() {
                 self.lock_for(&writes, wait, deadline).await?;
             }
-            let may_buffer = self.buffers_writes() && !is_hidden;
-            if may_buffer && (!needs_locks || writes.iter().all(|write| self.is_locked_for(write))) {
+            let may_buffer = self.writes.is_buffering() && !is_hidden;
+            if may_buffer && (!needs_locks || writes.iter().all(|write| self.held.is_locked_for(write, &self.writes))) {
                 // Choose the anchor now. It is part of the handle with which the client resolves an ambiguous commit.
                 self.require_record(first)?;
-                let mut inserted = self.insert_into_buffer(&writes);
+                let mut inserted = self.writes.insert_into_buffer(&writes);
                 if let Err(full) = inserted {
                     let reason = if full == Full::Transaction { "full" } else { "memory" };
                     self.flush(reason, wait, deadline).await?;
-                    inserted = self.insert_into_buffer(&writes);
+                    inserted = self.writes.insert_into_buffer(&writes);
                 }
                 if inserted.is_ok() {
                     return self.count_write(bytes);
                 }
-            } else if writes.iter().any(|(key, _)| self.buffer.contains(key)) {
+            } else if writes.iter().any(|(key, _)| self.writes.buffer().contains(key)) {
                 self.flush("overlap", wait, deadline).await?;
             }
             // Only `write_intents` validates a lock along with the write, and allows for one that was condensed.
             if let [(key, value)] = &writes[..]
-                && (self.is_serializable() || !(self.holds(key, Strength::NoKeyExclusive) || self.is_large()))
+                && (self.is_serializable()
+                    || !(self.held.holds(key, Strength::NoKeyExclusive, &self.writes) || self.held.are_condensed()))
             {
                 // `was_read` makes the range reject the write if the key has changed since the read. A key that this
                 // transaction has locked needs no such check.
-                let was_read = self.reads.recently_read(key) && !self.heartbeat.locks().keys().contains(key);
+                let was_read = self.reads.recently_read(key) && !self.held.all().keys().contains(key);
                 let op = TxnOp::Write { key: key.clone(), value: value.clone(), was_read };
                 return self.point(op, Call::new(wait, deadline)).await.map(drop);
             }
@@ -279,21 +330,15 @@ impl Txn {
         })
     }
 
-    fn insert_into_buffer(&mut self, writes: &[Mutation]) -> Result<(), Full> {
-        self.seq = self.seq.next();
-        self.buffer.insert(self.seq, writes, self.savepoints.last().copied())
-    }
-
     /// Writes all buffered writes as intents, one layer (the writes between two savepoints) at a time. `reason` is the
     /// label in the metrics. After an error, the buffer still holds every write that is not known to be an intent.
     pub(super) async fn flush(&mut self, reason: &'static str, wait: Wait, deadline: Duration) -> Result<(), KvError> {
-        if !self.buffer.is_empty() {
+        if !self.writes.buffer().is_empty() {
             metrics::count_flush(reason);
         }
-        while let Some(layer) = self.buffer.oldest_layer(&self.savepoints) {
+        while let Some(layer) = self.writes.oldest_layer() {
             self.write_intents(layer.writes, wait, deadline).await?;
-            self.buffer.remove(|seq| seq <= layer.last);
-            self.record_flushed_layer(layer.last);
+            self.writes.finish_flush(layer.last);
         }
         Ok(())
     }
@@ -305,7 +350,7 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<(), KvError> {
-        let (seq, stage, read) = (self.seq.next(), false, self.read_timestamp());
+        let (seq, stage, read) = (self.writes.seq().next(), false, self.read_timestamp());
         let replacing = (self.is_serializable() && self.reads.are_replaceable()).then(|| writes.clone());
         let writes = Writes { blind: writes, checks_versions: replacing.is_some(), ..Writes::default() };
         self.state.start_write();
@@ -314,7 +359,7 @@ impl Txn {
         written.inspect_err(|_| self.ignore(SeqRange { from: seq, to: seq }))?;
         // The read timestamp has moved if the check has failed, and the repeated writes were not checked.
         if let Some(writes) = replacing.filter(|_| self.read_timestamp() == read) {
-            self.replace_reads(&writes, seq);
+            self.reads.replace(&writes, seq, &self.writes);
         }
         Ok(())
     }

@@ -13,22 +13,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Isolation, Key, KeySpan, LockIf, LockOptions, RangeDescriptor, RangeReply, Row, ScanResult, Strength,
-    Timestamp, TxnHeader, TxnOp, TxnOpResult, Wait,
+    Command, Key, KeySpan, LockIf, LockOptions, RangeDescriptor, RangeReply, Row, ScanResult, Strength, Timestamp,
+    TxnHeader, TxnOp, TxnOpResult, Wait,
 };
 use futures::future::{BoxFuture, join_all};
 
-use super::Txn;
-use super::operations::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict};
-use super::parallel::GROUP_MAX;
-use super::uncertainty::lower_limit;
 use crate::router::send::{Action, Failed, Target};
+use crate::txn::Txn;
+use crate::txn::step::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict, unexpected_reply};
+use crate::txn::write::parallel::GROUP_MAX;
 use crate::{KvError, Router};
 
 /// Maximum number of concurrent requests of one batch.
 const CONCURRENT_READS: usize = 64;
 /// Maximum size of the rows in one range response, in bytes, unless a single row is larger.
-pub(super) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
 /// A request to read several keys in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +41,7 @@ pub struct GetManyRequest {
 }
 
 /// The result for one key.
-pub(super) enum KeyRead {
+pub(crate) enum KeyRead {
     Row(Row),
     Absent,
     /// Another transaction has locked the key, and the wait policy is `Skip`.
@@ -54,19 +53,19 @@ type Response = (Timestamp, Vec<(Key, KeyRead)>);
 
 /// The options that all requests of a batch share.
 #[derive(Clone, Copy)]
-pub(super) struct Batch {
-    pub(super) lock: Option<Strength>,
-    pub(super) locking: LockOptions,
+pub(crate) struct Batch {
+    pub(crate) lock: Option<Strength>,
+    pub(crate) locking: LockOptions,
     /// Whether the transaction does not rely on the locks, and only releases them.
-    pub(super) is_best_effort: bool,
+    pub(crate) is_best_effort: bool,
     /// The batch stops early once the rows found exceed this size.
-    pub(super) bytes_max: u64,
-    pub(super) wait: Wait,
-    pub(super) deadline: Duration,
+    pub(crate) bytes_max: u64,
+    pub(crate) wait: Wait,
+    pub(crate) deadline: Duration,
 }
 
 impl Batch {
-    pub(super) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
+    pub(crate) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
         Self { lock, locking: LockOptions::default(), is_best_effort: false, bytes_max, wait, deadline }
     }
 
@@ -114,7 +113,7 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        let locking = self.lock_if(LockIf::Present);
+        let locking = self.held.lock_if(LockIf::Present);
         self.get_many_with(request, locking, false, wait, deadline).await
     }
 
@@ -130,7 +129,7 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        let locking = self.lock_if(LockIf::Absent);
+        let locking = self.held.lock_if(LockIf::Absent);
         self.get_many_with(request, locking, false, wait, deadline).await
     }
 
@@ -146,13 +145,8 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        let (locking, is_best_effort) = (self.lock_if(LockIf::Absent), !self.is_serializable());
+        let (locking, is_best_effort) = (self.held.lock_if(LockIf::Absent), !self.is_serializable());
         self.get_many_with(request, locking, is_best_effort, wait, deadline).await
-    }
-
-    /// Returns the options of a locking read with a condition.
-    pub(super) fn lock_if(&self, condition: LockIf) -> LockOptions {
-        LockOptions { condition, newest: self.options.isolation == Isolation::ReadCommitted, omit_values: false }
     }
 
     async fn get_many_with(
@@ -176,7 +170,7 @@ impl Txn {
 
     /// Returns the rows that exist among `keys`, including the transaction's own writes. The result may be incomplete
     /// if it exceeds the batch's `bytes_max`.
-    pub(super) fn read_keys(
+    pub(crate) fn read_keys(
         &mut self,
         keys: BTreeSet<Key>,
         batch: Batch,
@@ -191,18 +185,19 @@ impl Txn {
     }
 
     /// Implements [`Self::read_keys`] for sorted and distinct keys, of which none has a streamed write in flight.
-    pub(super) async fn read_prepared(
+    pub(crate) async fn read_prepared(
         &mut self,
         mut stored: Vec<Key>,
         batch: Batch,
     ) -> Result<BTreeMap<Key, Row>, KvError> {
         let lock = batch.lock;
-        let buffered: Vec<Key> = stored.extract_if(.., |key| self.buffer_serves(key, lock)).collect();
+        let buffered: Vec<Key> =
+            stored.extract_if(.., |key| self.held.buffer_serves(key, lock, &self.writes)).collect();
         let at = self.timestamps()?.write;
-        let buffered = buffered.iter().filter_map(|key| self.buffer.row(key, at).flatten());
+        let buffered = buffered.iter().filter_map(|key| self.writes.buffer().row(key, at).flatten());
         let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
         let Some(first) = stored.first() else { return Ok(rows) };
-        self.seq = self.seq.next();
+        self.writes.next_seq();
         if lock.is_some() {
             // Track the keys before sending, because a lock may be acquired even if the response is lost.
             self.require_record(first)?;
@@ -219,7 +214,7 @@ impl Txn {
                 KeyRead::Skipped => continue,
             }
             if batch.is_snapshot_read() {
-                self.record_read(KeySpan::point(key));
+                self.reads.record(KeySpan::point(key));
             }
         }
         Ok(rows)
@@ -237,11 +232,11 @@ impl Txn {
             if attempt > OP_ATTEMPTS_MAX {
                 return Err(repeated_conflict(first));
             }
-            let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.seq, batch.wait)? };
+            let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.writes.seq(), batch.wait)? };
             if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
                 header.read_seq = None;
             }
-            lower_limit(&mut header, self.local_limit.as_deref(), rest.iter().cloned().map(KeySpan::point));
+            self.timestamps.lower_limit(&mut header, rest.iter().cloned().map(KeySpan::point));
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
             let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;
@@ -262,13 +257,13 @@ impl Txn {
 
     /// Sends one round of concurrent requests for some of `keys`. Returns the successful responses, and the timestamp
     /// at which the batch must be read.
-    pub(super) async fn read_concurrently(
+    pub(crate) async fn read_concurrently(
         &mut self,
         header: &TxnHeader,
         keys: &[Key],
         batch: Batch,
     ) -> Result<(Vec<Response>, Timestamp), KvError> {
-        let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+        let (router, heartbeat) = (self.router.clone(), Arc::clone(self.record.heartbeat()));
         let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
         let keys_max = if skips { 1 } else { GROUP_MAX };
         let sizes: Vec<_> = keys.iter().map(|key| (key, key.as_bytes().len())).collect();
@@ -287,7 +282,9 @@ impl Txn {
                     read = read.max(at);
                     results.push((at, self.handle_rows(reply, &keys[group][..sent], batch)?));
                 }
-                Err(Failed::Uncertain(existing)) => read = read.max(self.above_uncertain(existing)?),
+                Err(Failed::Uncertain(existing)) => {
+                    read = read.max(self.timestamps.above_uncertain(existing, &*self.router.shared.clock)?)
+                }
                 Err(failed) => match newer_version(failed, &keys[group.start]) {
                     Ok(newer) => read = read.max(newer).max(router.shared.clock.now()?),
                     Err(error) => failure = Some(more_severe(failure, error)),
@@ -304,11 +301,12 @@ impl Txn {
                 (ScanResult { rows: row.into_iter().collect(), ..ScanResult::default() }, locked)
             }
             (TxnOpResult::Rows(found), locked) => (found, locked),
-            _ => return Err(self.unexpected_reply()),
+            _ => return Err(unexpected_reply()),
         };
         let keys = &keys[..resume.map_or(keys.len(), |resume| keys.partition_point(|key| *key < resume))];
         // A row that exists only in the buffer gets the same response as a skipped one.
-        let is_own_row = batch.locking.condition == LockIf::Present && keys.iter().any(|key| self.buffer.contains(key));
+        let is_own_row =
+            batch.locking.condition == LockIf::Present && keys.iter().any(|key| self.writes.buffer().contains(key));
         if batch.lock.is_some() && batch.wait == Wait::Skip && locked.is_none() && rows.is_empty() && !is_own_row {
             return Ok(keys.iter().map(|key| (key.clone(), KeyRead::Skipped)).collect());
         }
@@ -322,9 +320,9 @@ impl Txn {
             };
             let is_relied_on = is_locked && !batch.is_best_effort;
             if let (Some(strength), Some(granted_at), true) = (batch.lock, locked, is_relied_on) {
-                self.confirm_lock(key, strength, granted_at);
+                self.held.confirm_lock(key, strength, granted_at, &self.writes);
             }
-            (key.clone(), self.buffer.row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
+            (key.clone(), self.writes.buffer().row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
         };
         Ok(keys.iter().map(read).collect())
     }

@@ -13,7 +13,7 @@ const YIELD_MAX: Duration = Duration::from_millis(250);
 
 impl Router {
     /// Runs a cleanup task in the background, or skips it if too many are running.
-    pub(super) fn spawn_cleanup(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_cleanup(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_with(self.shared.cleanup_limiter.try_acquire(CLEANUPS_MAX), task);
     }
 

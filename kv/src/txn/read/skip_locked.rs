@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use flotilla_types::{Command, Key, RangeDescriptor, Reply, Row, Strength, TxnOp, TxnOpResult, Wait};
 
-use super::{GetManyRequest, Txn};
+use super::get_many::GetManyRequest;
 use crate::router::send::{Action, Target};
+use crate::txn::Txn;
 use crate::{KvError, ScanChunk, ScanRequest};
 
 impl Txn {
@@ -29,7 +30,7 @@ impl Txn {
         self.check_usable(false)?;
         let (mut locked, mut rest) = (Vec::new(), keys);
         while let Some(first) = rest.first() {
-            let (header, mut sent) = (self.header(first, self.seq, Wait::Skip)?, 1);
+            let (header, mut sent) = (self.header(first, self.writes.seq(), Wait::Skip)?, 1);
             let build = |owner: &RangeDescriptor| {
                 sent = rest.iter().take_while(|key| owner.span.contains(key)).count().max(1);
                 let op = TxnOp::GetMany { keys: rest[..sent].to_vec(), lock: Some(strength), bytes_max: u64::MAX };
@@ -56,9 +57,9 @@ impl Txn {
     ) -> Result<ScanChunk, KvError> {
         let mut past_skipped = None;
         while request.span.start < request.span.end {
-            let reads = self.reads.clone();
+            let reads = self.reads.save();
             let result = self.scan(request.clone(), Wait::Error, deadline).await;
-            self.reads = reads;
+            self.reads.restore(reads);
             let locked = match result {
                 Err(KvError::Locked(by)) if request.span.contains(&by.key) => by.key,
                 result => return result.map(|chunk| ScanChunk { resume: chunk.resume.or(past_skipped), ..chunk }),
@@ -85,9 +86,9 @@ impl Txn {
         let mut skipped = BTreeSet::new();
         loop {
             let keys = request.keys.iter().filter(|key| !skipped.contains(*key)).cloned().collect();
-            let reads = self.reads.clone();
+            let reads = self.reads.save();
             let result = self.get_many(GetManyRequest { keys, lock: None, ..*request }, Wait::Error, deadline).await;
-            self.reads = reads;
+            self.reads.restore(reads);
             match result {
                 Err(KvError::Locked(by)) if !skipped.contains(&by.key) => drop(skipped.insert(by.key)),
                 result => {

@@ -19,8 +19,9 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use super::compare::Comparison;
-use super::{Timestamps, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
+use crate::txn::parts::Timestamps;
+use crate::txn::{Txn, metrics};
 use crate::{KvError, RetryReason, Router};
 
 /// Maximum number of concurrent requests of one refresh.
@@ -46,7 +47,7 @@ impl Txn {
     /// reads then need not agree with them, so call this only when the remaining steps serve the commit.
     pub fn forget_reads(&mut self) {
         if !self.is_serializable() {
-            self.reads = super::Reads::default();
+            self.reads.clear();
         }
     }
 
@@ -54,13 +55,13 @@ impl Txn {
     ///
     /// # Errors
     /// Returns `RetryTxn` if a key that was read has changed in between, or another transaction has taken a lost lock.
-    pub(super) fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
+    pub(crate) fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> BoxFuture<'_, Result<(), KvError>> {
         Box::pin(async move {
             let Timestamps { read, .. } = self.timestamps()?;
             if to <= read {
                 return Ok(());
             }
-            let to = to.max(self.guards.commit_min);
+            let to = self.timestamps.refresh_target(to);
             if !self.reads.is_empty() {
                 let mut refreshed = self.refresh_reads(to, deadline).await;
                 if matches!(refreshed, Err(Failed::Rejected(TxnRejection::LocksLost))) {
@@ -82,9 +83,7 @@ impl Txn {
                 }
                 refreshed?;
             }
-            if let Some(timestamps) = &mut self.timestamps {
-                timestamps.forward_read(to);
-            }
+            self.timestamps.forward_read(to);
             Ok(())
         })
     }
@@ -99,7 +98,7 @@ impl Txn {
         let mut groups: Vec<_> = self.reads.groups().collect();
         loop {
             let mut spans: Vec<KeySpan> = groups.iter().flat_map(|(_, spans)| spans.iter().cloned()).collect();
-            if self.is_large() {
+            if self.held.are_condensed() {
                 // An update scans some columns and then locks whole rows, which need not be examined twice.
                 merge_overlaps(&mut spans);
             }
@@ -121,14 +120,14 @@ impl Txn {
 }
 
 /// Returns the error for a transaction whose read of `key` was invalidated by the transaction `other`.
-pub(super) fn refresh_failed(key: Key, other: Option<TxnId>) -> KvError {
+pub(crate) fn refresh_failed(key: Key, other: Option<TxnId>) -> KvError {
     let message = format!("{key} was written after this transaction read it");
     KvError::RetryTxn { reason: RetryReason::RefreshFailed, message, key: Some(key), other }
 }
 
 /// Checks that none of `spans` has changed after its `from` and up to `to`. The spans may be in any order, overlap, be
 /// empty, and cross ranges.
-pub(super) fn refresh<'a>(
+pub(crate) fn refresh<'a>(
     router: &'a Router,
     header: &'a TxnHeader,
     spans: Vec<RefreshSpan>,

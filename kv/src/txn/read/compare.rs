@@ -15,29 +15,28 @@ use flotilla_types::{
 };
 use futures::future::BoxFuture;
 
-use super::Projection;
-use super::locks::HeldLocks;
-use super::parallel::GROUP_MAX;
 use super::refresh::{refresh, refresh_failed};
 use crate::router::send::{Action, Failed, Target};
+use crate::txn::parts::{HeldLocks, Projection};
+use crate::txn::write::parallel::GROUP_MAX;
 use crate::{KvError, RetryReason, Router};
 
 /// Maximum size of the rows in one response, in bytes, unless a single row is larger. Two are held at a time.
 const CHUNK_BYTES: u64 = 256 << 10;
 
 /// A check that reads at the read timestamp of `header` are still valid at `to`.
-pub(super) struct Comparison<'a> {
-    pub(super) router: &'a Router,
+pub(crate) struct Comparison<'a> {
+    pub(crate) router: &'a Router,
     /// Must have the sequence number zero, which hides the transaction's own writes.
-    pub(super) header: &'a TxnHeader,
-    pub(super) held: &'a HeldLocks,
-    pub(super) to: Timestamp,
-    pub(super) deadline: Duration,
+    pub(crate) header: &'a TxnHeader,
+    pub(crate) held: &'a HeldLocks,
+    pub(crate) to: Timestamp,
+    pub(crate) deadline: Duration,
 }
 
 impl Comparison<'_> {
     /// Refreshes `spans`. If that fails, returns the conflicting key and the error for it.
-    pub(super) async fn find_version(&self, spans: Vec<KeySpan>) -> Result<Option<(Key, KvError)>, Failed> {
+    pub(crate) async fn find_version(&self, spans: Vec<KeySpan>) -> Result<Option<(Key, KvError)>, Failed> {
         let mut reads = Vec::with_capacity(spans.len());
         for span in spans {
             let has_unreplicated_locks = self.held.has_unreplicated(&span);
@@ -52,7 +51,7 @@ impl Comparison<'_> {
     }
 
     /// Checks that `spans`, which are sorted and disjoint, have the same keys and projected values at both timestamps.
-    pub(super) fn compare<'a>(
+    pub(crate) fn compare<'a>(
         &'a self,
         spans: &'a [KeySpan],
         projection: &'a Projection,

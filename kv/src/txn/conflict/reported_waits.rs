@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use flotilla_types::{Key, PushKind, WaitsFor, keys};
 
-use super::Txn;
 use crate::Router;
 use crate::state::txn::heartbeat::Heartbeat;
+use crate::txn::Txn;
 
 /// Identifies a transaction in the wait-for graph. It can be used while a running operation borrows the [`Txn`].
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ impl Txn {
     /// Returns a handle for [`Router::report_wait`]. It does not keep the transaction open.
     #[must_use]
     pub fn wait_handle(&self) -> WaitHandle {
-        WaitHandle(Arc::clone(&self.heartbeat))
+        WaitHandle(Arc::clone(self.record.heartbeat()))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_types::{Command, RangeDescriptor, RecordOp, TxnMeta};
 use futures::FutureExt;
 
-use super::cleanup::{CONCURRENT_RANGES, for_each_range};
+use super::{CONCURRENT_RANGES, for_each_range};
 use crate::router::send::{Action, Target};
 use crate::state::txn::collect::Queued;
 use crate::{KvError, Router};
@@ -24,7 +24,7 @@ const RECORDS_MAX: usize = 128;
 
 impl Router {
     /// Has the record of a committed transaction collected soon. All its locks must have been resolved.
-    pub(super) fn collect(&self, meta: TxnMeta) {
+    pub(crate) fn collect(&self, meta: TxnMeta) {
         match self.shared.collect_queue.push(meta) {
             Queued::First => {
                 let router = self.clone();

@@ -15,56 +15,26 @@
 //!
 //! The statement's reads do not see its writes, because they carry the last sequence number from before the first one.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::budget::Reservation;
-use flotilla_types::{Key, KeySpan, LockIf, LockOptions, Seq, SeqRange, Strength, TxnHeader, Wait};
+use flotilla_types::{Key, KeySpan, LockIf, LockOptions, SeqRange, Strength, TxnHeader, Wait};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
 
-use super::get_many::Batch;
-use super::parallel::{GROUP_MAX, GroupWritten, try_write_group};
-use super::writes::without_skip;
-use super::{KeyWrite, Txn, metrics};
+use super::parallel::{GROUP_MAX, try_write_group};
+use super::without_skip;
 use crate::KvError;
 use crate::state::txn::buffer::{Mutation, cost, write_bytes};
 use crate::trace::span::{current_span, in_span};
+use crate::txn::parts::{GroupWritten, KeyWrite};
+use crate::txn::read::get_many::Batch;
+use crate::txn::{Txn, metrics};
 
-/// Limit on the bytes in flight, as a multiple of `--txn-buffer-max`.
-const BUFFERS_IN_FLIGHT: usize = 4;
-/// A new batch waits while this many groups are pending.
-const GROUPS_MAX: usize = 64;
 /// Longest pause of a statement that yields to other requests.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// The writes that a transaction has accepted for streaming, and that are not known to be intents yet.
-#[derive(Default)]
-pub(super) struct WriteStream {
-    groups: VecDeque<Group>,
-    /// The writes whose keys exist although they must be absent, each with the sequence number of its group.
-    collisions: Vec<(Seq, KeyWrite)>,
-    /// The last sequence number that reads see, while a statement hides its writes.
-    read_seq: Option<Seq>,
-    /// Whether a store has asked the statement to yield since its last pause.
-    should_yield: bool,
-    /// The monotonic time at which the last batch was sent.
-    sent_at: Duration,
-}
-
-/// Writes of distinct keys, in key order. Never empty.
-struct Group {
-    seq: Seq,
-    writes: Arc<Vec<Mutation>>,
-    must_be_absent: bool,
-    /// Receives the result of [`try_write_group`]. There is no receiver if the group was never sent or has already
-    /// failed. Dropping it stops the background task.
-    response: Option<oneshot::Receiver<Option<GroupWritten>>>,
-    memory: Reservation,
-}
 
 /// Writes that may become a [`Group`].
 struct Part {
@@ -74,34 +44,13 @@ struct Part {
     follows_same_key: bool,
 }
 
-impl WriteStream {
-    pub(super) const fn read_seq(&self) -> Option<Seq> {
-        self.read_seq
-    }
-
-    /// Drops the writes after `savepoint`, whose sequence numbers the caller rolls back.
-    pub(super) fn roll_back(&mut self, savepoint: Seq) {
-        self.groups.retain(|group| group.seq <= savepoint);
-        self.collisions.retain(|(seq, _)| *seq <= savepoint);
-        self.read_seq.take_if(|read_seq| savepoint <= *read_seq);
-    }
-
-    fn bytes(&self) -> usize {
-        self.groups.iter().map(|group| group.memory.amount()).sum()
-    }
-
-    fn take_collisions(&mut self) -> Vec<KeyWrite> {
-        std::mem::take(&mut self.collisions).into_iter().map(|(_, write)| write).collect()
-    }
-}
-
 /// Returns whether one of the sorted `writes` lies in `span`.
-pub(super) fn overlaps(writes: &[Mutation], span: &KeySpan) -> bool {
+pub(crate) fn overlaps(writes: &[Mutation], span: &KeySpan) -> bool {
     writes.get(writes.partition_point(|(key, _)| *key < span.start)).is_some_and(|(key, _)| *key < span.end)
 }
 
 /// Returns whether `writes` and `others`, which are both sorted by key, have a key in common.
-pub(super) fn shares_key<T>(mut writes: &[Mutation], mut others: &[T], key_of: fn(&T) -> &Key) -> bool {
+pub(crate) fn shares_key<T>(mut writes: &[Mutation], mut others: &[T], key_of: fn(&T) -> &Key) -> bool {
     while let Some((first, _)) = writes.first() {
         others = skip_below(others, first, key_of);
         let Some(other) = others.first().map(key_of) else { return false };
@@ -177,7 +126,7 @@ impl Txn {
     ) -> BoxFuture<'a, Result<Vec<KeyWrite>, KvError>> {
         Box::pin(async move {
             let accepted = self.accept_writes(writes, wait, deadline).await;
-            self.end_step(accepted).await.map(|()| self.stream.take_collisions())
+            self.end_step(accepted).await.map(|()| self.writes.take_collisions())
         })
     }
 
@@ -189,41 +138,41 @@ impl Txn {
     pub fn finish_writes(&mut self, wait: Wait, deadline: Duration) -> BoxFuture<'_, Result<Vec<KeyWrite>, KvError>> {
         Box::pin(async move {
             let finished = self.await_streamed(|_| true, wait, deadline).await;
-            self.end_step(finished).await.map(|()| self.stream.take_collisions())
+            self.end_step(finished).await.map(|()| self.writes.take_collisions())
         })
     }
 
     /// Lets reads see the writes that [`Self::stream_writes`] has hidden. So do [`Self::begin_statement`], and a
     /// rollback to a savepoint from before those writes.
     pub fn show_writes(&mut self) {
-        self.stream.read_seq = None;
+        self.writes.show();
     }
 
     /// Completes the streamed writes that a read of `span` without locks has to see.
-    pub(super) async fn await_writes_in(
+    pub(crate) async fn await_writes_in(
         &mut self,
         span: &KeySpan,
         wait: Wait,
         deadline: Duration,
     ) -> Result<(), KvError> {
-        if self.stream.read_seq.is_some() {
+        if self.writes.read_seq().is_some() {
             return Ok(());
         }
         self.await_streamed(|writes| overlaps(writes, span), wait, deadline).await
     }
 
     /// Completes all groups up to the last one whose writes `is_needed` accepts.
-    pub(super) async fn await_streamed(
+    pub(crate) async fn await_streamed(
         &mut self,
         is_needed: impl Fn(&[Mutation]) -> bool,
         wait: Wait,
         deadline: Duration,
     ) -> Result<(), KvError> {
-        let Some(last) = self.stream.groups.iter().rfind(|group| is_needed(&group.writes)).map(|group| group.seq)
+        let Some(last) = self.writes.groups().iter().rfind(|group| is_needed(&group.writes)).map(|group| group.seq)
         else {
             return Ok(());
         };
-        while self.stream.groups.front().is_some_and(|group| group.seq <= last) {
+        while self.writes.groups().front().is_some_and(|group| group.seq <= last) {
             self.complete_group(wait, deadline).await?;
         }
         Ok(())
@@ -232,23 +181,21 @@ impl Txn {
     async fn accept_writes(&mut self, writes: &[KeyWrite], wait: Wait, deadline: Duration) -> Result<(), KvError> {
         self.check_usable(true)?;
         self.start_statement()?;
-        if self.stream.read_seq.is_none() {
+        if self.writes.read_seq().is_none() {
             // All earlier writes must have their final sequence numbers, or they would be hidden too.
             self.await_streamed(|_| true, wait, deadline).await?;
             self.flush("stream", wait, deadline).await?;
-            (self.stream.read_seq, self.stream.should_yield) = (Some(self.seq), false);
+            self.writes.hide();
             // The statement's point reads would otherwise be merged into spans that conflict with other rows.
             self.reads.allow_replacement();
-            // Skip a sequence number, so that a rollback to a later savepoint does not clear `read_seq`.
-            self.seq = self.seq.next();
         }
         let Some(first) = writes.first() else { return Ok(()) };
         self.require_record(&first.key)?;
-        if std::mem::take(&mut self.stream.should_yield) {
+        if let Some(sent_at) = self.writes.take_yield() {
             // Pause for 1.5 times the work time (a duty cycle of 40 %) to leave capacity for other requests. The work
             // includes the caller's reads and locks since the last batch. The responses may set the flag again.
             self.await_streamed(|_| true, wait, deadline).await?;
-            let worked = self.router.shared.clock.mono().saturating_sub(self.stream.sent_at);
+            let worked = self.router.shared.clock.mono().saturating_sub(sent_at);
             metrics::count_stream_pause();
             self.router.pause((worked * 3 / 2).min(PAUSE_MAX), deadline).await;
         }
@@ -256,13 +203,13 @@ impl Txn {
         let is_needed = |sent: &[Mutation]| parts.iter().any(|part| shares_key(sent, &part.writes, |(key, _)| key));
         self.await_streamed(is_needed, wait, deadline).await?;
         let bytes = writes.iter().map(|write| cost(&write.key, write.value.as_ref())).sum();
-        while !self.has_capacity_for(bytes) {
+        while !self.writes.has_capacity_for(bytes) {
             self.complete_group(wait, deadline).await?;
         }
         // The caller has locked its rows one by one, and those locks may have to be condensed by now.
         self.make_room_for_locks(0, deadline).await?;
 
-        let (header, mut groups) = (self.header(&first.key, self.seq, Wait::Error)?, Vec::new());
+        let (header, mut groups) = (self.header(&first.key, self.writes.seq(), Wait::Error)?, Vec::new());
         for Part { writes, must_be_absent, follows_same_key } in parts {
             let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
             let runs = self.router.group_by_range(&header, &sizes, GROUP_MAX, deadline).await;
@@ -274,52 +221,41 @@ impl Txn {
         self.count_write(writes.iter().map(|write| write_bytes(&write.key, write.value.as_ref())).sum())?;
         // Nothing waits or fails from here on, so either all writes are accepted or none.
         if writes.iter().any(|write| write.value.is_some()) {
-            self.purpose_of_values = Some(self.router.origin.purpose);
+            self.writes.record_purpose(self.router.origin.purpose);
         }
-        if !self.is_large() {
+        if !self.held.are_condensed() {
             metrics::count_large();
             // Retry `Overloaded` until the deadline, because a restart would discard much work.
             self.router.outwaits_overload = true;
         }
         let spans: Vec<KeySpan> = groups.iter().map(|group| bounding_span(&group.writes)).collect();
-        self.heartbeat.locks().insert_spans(spans.iter().cloned(), writes.len());
+        self.held.all().insert_spans(spans.iter().cloned(), writes.len());
         for group in groups {
             self.start_group(group, &header, deadline);
         }
-        self.ignored.record_write(self.seq);
         // A rollback to a savepoint searches these spans for the intents that it has to release.
-        self.held.add_forgotten(spans.into_iter().map(|span| (self.seq, span)).collect(), &self.savepoints);
-        self.stream.sent_at = self.router.shared.clock.mono();
+        let requests = spans.into_iter().map(|span| (self.writes.seq(), span)).collect();
+        self.held.add_forgotten(requests, self.writes.savepoints());
+        self.writes.record_batch(self.router.shared.clock.mono());
         Ok(())
-    }
-
-    /// Returns whether writes that occupy `bytes` may be sent. One batch always may, because its caller holds it
-    /// anyway. The user's share is therefore a soft limit, which each transaction can exceed by one batch.
-    fn has_capacity_for(&self, bytes: usize) -> bool {
-        let bytes_max = BUFFERS_IN_FLIGHT * self.router.shared.config.txn.buffer_bytes_max;
-        let fits = self.stream.groups.len() < GROUPS_MAX && self.stream.bytes() + bytes <= bytes_max;
-        self.stream.groups.is_empty() || (fits && self.buffer.share().try_reserve(bytes).is_ok())
     }
 
     /// Gives `part` the next sequence number, and sends it with a copy of `header` if it can be sent yet.
     fn start_group(&mut self, part: Part, header: &TxnHeader, deadline: Duration) {
         let Part { writes, must_be_absent, follows_same_key } = part;
-        self.seq = self.seq.next();
-        let (writes, mut memory) = (Arc::new(writes), self.buffer.share().reservation());
-        memory.resize(writes.iter().map(|(key, value)| cost(key, value.as_ref())).sum());
-        let mut group = Group { seq: self.seq, writes: Arc::clone(&writes), must_be_absent, response: None, memory };
+        let (seq, writes, mut response) = (self.writes.next_write_seq(), Arc::new(writes), None);
         if !follows_same_key {
-            let mut header = TxnHeader { seq: self.seq, can_forward: false, ..header.clone() };
-            self.rely_on_locks(&mut header, writes.iter().map(|(key, _)| key));
+            let mut header = TxnHeader { seq, can_forward: false, ..header.clone() };
+            self.held.rely_on(&mut header, writes.iter().map(|(key, _)| key), &self.writes);
             // Setting `read_seq` marks the request as part of a large statement. It equals `seq`, so it hides nothing.
-            header.read_seq = Some(self.seq);
+            header.read_seq = Some(seq);
             // For a write, `Present` does not require that the key exists. It makes the range reject a version above
             // the read timestamp, which SERIALIZABLE needs because the intents replace the reads of their keys.
             // `Absent` does so too, and also rejects an existing key. `Always` adds no check.
             let blind_condition = if self.is_serializable() { LockIf::Present } else { LockIf::Always };
             header.locking.condition = if must_be_absent { LockIf::Absent } else { blind_condition };
             let (router, (mut sender, receiver)) = (self.router.clone(), oneshot::channel());
-            let span = current_span();
+            let (span, writes) = (current_span(), Arc::clone(&writes));
             let task = async move {
                 let request = pin!(try_write_group(&router, &header, writes.to_vec(), deadline));
                 let written = match select(pin!(in_span(span.as_ref(), request)), sender.cancellation()).await {
@@ -330,39 +266,35 @@ impl Txn {
                 let _ = sender.send(written);
             };
             self.router.shared.tasks.spawn(task.boxed());
-            group.response = Some(receiver);
+            response = Some(receiver);
         }
-        self.stream.groups.push_back(group);
+        self.writes.push_group(writes, must_be_absent, response);
     }
 
     /// Waits for the background request of the group at `position`, if it has one. Removes the group and returns true
     /// if its writes are intents. Otherwise rolls the request back.
     async fn settle_group(&mut self, position: usize) -> Result<bool, KvError> {
-        let heartbeat = Arc::clone(&self.heartbeat);
-        let Some(response) = &mut self.stream.groups[position].response else { return Ok(false) };
-        let response = heartbeat.unless_aborted(response).await;
-        let group = &mut self.stream.groups[position];
-        group.response = None;
-        let (seq, writes) = (group.seq, Arc::clone(&group.writes));
-        let Some(Ok(Some(GroupWritten { at, should_yield }))) = response else {
+        let Some(response) = self.writes.pending_response(position) else { return Ok(false) };
+        let response = self.record.heartbeat().unless_aborted(response).await;
+        let written = response.and_then(Result::ok).flatten();
+        let (seq, writes) = self.writes.settle_group(position, written);
+        let Some(GroupWritten { at, .. }) = written else {
             self.ignore(SeqRange { from: seq, to: seq });
             metrics::count_stream_retry();
             return if response.is_some() { Ok(false) } else { Err(self.aborted()) };
         };
-        self.stream.groups.remove(position);
-        self.stream.should_yield |= should_yield;
-        self.raise_write_timestamp(at);
-        self.held.confirm_streamed(&writes, seq, &self.ignored);
+        self.timestamps.forward_write(at);
+        self.held.confirm_streamed(&writes, seq, self.writes.ignored());
         if self.is_serializable() {
-            self.replace_reads(&writes, seq);
+            self.reads.replace(&writes, seq, &self.writes);
         }
         Ok(true)
     }
 
     /// Waits for all background requests. The groups that have failed stay in the stream.
-    pub(super) async fn settle_groups(&mut self) -> Result<(), KvError> {
+    pub(crate) async fn settle_groups(&mut self) -> Result<(), KvError> {
         let mut position = 0;
-        while position < self.stream.groups.len() {
+        while position < self.writes.groups().len() {
             position += usize::from(!self.settle_group(position).await?);
         }
         Ok(())
@@ -375,27 +307,21 @@ impl Txn {
             if self.settle_group(0).await? {
                 return Ok(());
             }
-            let (wait, group) = (without_skip(wait), &self.stream.groups[0]);
+            let (wait, group) = (without_skip(wait), &self.writes.groups()[0]);
             let (seq, mut writes, mut collisions) = (group.seq, group.writes.to_vec(), Vec::new());
             if group.must_be_absent {
                 let keys = writes.iter().map(|(key, _)| key.clone()).collect();
                 let batch = Batch::new(Some(Strength::Exclusive), u64::MAX, wait, deadline);
-                let locking = LockOptions { omit_values: true, ..self.lock_if(LockIf::Absent) };
+                let locking = LockOptions { omit_values: true, ..self.held.lock_if(LockIf::Absent) };
                 let existing = self.read_prepared(keys, Batch { locking, ..batch }).await?;
                 collisions.extend(writes.extract_if(.., |(key, _)| existing.contains_key(&*key)));
             }
             if !writes.is_empty() {
                 self.write_intents(writes, wait, deadline).await?;
                 // A rollback to a savepoint between the group and its retry must keep these intents.
-                self.record_flushed_layer(seq);
+                self.writes.record_flushed_layer(seq);
             }
-            self.stream.groups.pop_front();
-            if collisions.is_empty() {
-                // Otherwise every later request would carry one range for each group that has failed.
-                self.ignored.remove(SeqRange { from: seq, to: seq });
-            }
-            let collision = |(key, value): Mutation| (seq, KeyWrite { key, value, must_be_absent: true });
-            self.stream.collisions.extend(collisions.into_iter().map(collision));
+            self.writes.finish_retry(collisions);
             // Many groups may take this path before the next step condenses their locks.
             self.condense_if_large();
             Ok(())

@@ -8,6 +8,9 @@
 //! The locks of a large transaction are known only as spans, which the ranges search. That has no time limit as long
 //! as it makes progress.
 
+mod collect;
+mod limiter;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
@@ -19,7 +22,7 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 
-use super::parallel::COMMAND_KEYS_MAX;
+use super::write::parallel::COMMAND_KEYS_MAX;
 use crate::backoff::Backoff;
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::lock_set::{Locks, covering_spans};

@@ -12,8 +12,8 @@ use flotilla_types::{
 };
 use futures::future::{BoxFuture, try_join_all};
 
-use super::cleanup::CONCURRENT_SEARCHES;
 use crate::router::send::{Action, Target};
+use crate::txn::cleanup::CONCURRENT_SEARCHES;
 use crate::{KvError, Router};
 
 /// Time limit for one push. A request that is still waiting pushes again.
@@ -183,7 +183,7 @@ impl Router {
     /// record accordingly. Concurrent recoveries are safe, because the record accepts only the first result.
     ///
     /// Returns `None` if the record has changed in the meantime without ending.
-    pub(super) async fn recover(
+    pub(crate) async fn recover(
         &self,
         meta: &TxnMeta,
         staged: &Staged,

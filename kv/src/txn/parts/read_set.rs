@@ -8,15 +8,15 @@
 //! that it reads and then writes are therefore never widened over their neighbours.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
-use std::ops::{Deref, DerefMut};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_types::condensed::{key_bytes, merge_overlaps, widen};
 use flotilla_types::{Key, KeySpan, Seq};
 
-use super::Txn;
+use super::{Savepoint, WriteSet};
 use crate::state::txn::buffer::Mutation;
+use crate::state::txn::memory::MemoryCharge;
 
 /// Size of the spans' keys, in bytes, above which the spans are condensed.
 const KEY_BYTES_MAX: usize = 256 << 10;
@@ -76,8 +76,8 @@ fn index_of(key: &Key) -> Index {
 }
 
 /// The spans that a transaction has read.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Reads {
+#[derive(Debug, Default)]
+pub(crate) struct ReadSet {
     /// The spans by the index of their start key and by their projection, which is `None` for whole values.
     groups: BTreeMap<(Index, Option<Projection>), Vec<KeySpan>>,
     span_count: usize,
@@ -90,93 +90,92 @@ pub(super) struct Reads {
     /// Spans that cover the reads that intents have replaced, while a savepoint can still undo those, each with the
     /// sequence number of the intents.
     replaced: Vec<(Seq, KeySpan)>,
+    /// The part of each value that the current read uses. Set only while a [`crate::Projected`] exists.
+    projection: Option<Projection>,
+    key_count: u64,
+    memory: MemoryCharge,
 }
 
-/// A transaction whose reads use only a part of each value. See [`Txn::projected`].
-pub struct Projected<'a>(&'a mut Txn);
-
-impl Deref for Projected<'_> {
-    type Target = Txn;
-
-    fn deref(&self) -> &Txn {
-        self.0
+impl ReadSet {
+    pub(crate) fn charge_to(&mut self, memory: MemoryCharge) {
+        self.memory = memory;
     }
-}
 
-impl DerefMut for Projected<'_> {
-    fn deref_mut(&mut self) -> &mut Txn {
-        self.0
-    }
-}
-
-impl Drop for Projected<'_> {
-    fn drop(&mut self) {
-        self.0.projection = None;
-    }
-}
-
-impl Txn {
-    /// Declares that the gets and scans through the result use only `projection` of each value, or all of it for
-    /// `None`. They still return whole values, but the other parts may be out of date at any later step. The caller
-    /// must therefore not write those back, and must not increment or compare-and-set a key through the result.
-    pub fn projected(&mut self, projection: Option<Projection>) -> Projected<'_> {
+    pub(crate) fn set_projection(&mut self, projection: Option<Projection>) {
         self.projection = projection;
-        Projected(self)
     }
 
-    /// Returns whether another transaction could invalidate a read, because no lock protects it. This is a cheap
-    /// estimate.
-    pub(super) fn has_unlocked_reads(&self) -> bool {
-        let locks = self.heartbeat.locks();
-        let locks = locks.keys();
-        self.reads.span_count > locks.len()
-            || self.reads.spans().take(RECENT_READS).any(|span| !span.is_point() || !locks.contains(&span.start))
-    }
-
-    /// Records that `span` was read. Makes the read set less precise if the user's share of memory does not cover it.
-    pub(super) fn record_read(&mut self, span: KeySpan) {
-        self.keys_read += 1;
-        let reads = &mut self.reads;
-        reads.insert(span, self.projection.as_ref());
-        let Some(memory) = &mut self.lock_memory else { return };
-        if reads.is_replaceable && memory.cover_reads(reads.memory_bytes()).is_err() {
-            reads.widen(WIDENED_KEY_BYTES);
+    /// Records that `span` was read. Makes the set less precise if the user's share of memory does not cover it.
+    pub(crate) fn record(&mut self, span: KeySpan) {
+        self.key_count += 1;
+        self.insert(span, self.projection.clone());
+        if self.is_replaceable && self.memory.try_set(self.memory_bytes()).is_err() {
+            self.widen(WIDENED_KEY_BYTES);
         }
-        if memory.cover_reads(reads.memory_bytes()).is_err() {
-            reads.widen(MINIMAL_KEY_BYTES);
-            if memory.cover_reads(reads.memory_bytes()).is_err() {
-                reads.drop_projections();
-                reads.widen(MINIMAL_KEY_BYTES);
+        if self.memory.try_set(self.memory_bytes()).is_err() {
+            self.widen(MINIMAL_KEY_BYTES);
+            if self.memory.try_set(self.memory_bytes()).is_err() {
+                self.drop_projections();
+                self.widen(MINIMAL_KEY_BYTES);
                 // About one short span is left for each index, which is much smaller than the index's descriptor.
-                memory.charge_reads(reads.memory_bytes());
+                self.memory.set(self.memory_bytes());
             }
         }
     }
 
-    /// Forgets the point reads of the keys of the sorted `writes`. Request `seq` must have made those intents, and have
-    /// found no version above a timestamp at which the reads were valid.
-    pub(super) fn replace_reads(&mut self, writes: &[Mutation], seq: Seq) {
-        let removed = self.reads.remove_points(writes);
-        let replaced = &mut self.reads.replaced;
-        replaced.extend(removed.map(|span| (seq, span)));
-        let oldest = self.savepoints.first().copied().unwrap_or(self.seq);
-        replaced.retain(|(seq, _)| *seq > oldest);
+    /// Counts the keys that were found in a recorded span.
+    pub(crate) const fn count_keys(&mut self, keys: u64) {
+        self.key_count += keys;
     }
-}
 
-impl Reads {
-    pub(super) const fn allow_replacement(&mut self) {
+    /// Returns an estimate of the number of keys that a refresh has to examine.
+    pub(crate) const fn key_count(&self) -> u64 {
+        self.key_count
+    }
+
+    /// Returns a copy of the spans for [`Self::restore`].
+    pub(crate) fn save(&self) -> Self {
+        let (groups, replaced) = (self.groups.clone(), self.replaced.clone());
+        Self { groups, replaced, projection: None, memory: MemoryCharge::default(), ..*self }
+    }
+
+    /// Replaces the spans with the `saved` ones.
+    pub(crate) fn restore(&mut self, saved: Self) {
+        let Self { projection, key_count, memory, .. } = std::mem::take(self);
+        *self = Self { projection, key_count, memory, ..saved };
+    }
+
+    /// Forgets all spans, so that the read timestamp can move without a refresh.
+    pub(crate) fn clear(&mut self) {
+        self.restore(Self::default());
+    }
+
+    /// Estimates whether another transaction could invalidate a read, because none of `locks` protects it.
+    pub(crate) fn has_unlocked(&self, locks: &BTreeSet<Key>) -> bool {
+        self.span_count > locks.len()
+            || self.spans().take(RECENT_READS).any(|span| !span.is_point() || !locks.contains(&span.start))
+    }
+
+    /// Forgets the point reads of the keys of the sorted `intents`. Request `seq` must have written those, and have
+    /// found no version above a timestamp at which the reads were valid.
+    pub(crate) fn replace(&mut self, intents: &[Mutation], seq: Seq, writes: &WriteSet) {
+        let removed = self.remove_points(intents);
+        self.replaced.extend(removed.map(|span| (seq, span)));
+        self.replaced.retain(|(seq, _)| writes.savepoints().first().is_some_and(|oldest| seq > oldest));
+    }
+
+    pub(crate) const fn allow_replacement(&mut self) {
         self.is_replaceable = true;
     }
 
     /// Returns whether there are reads that intents should replace.
-    pub(super) fn are_replaceable(&self) -> bool {
+    pub(crate) fn are_replaceable(&self) -> bool {
         self.is_replaceable && self.span_count > 0
     }
 
-    /// Records again the reads whose intents a rollback to `savepoint` undoes.
-    pub(super) fn restore_replaced(&mut self, savepoint: Seq) {
-        let undone: Vec<_> = self.replaced.extract_if(.., |(seq, _)| *seq > savepoint).collect();
+    /// Records again the reads whose intents a rollback to `savepoint` undoes. All other reads stay.
+    pub(crate) fn roll_back(&mut self, savepoint: Savepoint) {
+        let undone: Vec<_> = self.replaced.extract_if(.., |(seq, _)| *seq > savepoint.seq).collect();
         for (_, span) in undone {
             self.insert(span, None);
         }
@@ -204,27 +203,27 @@ impl Reads {
         Some(KeySpan { start: writes.get(lowest)?.0.detached(), end: writes[highest].0.next() })
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.groups.is_empty()
     }
 
     /// Returns all spans. They are not sorted, and may overlap or be empty.
-    pub(super) fn spans(&self) -> impl Iterator<Item = &KeySpan> + Clone {
+    pub(crate) fn spans(&self) -> impl Iterator<Item = &KeySpan> + Clone {
         self.groups.values().flatten()
     }
 
     /// Returns the spans of each group with their projection, which is `None` if whole values were read.
-    pub(super) fn groups(&self) -> impl Iterator<Item = (Option<&Projection>, &[KeySpan])> {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = (Option<&Projection>, &[KeySpan])> {
         self.groups.iter().map(|((_, projection), spans)| (projection.as_ref(), &spans[..]))
     }
 
     /// Returns whether any new version of `key` invalidates the reads.
-    pub(super) fn has_whole_value(&self, key: &Key) -> bool {
+    pub(crate) fn has_whole_value(&self, key: &Key) -> bool {
         self.groups().any(|(projection, spans)| projection.is_none() && spans.iter().any(|span| span.contains(key)))
     }
 
     /// Returns whether the whole value of `key` is in one of the most recently read spans of its index.
-    pub(super) fn recently_read(&self, key: &Key) -> bool {
+    pub(crate) fn recently_read(&self, key: &Key) -> bool {
         let spans = self.groups.get(&(index_of(key), None)).into_iter().flatten();
         spans.rev().take(RECENT_READS).any(|span| span.contains(key))
     }
@@ -233,9 +232,9 @@ impl Reads {
         (self.span_count + self.groups.len()) * OVERHEAD_BYTES + self.key_bytes + self.projection_bytes
     }
 
-    fn insert(&mut self, span: KeySpan, projection: Option<&Projection>) {
-        let mut group = (index_of(&span.start), projection.cloned());
-        if let Some(projection) = projection.filter(|_| !self.groups.contains_key(&group)) {
+    fn insert(&mut self, span: KeySpan, projection: Option<Projection>) {
+        let mut group = (index_of(&span.start), projection);
+        if let Some(projection) = group.1.as_ref().filter(|_| !self.groups.contains_key(&group)) {
             let bytes = self.projection_bytes + OVERHEAD_BYTES + projection.description.len();
             if bytes <= PROJECTION_BYTES_MAX {
                 self.projection_bytes = bytes;
@@ -261,7 +260,7 @@ impl Reads {
     }
 
     /// Sorts the spans of each group, and merges those that overlap. The set covers the same keys as before.
-    pub(super) fn merge_overlaps(&mut self) {
+    pub(crate) fn merge_overlaps(&mut self) {
         self.groups.values_mut().for_each(merge_overlaps);
         self.measure();
     }
@@ -307,7 +306,7 @@ mod tests {
         for (tables, rows, padding) in [(2_u16, 20_000_u32, 0_usize), (2, 30, 16_000), (400, 3, 1000)] {
             let key = move |table: u16, n: u32| row(2 * table, n * 7919, padding);
             let keys = || (0..rows).flat_map(move |n| (1..=tables).map(move |table| key(table, n)));
-            let mut reads = Reads::default();
+            let mut reads = ReadSet::default();
             for key in keys() {
                 reads.insert(KeySpan::point(key), None);
                 assert!(reads.key_bytes <= KEY_BYTES_MAX, "{} bytes for {tables} tables", reads.key_bytes);
@@ -324,9 +323,9 @@ mod tests {
     #[test]
     fn a_read_counts_as_whole_if_its_projection_is_not_kept() {
         let projection = |bytes| Projection { description: vec![0; bytes].into(), is_same: |_, _, _| true };
-        let mut reads = Reads::default();
-        reads.insert(KeySpan::point(row(1, 1, 0)), Some(&projection(1)));
-        reads.insert(KeySpan::point(row(1, 2, 0)), Some(&projection(PROJECTION_BYTES_MAX)));
+        let mut reads = ReadSet::default();
+        reads.insert(KeySpan::point(row(1, 1, 0)), Some(projection(1)));
+        reads.insert(KeySpan::point(row(1, 2, 0)), Some(projection(PROJECTION_BYTES_MAX)));
         assert_eq!([1, 2].map(|n| reads.has_whole_value(&row(1, n, 0))), [false, true]);
         reads.drop_projections();
         assert_eq!([1, 2].map(|n| reads.has_whole_value(&row(1, n, 0))), [true, true]);

@@ -20,10 +20,11 @@ use flotilla_types::{
 };
 use futures::future::{BoxFuture, OptionFuture, join_all, join3};
 
-use super::operations::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict};
-use super::{REQUEST_BYTES_MAX, Txn};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::{Mutation, write_bytes};
+use crate::txn::parts::GroupWritten;
+use crate::txn::step::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict, unexpected_reply};
+use crate::txn::{REQUEST_BYTES_MAX, Txn, metrics};
 use crate::{KvError, Router};
 
 /// Maximum number of in-flight writes that a staged record may list, and maximum bytes of their keys. A larger
@@ -32,28 +33,28 @@ const IN_FLIGHT_MAX: usize = 512;
 const IN_FLIGHT_BYTES: usize = 64 << 10;
 
 /// Maximum number of keys in one range request. This bounds the time for which it occupies the raftstore thread.
-pub(super) const GROUP_MAX: usize = 1024;
+pub(crate) const GROUP_MAX: usize = 1024;
 /// The same limit for a request that writes intents or resolves locks, where each further request would cost a Raft
 /// command. It exceeds the number of writes in a full buffer of the default size.
-pub(super) const COMMAND_KEYS_MAX: usize = 8192;
+pub(crate) const COMMAND_KEYS_MAX: usize = 8192;
 
 /// A set of writes to distinct keys.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
+pub(crate) struct Writes {
     /// Unconditional writes.
-    pub(super) blind: Vec<Mutation>,
-    pub(super) increments: Vec<Increment>,
+    pub(crate) blind: Vec<Mutation>,
+    pub(crate) increments: Vec<Increment>,
     /// Whether the first attempt is rejected if a key has a version above the read timestamp, even at SERIALIZABLE.
-    pub(super) checks_versions: bool,
+    pub(crate) checks_versions: bool,
 }
 
 /// The result of sending a set of writes.
 #[derive(Debug, Default)]
-pub(super) struct WriteOutcome {
+pub(crate) struct WriteOutcome {
     /// The new value of each incremented counter.
-    pub(super) numbers: BTreeMap<Key, i64>,
+    pub(crate) numbers: BTreeMap<Key, i64>,
     /// The commit timestamp, if the record was staged and all writes are at or below it.
-    pub(super) committed: Option<Timestamp>,
+    pub(crate) committed: Option<Timestamp>,
 }
 
 /// The writes of one range request, and its result.
@@ -75,13 +76,13 @@ impl Writes {
     }
 
     /// Returns the total size of the keys and values, in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         let blind = self.blind.iter().map(|(key, value)| write_bytes(key, value.as_ref()));
         blind.chain(self.increments.iter().map(|increment| write_bytes(&increment.key, None))).sum()
     }
 
     /// Returns whether the writes are few and small enough for a staged record to list them.
-    pub(super) fn may_stage(&self) -> bool {
+    pub(crate) fn may_stage(&self) -> bool {
         self.keys().count() <= IN_FLIGHT_MAX
             && self.keys().map(|key| key.as_bytes().len()).sum::<usize>() <= IN_FLIGHT_BYTES
     }
@@ -90,7 +91,7 @@ impl Writes {
 impl Router {
     /// Divides `keys`, which are sorted and each have the size of their write, into consecutive groups that one request
     /// of the transaction can carry. The groups follow the cached range boundaries, so they may be out of date.
-    pub(super) async fn group_by_range(
+    pub(crate) async fn group_by_range(
         &self,
         header: &TxnHeader,
         keys: &[(&Key, usize)],
@@ -123,7 +124,7 @@ impl Router {
 impl Txn {
     /// Sends all writes concurrently with the next sequence number, and stages the record along with them if `stage` is
     /// set. If it is, the caller must consult the record before reporting an error.
-    pub(super) fn write_parallel(
+    pub(crate) fn write_parallel(
         &mut self,
         writes: Writes,
         stage: bool,
@@ -132,22 +133,21 @@ impl Txn {
     ) -> BoxFuture<'_, Result<WriteOutcome, KvError>> {
         Box::pin(async move {
             let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
-            self.seq = self.seq.next();
-            let mut header = self.header(&first, self.seq, wait)?;
-            self.ignored.record_write(self.seq);
-            self.rely_on_locks(&mut header, writes.keys());
+            let seq = self.writes.next_write_seq();
+            let mut header = self.header(&first, seq, wait)?;
+            self.held.rely_on(&mut header, writes.keys(), &self.writes);
             if writes.checks_versions {
                 // Unlike a row lock, which returns values, a write aborts its transaction in a deadlock.
                 (header.locking.condition, header.locking.omit_values) = (LockIf::Present, true);
             }
             // Increments are reads, so they must not move the read timestamp independently of each other.
             header.can_forward &= !stage && (writes.increments.is_empty() || writes.keys().count() == 1);
-            self.start_heartbeat(header.meta.clone());
+            self.router.start_heartbeat(&mut self.record, &header.meta);
             // Track the keys as locked before sending, because a write may be applied even if its response is lost.
             self.track_locks(writes.keys().cloned())?;
-            let (router, heartbeat, at) = (self.router.clone(), Arc::clone(&self.heartbeat), header.write);
+            let (router, heartbeat, at) = (self.router.clone(), Arc::clone(self.record.heartbeat()), header.write);
             let mut staging = stage.then(|| self.start_staging(&header, &writes));
-            let groups = self.group_writes(&header, writes.blind, deadline).await;
+            let groups = group_writes(&router, &header, writes.blind, deadline).await;
             let key =
                 if stage { carrier_key(&router, &header, &groups, &writes.increments, deadline).await } else { None };
             let carrier =
@@ -186,7 +186,7 @@ impl Txn {
                     self.retry_increment(increment, header.seq, deadline, &mut outcome).await?;
                 }
             }
-            outcome.committed = self.timestamps.filter(|timestamps| staged && timestamps.write == at).map(|_| at);
+            outcome.committed = self.timestamps.get().filter(|timestamps| staged && timestamps.write == at).map(|_| at);
             Ok(outcome)
         })
     }
@@ -197,20 +197,7 @@ impl Txn {
         self.assert_may_commit_at(header.write);
         self.state.send_staging();
         let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
-        Staging { in_flight, lock_spans: self.heartbeat.locks().spans() }
-    }
-
-    /// Divides writes into the groups that are sent concurrently.
-    async fn group_writes(
-        &self,
-        header: &TxnHeader,
-        mut writes: Vec<Mutation>,
-        deadline: Duration,
-    ) -> Vec<Vec<Mutation>> {
-        writes.sort_by(|a, b| a.0.cmp(&b.0));
-        let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
-        let groups = self.router.group_by_range(header, &sizes, COMMAND_KEYS_MAX, deadline).await;
-        groups.into_iter().map(|group| writes[group].to_vec()).collect()
+        Staging { in_flight, lock_spans: self.held.all().spans() }
     }
 
     /// Records the intents that were written. Returns the writes that were rejected because of newer versions, if any,
@@ -223,7 +210,7 @@ impl Txn {
                 Ok(reply) => {
                     self.handle_reply(reply)?;
                     for (key, value) in &writes {
-                        self.confirm_intent(key, Strength::of_write(value.as_ref()), true);
+                        self.held.confirm_intent(key, Strength::of_write(value.as_ref()), true, &self.writes);
                     }
                 }
                 Err(Ok(newer)) => {
@@ -243,12 +230,12 @@ impl Txn {
         first_attempt: &TxnHeader,
         deadline: Duration,
     ) -> Result<(), KvError> {
-        let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+        let (router, heartbeat) = (self.router.clone(), Arc::clone(self.record.heartbeat()));
         for _ in 1..OP_ATTEMPTS_MAX {
             self.refresh_to(newer.max(router.shared.clock.now()?), deadline).await?;
             let mut header = self.header(&writes[0].0, first_attempt.seq, first_attempt.wait)?;
-            self.rely_on_locks(&mut header, writes.iter().map(|(key, _)| key));
-            let groups = self.group_writes(&header, writes, deadline).await;
+            self.held.rely_on(&mut header, writes.iter().map(|(key, _)| key), &self.writes);
+            let groups = group_writes(&router, &header, writes, deadline).await;
             let sent = heartbeat.unless_aborted(write_groups(&router, &header, None, groups, deadline)).await;
             let Some(sent) = sent else { return Err(self.aborted()) };
             let Some(rejected) = self.record_intents(sent)? else { return Ok(()) };
@@ -263,11 +250,9 @@ impl Txn {
             None => Ok(false),
             Some(Ok(Reply::Staged)) => Ok(true),
             Some(Ok(Reply::Ended(Outcome::Aborted))) => Err(self.aborted()),
-            Some(Ok(_)) => Err(self.unexpected_reply()),
+            Some(Ok(_)) => Err(unexpected_reply()),
             Some(Err(Failed::Rejected(TxnRejection::Pushed { above }))) => {
-                if let Some(timestamps) = &mut self.timestamps {
-                    timestamps.write = timestamps.write.max(above.next());
-                }
+                self.timestamps.forward_write(above.next());
                 Ok(false)
             }
             Some(Err(failed)) => Err(failed.into()),
@@ -275,8 +260,8 @@ impl Txn {
     }
 
     fn record_increment(&mut self, key: Key, reply: RangeReply, outcome: &mut WriteOutcome) -> Result<(), KvError> {
-        let (TxnOpResult::Number(value), _) = self.handle_reply(reply)? else { return Err(self.unexpected_reply()) };
-        self.record_read(KeySpan::point(key.clone()));
+        let (TxnOpResult::Number(value), _) = self.handle_reply(reply)? else { return Err(unexpected_reply()) };
+        self.reads.record(KeySpan::point(key.clone()));
         outcome.numbers.insert(key, value);
         Ok(())
     }
@@ -303,24 +288,30 @@ impl Txn {
     }
 
     /// Ends a transaction that is implicitly committed, and marks its record as committed in the background.
-    pub(super) fn finish_parallel_commit(&mut self, at: Timestamp) {
+    pub(crate) fn finish_parallel_commit(&mut self, at: Timestamp) {
         self.mark_committed();
-        assert!(!self.is_large(), "transaction {} has staged its record with condensed locks", self.id);
-        super::metrics::count_commit("parallel");
-        if let Some(meta) = &self.meta {
-            let locks = self.heartbeat.locks().keys().clone();
-            self.router.finish_staged(meta.clone(), at, self.ignored.to_vec(), locks, self.may_be_local());
+        assert!(
+            !self.held.are_condensed(),
+            "transaction {} has staged its record with condensed locks",
+            self.record.id()
+        );
+        metrics::count_commit("parallel");
+        if let Some(meta) = self.record.meta() {
+            let locks = self.held.all().keys().clone();
+            self.router.finish_staged(meta.clone(), at, self.writes.ignored().to_vec(), locks, self.may_be_local());
         }
     }
 
     /// Handles a commit failure. If the record may be staged or committed, first tries to abort it. Returns `error` if
     /// the transaction is aborted, or the commit timestamp if it committed after all.
-    pub(super) async fn abort_or_confirm_commit(
+    pub(crate) async fn abort_or_confirm_commit(
         &mut self,
         error: KvError,
         deadline: Duration,
     ) -> Result<Timestamp, KvError> {
-        let Some(meta) = self.meta.clone().filter(|_| self.state.may_have_committed()) else { return Err(error) };
+        let Some(meta) = self.record.meta().filter(|_| self.state.may_have_committed()).cloned() else {
+            return Err(error);
+        };
         // The failure may have been the deadline itself, so allow some extra time.
         let until = deadline.max(self.router.shared.clock.mono() + GRACE);
         match self.end(&meta, EndKind::Abort, until).await {
@@ -344,6 +335,19 @@ impl Txn {
 
 /// Minimum time allowed for aborting the record after a failed commit, even past the caller's deadline.
 const GRACE: Duration = Duration::from_secs(2);
+
+/// Divides writes into the groups that are sent concurrently.
+async fn group_writes(
+    router: &Router,
+    header: &TxnHeader,
+    mut writes: Vec<Mutation>,
+    deadline: Duration,
+) -> Vec<Vec<Mutation>> {
+    writes.sort_by(|a, b| a.0.cmp(&b.0));
+    let sizes: Vec<_> = writes.iter().map(|(key, value)| (key, write_bytes(key, value.as_ref()))).collect();
+    let groups = router.group_by_range(header, &sizes, COMMAND_KEYS_MAX, deadline).await;
+    groups.into_iter().map(|group| writes[group].to_vec()).collect()
+}
 
 /// Returns the first key of a request that goes to the anchor's range, if there is one.
 async fn carrier_key(
@@ -434,16 +438,8 @@ async fn write_group(
     sent
 }
 
-/// The result of writing a whole group of streamed intents.
-pub(super) struct GroupWritten {
-    /// The highest timestamp of the intents.
-    pub(super) at: Timestamp,
-    /// Whether a store has asked the statement to yield to other requests.
-    pub(super) should_yield: bool,
-}
-
 /// Writes a group of streamed intents. Returns `None` unless all are known to be written.
-pub(super) async fn try_write_group(
+pub(crate) async fn try_write_group(
     router: &Router,
     header: &TxnHeader,
     writes: Vec<Mutation>,

@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use flotilla_types::{
     Command, Key, KeySpan, PackedRows, Processing, RangeDescriptor, Reply, ScanMany, ScanOutput, Scanned, TxnHeader,
-    TxnOp, TxnOpResult, Wait, WorkClass,
+    TxnOp, TxnOpResult, Wait,
 };
 use futures::future::BoxFuture;
 
-use super::operations::{OP_ATTEMPTS_MAX, more_severe};
-use super::uncertainty::lower_limit;
-use super::{Timestamps, Txn};
 use crate::router::send::{Action, Failed, Target};
 use crate::span_scan::{
     Chunk, ChunkLimits, Part, Request, Response, SpanScan, far_end, grown_limit, overlay, take_before,
 };
-use crate::state::txn::buffer::{Mutation, write_bytes};
+use crate::state::txn::buffer::{Mutation, WriteBuffer, write_bytes};
+use crate::txn::Txn;
+use crate::txn::parts::Timestamps;
+use crate::txn::step::{OP_ATTEMPTS_MAX, more_severe, unexpected_reply};
 use crate::{KvError, Router};
 
 /// Maximum number of parts of a scan that have requests in flight.
@@ -94,8 +94,9 @@ impl Txn {
         }
         // A later statement may have replaced the value of an intent that a cursor's request has yet to read. The range
         // would then return the committed row. A statement that hides its writes keeps the earlier values.
-        let has_written = std::mem::replace(&mut scan.write_count, self.write_count) != self.write_count;
-        if has_written && self.stream.read_seq().is_none() {
+        let write_count = self.writes.write_count();
+        let has_written = std::mem::replace(&mut scan.write_count, write_count) != write_count;
+        if has_written && self.writes.read_seq().is_none() {
             scan.parts.iter_mut().for_each(|part| part.request = None);
         }
         scan.requests().for_each(|request| request.is_inherited = true);
@@ -110,7 +111,7 @@ impl Txn {
         deadline: Duration,
     ) -> Result<Option<ScanOutput>, KvError> {
         self.resume_scan(scan, wait, deadline).await?;
-        let (cutoff, heartbeat) = (self.router.halfway_to(deadline), Arc::clone(&self.heartbeat));
+        let (cutoff, heartbeat) = (self.router.halfway_to(deadline), Arc::clone(self.record.heartbeat()));
         let (mut moves, mut has_waited) = (0, false);
         loop {
             self.reach_deferred_limit(deadline).await?;
@@ -120,9 +121,13 @@ impl Txn {
             // With concurrent writers, an uncertain version in a later chunk could force a refresh of the first ones,
             // which would fail. A transaction that has read nothing else avoids that by moving to its limit.
             let has_more = limits.rows_max == 0 && scan.parts.iter().any(|part| !part.spans.is_empty());
-            if is_first_read && !self.reads.is_empty() && has_more && !self.is_certain_in(scan.spans_to_read()) {
+            if is_first_read
+                && !self.reads.is_empty()
+                && has_more
+                && !self.timestamps.is_certain_in(scan.spans_to_read())
+            {
                 if limits.is_restartable {
-                    self.defer_limit();
+                    self.timestamps.defer_limit(|| self.router.join_clock_poll_if_near());
                     scan.has_deferred_limit = true;
                 } else {
                     let spans = scan.spans_to_read().cloned().collect();
@@ -157,19 +162,12 @@ impl Txn {
         }
     }
 
-    /// Records that a scan does not wait for the uncertainty limit, and starts the poll that lowers it, unless
-    /// that would cross a WAN.
-    pub(super) fn defer_limit(&mut self) {
-        self.start_clock_poll();
-        self.has_deferred_limit = true;
-    }
-
     /// Moves the read timestamp to the uncertainty limit that a scan has not waited for, once that takes no wait. The
     /// refresh is cheaper now than later, and less likely to fail.
     async fn reach_deferred_limit(&mut self, deadline: Duration) -> Result<(), KvError> {
         let Timestamps { limit, .. } = self.timestamps()?;
-        if self.has_deferred_limit && self.router.shared.clock.now()? > limit {
-            self.has_deferred_limit = false;
+        if self.timestamps.has_deferred_limit() && self.router.shared.clock.now()? > limit {
+            self.timestamps.clear_deferred_limit();
             self.refresh_to(limit, deadline).await?;
         }
         Ok(())
@@ -194,8 +192,10 @@ impl Txn {
                     read = read.max(at);
                     replies.push((index, at, reply, end, request.own_writes));
                 }
-                Some(Err(Failed::Uncertain(existing))) if existing > before && !self.is_certain_in(&part.spans) => {
-                    read = read.max(self.above_uncertain(existing)?);
+                Some(Err(Failed::Uncertain(existing)))
+                    if existing > before && !self.timestamps.is_certain_in(&part.spans) =>
+                {
+                    read = read.max(self.timestamps.above_uncertain(existing, &*self.router.shared.clock)?);
                 }
                 // The timestamps have moved since, or the request may have failed only because of its earlier deadline.
                 Some(Err(Failed::Uncertain(_))) | None => {}
@@ -219,7 +219,7 @@ impl Txn {
         }
         for (index, _, reply, end, own_writes) in replies.into_iter().filter(|(_, at, ..)| *at == read) {
             let (TxnOpResult::Scanned(scanned), _) = self.handle_reply(reply)? else {
-                return Err(self.unexpected_reply());
+                return Err(unexpected_reply());
             };
             let Scanned { output, resume, .. } = *scanned;
             let position = resume.unwrap_or(end);
@@ -231,15 +231,15 @@ impl Txn {
                     scan.parts[index].is_declined = true;
                     continue;
                 }
-                (_, None) => return Err(self.unexpected_reply()),
+                (_, None) => return Err(unexpected_reply()),
             };
             let part = &mut scan.parts[index];
-            let is_empty = self.meta.is_some() && output.size_bytes() == 0;
+            let is_empty = self.record.meta().is_some() && output.size_bytes() == 0;
             part.empty_responses = if is_empty { part.empty_responses.saturating_add(1) } else { 0 };
             let spans = take_before(&mut part.spans, &position, scan.reverse);
-            spans.iter().for_each(|span| self.record_read(span.clone()));
-            self.keys_read += output.rows_read();
-            self.scanned.add(output.rows_read(), output.size_bytes() as u64);
+            spans.iter().for_each(|span| self.reads.record(span.clone()));
+            self.reads.count_keys(output.rows_read());
+            self.statement.count_scanned(output.rows_read(), output.size_bytes() as u64);
             part.chunks.push_back(Chunk { output, spans });
         }
         Ok(())
@@ -258,9 +258,8 @@ impl Txn {
         let is_next = |index: usize, part: &Part| index == 0 && part.chunks.is_empty();
         let ahead = scan.parts.iter().enumerate().filter(|(index, part)| !is_next(*index, part));
         let mut ahead_bytes: u64 = ahead.map(|(_, part)| part.memory_bytes()).sum();
-        // Other transactions may be waiting for the locks of this one.
-        let class = if self.meta.is_some() { WorkClass::Foreground } else { self.work_class.max(self.scanned.class()) };
-        let chunks = if self.scanned.class() == WorkClass::Background { PROCESSED_CHUNKS } else { 1 };
+        let class = self.statement.scan_class(&self.record);
+        let chunks = if self.statement.has_large_scan() { PROCESSED_CHUNKS } else { 1 };
         let (router, mut in_flight) = (self.router.in_class(class), scan.requests().count());
         let mut next_index = 0;
         while let Some(part) = scan.parts.get(next_index) {
@@ -292,12 +291,12 @@ impl Txn {
             {
                 scan.divide_part(index, far_end(&owner.span, scan.reverse));
             }
-            self.seq = self.seq.next();
-            let mut header = self.header(&start, self.seq, wait)?;
+            let seq = self.writes.next_seq();
+            let mut header = self.header(&start, seq, wait)?;
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= may_forward && !(header.historical && scan.parts[index].has_started);
-            let (spans, own_writes) = self.next_spans(&scan.parts[index], scan.reverse);
-            lower_limit(&mut header, self.local_limit.as_deref(), &spans);
+            let (spans, own_writes) = next_spans(self.writes.buffer(), &scan.parts[index], scan.reverse);
+            self.timestamps.lower_limit(&mut header, &spans);
             let processing = scan.program.clone().map(|program| Processing {
                 program,
                 own_writes: own_writes.clone(),
@@ -319,36 +318,33 @@ impl Txn {
         }
         Ok(())
     }
+}
 
-    /// Returns the spans for the next request of `part`, and the buffered writes in them.
-    fn next_spans(&self, part: &Part, reverse: bool) -> (Vec<KeySpan>, Vec<Mutation>) {
-        let (mut spans, mut writes, mut bytes) = (Vec::new(), Vec::<Mutation>::new(), 0);
-        for span in part.spans.iter().take(SPANS_MAX) {
+/// Returns the spans for the next request of `part`, and the buffered writes in them.
+fn next_spans(buffer: &WriteBuffer, part: &Part, reverse: bool) -> (Vec<KeySpan>, Vec<Mutation>) {
+    let (mut spans, mut writes, mut bytes) = (Vec::new(), Vec::<Mutation>::new(), 0);
+    for span in part.spans.iter().take(SPANS_MAX) {
+        if bytes >= REQUEST_BYTES {
+            break;
+        }
+        let mut span = span.clone();
+        bytes += span.start.as_bytes().len() + span.end.as_bytes().len();
+        let mut own: Vec<_> = buffer.newest_in(&span).collect();
+        if reverse {
+            own.reverse();
+        }
+        for (key, value) in own {
+            writes.push((key.clone(), value.cloned()));
+            bytes += write_bytes(key, value);
             if bytes >= REQUEST_BYTES {
+                span =
+                    if reverse { KeySpan { start: key.clone(), ..span } } else { KeySpan { end: key.next(), ..span } };
                 break;
             }
-            let mut span = span.clone();
-            bytes += span.start.as_bytes().len() + span.end.as_bytes().len();
-            let mut own: Vec<_> = self.buffer.newest_in(&span).collect();
-            if reverse {
-                own.reverse();
-            }
-            for (key, value) in own {
-                writes.push((key.clone(), value.cloned()));
-                bytes += write_bytes(key, value);
-                if bytes >= REQUEST_BYTES {
-                    span = if reverse {
-                        KeySpan { start: key.clone(), ..span }
-                    } else {
-                        KeySpan { end: key.next(), ..span }
-                    };
-                    break;
-                }
-            }
-            spans.push(span);
         }
-        (spans, writes)
+        spans.push(span);
     }
+    (spans, writes)
 }
 
 /// Polls the requests of `scan`. Returns how many have their response, and how many do not.

@@ -23,7 +23,7 @@
 
 use flotilla_types::{Key, TxnMeta};
 
-use super::metrics::Cause;
+use crate::txn::metrics::Cause;
 use crate::{KvError, RetryReason};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -43,7 +43,7 @@ enum Phase {
 
 /// The progress of a transaction towards its outcome, and the requests whose effects the coordinator does not know.
 #[derive(Debug, Default)]
-pub(super) struct CommitState {
+pub(crate) struct CommitState {
     phase: Phase,
     /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
     cause: Option<Cause>,
@@ -58,38 +58,38 @@ pub(super) struct CommitState {
 }
 
 impl CommitState {
-    pub(super) fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.phase == Phase::Active && !self.has_unfinished_write
     }
 
-    pub(super) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.phase == Phase::Failed
     }
 
-    pub(super) const fn has_ended(&self) -> bool {
+    pub(crate) const fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Committed | Phase::Aborted | Phase::Unknown)
     }
 
     /// Returns whether the transaction has committed, or may have. If so, it must not be reported as failed.
-    pub(super) const fn may_have_committed(&self) -> bool {
+    pub(crate) const fn may_have_committed(&self) -> bool {
         matches!(self.phase, Phase::Committing | Phase::Committed | Phase::Unknown)
     }
 
     /// Returns whether a commit or staging request may have created the transaction record.
-    pub(super) const fn has_sent_commit(&self) -> bool {
+    pub(crate) const fn has_sent_commit(&self) -> bool {
         self.commit_requests > 0
     }
 
-    pub(super) const fn lock_in_flight(&self) -> Option<&(TxnMeta, Key)> {
+    pub(crate) const fn lock_in_flight(&self) -> Option<&(TxnMeta, Key)> {
         self.lock_in_flight.as_ref()
     }
 
-    pub(super) const fn cause(&self) -> Option<Cause> {
+    pub(crate) const fn cause(&self) -> Option<Cause> {
         self.cause
     }
 
     /// Returns an error unless the transaction can take another step.
-    pub(super) fn check_active(&self) -> Result<(), KvError> {
+    pub(crate) fn check_active(&self) -> Result<(), KvError> {
         self.check_not_interrupted()?;
         match self.phase {
             Phase::Active => Ok(()),
@@ -102,7 +102,7 @@ impl CommitState {
     ///
     /// Any subset of that step's requests may take effect, even later, so a commit could apply a part of the step,
     /// unless a rollback to a savepoint has undone it.
-    pub(super) fn check_not_interrupted(&self) -> Result<(), KvError> {
+    pub(crate) fn check_not_interrupted(&self) -> Result<(), KvError> {
         if !self.has_unfinished_write {
             return Ok(());
         }
@@ -112,36 +112,36 @@ impl CommitState {
 
     /// Records that a write or a locking read is about to send requests. The transaction counts as interrupted until
     /// [`Self::finish_write`], which must follow on every path, including errors.
-    pub(super) fn start_write(&mut self) {
+    pub(crate) fn start_write(&mut self) {
         assert!(self.is_active(), "a transaction cannot start a write in state {self:?}");
         self.has_unfinished_write = true;
     }
 
     /// Ends an interrupted step, if there is one, whose effects the caller is about to roll back. Returns the lock that
     /// it may have acquired without tracking it.
-    pub(super) fn undo_interruption(&mut self) -> Option<(TxnMeta, Key)> {
+    pub(crate) fn undo_interruption(&mut self) -> Option<(TxnMeta, Key)> {
         self.has_unfinished_write = false;
         self.lock_in_flight.take()
     }
 
     /// Records that the step has a result, which may be an error. May be called without [`Self::start_write`].
-    pub(super) fn finish_write(&mut self) {
+    pub(crate) fn finish_write(&mut self) {
         self.has_unfinished_write = false;
     }
 
     /// Records that an operation is about to be sent. `lock` is `None` if it locks nothing.
-    pub(super) fn send_op(&mut self, lock: Option<(TxnMeta, Key)>) {
+    pub(crate) fn send_op(&mut self, lock: Option<(TxnMeta, Key)>) {
         self.transition("send an operation", &[Phase::Active], Phase::Active);
         self.lock_in_flight = lock;
     }
 
     /// Records that the operation has a result. The caller tracks its lock from here on.
-    pub(super) fn finish_op(&mut self) {
+    pub(crate) fn finish_op(&mut self) {
         self.lock_in_flight = None;
     }
 
     /// Records `error` as the cause of the abort, for metrics.
-    pub(super) fn record_cause(&mut self, error: &KvError) {
+    pub(crate) fn record_cause(&mut self, error: &KvError) {
         // `TxnFailed` only follows from an earlier error, which is the real cause.
         if *error != KvError::TxnFailed {
             self.cause = Some(error.into());
@@ -149,7 +149,7 @@ impl CommitState {
     }
 
     /// Records an error after which only a rollback is allowed. No error can revoke a commit that has been sent.
-    pub(super) fn fail(&mut self, error: &KvError) {
+    pub(crate) fn fail(&mut self, error: &KvError) {
         if self.phase != Phase::Committing {
             self.transition("fail", &[Phase::Active, Phase::Failed], Phase::Failed);
         }
@@ -157,20 +157,20 @@ impl CommitState {
     }
 
     /// Makes the transaction usable again, after the effects of any failed operation have been undone.
-    pub(super) fn recover(&mut self) {
+    pub(crate) fn recover(&mut self) {
         self.transition("recover", &[Phase::Active, Phase::Failed], Phase::Active);
         self.cause = None;
     }
 
     /// Records that a commit request is about to be sent.
-    pub(super) fn send_commit(&mut self) {
+    pub(crate) fn send_commit(&mut self) {
         self.transition("send a commit", &[Phase::Active, Phase::Committing], Phase::Committing);
         self.commit_requests += 1;
     }
 
     /// Records that a staging request is about to be sent. There can be only one: a node that recovers the transaction
     /// decides by the writes that the record lists, so that list must not change.
-    pub(super) fn send_staging(&mut self) {
+    pub(crate) fn send_staging(&mut self) {
         assert!(!self.staging_sent, "a transaction cannot stage its record twice");
         self.send_commit();
         self.staging_sent = true;
@@ -182,29 +182,29 @@ impl CommitState {
     /// If it was the only commit request, the transaction has certainly not committed. It becomes `Failed`, and the
     /// error can be reported without asking the record. Otherwise it stays `Committing`, because a duplicate of an
     /// earlier request may still succeed.
-    pub(super) fn record_final_rejection(&mut self) {
+    pub(crate) fn record_final_rejection(&mut self) {
         let next = if self.commit_requests > 1 { Phase::Committing } else { Phase::Failed };
         self.transition("have its commit rejected", &[Phase::Committing], next);
         self.commit_requests -= 1;
     }
 
     /// Ends a transaction whose record is committed, explicitly or implicitly.
-    pub(super) fn commit(&mut self) {
+    pub(crate) fn commit(&mut self) {
         self.transition("commit", &[Phase::Committing], Phase::Committed);
     }
 
     /// Ends a transaction that has no record, and therefore commits without a request.
-    pub(super) fn commit_read_only(&mut self) {
+    pub(crate) fn commit_read_only(&mut self) {
         self.transition("commit without a record", &[Phase::Active], Phase::Committed);
     }
 
     /// Ends a transaction whose record was found to be aborted after a commit had been sent.
-    pub(super) fn confirm_abort(&mut self) {
+    pub(crate) fn confirm_abort(&mut self) {
         self.transition("confirm an abort", &[Phase::Committing], Phase::Aborted);
     }
 
     /// Ends the transaction without a response from its record. That is an abort only if no commit has been sent.
-    pub(super) fn abandon(&mut self) {
+    pub(crate) fn abandon(&mut self) {
         let next = if self.may_have_committed() { Phase::Unknown } else { Phase::Aborted };
         self.transition("be abandoned", &[Phase::Active, Phase::Failed, Phase::Committing], next);
     }
