@@ -10,7 +10,7 @@
 //! get, write, scan, delete_range, split, Txn, ...                    read.rs, write.rs, admin.rs, txn/
 //!   │ split by range
 //!   ▼
-//! retry loop (same request id; next replica, or back off)            router/send.rs, backoff.rs
+//! retry loop (same request id; next replica, or back off)            router/send/, backoff.rs
 //!   ├─ which range?    cache ─► meta2 ─► meta1 ─► Transport::root    router/cache.rs, router/lookup.rs
 //!   ├─ which replica?  leader hints, circuit breakers                router/replicas.rs
 //!   ├─ which path?     directly, or through another node             router/relay.rs

@@ -1,7 +1,7 @@
 //! Records what the router does for one request, so that a slow request can be explained.
 //!
 //! [`Trace::collect`] puts a trace into a thread-local variable for the duration of each poll of the request's future,
-//! and the router's retry loop (router/send.rs) adds to it. This needs no allocation and no extra parameter. Work in
+//! and the router's retry loop (router/send/) adds to it. This needs no allocation and no extra parameter. Work in
 //! other tasks, such as heartbeats and lock cleanup, is not recorded. A trace contains no keys and no values.
 //!
 //! A [`Trace`] is a summary for the slow request log and `EXPLAIN ANALYZE`, and does not depend on sampling. A request

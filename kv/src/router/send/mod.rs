@@ -30,6 +30,8 @@
 //! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result. A
 //! transaction's read that waits for a lock until shortly before its deadline always fails as `Locked`.
 
+mod result;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -182,8 +184,30 @@ struct Sent {
     relayed: bool,
 }
 
+/// The replica that an attempt goes to.
+#[derive(Clone, Copy)]
+struct Choice {
+    store: StoreId,
+    /// Whether the holder of a read lease could serve the command.
+    suits_holder: bool,
+    /// Whether `store` was chosen as such a holder.
+    is_holder: bool,
+    /// The cached leader at the time of the choice.
+    leader: Option<StoreId>,
+}
+
 /// The retry state of one request.
 struct Attempts {
+    /// The monotonic time at which the lookup for the current attempt began.
+    began: Duration,
+    /// A descriptor that may be stale and must be looked up again.
+    suspect: Option<Arc<RangeDescriptor>>,
+    /// Whether `build` has rejected a descriptor. Its next rejection is final.
+    was_rejected: bool,
+    /// Whether the request may still go to the holder of a read lease.
+    tries_holder: bool,
+    /// The monotonic time at which this node first appeared to be cut off from the range.
+    cut_off_since: Option<Duration>,
     /// The stores tried in the current round.
     tried: SmallVec<[StoreId; 4]>,
     /// The tried stores that responded `NotLeaseholder` without naming a leader outside the descriptor. If they form a
@@ -221,6 +245,11 @@ struct Attempts {
 impl Attempts {
     fn new(backoff: Backoff, overload_retries: u32) -> Self {
         Self {
+            began: Duration::ZERO,
+            suspect: None,
+            was_rejected: false,
+            tries_holder: true,
+            cut_off_since: None,
             tried: SmallVec::new(),
             electing: SmallVec::new(),
             term: None,
@@ -253,11 +282,11 @@ impl Attempts {
     }
 
     /// Returns the error to report when the deadline has passed.
-    fn into_deadline_error(self) -> KvError {
-        if let Some(by) = self.blocked_by {
+    fn deadline_error(&mut self) -> KvError {
+        if let Some(by) = self.blocked_by.take() {
             return KvError::Locked(by);
         }
-        match (self.maybe_applied, self.last) {
+        match (self.maybe_applied.take(), self.last.take()) {
             (Some(message), _) => KvError::Ambiguous { message },
             (None, Some(last)) => last,
             (None, None) => KvError::DeadlineExceeded { message: "the request was never sent".to_owned() },
@@ -294,6 +323,23 @@ impl Attempts {
         Next::Route
     }
 
+    /// Records that the last attempt of `command` may have been applied, for the reason in `message`.
+    fn record_unknown_result(&mut self, command: &Command, message: String) {
+        if !only_reads(command) {
+            self.maybe_applied = Some(message);
+        }
+    }
+
+    /// Retries after `pause` because a replica is busy. A retry that `is_counted` fails with `error` if none is left.
+    fn pause_for(&mut self, error: KvError, pause: Duration, is_counted: bool) -> Next {
+        if is_counted && self.overload_retries == 0 {
+            return self.reject(error);
+        }
+        self.overload_retries -= u32::from(is_counted);
+        self.last = Some(error);
+        Next::Pause(pause)
+    }
+
     /// Fails the request with `error`, or as ambiguous if an earlier attempt may have been applied.
     fn reject(&self, error: KvError) -> Next {
         Next::Fail(Failed::Kv(match &self.maybe_applied {
@@ -319,25 +365,6 @@ fn duplicate_may_contradict(command: &Command, reply: &Reply) -> bool {
         (_, Reply::Txn { result: TxnOpResult::Compared { swapped: false, .. }, .. }) => true,
         _ => false,
     }
-}
-
-/// Describes the error that `store` responded with, for a caller whose request fails because of it.
-fn describe(error: &RangeError, store: StoreId) -> String {
-    match error {
-        // The error's own text would refer the caller to the store that has just rejected the request.
-        RangeError::NotLeaseholder { range, leader, .. } if *leader == Some(store) => format!(
-            "the leader of {range} is on {store} but has no valid lease, probably because it cannot reach a quorum of \
-             the replicas; see `flotilla node ls`"
-        ),
-        _ => error.to_string(),
-    }
-}
-
-/// Returns the lock for which `command` has waited until it timed out, if it is a transaction's read, locking or not.
-fn blocker_of_read<'a>(command: &Command, error: &'a SendError) -> Option<&'a LockedBy> {
-    let SendError::Range(RangeError::Txn(TxnRejection::LockTimeout(by))) = error else { return None };
-    let Command::Txn { op, .. } = command else { return None };
-    matches!(op, TxnOp::Get { .. } | TxnOp::GetMany { .. } | TxnOp::Scan { .. } | TxnOp::ScanMany(_)).then_some(by)
 }
 
 /// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
@@ -375,98 +402,35 @@ impl Router {
         Box::pin(async move {
             let shared = &self.shared;
             let mut attempts = Attempts::new(self.backoff(), overload_retries);
-            let (mut looked_up_again, mut tries_holder) = (false, true);
-            // A descriptor that may be stale and must be looked up again.
-            let mut suspect: Option<Arc<RangeDescriptor>> = None;
-            let mut cut_off_since = None;
             loop {
-                let began = shared.clock.mono();
-                if began >= deadline {
-                    return Err(attempts.into_deadline_error().into());
+                attempts.began = shared.clock.mono();
+                if attempts.began >= deadline {
+                    return Err(attempts.deadline_error().into());
                 }
-                let found = match suspect.take_if(|_| !looked_up_again) {
-                    // Boxed, so that the rare lookup does not enlarge the future of every request.
-                    Some(suspect) => Ok(Box::pin(self.find_again(target, suspect, deadline)).await),
-                    None => self.find_unless_suspect(target, suspect.as_ref(), deadline).await,
-                };
-                let descriptor = match found {
-                    Ok(found) => {
-                        suspect = None;
-                        // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
-                        if shared.clock.mono().saturating_sub(began) >= shared.config.backoff_max {
-                            let electing = std::mem::take(&mut attempts.electing);
-                            attempts.tried.retain(|store| !electing.contains(store));
-                        }
-                        found
-                    }
-                    Err(error) => {
-                        let unreachable = matches!(error, KvError::Unavailable { range: Some(_), .. });
-                        attempts.last.get_or_insert(error);
-                        self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                        if unreachable && self.is_cut_off() {
-                            return Err(attempts.into_deadline_error().into());
-                        }
-                        continue;
-                    }
-                };
+                let Some(descriptor) = self.look_up(target, deadline, &mut attempts).await? else { continue };
                 let mut command = match build(&descriptor) {
                     Action::Send(command) => command,
-                    Action::Reject(error) if looked_up_again => match attempts.reject(error) {
+                    Action::Reject(error) if attempts.was_rejected => match attempts.reject(error) {
                         Next::Fail(failed) => return Err(failed),
                         _ => continue,
                     },
                     Action::Reject(_) => {
-                        looked_up_again = true;
-                        suspect = Some(descriptor);
+                        attempts.was_rejected = true;
+                        attempts.suspect = Some(descriptor);
                         continue;
                     }
                 };
                 // The lookup may have taken the remaining time. A write that is sent now could only become ambiguous.
                 if shared.clock.mono() >= deadline {
-                    return Err(attempts.into_deadline_error().into());
+                    return Err(attempts.deadline_error().into());
                 }
-                let near = if attempts.tried.is_empty() { self.nearest(&descriptor, &command) } else { None };
-                let suits_holder = self.prepare_for_holder(&descriptor, &mut command);
-                let seeks_holder = suits_holder && tries_holder && near.is_none();
-                let holder = if seeks_holder { self.near_holder(&descriptor, &attempts.tried) } else { None };
-                let (near, leader) = (near.or(holder), shared.replicas.leader(descriptor.range));
-                let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.tried, shared.clock.mono()));
-                let Some(store) = chosen else {
-                    // No replica is left to try. Unless an election explains that, the replicas may have moved.
-                    if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
-                        suspect = Some(Arc::clone(&descriptor));
-                    }
-                    // A store that its breaker has excluded may have become reachable through another node.
-                    let stores = descriptor.replicas.iter().map(|replica| replica.store);
-                    stores.filter(|store| !attempts.tried.contains(store)).for_each(|store| self.search_route(store));
-                    attempts.new_round();
-                    attempts.last.get_or_insert_with(|| KvError::Unavailable {
-                        range: Some(descriptor.range),
-                        message: "no replica of the range responds".to_owned(),
-                    });
-                    self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
-                    if self.has_lost_quorum(&descriptor) || self.is_cut_off_from(&descriptor) {
-                        // The request does not wait for a lookup, which probably cannot succeed either.
-                        if let Some(suspect) = suspect.take() {
-                            self.find_again_in_background(suspect);
-                        }
-                        if !self.waits_for_relay(*cut_off_since.get_or_insert(began)) {
-                            return Err(attempts.into_deadline_error().into());
-                        }
-                    }
+                let Some(choice) = self.choose_replica(&descriptor, &mut command, &attempts) else {
+                    self.end_round(&descriptor, deadline, &mut attempts).await?;
                     continue;
                 };
-                let next = match self.attempt(store, &descriptor, &command, deadline, &mut attempts).await {
+                let next = match self.attempt(choice.store, &descriptor, &command, deadline, &mut attempts).await {
                     Ok(reply) => {
-                        shared.replicas.record_response(descriptor.range, store);
-                        if command.historical_timestamp().is_some() {
-                            // Any replica may have served it.
-                        } else if holder.is_some() && leader.is_some() {
-                            shared.holders.record_success(descriptor.range, store, shared.clock.mono());
-                        } else if !suits_holder || shared.replicas.leader(descriptor.range) == leader {
-                            // This may be a holder, which responds like the leader, so it replaces no newer hint.
-                            shared.replicas.record_leader(descriptor.range, store);
-                        }
+                        self.record_success(choice, descriptor.range, &command);
                         // An unanswered attempt may still be in flight and find its condition satisfied.
                         return match attempts.maybe_applied {
                             Some(message) if duplicate_may_contradict(&command, &reply.reply) => {
@@ -476,36 +440,103 @@ impl Router {
                         };
                     }
                     Err(error) => {
-                        let blocker = blocker_of_read(&command, &error);
-                        if let Some(by) = blocker {
-                            attempts.last_blocker = Some(by.clone());
-                        }
-                        // A read may also have been queued behind the resolution of the locks.
-                        let has_expired = matches!(error, SendError::Range(RangeError::DeadlineExceeded { .. }));
-                        // The next attempt may be twice as long as this one, and its response may be late.
-                        let mono = shared.clock.mono();
-                        let shortly = shared.config.unavailable_timeout.max(mono.saturating_sub(began) * 3);
-                        if (blocker.is_some() || has_expired) && deadline.saturating_sub(mono) < shortly {
-                            attempts.blocked_by.clone_from(&attempts.last_blocker);
-                        }
-                        tries_holder &= match &error {
-                            SendError::Range(error) if suits_holder => {
-                                self.find_new_holders(&descriptor, store, error);
-                                shared.holders.record_rejection(descriptor.range, store, error, holder.is_some(), mono)
-                            }
-                            _ => false,
-                        };
-                        self.handle_failure(error, store, &descriptor, &command, &mut attempts)
+                        self.record_lock_wait(&error, &command, deadline, &mut attempts);
+                        self.handle_failure(error, choice, &descriptor, &command, &mut attempts)
                     }
                 };
                 match next {
-                    Next::Replica => attempts.tried.push(store),
+                    Next::Replica => attempts.tried.push(choice.store),
                     Next::Route => attempts.new_round(),
                     Next::Pause(time) => self.pause(shared.rng.jitter(time * 2), deadline).await,
                     Next::Fail(failed) => return Err(failed),
                 }
             }
         })
+    }
+
+    /// Returns the descriptor for the next attempt, or `None` after a failed lookup and a backoff. Fails if this node
+    /// is cut off.
+    async fn look_up(
+        &self,
+        target: &Target,
+        deadline: Duration,
+        attempts: &mut Attempts,
+    ) -> Result<Option<Arc<RangeDescriptor>>, KvError> {
+        let shared = &self.shared;
+        let found = match attempts.suspect.take_if(|_| !attempts.was_rejected) {
+            // Boxed, so that the rare lookup does not enlarge the future of every request.
+            Some(suspect) => Ok(Box::pin(self.find_again(target, suspect, deadline)).await),
+            None => self.find_unless_suspect(target, attempts.suspect.as_ref(), deadline).await,
+        };
+        match found {
+            Ok(found) => {
+                attempts.suspect = None;
+                // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
+                if shared.clock.mono().saturating_sub(attempts.began) >= shared.config.backoff_max {
+                    let electing = std::mem::take(&mut attempts.electing);
+                    attempts.tried.retain(|store| !electing.contains(store));
+                }
+                Ok(Some(found))
+            }
+            Err(error) => {
+                let unreachable = matches!(error, KvError::Unavailable { range: Some(_), .. });
+                attempts.last.get_or_insert(error);
+                self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
+                if unreachable && self.is_cut_off() {
+                    return Err(attempts.deadline_error());
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    /// Chooses the replica for the next attempt, and adapts `command` to it. Returns `None` if none is left to try.
+    fn choose_replica(
+        &self,
+        descriptor: &RangeDescriptor,
+        command: &mut Command,
+        attempts: &Attempts,
+    ) -> Option<Choice> {
+        let Shared { clock, replicas, .. } = &*self.shared;
+        let near = if attempts.tried.is_empty() { self.nearest(descriptor, command) } else { None };
+        let suits_holder = self.prepare_for_holder(descriptor, command);
+        let seeks_holder = suits_holder && attempts.tries_holder && near.is_none();
+        let holder = if seeks_holder { self.near_holder(descriptor, &attempts.tried) } else { None };
+        let (near, leader) = (near.or(holder), replicas.leader(descriptor.range));
+        let store = near.or_else(|| replicas.choose(descriptor, &attempts.tried, clock.mono()))?;
+        Some(Choice { store, suits_holder, is_holder: holder.is_some(), leader })
+    }
+
+    /// Backs off after all replicas have been tried. Fails if this node is cut off from the range's quorum.
+    async fn end_round(
+        &self,
+        descriptor: &Arc<RangeDescriptor>,
+        deadline: Duration,
+        attempts: &mut Attempts,
+    ) -> Result<(), KvError> {
+        // Unless an election explains the failures, the replicas may have moved.
+        if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
+            attempts.suspect = Some(Arc::clone(descriptor));
+        }
+        // A store that its breaker has excluded may have become reachable through another node.
+        let stores = descriptor.replicas.iter().map(|replica| replica.store);
+        stores.filter(|store| !attempts.tried.contains(store)).for_each(|store| self.search_route(store));
+        attempts.new_round();
+        attempts.last.get_or_insert_with(|| KvError::Unavailable {
+            range: Some(descriptor.range),
+            message: "no replica of the range responds".to_owned(),
+        });
+        self.pause(attempts.backoff.next_delay(&self.shared.rng), deadline).await;
+        if self.has_lost_quorum(descriptor) || self.is_cut_off_from(descriptor) {
+            // The request does not wait for a lookup, which probably cannot succeed either.
+            if let Some(suspect) = attempts.suspect.take() {
+                self.find_again_in_background(suspect);
+            }
+            if !self.waits_for_relay(*attempts.cut_off_since.get_or_insert(attempts.began)) {
+                return Err(attempts.deadline_error());
+            }
+        }
+        Ok(())
     }
 
     /// Returns the nearest replica if `command` reads at a timestamp old enough to be closed on followers. A follower
@@ -645,163 +676,6 @@ impl Router {
         (limit, timeout.min(available), wait.min(left))
     }
 
-    /// Records that the path of an attempt to `store` has failed, and searches for another. Returns false if the
-    /// attempt went directly and a route has been found since, so that the failure does not apply to later attempts.
-    fn record_path_failure(&self, store: StoreId, sent: Sent) -> bool {
-        if sent.relayed {
-            self.shared.routes.remove(store);
-        }
-        self.search_route(store);
-        self.shared.routes.get(store).is_none()
-    }
-
-    /// Updates the routing state after a failed attempt and decides how to continue.
-    fn handle_failure(
-        &self,
-        error: SendError,
-        store: StoreId,
-        descriptor: &RangeDescriptor,
-        command: &Command,
-        attempts: &mut Attempts,
-    ) -> Next {
-        let shared = &self.shared;
-        let (range, mono) = (descriptor.range, shared.clock.mono());
-        let previous_store = attempts.last_store.replace(store);
-        let error = match error {
-            SendError::Range(error) => error,
-            SendError::NotSent(message) => {
-                if self.record_path_failure(store, attempts.sent) {
-                    shared.replicas.open_breaker(range, store, mono);
-                }
-                attempts.last = Some(KvError::Unavailable { range: Some(range), message });
-                return Next::Replica;
-            }
-            SendError::Lost(message) => {
-                if !attempts.sent.conclusive {
-                    self.search_route(store);
-                } else if self.record_path_failure(store, attempts.sent) {
-                    shared.replicas.mark_unresponsive(store, mono);
-                    shared.replicas.open_breaker(range, store, mono);
-                }
-                attempts.unanswered += 1;
-                attempts.last = Some(KvError::Unavailable { range: Some(range), message: message.clone() });
-                if !only_reads(command) {
-                    attempts.maybe_applied = Some(message);
-                }
-                return Next::Replica;
-            }
-        };
-        shared.replicas.record_response(range, store);
-        let unavailable = KvError::Unavailable { range: Some(range), message: describe(&error, store) };
-        if !matches!(error, RangeError::RangeUnavailable { .. }) {
-            attempts.unavailable_since = None;
-        }
-        match error {
-            RangeError::NotLeaseholder { leader, term, .. } | RangeError::NoReadLease { leader, term, .. } => {
-                shared.replicas.record_hint(range, store, leader, term);
-                // The winner of a new election deserves another attempt without a backoff.
-                if attempts.term.is_some_and(|seen| term > seen) {
-                    attempts.tried.retain(|tried| Some(*tried) != leader);
-                }
-                attempts.term = attempts.term.max(Some(term));
-                if leader.is_none_or(|leader| descriptor.on_store(leader).is_some()) {
-                    attempts.electing.push(store);
-                }
-                // A follower's redirect must not hide why the leader did not serve the request.
-                match leader.filter(|leader| *leader != store) {
-                    Some(leader) if previous_store == Some(leader) => attempts.last_store = previous_store,
-                    Some(leader) if shared.replicas.is_unresponsive(leader) => {
-                        let message = format!("the leader of {range} is on {leader}, which does not respond");
-                        attempts.last = Some(KvError::Unavailable { range: Some(range), message });
-                    }
-                    _ => attempts.last = Some(unavailable),
-                }
-                Next::Replica
-            }
-            RangeError::RangeNotFound { .. } => {
-                shared.cache.evict(descriptor);
-                attempts.last = Some(unavailable);
-                Next::Replica
-            }
-            RangeError::StoreNotServing { .. } => {
-                // The error may be the relay's own, about its clock.
-                if attempts.sent.relayed {
-                    self.record_path_failure(store, attempts.sent);
-                }
-                attempts.last = Some(unavailable);
-                Next::Replica
-            }
-            RangeError::RangeUnavailable { .. } => {
-                let since = *attempts.unavailable_since.get_or_insert(mono);
-                if mono.saturating_sub(since) >= shared.config.unavailable_timeout {
-                    return attempts.reject(unavailable);
-                }
-                attempts.last = Some(unavailable);
-                Next::Replica
-            }
-            RangeError::RangeMismatch { known, .. } => {
-                known.into_iter().for_each(|known| drop(shared.cache.insert(known)));
-                let learned = shared.cache.knows_newer(&descriptor.span.start, descriptor.generation);
-                shared.cache.evict(descriptor);
-                attempts.last = Some(unavailable);
-                if learned { Next::Route } else { Next::Replica }
-            }
-            RangeError::Overloaded { queue, retry_after } => {
-                // A load has its own retry loop, in which an overload postpones the deadline.
-                let waits = self.waits_for_storage
-                    && (queue == RangeError::ENGINE_QUEUE || queue == RangeError::SPLIT_QUEUE)
-                    && !matches!(command, Command::Bulk(_));
-                let overloaded = KvError::Overloaded { queue, retry_after };
-                if !waits && attempts.overload_retries == 0 {
-                    return attempts.reject(overloaded);
-                }
-                attempts.overload_retries -= u32::from(!waits);
-                attempts.last = Some(overloaded);
-                Next::Pause(retry_after)
-            }
-            RangeError::NotReady { range, reason } => {
-                let not_ready = KvError::NotReady { range, reason };
-                if attempts.overload_retries == 0 {
-                    return attempts.reject(not_ready);
-                }
-                attempts.overload_retries -= 1;
-                attempts.last = Some(not_ready);
-                Next::Pause(NOT_READY_PAUSE)
-            }
-            RangeError::Ambiguous { reason: message } => {
-                attempts.last = Some(unavailable);
-                if !only_reads(command) {
-                    attempts.maybe_applied = Some(message);
-                }
-                // The write was probably just slower than its share of the time.
-                if attempts.sent.limit == Limit::Half { Next::Route } else { Next::Replica }
-            }
-            RangeError::DeadlineExceeded { .. } => {
-                attempts.expired += 1;
-                let message = format!("{range} could not start the request in time");
-                attempts.out_of_time(KvError::DeadlineExceeded { message })
-            }
-            error @ RangeError::TooOld { .. } => Next::Fail(Failed::TooOld(error.to_string())),
-            RangeError::Uncertain { existing, .. } => attempts.reject_txn_op(command, Failed::Uncertain(existing)),
-            RangeError::GenerationMismatch { current } => {
-                shared.cache.evict(descriptor);
-                shared.cache.insert((*current).clone());
-                // Admin commands inspect the current descriptor themselves to learn whether an earlier attempt applied.
-                Next::Fail(KvError::GenerationMismatch { current }.into())
-            }
-            RangeError::Txn(TxnRejection::LockTimeout(by)) => attempts.out_of_time(KvError::Locked(by)),
-            RangeError::Txn(rejection) => attempts.reject_txn_op(command, Failed::Rejected(rejection)),
-            RangeError::DiskFull { store, over_quota } => attempts.reject(KvError::DiskFull { store, over_quota }),
-            RangeError::FutureTimestamp { timestamp } => attempts.reject(KvError::FutureTimestamp { timestamp }),
-            RangeError::BelowGcThreshold { timestamp, threshold } => {
-                attempts.reject(KvError::BelowGcThreshold { timestamp, threshold })
-            }
-            RangeError::Diverged { range } => attempts.reject(KvError::Diverged { range }),
-            RangeError::Offline { range, job } => attempts.reject(KvError::Offline { range, job }),
-            RangeError::Invalid { message } => attempts.reject(KvError::Invalid { message }),
-        }
-    }
-
     /// Sleeps for `time`, or until `deadline` if that comes first.
     pub(crate) async fn pause(&self, time: Duration, deadline: Duration) {
         let left = deadline.saturating_sub(self.shared.clock.mono());
@@ -870,13 +744,5 @@ mod tests {
         let delete = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let deleted = Reply::Txn { result: TxnOpResult::Deleted { keys: Vec::new(), resume: None }, locked: None };
         assert!(duplicate_may_contradict(&delete, &deleted), "a split may have narrowed the retried span");
-    }
-
-    #[test]
-    fn a_leader_without_a_lease_is_not_described_as_a_redirect() {
-        let (range, term) = (flotilla_types::RangeId(3), Term(1));
-        let error = RangeError::NotLeaseholder { range, leader: Some(StoreId(1)), term };
-        assert!(describe(&error, StoreId(1)).starts_with("the leader of r3 is on s1 but has no valid lease"));
-        assert_eq!(describe(&error, StoreId(2)), "not the leaseholder of r3; the leader is on s1");
     }
 }
