@@ -11,6 +11,8 @@ impl ClusterVersion {
     /// The version of the first release. Development builds used the lower numbers for other formats, so reusing one
     /// would let such a build join a cluster or open a store.
     pub const INITIAL: Self = Self(15);
+    /// The version of release 0.2.
+    pub const V0_2: Self = Self(16);
 }
 
 impl Default for ClusterVersion {
@@ -36,7 +38,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports.
-    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::INITIAL };
+    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::V0_2 };
 
     /// Returns the range from `min` to `max`, which is empty if `min` is greater.
     #[must_use]

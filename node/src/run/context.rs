@@ -139,12 +139,15 @@ impl NodeState {
     }
 
     /// Returns what this process needs from the other nodes before it can serve clients, if anything.
-    fn waiting_for_cluster(&self, router: &Router) -> Option<String> {
+    fn waiting_for_cluster(&self, components: &Components) -> Option<String> {
         // The router notices the end of a partition before the next check does.
-        if self.is_cut_off.load(Ordering::Relaxed) && router.is_cut_off() {
+        if self.is_cut_off.load(Ordering::Relaxed) && components.router.is_cut_off() {
             return Some("cut off from the majority of the nodes".to_owned());
         }
-        (!self.catalog.current().is_loaded()).then(|| "waiting to read the users and roles".to_owned())
+        if !self.catalog.current().is_loaded() {
+            return Some("waiting to read the users and roles".to_owned());
+        }
+        (!components.cluster.versions().is_known()).then(|| "waiting to read the cluster version".to_owned())
     }
 
     /// Returns the reason why clients should not use this gateway, or `None` if they should.
@@ -157,7 +160,7 @@ impl NodeState {
             return Some(format!("gateway has not found a cluster: {advice}"));
         };
         match self.clock.verify() {
-            Ok(()) => components.cluster.cannot_route().or_else(|| self.waiting_for_cluster(&components.router)),
+            Ok(()) => components.cluster.cannot_route().or_else(|| self.waiting_for_cluster(&components)),
             Err(unverified) => Some(format!("gateway is not serving: {unverified}")),
         }
     }
@@ -267,9 +270,7 @@ impl NodeContext for NodeState {
             return Some(self.clock.unready_reason().to_owned());
         }
         match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
-            Membership::Active => {
-                components.cluster.catching_up().or_else(|| self.waiting_for_cluster(&components.router))
-            }
+            Membership::Active => components.cluster.catching_up().or_else(|| self.waiting_for_cluster(&components)),
             Membership::Draining => Some("node is draining".to_owned()),
             Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),
             Membership::Removed => Some("node was removed from the cluster".to_owned()),

@@ -12,6 +12,7 @@
 //! completed by running it again, through any node.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -68,6 +69,7 @@ pub struct Versions {
     host: Arc<dyn VersionHost>,
     /// Held while a minimum is saved, so that an older one cannot overwrite a newer one.
     saving: Mutex<()>,
+    is_known: AtomicBool,
 }
 
 /// The cluster version and the members' binaries.
@@ -93,7 +95,13 @@ impl Versions {
     #[must_use]
     pub fn new(router: Router, host: Arc<dyn VersionHost>) -> Self {
         gauge!("flotilla_binary_version").set(host.supported().max.0);
-        Self { router, host, saving: Mutex::default() }
+        Self { router, host, saving: Mutex::default(), is_known: AtomicBool::new(false) }
+    }
+
+    /// Returns whether this process has read the cluster version. Until then, its router assumes the initial one.
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.is_known.load(Ordering::Acquire)
     }
 
     /// Returns the cluster version, and requests the versions of every member.
@@ -192,6 +200,7 @@ impl Versions {
             saved.map_err(|error| SystemError::Rejected(format!("cannot save the cluster version: {error}")))?;
         }
         self.router.raise_cluster_version(state.active);
+        self.is_known.store(true, Ordering::Release);
         gauge!("flotilla_cluster_version").set(self.router.cluster_version().0);
         Ok(())
     }

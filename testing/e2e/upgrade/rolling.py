@@ -82,10 +82,11 @@ def run(arguments, stores):
             journal.say(f"starting the {step}")
             replace_all(cluster, load, binary, cluster.nodes)
             require(version() == first, f"the {step} has changed the cluster version without a finalization")
-        cluster.query("version", "finalize")
+        (finalized,) = cluster.query("version", "finalize")
         (status,) = cluster.query("version", "status")
         newest = {node["version_max"] for node in status["nodes"]}
         require(newest == {status["version"]}, f"the finalization has not activated the newest version: {status}")
+        require(finalized["changed"] == (newest != {first}), f"the finalization from {first} has returned {finalized}")
         load.wait_for_progress()
         figures, backups = load.finish(), load.backups()
         cluster.cli("backup", "verify", load.backup_directory)

@@ -324,3 +324,17 @@ fn node_does_not_adopt_a_version_that_is_too_new_for_its_binary() {
         assert_eq!(upgrade.cluster.router(2).unwrap().cluster_version(), CURRENT);
     }
 }
+
+#[test]
+fn simulated_nodes_keep_an_older_version_until_they_hear_of_its_finalization() {
+    let versions = |cluster: &Cluster| [1, 2, 3].map(|store| cluster.router(store).unwrap().cluster_version());
+    let (cluster, old) = (Cluster::new(1, 3), ClusterVersion::INITIAL);
+    assert_eq!(versions(&cluster), [CURRENT; 3]);
+    let mut cluster = cluster.at_version(old);
+    assert_eq!(versions(&cluster), [old; 3]);
+
+    cluster.finalize([1, 2]);
+    cluster.crash(2, Duration::ZERO);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(versions(&cluster), [CURRENT, CURRENT, old]);
+}

@@ -20,8 +20,8 @@ use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{
-    ClusterId, Command, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreId, Timestamp, Write,
-    WriteResult,
+    ClusterId, ClusterVersion, Command, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreId, Timestamp,
+    VersionRange, Write, WriteResult,
 };
 use parking_lot::Mutex;
 
@@ -165,6 +165,30 @@ impl Cluster {
             host.txn = Some(TxnConfig::default());
         }
         Self { next_range: 1 << 32, ..Self::warmed_up(world) }
+    }
+
+    /// Restarts a new cluster at an older cluster version, as after an upgrade that has not been finalized.
+    #[must_use]
+    pub fn at_version(mut self, version: ClusterVersion) -> Self {
+        self.world.hosts.values_mut().for_each(|host| host.version = version);
+        for store in Vec::from_iter(self.world.hosts.keys().copied()) {
+            self.crash(store.0, Duration::ZERO);
+        }
+        Self { next_range: self.next_range, ..Self::warmed_up(self.world) }
+    }
+
+    /// Tells `stores` that the newest cluster version is active. Real nodes learn this one after another.
+    ///
+    /// # Panics
+    /// Panics if a store does not exist.
+    pub fn finalize(&mut self, stores: impl IntoIterator<Item = u64>) {
+        for store in stores {
+            let host = self.world.hosts.get_mut(&StoreId(store)).expect("the store exists");
+            host.version = VersionRange::BINARY.max;
+            if let Some(node) = &host.node {
+                node.router.raise_cluster_version(host.version);
+            }
+        }
     }
 
     /// Returns the requests that have crossed the WAN since the last call, each with its sender. The first call starts

@@ -33,8 +33,8 @@ use flotilla_storage::keys;
 use flotilla_storage::log::memory::MemoryLog;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_types::{
-    Change, CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
-    ReplicaHash, SafetyRule, StoreHealth, StoreId, Timestamp,
+    Change, CheckId, ClusterVersion, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeSettings, ReplicaHash, SafetyRule, StoreHealth, StoreId, Timestamp, VersionRange,
 };
 use parking_lot::Mutex;
 use rand::Rng;
@@ -253,6 +253,8 @@ pub(crate) struct Host {
     pub(crate) liveness: LivenessConfig,
     /// A safety rule that the node does not follow.
     pub(crate) omitted_rule: Option<SafetyRule>,
+    /// The active cluster version, as far as the node knows.
+    pub(crate) version: ClusterVersion,
 }
 
 /// The context of one call into a host: the true time, the random number generator, and the outputs produced.
@@ -296,6 +298,7 @@ impl Host {
             history_from: runs_services.then_some(flotilla_types::keys::COORDINATION),
             liveness: LIVENESS,
             omitted_rule: None,
+            version: VersionRange::BINARY.max,
         }
     }
 
@@ -379,6 +382,7 @@ impl Host {
             config.wan_round_trip = Duration::ZERO;
         }
         let router = Router::new(Arc::clone(&transport) as _, kv_clock, transport, config);
+        router.raise_cluster_version(self.version);
         let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);
         self.node = Some(Node {

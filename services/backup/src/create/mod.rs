@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use flotilla_kv::KvError;
 use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate, counted};
+use flotilla_system::registry::Registry;
 use flotilla_system::repair::{REPAIR_SERVICES, REPAIR_SQL};
 use flotilla_system::{SystemError, nodes};
 use flotilla_types::KeySpan;
@@ -170,6 +171,8 @@ async fn plan(
             collection.url()
         )));
     }
+    // Other nodes may have written the formats of a version of which this one has not heard yet.
+    let active = Registry::read(&env.router, env.deadline()).await?.versions.active;
     let full = Manifest {
         id,
         start: id,
@@ -177,7 +180,7 @@ async fn plan(
         incrementals: 0,
         collection: collection.id()?.to_owned(),
         cluster: env.cluster.clone(),
-        cluster_version: env.router.cluster_version().0,
+        cluster_version: env.router.cluster_version().max(active).0,
         schedule: if let BackupMode::Scheduled { name, .. } = mode { Some(name.clone()) } else { None },
         files: 0,
         versions: 0,

@@ -8,14 +8,14 @@ use std::time::Duration;
 use flotilla_backup::RestoreTarget;
 use flotilla_coordination::{Action, NewTask, WriteConditions};
 use flotilla_placement::{Member, Membership, Policy};
-use flotilla_sim::{Cluster, with_stack};
+use flotilla_sim::with_stack;
 use flotilla_system::auth::{self, Actor, Catalog, Change};
 use flotilla_system::policies;
+use flotilla_system::registry::{Registry, VersionState};
 use flotilla_types::{ClusterVersion, KeySpan, Locality, StoreId, VersionRange};
 
 use super::harness::{
-    BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, OTHER_GATEWAY, assert_contains, bytes, copy_to, key, name,
-    span,
+    BackupCluster, Content, DATA, GATEWAY, HOUR, NO_KEYS, assert_contains, bytes, copy_to, key, name, span,
 };
 use super::storage::Files;
 use crate::coordination::harness::puts;
@@ -133,9 +133,9 @@ fn backup_of_a_development_build_is_not_restored() {
 #[test]
 fn backup_of_a_newer_cluster_version_is_not_restored() {
     let (source, newer) = (&mut BackupCluster::new(1), ClusterVersion(VersionRange::BINARY.max.0 + 1));
-    for store in 1..=OTHER_GATEWAY {
-        Cluster::router(source, store).unwrap().raise_cluster_version(newer);
-    }
+    // No node has heard of this finalization yet.
+    let finalize = |registry: &mut Registry| registry.versions = VersionState::at(newer);
+    source.ok(Registry::update(&source.router(), source.deadline(), finalize));
     source.write(&["key"], "value");
     assert_eq!(source.full_backup().cluster_version, newer.0);
 

@@ -230,6 +230,7 @@ impl World {
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
         (host.condenses_locks, host.shards) = (self.condenses_locks, self.shards);
         (host.omitted_rule, host.etcd) = (self.omitted_rule, self.etcd);
+        host.version = self.hosts.values().map(|other| other.version).max().unwrap_or(host.version);
         if self.holder_reads.is_some() {
             host.history_from = Some(Key::MIN);
             host.avoids_clock_polls = self.has_regions && store != StoreId(1);
