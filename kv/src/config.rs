@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::SafetyRule;
+use flotilla_types::SafetySwitches;
 
 /// Router configuration. The defaults suit a cluster that spans several datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,8 +28,8 @@ pub struct RouterConfig {
     pub txn: TxnConfig,
     /// Limits on watches.
     pub watch: WatchConfig,
-    /// A safety rule to break. Only the simulator sets this, to show that its checks notice.
-    pub omitted_rule: Option<SafetyRule>,
+    /// The protections that a test has turned off.
+    pub safety: SafetySwitches,
 }
 
 impl Default for RouterConfig {
@@ -45,7 +45,7 @@ impl Default for RouterConfig {
             seed: 0,
             txn: TxnConfig::default(),
             watch: WatchConfig::default(),
-            omitted_rule: None,
+            safety: SafetySwitches::default(),
         }
     }
 }

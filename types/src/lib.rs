@@ -12,7 +12,7 @@
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
 //! - Limits on the resources that clients share: [`budget`].
-//! - The rules that the simulator can omit: [`SafetyRule`].
+//! - The rules that the simulator can omit: [`SafetyRule`], [`SafetySwitches`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
 //! # Invariants
@@ -89,7 +89,7 @@ pub use request::{
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};
-pub use safety_rule::SafetyRule;
+pub use safety_rule::{SafetyRule, SafetySwitches};
 pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use trace::{TraceContext, TraceParent, TraceParentError};
 pub use txn::{

@@ -1,6 +1,41 @@
 //! The rules that the simulator can omit, in order to show that its checks notice (docs/design/simulation.md, "Omitted
 //! rules").
 
+pub use switches::SafetySwitches;
+
+mod switches {
+    /// The protections that a test has turned off. The default turns off none.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+    pub struct SafetySwitches {
+        /// A rule to break.
+        pub omitted_rule: Option<super::SafetyRule>,
+        /// Makes splits and transfers lose the unreplicated locks, as a crash does far less often.
+        pub drops_locks: bool,
+        /// Lets the unit tests of Raft groups use entries without checksums.
+        pub skips_checksums: bool,
+    }
+
+    impl SafetySwitches {
+        /// Returns whether `rule` applies.
+        #[must_use]
+        pub fn follows(self, rule: super::SafetyRule) -> bool {
+            self.omitted_rule != Some(rule)
+        }
+
+        /// Returns whether a split or a transfer replicates the unreplicated locks.
+        #[must_use]
+        pub const fn hands_over_locks(self) -> bool {
+            !self.drops_locks
+        }
+
+        /// Returns whether entry checksums are verified before an append.
+        #[must_use]
+        pub const fn verifies_entries(self) -> bool {
+            !self.skips_checksums
+        }
+    }
+}
+
 /// A condition that read leases, local limits, best-effort locks or the etcd API rely on. A node follows all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SafetyRule {

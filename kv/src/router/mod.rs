@@ -156,7 +156,7 @@ impl Router {
     /// Returns `true`, unless the simulator has switched `rule` off.
     #[must_use]
     pub fn follows(&self, rule: SafetyRule) -> bool {
-        self.shared.config.omitted_rule != Some(rule)
+        self.shared.config.safety.follows(rule)
     }
 
     /// Returns a handle whose writes wait until their deadline while a store is behind with compactions or splits,

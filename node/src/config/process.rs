@@ -39,6 +39,6 @@ pub struct ProcessArgs {
     #[arg(long, hide = true)]
     pub until_stdin_closes: bool,
     /// For tests: offset added to the wall clock, in milliseconds. May be negative.
-    #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
+    #[arg(long, hide = true, allow_hyphen_values = true, default_value_t = 0)]
     pub clock_skew_ms: i64,
 }

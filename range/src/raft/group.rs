@@ -10,7 +10,7 @@ use std::time::Duration;
 use flotilla_storage::log::{HardState, LeadSupport, LogOp, LogPos};
 use flotilla_storage::state::LeaseState;
 use flotilla_types::{
-    LogIndex, RangeDescriptor, RangeId, ReplicaId, ReplicaKind, SafetyRule, StoreId, Term, Timestamp,
+    LogIndex, RangeDescriptor, RangeId, ReplicaId, ReplicaKind, SafetyRule, SafetySwitches, StoreId, Term, Timestamp,
 };
 use raft::eraftpb::{ConfState, Message};
 use raft::{ProgressState, RawNode, StateRole};
@@ -585,19 +585,14 @@ impl Group {
         self.config.intent_spans_max
     }
 
-    /// Returns whether a split or a transfer replicates the unreplicated locks.
-    pub(crate) fn hands_over_locks(&self) -> bool {
-        self.config.hands_over_locks
-    }
-
-    /// Returns `GroupConfig::omitted_rule`.
-    pub(crate) fn omitted_rule(&self) -> Option<SafetyRule> {
-        self.config.omitted_rule
+    /// Returns `GroupConfig::safety`.
+    pub(crate) fn safety(&self) -> SafetySwitches {
+        self.config.safety
     }
 
     /// Returns `true`, unless the simulator has switched `rule` off.
     pub(crate) fn follows(&self, rule: SafetyRule) -> bool {
-        self.omitted_rule() != Some(rule)
+        self.config.safety.follows(rule)
     }
 
     /// Returns the size of the entry cache in bytes.

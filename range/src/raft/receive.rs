@@ -47,7 +47,7 @@ impl Group {
         self.guard(ctx, |group| {
             let Some(message) = wire::parse(&envelope.message, group.config.message_bytes_max) else { return };
             let expected = (message.get_msg_type() == MessageType::MsgSnapshot) == snapshot;
-            if group.config.verify_entries
+            if group.config.safety.verifies_entries()
                 && !message.entries.iter().all(|entry| has_valid_checksum(group.range, entry))
             {
                 // Keep entries that were corrupted in transit out of the log. The leader resends them.

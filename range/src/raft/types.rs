@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_storage::log::{LogEntry, LogHead, LogOp, LogPos, ReadLogError};
 use flotilla_storage::state::LeaseState;
-use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, SafetyRule, StoreId, Term};
+use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, SafetySwitches, StoreId, Term};
 use raft::eraftpb::ConfState;
 use thiserror::Error;
 
@@ -43,13 +43,8 @@ pub struct GroupConfig {
     pub rank_delay: Duration,
     /// Seeds the jitter of election delays, together with the range and replica ids.
     pub seed: u64,
-    /// Whether entry checksums are verified before an append. Only the group's unit tests turn this off.
-    pub verify_entries: bool,
-    /// Whether a split or a transfer replicates the unreplicated locks. Only the simulator turns this off, so that
-    /// locks are lost as in a crash, but far more often.
-    pub hands_over_locks: bool,
-    /// A safety rule to break. Only the simulator sets this, to show that its checks notice.
-    pub omitted_rule: Option<SafetyRule>,
+    /// The protections that a test has turned off.
+    pub safety: SafetySwitches,
     /// Maximum bytes of the unreplicated locks of all ranges of a store. Further locks are replicated.
     pub store_lock_bytes_max: usize,
     /// The bytes that those locks occupy. Clones of this configuration share the counter.
@@ -83,9 +78,7 @@ impl Default for GroupConfig {
             max_offset: Duration::from_millis(250),
             rank_delay: Duration::from_millis(300),
             seed: 0,
-            verify_entries: true,
-            hands_over_locks: true,
-            omitted_rule: None,
+            safety: SafetySwitches::default(),
             store_lock_bytes_max: 64 << 20,
             store_lock_bytes: Arc::default(),
             deleted_keys_min: 16,

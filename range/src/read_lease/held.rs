@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotilla_types::{KeySpan, LogIndex, SafetyRule, StoreId, Timestamp, TxnId};
+use flotilla_types::{KeySpan, LogIndex, SafetyRule, SafetySwitches, StoreId, Timestamp, TxnId};
 
 use super::ReceivedRenewals;
 use crate::concurrency::timestamp_cache::TimestampCache;
@@ -39,16 +39,12 @@ pub(crate) struct HeldLease {
     /// The monotonic time from which the holder may request a grant again.
     next_request: Duration,
     has_resigned: bool,
-    omitted_rule: Option<SafetyRule>,
+    safety: SafetySwitches,
 }
 
 impl HeldLease {
-    pub(crate) fn new(omitted_rule: Option<SafetyRule>) -> Self {
-        Self { omitted_rule, ..Self::default() }
-    }
-
-    fn follows(&self, rule: SafetyRule) -> bool {
-        self.omitted_rule != Some(rule)
+    pub(crate) fn new(safety: SafetySwitches) -> Self {
+        Self { safety, ..Self::default() }
     }
 
     /// Blocks the keys of a grant from the store `leader`, and returns their reads for the acknowledgement. Returns
@@ -60,12 +56,12 @@ impl HeldLease {
         boot: u32,
         applied: LogIndex,
     ) -> Option<Vec<ServedRead>> {
-        if grant.boot != boot && self.follows(SafetyRule::BootCount) {
+        if grant.boot != boot && self.safety.follows(SafetyRule::BootCount) {
             // The grants that followed this one before the restart are forgotten.
             return Some(Vec::new());
         }
         let newest = self.grants.back().map_or(GrantId::default(), |newest| newest.id);
-        if grant.id <= newest && self.follows(SafetyRule::NewestGrant) {
+        if grant.id <= newest && self.safety.follows(SafetyRule::NewestGrant) {
             return None;
         }
         if grant.id.term != newest.term {
@@ -86,7 +82,7 @@ impl HeldLease {
 
     /// Drops the grants before the newest one whose index is applied. Returns whether there is such a grant.
     fn adopt(&mut self, applied: LogIndex) -> bool {
-        let applied = if self.follows(SafetyRule::ApplyFirst) { applied } else { LogIndex(u64::MAX) };
+        let applied = if self.safety.follows(SafetyRule::ApplyFirst) { applied } else { LogIndex(u64::MAX) };
         while self.grants.get(1).is_some_and(|next| next.index <= applied) {
             self.grants.pop_front();
         }
@@ -111,7 +107,7 @@ impl HeldLease {
         if !is_adopted || !covers(oldest) {
             return if covers(newest) { Coverage::Blocked } else { Coverage::Expired };
         }
-        let checked = if self.follows(SafetyRule::BlockOnReceipt) { self.grants.len() } else { 1 };
+        let checked = if self.safety.follows(SafetyRule::BlockOnReceipt) { self.grants.len() } else { 1 };
         let blocks = |grant: &Grant| spans.iter().any(|span| overlaps(&grant.blocked, span));
         if self.grants.iter().take(checked).any(blocks) { Coverage::Blocked } else { Coverage::Covered }
     }

@@ -40,8 +40,8 @@ pub(crate) enum LeasedRead {
 /// The holder's side.
 impl Replica {
     fn held_lease(&mut self) -> &mut HeldLease {
-        let omitted_rule = self.core.group.omitted_rule();
-        self.held.get_or_insert_with(|| Box::new(HeldLease::new(omitted_rule)))
+        let safety = self.core.group.safety();
+        self.held.get_or_insert_with(|| Box::new(HeldLease::new(safety)))
     }
 
     fn grant_ack(&self, ctx: &Ctx<'_>, boot: u32, id: GrantId, reads: Vec<ServedRead>) -> PeerMessage {

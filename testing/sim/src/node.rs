@@ -34,7 +34,7 @@ use flotilla_storage::log::memory::MemoryLog;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_types::{
     Change, CheckId, ClusterVersion, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId,
-    RangeReply, RangeSettings, ReplicaHash, SafetyRule, StoreHealth, StoreId, Timestamp, VersionRange,
+    RangeReply, RangeSettings, ReplicaHash, SafetyRule, SafetySwitches, StoreHealth, StoreId, Timestamp, VersionRange,
 };
 use parking_lot::Mutex;
 use rand::Rng;
@@ -342,9 +342,12 @@ impl Host {
         }
         let reader: Arc<dyn LogRead> = Arc::new(SharedLog(Arc::clone(log)));
         let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
-        let hands_over_locks = self.hands_over_locks;
-        let mut group = GroupConfig { seed: boot_seed, hands_over_locks, ..GroupConfig::default() };
-        group.omitted_rule = self.omitted_rule;
+        let safety = SafetySwitches {
+            omitted_rule: self.omitted_rule,
+            drops_locks: !self.hands_over_locks,
+            skips_checksums: false,
+        };
+        let mut group = GroupConfig { seed: boot_seed, safety, ..GroupConfig::default() };
         // The workloads have few keys. Half of the seeds treat them like a long queue and like large transactions.
         if seed / 9 % 2 == 1 {
             (group.deleted_keys_min, group.intent_spans_max) = (1, 2);
@@ -377,7 +380,7 @@ impl Host {
         };
         let txn = self.txn.unwrap_or(drawn);
         let mut config = RouterConfig { seed: env.random.random(), txn, watch: self.watch, ..RouterConfig::default() };
-        config.omitted_rule = self.omitted_rule;
+        config.safety = safety;
         if self.avoids_clock_polls {
             config.wan_round_trip = Duration::ZERO;
         }

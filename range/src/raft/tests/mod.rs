@@ -215,7 +215,8 @@ impl Net {
             mono: self.mono,
         };
         // The entries in these tests are plain text without checksums.
-        let config = GroupConfig { verify_entries: false, ..GroupConfig::default() };
+        let mut config = GroupConfig::default();
+        config.safety.skips_checksums = true;
         let group = Group::start(&boot, &Arc::new(config), Arc::new(disk.clone())).unwrap();
         let node = Node {
             group,

@@ -51,7 +51,7 @@ fn proposals_full() -> RangeError {
 /// Encodes an entry that replicates the unreplicated locks in `span` and then runs `commands`, which take the span
 /// from this lease.
 pub(super) fn encode_with_locks(core: &ReplicaCore, txns: &TxnState, span: &KeySpan, commands: &[&Command]) -> Bytes {
-    let locks = txns.handover(span).filter(|_| core.group.hands_over_locks());
+    let locks = txns.handover(span).filter(|_| core.group.safety().hands_over_locks());
     core.encode_entry(locks.iter().chain(commands.iter().copied()).map(internal).collect())
 }
 
