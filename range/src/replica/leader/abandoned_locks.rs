@@ -12,6 +12,7 @@ use flotilla_storage::locks;
 use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{Key, KeySpan, Priority, PushKind, PushTxn, RangeId, Timestamp, TxnId, TxnMeta};
 
+use super::gc::holds_back_gc;
 use super::txn_state::TxnState;
 use crate::event::{Effect, ReadHandle, ReadTask};
 use crate::raft::Ctx;
@@ -32,7 +33,7 @@ const UNAWAITED_PUSH: u64 = 0;
 pub struct LockStats {
     /// Number of locks.
     pub count: u64,
-    /// When the oldest lock was acquired, or `None` if there are no locks.
+    /// When the oldest lock that holds back garbage collection was acquired, or `None` if there is none.
     pub oldest: Option<Timestamp>,
 }
 
@@ -134,7 +135,7 @@ impl AbandonedLocks {
 fn scan_page(reader: &dyn Reader, span: &KeySpan, now: Timestamp) -> Result<Page, EngineError> {
     let mut page = Page::default();
     page.resume_key = locks::walk(reader, span, false, SCAN_BUDGET_BYTES, |key, lock| {
-        page.stats = page.stats.merge(LockStats { count: 1, oldest: Some(lock.acquired_at) });
+        page.stats = page.stats.merge(LockStats { count: 1, oldest: holds_back_gc(&lock).then_some(lock.acquired_at) });
         if now.since(lock.acquired_at) > ABANDONED_AFTER {
             page.old.entry(lock.txn.id).or_insert_with(|| (lock.txn, Vec::new())).1.push(key);
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
-use flotilla_types::{Key, KeySpan, RangeError, RequestId, Timestamp, Write};
+use flotilla_types::{Isolation, Key, KeySpan, LockRecord, RangeError, RequestId, Timestamp, Write};
 
 use super::metered_reader::MeteredReader;
 use crate::codec::command::{Command, Versions};
@@ -293,13 +293,21 @@ impl GarbageTracker {
     }
 }
 
-/// Returns the lowest timestamp at which a transaction with a replicated lock in `span` may read or commit. The GC
-/// threshold must stay below it. A long transaction reads far below its later locks.
+/// Returns whether `lock` holds back the GC threshold. A lock without a value never becomes a version, and at READ
+/// COMMITTED its owner takes a new snapshot for each statement. A SQL session may hold such a lock for days.
+pub(super) fn holds_back_gc(lock: &LockRecord) -> bool {
+    lock.is_intent() || lock.txn.isolation != Isolation::ReadCommitted
+}
+
+/// Returns the lowest timestamp at which the owner of a lock in `span` that [`holds_back_gc`] may read or commit. The
+/// GC threshold must stay below it. A long transaction reads far below its later locks.
 fn oldest_lock(reader: &dyn Reader, span: &KeySpan) -> Result<Option<Timestamp>, EngineError> {
     let mut oldest = None::<Timestamp>;
     locks::each(reader, span, |_, lock| {
-        let lowest = lock.ts.min(lock.txn.min_ts);
-        oldest = Some(oldest.map_or(lowest, |oldest| oldest.min(lowest)));
+        if holds_back_gc(&lock) {
+            let lowest = lock.ts.min(lock.txn.min_ts);
+            oldest = Some(oldest.map_or(lowest, |oldest| oldest.min(lowest)));
+        }
         true
     })?;
     Ok(oldest)
@@ -319,7 +327,7 @@ pub(super) fn check_request_age(state: &RangeState, id: RequestId) -> Result<(),
 mod tests {
     use flotilla_storage::engine::{Engine, WriteBatch};
     use flotilla_storage::memory::MemoryEngine;
-    use flotilla_types::{Isolation, LockRecord, Priority, Seq, TxnId, TxnMeta};
+    use flotilla_types::{Priority, Seq, TxnId, TxnMeta};
 
     use super::*;
 
