@@ -155,6 +155,14 @@ impl Cluster {
         Self::with_exact_delays(seed, &Setup { wan, has_regions: true, settings, ..Setup::without_driver(stores) })
     }
 
+    /// Starts a cluster like [`Cluster::over_regions`] without a placement driver, and without a delay between regions.
+    /// All ranges stay on the first three stores.
+    #[must_use]
+    pub fn over_regions_without_driver(seed: u64, stores: u64) -> Self {
+        let setup = Setup { wan: Some(Duration::ZERO), has_regions: true, ..Setup::without_driver(stores) };
+        Self::with_exact_delays(seed, &setup)
+    }
+
     /// Starts the cluster of `setup`, with the network, disks and transactions of [`Cluster::over_regions`].
     pub(crate) fn with_exact_delays(seed: u64, setup: &Setup) -> Self {
         let mut world = World::new(seed, setup);
@@ -311,6 +319,12 @@ impl Cluster {
     /// Runs the simulation until `done` returns true or the virtual time reaches `limit`.
     pub fn run_until(&mut self, limit: Duration, done: impl Fn() -> bool) {
         while !done() && self.world.step(limit).is_some() {}
+    }
+
+    /// Polls the calls that have just been started. Otherwise they begin at the simulation's next event.
+    pub fn poll_calls(&mut self) {
+        self.world.schedule_callback(Duration::ZERO, 0);
+        self.run_for(Duration::ZERO);
     }
 
     /// Runs the simulation until `count` more messages have been delivered, for at most one second. Liveness messages
@@ -478,11 +492,12 @@ impl Cluster {
         }
     }
 
-    /// Freezes a store's process for the given time. It sends nothing, and the messages to it wait.
+    /// Freezes a store's process for the given time. Its tasks and the messages to it wait, as after `SIGSTOP`.
     pub fn pause(&mut self, store: u64, time: Duration) {
         let until = self.world.now() + time;
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
             host.paused_until = until;
+            self.world.executor.suspend(StoreId(store));
         }
     }
 

@@ -36,6 +36,8 @@ struct Task {
 pub(crate) struct Executor {
     tasks: BTreeMap<u64, Task>,
     ready: Ready,
+    /// The stores whose tasks must not run, each with the tasks that have been woken meanwhile.
+    suspended: BTreeMap<StoreId, Vec<u64>>,
     next: u64,
 }
 
@@ -55,10 +57,28 @@ impl Executor {
             let next = self.ready.lock().pop_front();
             let Some(id) = next else { return };
             let Some(task) = self.tasks.get_mut(&id) else { continue };
-            if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready() {
+            if let Some(woken) = self.suspended.get_mut(&task.owner) {
+                woken.push(id);
+            } else if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_ready() {
                 self.tasks.remove(&id);
             }
         }
+    }
+
+    /// Stops polling the tasks of a store, including those that are spawned later.
+    pub(crate) fn suspend(&mut self, owner: StoreId) {
+        self.suspended.entry(owner).or_default();
+    }
+
+    /// Resumes the tasks of the suspended stores, except those for which `is_paused` returns true.
+    pub(crate) fn resume_unless(&mut self, is_paused: impl Fn(StoreId) -> bool) {
+        self.suspended.retain(|owner, woken| {
+            let stays = is_paused(*owner);
+            if !stays {
+                self.ready.lock().extend(woken.drain(..));
+            }
+            stays
+        });
     }
 
     /// Drops all tasks of a crashed store.

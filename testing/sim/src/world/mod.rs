@@ -299,6 +299,7 @@ impl World {
             self.dispatch(event);
         }
         self.time.fire();
+        self.executor.resume_unless(|store| self.hosts[&store].paused_until > self.time.now());
         self.executor.run();
         self.drain_outbox();
         Some(std::mem::take(&mut self.due))
