@@ -36,7 +36,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
-.PHONY: soak e2e-upgrade
+.PHONY: explore soak e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
 define HELP
@@ -62,6 +62,8 @@ Usage: make TARGET [VARIABLE=value ...]
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
   sim-scale-out      Count the messages per operation in simulated clusters of 10 and 100 stores.  STORES=10,100
+  explore            Run short schedules of SQL sessions in the simulator, with every combination of three features.
+                     ARGS="--help"  ARGS="parent=homed a=move-parent b=delete-parent" replays one.
   models             Model-check merges, read leases, local limits and best-effort locks, and each of their rules.
                      ARGS="--list"  ARGS="--without barrier-flush"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
@@ -129,9 +131,9 @@ Usage: make TARGET [VARIABLE=value ...]
                      README's chart. Takes about an hour.  ARGS="etcd postgres"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, sim, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line `result key=value ...`, and
-exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and e2e-kubernetes need micromamba.
-So do release, e2e-release, deny and lint-workflows.
+demo, sim, explore, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line
+`result key=value ...`, and exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and
+e2e-kubernetes need micromamba. So do release, e2e-release, deny and lint-workflows.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -227,6 +229,10 @@ sim: libraries
 sim-scale-out: libraries
 	cargo build --release --workspace --bin flotilla-sim
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --scale-out $(STORES)
+
+explore: libraries
+	cargo build --workspace --bin flotilla-explore
+	@$(CARGO_TARGET_DIR)/debug/flotilla-explore $(ARGS)
 
 models: packages
 	@cargo run --quiet --release --locked --manifest-path testing/models/Cargo.toml -- $(ARGS)

@@ -20,6 +20,7 @@ jobs:
         target:
           - deny
           - sim
+          - explore
           - models
           - fuzz
           - random-sql

@@ -60,6 +60,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("sim-tests", &[]),
+    ("explore", &["kv", "sim", "sql-lite", "types"]),
     ("bench", &["client", "check", "proxy", "security", "types"]),
     ("lints", &[]),
 ];
