@@ -237,6 +237,11 @@ impl Txn {
                 header.read_seq = None;
             }
             self.timestamps.lower_limit(&mut header, rest.iter().cloned().map(KeySpan::point));
+            if batch.locking.newest {
+                // An earlier lock may have shown a commit above the limit. Its other writes can still be intents, which
+                // the range would ignore, so a row that it has moved would be at neither of its keys.
+                header.limit = header.limit.max(header.write);
+            }
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
             header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
             let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;

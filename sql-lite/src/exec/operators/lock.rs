@@ -18,12 +18,13 @@ use super::recheck::Recheck;
 use super::rows::Spool;
 use super::{BATCH_BYTES, BATCH_ROWS, Demand, Operator, Runtime};
 use crate::codec::{IndexCodec, RowDecoder, in_region};
-use crate::context::{InOrder, KeyLock, Reservation, Transaction};
+use crate::context::{Environment, InOrder, KeyLock, Reservation, Transaction};
 use crate::error::{Result, SqlError, error};
 use crate::exec::moves::Moves;
 use crate::exec::output::Mode;
 use crate::optimize::is_safe;
 use crate::plan::{KeyRange, LockTarget, Node, Plan, Scan};
+use crate::spill::KeySet;
 use crate::value::Datum;
 
 /// The number of consecutive skipped rows from which `SKIP LOCKED` searches ahead for the end of the locked ones.
@@ -61,15 +62,25 @@ struct Target<'p> {
     decoder: RowDecoder,
     /// The statement's transaction, in which a locking read depends only on those columns.
     txn: Transaction,
+    /// The keys of the newer versions that have been yielded, each alone and followed by the key that has led to it.
+    yielded: Option<Box<KeySet>>,
 }
 
 /// A saved row of the input.
 struct Candidate {
     row: usize,
-    /// The locked table rows that may differ from what was read, each with the position of its target. A row
-    /// with an empty value did not fit in memory, and has to be read again.
-    newer: Vec<(usize, Row)>,
+    newer: Vec<NewerRow>,
     is_dropped: bool,
+}
+
+/// A locked table row that may differ from what was read.
+struct NewerRow {
+    /// The position of its target.
+    target: usize,
+    /// The key at which it was read.
+    origin: Key,
+    /// If the value is empty, it did not fit in memory, and has to be read again.
+    row: Row,
 }
 
 /// A table row to lock, with the positions of its candidate and its target.
@@ -171,7 +182,7 @@ impl<'p> Target<'p> {
         let positions: Vec<_> = scan.columns.iter().map(|(position, _)| *position).collect();
         let decoder = IndexCodec::new(&scan.table, scan.table.primary_index()).decoder(&positions)?;
         let projection = (positions.len() < scan.table.columns.len()).then(|| decoder.projection()).transpose()?;
-        Ok(Self { lock, scan, decoder, txn: txn.projected(projection) })
+        Ok(Self { lock, scan, decoder, txn: txn.projected(projection), yielded: None })
     }
 
     /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
@@ -192,6 +203,18 @@ impl<'p> Target<'p> {
         let is_lookup = self.scan.early_lock.is_some() && !self.scan.ranges.iter().any(KeyRange::has_list);
         let table = &self.lock.table;
         self.lock.wait != Wait::Skip && (table.homing.is_some() || (table.has_primary_key() && !is_lookup))
+    }
+
+    /// Records that `newer` is yielded. Returns false if another row of the snapshot has led to the same version, which
+    /// happens when one row has moved to the key of a deleted one. A join may yield the same row any number of times.
+    async fn mark_yielded(&mut self, NewerRow { origin, row, .. }: &NewerRow, env: &Environment) -> Result<bool> {
+        let yielded = self.yielded.get_or_insert_with(|| Box::new(KeySet::new(env)));
+        let pair = [row.key.as_bytes(), origin.as_bytes()].concat();
+        if yielded.insert(row.key.as_bytes()).await? {
+            yielded.insert(&pair).await
+        } else {
+            yielded.contains(&pair).await
+        }
     }
 
     /// Writes `row` to the slots. Returns whether that has changed any.
@@ -357,13 +380,13 @@ impl<'p> Lock<'p> {
         }
         self.memory.grow(versions.bytes)?;
 
-        for (Request { candidate, target, .. }, row) in requests.into_iter().zip(rows) {
+        for (Request { candidate, target, key, .. }, row) in requests.into_iter().zip(rows) {
             let Some(row) = row else {
                 candidates[candidate].is_dropped = true;
                 continue;
             };
             if versions.is_newer(&row) {
-                candidates[candidate].newer.push((target, row));
+                candidates[candidate].newer.push(NewerRow { target, origin: key, row });
             }
         }
         Ok(())
@@ -395,12 +418,11 @@ impl<'p> Lock<'p> {
     }
 
     /// Writes the newer table rows of the input row in the slots. Returns whether it is still to be yielded.
-    async fn load_newer(&mut self, newer: Vec<(usize, Row)>, runtime: &mut Runtime<'p>) -> Result<bool> {
+    async fn load_newer(&mut self, newer: &[NewerRow], runtime: &mut Runtime<'p>) -> Result<bool> {
         self.input.mark_overwritten();
-        runtime.newer_rows += 1;
         let mut is_changed = false;
-        for (target, mut row) in newer {
-            let target = &self.targets[target];
+        for NewerRow { target, row, .. } in newer {
+            let (target, mut row) = (&self.targets[*target], row.clone());
             if row.value.is_empty() {
                 let (lock, wait) = (KeyLock::Present(target.lock.strength), target.lock.wait);
                 let found = target.txn.lock_in_order(vec![row.key], lock, wait).await?.pop().flatten();
@@ -409,9 +431,22 @@ impl<'p> Lock<'p> {
             }
             is_changed |= target.load(&row, runtime)?;
         }
-        if !is_changed {
-            return Ok(true);
+        if is_changed && !self.still_qualifies(runtime).await? {
+            return Ok(false);
         }
+        for newer in newer {
+            let target = &mut self.targets[newer.target];
+            let may_have_moved =
+                self.is_read_committed && target.follows_moves() && newer.row.timestamp > self.snapshot;
+            if may_have_moved && !target.mark_yielded(newer, runtime.env()).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the input row in the slots is to be yielded although its table rows have changed.
+    async fn still_qualifies(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         if !self.is_read_committed {
             let skips = self.targets.iter().any(|target| target.lock.wait == Wait::Skip);
             let conflict = error!(SERIALIZATION_FAILURE, "could not serialize access due to concurrent update");
@@ -431,6 +466,7 @@ impl<'p> Operator<'p> for Lock<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
         (self.demand, self.locked, self.position, self.yielded) = (demand, Vec::new().into_iter(), 0, 0);
         self.skipped = self.skipped.map(|_| 0);
+        self.targets.iter_mut().for_each(|target| target.yielded = None);
         let drops_rows = self.is_read_committed || self.targets.iter().any(|target| target.lock.wait == Wait::Skip);
         self.input.open(runtime, if drops_rows { demand.loosened() } else { demand });
     }
@@ -442,7 +478,7 @@ impl<'p> Operator<'p> for Lock<'p> {
         loop {
             while let Some(Candidate { row, newer, .. }) = self.locked.next() {
                 self.input.load(row, runtime).await?;
-                if newer.is_empty() || Box::pin(self.load_newer(newer, runtime)).await? {
+                if newer.is_empty() || Box::pin(self.load_newer(&newer, runtime)).await? {
                     self.yielded += 1;
                     return Ok(true);
                 }

@@ -195,11 +195,8 @@ impl<'p> Operator<'p> for ModifyTable<'p> {
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        let newer_rows = runtime.newer_rows;
         while self.next_input(runtime).await? {
-            // Under READ COMMITTED, a row may have moved to the key of another one. Both then lead to a newer version.
-            let may_repeat = self.may_repeat || runtime.newer_rows > newer_rows;
-            if let Some(row) = apply(self.modify, may_repeat, runtime).await? {
+            if let Some(row) = apply(self.modify, self.may_repeat, runtime).await? {
                 runtime.load(&self.modify.result, &row);
                 if runtime.writes().is_flush_due() {
                     let statement = modifications(runtime.root);

@@ -47,8 +47,6 @@ pub(in crate::exec) struct Runtime<'p> {
     /// The virtual tables without keys that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
     writes: Option<StatementWrites>,
-    /// The number of rows for which a `Lock` node has found a version that is newer than the one that was read.
-    pub(super) newer_rows: u64,
     /// What a scan yields at its next start instead of its ranges, because a `Gather` or a lookup join has begun to
     /// read those.
     pub(super) preloaded: Option<(&'p Scan, Remaining)>,
@@ -118,7 +116,6 @@ impl<'p> Runtime<'p> {
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
             writes: None,
-            newer_rows: 0,
             preloaded: None,
             is_restartable: context.is_restartable,
             has_deferred_limit: false,

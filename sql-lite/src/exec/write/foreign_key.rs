@@ -142,7 +142,6 @@ pub(super) fn run_checks<'a>(
         while let Some(chunk) = reader.next_chunk(group, &reference, is_first, context).await? {
             is_first = false;
             let series = (!chunk.is_whole).then_some(&mut series);
-            // The transaction has deleted the entries of removed values, so it needs no further lock on them.
             let is_referenced = group.kind == Kind::Referenced;
             let missing = without_parent(&reference, &chunk, is_referenced, context).await?;
             if is_referenced {
@@ -156,15 +155,18 @@ pub(super) fn run_checks<'a>(
     })
 }
 
-/// Returns those values of `chunk` that no parent has. With `locks`, keeps the others from being removed.
+/// Returns those values of `chunk` that no parent has. If `is_referenced`, keeps the others from being removed.
 async fn without_parent<'a>(
     reference: &Reference,
     chunk: &'a Chunk,
-    locks: bool,
+    is_referenced: bool,
     context: &ExecContext,
 ) -> Result<BTreeSet<&'a Values>> {
     let values: Vec<&Values> = chunk.events.keys().collect();
-    let exists = reference.find_parents(&values, locks, context).await?;
+    let exists = match is_referenced {
+        true => reference.find_parents(&values, context).await?,
+        false => reference.find_replacements(&values, context).await?,
+    };
     Ok(values.into_iter().zip(exists).filter_map(|(values, exists)| (!exists).then_some(values)).collect())
 }
 

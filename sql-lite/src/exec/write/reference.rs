@@ -14,6 +14,10 @@
 //!   another transaction has written to one of them since the snapshot (see `Transaction::guard`).
 //! - READ COMMITTED takes a new snapshot for the search. No child can be added later, because the entry is locked.
 //!
+//! A READ COMMITTED statement locks the newest rows, and keeps its snapshot while it waits. That snapshot can have a row
+//! at a key from which it has moved. So a read at the statement's snapshot only suggests which keys to lock or guard.
+//! Whatever decides a check is read under a lock, or at a snapshot that is taken after the statement's locks.
+//!
 //! The child's transaction may lose its lock when a leader fails. The KV layer then lets it commit only below the
 //! timestamp of the removal's lock, where the search sees the child. The full argument is in docs/design/sql.md,
 //! "Constraints".
@@ -46,6 +50,8 @@ const GUARDS_MAX: usize = 64;
 const PAGE_ROWS: u64 = 4096;
 /// Maximum size of those entries, and of the ones that are read ahead from further ranges, in bytes.
 const PAGE_BYTES: u64 = 1 << 20;
+/// The lock that the writer of a child takes on its parent.
+const PARENT_LOCK: KeyLock = KeyLock::Present(Strength::KeyShared);
 
 /// Maximum number of searches for the same children. Under READ COMMITTED, a search is repeated if a child has changed
 /// before it was locked.
@@ -110,23 +116,30 @@ impl Reference {
         values.collect::<Result<_>>().map(Some).map_err(hide)
     }
 
-    /// Returns for each element of `values` whether a parent row with those values exists. With `locks`, also keeps
-    /// other transactions from removing those values.
-    pub(super) async fn find_parents(
-        &self,
-        values: &[&Values],
-        locks: bool,
-        context: &ExecContext,
-    ) -> Result<Vec<bool>> {
+    /// Returns for each element of `values`, which the transaction has removed from the parent, whether it has since
+    /// given them to another row. No other transaction can, because their entries are locked.
+    pub(super) async fn find_replacements(&self, values: &[&Values], context: &ExecContext) -> Result<Vec<bool>> {
+        context.catalog.use_relation(self.parent.header.id, false).await?;
+        let (keys, txn) = (self.entry_keys(values)?, context.txn().projected(Some(existence())));
+        // The statement's snapshot may have the removed row in a region that it has left since. Without regions, the
+        // transaction has written all of the keys, so the snapshot makes no difference.
+        if self.parent.homing.is_some() {
+            txn.renew_snapshot().await?;
+        }
+        let mut exists = Vec::with_capacity(keys.len());
+        while exists.len() < keys.len() {
+            let entries = get_some_anywhere(&self.parent, &keys[exists.len()..], &txn, &context.env).await?;
+            exists.extend(entries.iter().map(Option::is_some));
+        }
+        Ok(exists)
+    }
+
+    /// Returns for each element of `values` whether a parent row with those values exists, and keeps other transactions
+    /// from removing those values.
+    pub(super) async fn find_parents(&self, values: &[&Values], context: &ExecContext) -> Result<Vec<bool>> {
         context.catalog.use_relation(self.parent.header.id, false).await?;
         let keys = self.entry_keys(values)?;
         let txn = context.txn().projected(Some(existence()));
-        if self.parent.homing.is_some() {
-            return Box::pin(self.find_homed_parents(&keys, locks, &txn, &context.env)).await;
-        }
-        if !locks {
-            return txn.find_rows(&keys, None).await;
-        }
         if self.parent.locality.is_global {
             let exists = txn.find_rows(&keys, None).await?;
             // SERIALIZABLE validates all of its reads. A parent that seems to be missing may be newer than the
@@ -136,64 +149,58 @@ impl Reference {
                 return Ok(exists);
             }
         }
-        // The lock on the entry protects the constraint. The row is locked so that `FOR UPDATE` keeps out new children,
-        // as in PostgreSQL. It comes first, because that is the order in which the parent's writers lock the two.
-        let secondary = self.parent.indexes[1..].iter().find(|index| index.id == self.key.referenced_index);
-        let lock = Some(KeyLock::Present(Strength::KeyShared));
-        let Some(index) = secondary else { return txn.find_rows(&keys, lock).await };
-        let (mut locked, mut positions) = (Vec::new(), Vec::new());
-        while positions.len() < keys.len() {
-            let rest = &keys[positions.len()..];
-            for (entry, key) in txn.get_some(rest, Wait::Block).await?.into_iter().zip(rest) {
-                if let Some(entry) = entry {
-                    locked.push(IndexCodec::new(&self.parent, index).primary_key(key, &entry.value)?);
-                }
-                positions.push(locked.len());
-                locked.push(key.clone());
-            }
+        if self.parent.homing.is_none() && self.key.referenced_index == self.parent.primary_index().id {
+            return txn.find_rows(&keys, Some(PARENT_LOCK)).await;
         }
-        let exists = txn.find_rows(&locked, lock).await?;
-        Ok(positions.into_iter().map(|at| exists[at]).collect())
+        Box::pin(self.locate_and_lock_parents(&keys, &txn, &context.env)).await
     }
 
-    /// Implements [`Self::find_parents`] for a parent that is homed by row: finds the regions of the entries with
-    /// `keys`, and then locks them there.
+    /// Implements [`Self::find_parents`] if the keys of the entries, `keys`, do not tell where the rows are stored:
+    /// reads the entries, and then locks them and their rows.
     ///
-    /// Under READ COMMITTED, a parent may have been inserted or moved since the snapshot. It is missing only if a new
-    /// snapshot has it in no region.
-    async fn find_homed_parents(
-        &self,
-        keys: &[Key],
-        locks: bool,
-        txn: &Transaction,
-        env: &Environment,
-    ) -> Result<Vec<bool>> {
+    /// The lock on the entry protects the constraint. The row is locked so that `FOR UPDATE` keeps out new children,
+    /// as in PostgreSQL. It comes first, because that is the order in which the parent's writers lock the two.
+    ///
+    /// Under READ COMMITTED, a parent may have been inserted, or have got another region or primary key, since the
+    /// snapshot. It is missing only if a new snapshot has it in no region.
+    async fn locate_and_lock_parents(&self, keys: &[Key], txn: &Transaction, env: &Environment) -> Result<Vec<bool>> {
         let (codec, mut exists) = (IndexCodec::new(&self.parent, self.referenced_index()?), vec![false; keys.len()]);
+        let keys_per_parent = if self.key.referenced_index == self.parent.primary_index().id { 1 } else { 2 };
         let mut wanted: Vec<usize> = (0..keys.len()).collect();
         for attempt in 0..SEARCHES_MAX {
             let searched: Vec<Key> = wanted.iter().map(|at| keys[*at].clone()).collect();
-            // The keys to lock, and for each parent that was found the position of its entry among them.
-            let (mut locked, mut found, mut done) = (Vec::new(), Vec::new(), 0);
+            // The positions in `keys` of the parents that were found, and the keys to lock for each.
+            let (mut found, mut locked, mut done) = (Vec::new(), Vec::new(), 0);
             while done < searched.len() {
                 for entry in get_some_anywhere(&self.parent, &searched[done..], txn, env).await? {
                     if let Some((key, value)) = entry {
-                        locked.extend(Some(codec.primary_key(&key, &value)?).filter(|row| *row != key));
-                        found.push((wanted[done], locked.len()));
-                        locked.push(key);
+                        locked.extend([codec.primary_key(&key, &value)?, key].into_iter().take(keys_per_parent));
+                        found.push(wanted[done]);
                     }
                     done += 1;
                 }
             }
-            let are_locked = match locks {
-                true => txn.find_rows(&locked, Some(KeyLock::Present(Strength::KeyShared))).await?,
-                false => vec![true; locked.len()],
-            };
-            found.iter().for_each(|(parent, entry)| exists[*parent] = are_locked[*entry]);
+            // For each of `locked`, whether it exists and still belongs to the row that was found.
+            let mut are_current = Vec::with_capacity(locked.len());
+            while are_current.len() < locked.len() {
+                for row in txn.lock_some(&locked[are_current.len()..], PARENT_LOCK, Wait::Block).await? {
+                    let at = are_current.len();
+                    are_current.push(match row {
+                        Some(it) if at % keys_per_parent == 1 => {
+                            codec.primary_key(&it.key, &it.value)? == locked[at - 1]
+                        }
+                        row => row.is_some(),
+                    });
+                }
+            }
+            for (parent, are_current) in found.iter().zip(are_current.chunks(keys_per_parent)) {
+                exists[*parent] = !are_current.contains(&false);
+            }
             if attempt > 0 {
-                wanted = found.into_iter().map(|(parent, _)| parent).collect();
+                wanted = found;
             }
             wanted.retain(|parent| !exists[*parent]);
-            if wanted.is_empty() || !locks || txn.isolation() != Isolation::ReadCommitted {
+            if wanted.is_empty() || txn.isolation() != Isolation::ReadCommitted {
                 return Ok(exists);
             }
             txn.renew_snapshot().await?;

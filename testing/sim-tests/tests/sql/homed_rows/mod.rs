@@ -3,6 +3,7 @@
 mod bulk;
 mod comparison;
 mod locality;
+mod moves;
 mod races;
 
 use std::time::Duration;

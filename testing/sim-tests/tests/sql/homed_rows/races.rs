@@ -19,7 +19,7 @@ fn with_table() -> (SqlCluster, [Connection; 3]) {
 
 /// Starts a statement, and checks that it waits for a lock.
 #[track_caller]
-fn start_waiting(sql: &mut SqlCluster, session: &Connection, text: &str) -> Pending<QueryResult> {
+pub(super) fn start_waiting(sql: &mut SqlCluster, session: &Connection, text: &str) -> Pending<QueryResult> {
     let pending = sql.start_and_pause(session, text);
     assert!(!pending.is_complete(), "{text} did not wait");
     pending
