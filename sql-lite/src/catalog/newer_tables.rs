@@ -11,9 +11,12 @@
 //! | all, of a new table | sees no rows | sees the transaction's own rows |
 //! | all, after `TRUNCATE`, a load or a rewrite | reads the former storage | moves the snapshot if that had rows |
 //!
-//! A statement that must not read new storage is planned again, with a *substitute* for the descriptor. *Moving the
-//! snapshot* above the current catalog is a read refresh. It fails with SQLSTATE 40001 if anything that the transaction
-//! has read has changed, so the transaction sees either all of the creator's writes or none.
+//! The rows of an older snapshot also need not satisfy a *new constraint*. [`at_snapshot`] lists those that plans rely on.
+//!
+//! A statement that must not read new storage, or rely on a new constraint, is planned again with a *substitute* for
+//! the descriptor. *Moving the snapshot* above the current catalog is a read refresh. It fails with SQLSTATE 40001 if
+//! anything that the transaction has read has changed, so the transaction sees either all of the creator's writes or
+//! none.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,8 +40,8 @@ pub(crate) enum RowUse {
     Insert,
     /// Reads rows, and writes or locks some.
     Change,
-    /// Enforces a foreign key. The check is correct even if the snapshot shows only some entries of new storage,
-    /// because its locks and guards conflict with the others.
+    /// Enforces a foreign key. A search for children is correct even if the snapshot shows only some entries of new
+    /// storage, because its locks and guards conflict with the others. A lookup of a parent would miss it.
     Constraint,
 }
 
@@ -176,21 +179,31 @@ impl NewerTables {
         if is_new(table.primary_index()) {
             return self.prepare_new_storage(table_use, old, read).await;
         }
-        if row_use != RowUse::Read {
+        // Storage that the transaction has allocated itself has no rows of an older definition.
+        let old = old.filter(|old| is_readable(old, table.primary_index())).unwrap_or(table);
+        // A definition between the two may have lacked a constraint that both have, so an uncertain version must not
+        // move the snapshot there.
+        let skips_definition = committed.header.epochs.readers > old.header.epochs.readers + 1;
+        if row_use != RowUse::Read || skips_definition {
             self.txn.commit_at_or_above(current.valid_from).await?;
         }
-        let new: Vec<&Index> = table.indexes.iter().filter(|index| is_new(index)).collect();
-        if new.is_empty() || matches!(row_use, RowUse::Insert | RowUse::Constraint) {
+        let substitute = at_snapshot(table, old, is_new);
+        if substitute == **table {
             return Ok(None);
         }
-        // A writer cannot be planned without a unique index, because `ON CONFLICT` may need it.
-        if !table_use.may_substitute || (row_use == RowUse::Change && new.iter().any(|index| index.unique)) {
+        let has_lost_region = substitute.homing != table.homing;
+        let mut new = table.indexes.iter().filter(|index| is_new(index));
+        let is_referenced =
+            |index: &Index| current.snapshot.foreign_keys_to(id).any(|(_, key)| key.referenced_index == index.id);
+        let must_move = match row_use {
+            RowUse::Read => false,
+            // A writer must not accept a dropped region, and `ON CONFLICT` may need a unique index.
+            RowUse::Change => has_lost_region || new.any(|index| index.unique),
+            RowUse::Constraint if has_lost_region || new.any(is_referenced) => true,
+            RowUse::Constraint | RowUse::Insert => return Ok(None),
+        };
+        if must_move || !table_use.may_substitute {
             return self.move_snapshot_or_fail(table_use).await;
-        }
-        // The planner does not read a write-only index, but writes still maintain it.
-        let mut substitute = Table::clone(table);
-        for index in substitute.indexes.iter_mut().filter(|index| new.iter().any(|new| new.id == index.id)) {
-            index.state = IndexState::WriteOnly;
         }
         Ok(Some(self.substitute(substitute)))
     }
@@ -309,6 +322,27 @@ impl NewerTables {
         self.state.lock().is_fixed = !has_moved;
         self.txn.check_guards().await.map(|()| has_moved)
     }
+}
+
+/// Returns `table` without the properties that a plan could rely on, but that the rows of a snapshot with the descriptor
+/// `old` need not have. Both have the same primary storage, and so the same primary key. Plans do not rely on checks,
+/// domains or foreign keys, and on uniqueness only in an index that they read.
+fn at_snapshot(table: &Table, old: &Table, is_new: impl Fn(&Index) -> bool) -> Table {
+    let mut table = table.clone();
+    // The planner does not read a write-only index, but writes still maintain it.
+    for index in table.indexes.iter_mut().filter(|index| is_new(index)) {
+        index.state = IndexState::WriteOnly;
+    }
+    for column in table.columns.iter_mut().filter(|column| column.not_null) {
+        let before = old.columns.iter().find(|old| old.id == column.id);
+        column.was_nullable = before.map_or(column.missing_value.is_none(), |before| !before.not_null);
+    }
+    // A region was empty when it was dropped, but perhaps not before.
+    if let (Some(homing), Some(old)) = (&mut table.homing, &old.homing) {
+        let dropped: Vec<String> = old.regions.iter().filter(|region| !homing.contains(region)).cloned().collect();
+        homing.regions.extend(dropped);
+    }
+    table
 }
 
 /// Returns whether the storage of `index` has all entries for a snapshot that has the descriptor `table`.

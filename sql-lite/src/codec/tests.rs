@@ -74,6 +74,7 @@ pub(crate) fn table(order_bits: u8) -> Table {
         name: format!("c{id}"),
         ty,
         not_null: false,
+        was_nullable: false,
         default: None,
         domain: None,
         missing_value: None,

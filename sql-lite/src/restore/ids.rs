@@ -135,8 +135,18 @@ fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
     *loaded_over = None;
     // Some of these keys may no longer exist either. A restored table enforces all of its keys.
     disabled_keys.clear();
-    for Column { default, ty, domain, id: _, name: _, not_null: _, missing_value: _, comment: _, annotations: _ } in
-        columns
+    for Column {
+        default,
+        ty,
+        domain,
+        id: _,
+        name: _,
+        not_null: _,
+        was_nullable: _,
+        missing_value: _,
+        comment: _,
+        annotations: _,
+    } in columns
     {
         visit_type(ty, domain, visitor);
         match default {

@@ -89,7 +89,11 @@ pub(crate) struct Column {
     pub(crate) ty: Type,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) domain: Option<DomainUse>,
+    /// Whether writes reject NULL. A plan must use [`Self::is_never_null`] instead.
     pub(crate) not_null: bool,
+    /// Set only in a substitute (`catalog::newer_tables`): the statement's snapshot is older than `not_null`.
+    #[serde(skip)]
+    pub(crate) was_nullable: bool,
     pub(crate) default: Option<ColumnDefault>,
     /// The value in the rows that were written before the column was added, in the text format of `DefaultFormat`.
     pub(crate) missing_value: Option<String>,
@@ -102,7 +106,23 @@ impl Column {
     /// Returns a nullable column without a default.
     pub(crate) fn new(id: ColumnId, name: &str, DeclaredType { ty, domain }: DeclaredType) -> Self {
         let (name, annotations) = (name.to_owned(), ColumnAnnotations::default());
-        Self { id, name, ty, domain, not_null: false, default: None, missing_value: None, comment: None, annotations }
+        Self {
+            id,
+            name,
+            ty,
+            domain,
+            not_null: false,
+            was_nullable: false,
+            default: None,
+            missing_value: None,
+            comment: None,
+            annotations,
+        }
+    }
+
+    /// Returns whether a plan may assume that it reads no NULL from the column.
+    pub(crate) const fn is_never_null(&self) -> bool {
+        self.not_null && !self.was_nullable
     }
 
     pub(crate) const fn declared(&self) -> DeclaredType {

@@ -399,7 +399,7 @@ fn direction(
         }
         let key = keys.find(|key| !settled.contains(&&key.part)).filter(|key| key.part == part)?;
         let is_reversed = key.descending != wanted.descending;
-        let is_not_null = column.is_some_and(|column| column.not_null);
+        let is_not_null = column.is_some_and(|column| column.is_never_null());
         let has_null_order = is_not_null || (key.nulls_first != wanted.nulls_first) == is_reversed;
         if !has_null_order || *reverse.get_or_insert(is_reversed) != is_reversed {
             return None;

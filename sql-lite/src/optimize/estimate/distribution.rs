@@ -86,7 +86,10 @@ impl Source {
         let column = &self.table.columns[position];
         let statistics = self.statistics.as_ref().and_then(|statistics| statistics.column(column));
         let distinct = if self.is_unique(&[position]) { Some(self.rows()) } else { None };
-        Distribution { is_not_null: column.not_null, ..Distribution::new(column.ty, self.rows(), distinct, statistics) }
+        Distribution {
+            is_not_null: column.is_never_null(),
+            ..Distribution::new(column.ty, self.rows(), distinct, statistics)
+        }
     }
 
     /// Returns the distribution of the key at `position` of an index.

@@ -121,7 +121,7 @@ fn is_never_null(test: &Expr, outer: &Plan, inner: &Plan) -> bool {
 /// Returns true only if `var` is NULL in no row of `plan`.
 fn is_not_null(plan: &Plan, var: Var) -> bool {
     match plan {
-        Plan::Scan(scan) => scan.columns.iter().any(|(at, own)| *own == var && scan.table.columns[*at].not_null),
+        Plan::Scan(scan) => scan.columns.iter().any(|(at, own)| *own == var && scan.table.columns[*at].is_never_null()),
         Plan::Filter { input, predicate } => {
             let vars = VarSet::from([var]);
             parts(predicate).into_iter().any(|part| rejects_null(part, &vars)) || is_not_null(input, var)

@@ -20,6 +20,7 @@ mod localities;
 mod lost_locks;
 mod many_tables;
 mod memory;
+mod newer_constraints;
 mod newer_tables;
 mod notifications;
 mod plan_cache;
