@@ -15,7 +15,7 @@ use flotilla_types::{PeerStatus, Timestamp, keys};
 use futures::FutureExt;
 use futures::future::{join, join_all, select};
 
-use crate::state::txn::clock_polls::{ClockPoll, NewPoll};
+use crate::state::txn::clock_polls::{ClockPoll, NewPoll, PollKind};
 use crate::{KvError, Router};
 
 /// The pause between two attempts to pass a dedicated gateway's clock on to a store.
@@ -32,19 +32,30 @@ impl Router {
         self.shared.clock_polls.cross_wan(self.shared.clock.mono(), check)
     }
 
-    /// Joins a poll for a statement that does not need one yet, unless the poll would cross a WAN.
-    pub(crate) fn join_clock_poll_if_near(&self) -> Option<Arc<ClockPoll>> {
-        (!self.polls_cross_wan()).then(|| self.join_clock_poll())
+    /// Returns whether a poll is expected to succeed without waiting for a distant store or for one that has failed.
+    pub(crate) fn polls_are_fast(&self) -> bool {
+        !self.polls_cross_wan()
+            && !self.shared.clock_polls.are_stalled(self.shared.clock.mono())
+            && self.peers().iter().all(|peer| peer.unreachable_for.is_none())
     }
 
-    /// Returns a poll that reads the clocks after this call.
+    /// Joins a poll for a statement that does not need one yet, unless the poll would cross a WAN.
+    pub(crate) fn join_clock_poll_if_near(&self) -> Option<Arc<ClockPoll>> {
+        (!self.polls_cross_wan()).then(|| self.join_poll(PollKind::Background))
+    }
+
+    /// Returns a poll that reads the clocks after this call, for a reader that is going to wait for it.
     pub(crate) fn join_clock_poll(&self) -> Arc<ClockPoll> {
-        let (poll, new) = self.shared.clock_polls.join(self.shared.clock.mono());
+        self.join_poll(PollKind::Awaited)
+    }
+
+    fn join_poll(&self, kind: PollKind) -> Arc<ClockPoll> {
+        let (poll, new) = self.shared.clock_polls.join(kind, self.shared.clock.mono());
         if let Some(NewPoll { delay, running }) = new {
             let router = self.clone();
             let task = async move {
                 router.shared.clock.sleep(delay).await;
-                router.run_clock_poll().await;
+                router.run_clock_poll(kind).await;
                 drop(running);
             };
             self.shared.tasks.spawn_detached(task.boxed());
@@ -66,12 +77,13 @@ impl Router {
         Ok(limit)
     }
 
-    async fn run_clock_poll(&self) {
+    async fn run_clock_poll(&self, kind: PollKind) {
         let (clock, peers) = (&self.shared.clock, self.peers());
-        let Some(poll) = self.shared.clock_polls.start(clock.mono(), peers.len()) else { return };
+        let Some(poll) = self.shared.clock_polls.start(kind, clock.mono(), peers.len()) else { return };
         // A later result would lower no limit.
         let deadline = clock.mono() + clock.max_offset();
         let limit = self.before(deadline, self.read_clocks(&peers, deadline)).await.flatten();
+        self.shared.clock_polls.finish(clock.mono(), clock.mono() >= deadline);
         let outcome = if limit.is_some() { "ok" } else { "failed" };
         metrics::counter!("flotilla_txn_clock_polls_total", "outcome" => outcome).increment(1);
         if let Some(limit) = limit {

@@ -11,7 +11,8 @@
 //! | all, of a new table | sees no rows | sees the transaction's own rows |
 //! | all, after `TRUNCATE`, a load or a rewrite | reads the former storage | moves the snapshot if that had rows |
 //!
-//! The rows of an older snapshot also need not satisfy a *new constraint*. [`at_snapshot`] lists those that plans rely on.
+//! The rows of an older snapshot also need not satisfy a *new constraint*. [`at_snapshot`] lists those that plans rely
+//! on.
 //!
 //! A statement that must not read new storage, or rely on a new constraint, is planned again with a *substitute* for
 //! the descriptor. *Moving the snapshot* above the current catalog is a read refresh. It fails with SQLSTATE 40001 if
@@ -324,9 +325,9 @@ impl NewerTables {
     }
 }
 
-/// Returns `table` without the properties that a plan could rely on, but that the rows of a snapshot with the descriptor
-/// `old` need not have. Both have the same primary storage, and so the same primary key. Plans do not rely on checks,
-/// domains or foreign keys, and on uniqueness only in an index that they read.
+/// Returns `table` without the properties that a plan could rely on, but that the rows of a snapshot with the
+/// descriptor `old` need not have. Both have the same primary storage, and so the same primary key. Plans do not rely
+/// on checks, domains or foreign keys, and on uniqueness only in an index that they read.
 fn at_snapshot(table: &Table, old: &Table, is_new: impl Fn(&Index) -> bool) -> Table {
     let mut table = table.clone();
     // The planner does not read a write-only index, but writes still maintain it.

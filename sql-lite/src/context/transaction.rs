@@ -379,6 +379,23 @@ impl Transaction {
         self.limited(request).await
     }
 
+    /// Returns [`Txn::can_poll_quickly`].
+    pub(crate) async fn can_poll_quickly(&self) -> bool {
+        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::can_poll_quickly)
+    }
+
+    /// Calls [`Txn::poll_before_reading`].
+    pub(crate) async fn poll_before_reading(&self) -> Result<()> {
+        let mut state = self.0.state.lock().await;
+        let request = pin!(state.txn()?.poll_before_reading(self.deadline()));
+        self.limited(request).await
+    }
+
+    /// Calls [`Txn::serialize_at_snapshot`].
+    pub(crate) async fn serialize_at_snapshot(&self) -> Result<()> {
+        self.0.state.lock().await.txn().map(Txn::serialize_at_snapshot)
+    }
+
     /// Returns a key in `spans` that was written or deleted after `since`; see [`Txn::find_write`].
     pub(crate) async fn find_write(&self, spans: Vec<KeySpan>, since: Timestamp) -> Result<Option<Key>> {
         let mut state = self.0.state.lock().await;

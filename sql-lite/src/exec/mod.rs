@@ -253,6 +253,11 @@ async fn run(
 
     if !(statement.writes && operators::modifies(&statement.plan)) {
         runtime.deliver_to(&output, &statement.plan);
+        // A read-only query that has not waited for a clock poll relies on being repeated (`session::read_only`).
+        if context.is_restartable && context.env.settings.modes().is_read_only && context.txn().can_poll_quickly().await
+        {
+            runtime.defer_limit();
+        }
         loop {
             match root.next(&mut runtime).await {
                 Ok(true) => {

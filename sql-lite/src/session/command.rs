@@ -191,6 +191,7 @@ impl Executor<'_, '_> {
             if self.txn.work.as_ref().is_some_and(Work::is_read_committed) {
                 self.portals.materialize(session, limits).await?;
             }
+            self.prepare_reader();
             let work = self.txn.begin_statement(session, limits).await?;
             // As in PostgreSQL, the transaction can lock its tables before it takes its snapshot.
             if work.has_fixed_snapshot && !matches!(self.call.query.node(), Some(NodeEnum::LockStmt(_))) {
@@ -207,6 +208,7 @@ impl Executor<'_, '_> {
     /// Checks that the transaction may write, and shields the open portals from the writes.
     pub(super) async fn begin_writing(&mut self, command: &str, context: &ExecContext) -> Result<()> {
         check_writable(&context.env, command)?;
+        self.txn.note_write(self.session);
         self.begin_writing_temporary(context).await
     }
 

@@ -20,6 +20,7 @@ use super::activity::Databases;
 use super::consumers::{self, SqlConsumer};
 use super::plan_cache::{PlanCache, PlanCacheTotals};
 use super::processor::ScanProcessor;
+use super::read_only::FirstQueries;
 use super::report::{self, BusySession};
 use super::settings::SessionSettings;
 use super::shared::Shared;
@@ -136,6 +137,7 @@ pub(super) struct NodeState {
     pub(super) notifier: Arc<Notifier>,
     pub(super) thread_bytes: fn() -> usize,
     pub(super) statistics: Statistics,
+    pub(super) failed_readers: FirstQueries,
     pub(super) databases: Databases,
     /// When the engine was created, as a `timestamptz`.
     pub(super) start_time: i64,
@@ -172,6 +174,7 @@ impl Engine {
             memory,
             thread_bytes: config.thread_bytes,
             statistics: Statistics::default(),
+            failed_readers: FirstQueries::default(),
             databases: Databases::default(),
             remote_sessions: OnceLock::new(),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),

@@ -35,6 +35,7 @@ mod prepared;
 mod processor;
 mod progress;
 mod query;
+mod read_only;
 mod report;
 mod request;
 mod rows;

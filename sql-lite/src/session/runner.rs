@@ -216,7 +216,7 @@ impl Runner {
                 Err(error) => {
                     let error = session.confirm_denial(error, &roles).await;
                     if let Err(error) = attempt.prepare_retry(error, &session, txn, request).await {
-                        break Err(error);
+                        break Err(txn.note_failure(error, &session));
                     }
                 }
             }
@@ -340,6 +340,7 @@ impl Runner {
             if txn.work.as_ref().is_some_and(|work| !work.deferred.is_empty()) {
                 Box::pin(check_deferred(&session, txn, request)).await?;
             }
+            txn.end_declared_reads(&session).await?;
         }
         let has_notify_commands = session.notifications.has_commands();
         if let Some(txn) = self.txn.as_mut().filter(|_| has_notify_commands) {

@@ -81,6 +81,8 @@ pub(super) struct Shared {
     pub(super) is_repeating: AtomicBool,
     /// See [`SessionState::is_only_statement`].
     pub(super) is_only_statement: AtomicBool,
+    /// Whether a conflict has failed a transaction that had only read, and none has written since (`read_only`).
+    pub(super) is_failed_reader: AtomicBool,
     /// What [`SessionState::fetch_progress`] has read.
     fetched_progress: Mutex<Vec<Report>>,
     pub(super) work: WorkMeter,
@@ -184,6 +186,7 @@ impl Shared {
             side_effects: AtomicU64::new(0),
             is_repeating: AtomicBool::new(false),
             is_only_statement: AtomicBool::new(false),
+            is_failed_reader: AtomicBool::new(false),
             fetched_progress: Mutex::default(),
             work: WorkMeter::new(turns),
             node,

@@ -10,6 +10,7 @@ use flotilla_types::{Isolation, Timestamp};
 
 use super::authorization::WriterRoles;
 use super::fences::Fences;
+use super::read_only::Reader;
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use crate::catalog::{AdvisorySavepoint, CatalogSavepoint, LockScope, TxnCatalog};
@@ -61,6 +62,16 @@ struct Mark {
 impl Work {
     /// Begins a KV transaction and its first statement.
     pub(super) async fn begin(session: &Shared, as_of: Option<Timestamp>, limits: TimeLimits) -> Result<Self> {
+        Self::begin_with(session, as_of, limits, false).await
+    }
+
+    /// Like [`Self::begin`]. With `awaits_poll`, calls [`Transaction::poll_before_reading`].
+    async fn begin_with(
+        session: &Shared,
+        as_of: Option<Timestamp>,
+        limits: TimeLimits,
+        awaits_poll: bool,
+    ) -> Result<Self> {
         // This comes first, so that the transaction's timestamp is above the end of the repair.
         let awaits_repair = session.node.catalog.awaits_repair(as_of, session.node.deadline()).await?;
         let isolation = session.current_settings().modes().isolation;
@@ -92,6 +103,8 @@ impl Work {
         // The descriptors must be those of the final snapshot.
         if work.has_fixed_snapshot {
             Box::pin(work.catalog.txn().fix_snapshot()).await?;
+        } else if awaits_poll {
+            Box::pin(work.catalog.txn().poll_before_reading()).await?;
         }
         work.catalog.begin_statement().await?;
         if as_of.is_some() {
@@ -191,6 +204,8 @@ pub(super) struct SqlTransaction {
     pub(super) work: Option<Work>,
     /// Set by a statement that cannot run in a block, so that the rest of a pipeline does not join its transaction.
     pub(super) commits_at_once: bool,
+    /// `None` once a statement has tried to write or lock rows that other sessions can see, or to change the schema.
+    pub(super) reader: Option<Reader>,
     savepoints: Vec<NamedSavepoint>,
     /// The start of the running statement, under READ COMMITTED.
     statement_start: Option<Mark>,
@@ -210,6 +225,7 @@ impl SqlTransaction {
             settings_before,
             work: None,
             commits_at_once: false,
+            reader: Some(Reader::default()),
             savepoints: Vec::new(),
             statement_start: None,
             unrecoverable: None,
@@ -236,16 +252,21 @@ impl SqlTransaction {
 
     /// Starts a statement that uses the KV transaction, and begins that if necessary.
     pub(super) async fn begin_statement(&mut self, session: &Shared, limits: TimeLimits) -> Result<&mut Work> {
+        let awaits_poll = self.reader.as_ref().is_some_and(Reader::awaits_poll);
         let work = match &mut self.work {
             Some(work) => {
                 work.catalog.txn().set_limits(limits);
                 work.apply_fence(session).await?;
+                // `READ ONLY` may follow statements that have read no table.
+                if awaits_poll {
+                    Box::pin(work.catalog.txn().poll_before_reading()).await?;
+                }
                 work.catalog.begin_statement().await?;
                 work.later = if work.is_historical { session.later_catalog(&work.catalog).await? } else { None };
                 work
             }
             slot => {
-                let mut work = Work::begin(session, self.as_of, limits).await?;
+                let mut work = Work::begin_with(session, self.as_of, limits, awaits_poll).await?;
                 // Only the client can retry a block whose later statement finds an uncertain version.
                 if self.block == Block::Explicit {
                     work.catalog.txn().start_clock_poll().await;

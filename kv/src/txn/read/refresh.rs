@@ -51,6 +51,12 @@ impl Txn {
         }
     }
 
+    /// Like [`Self::forget_reads`], at any level. The transaction stays serializable, at its read timestamp, only if no
+    /// concurrent transaction reads or writes a key that it writes or locks.
+    pub fn serialize_at_snapshot(&mut self) {
+        self.reads.clear();
+    }
+
     /// Moves the read timestamp up to `to`. If locks have to be acquired again, the write timestamp may end up higher.
     ///
     /// # Errors

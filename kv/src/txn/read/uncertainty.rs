@@ -3,9 +3,11 @@
 //! A poll runs in the background, and lowers the limit for all keys. A local limit is requested when it is needed, and
 //! lowers it only in the requests for certain spans. If both fail, the limit stays one maximum clock offset ahead.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_types::{KeySpan, Timestamp};
+use futures::future::select;
 
 use crate::KvError;
 use crate::router::local_limit::LocalLimit;
@@ -46,6 +48,30 @@ impl Txn {
         }
         self.timestamps.fix_snapshot();
         Ok(self.timestamps()?.read)
+    }
+
+    /// Returns whether a version can still be uncertain, and a clock poll is expected to end that without waiting for a
+    /// distant store or for one that has failed.
+    #[must_use]
+    pub fn can_poll_quickly(&self) -> bool {
+        self.options.as_of.is_none() && !self.timestamps.is_certain() && self.router.polls_are_fast()
+    }
+
+    /// Waits for a clock poll and moves the read timestamp to its result, so that no read finds an uncertain version.
+    /// Does nothing if the transaction has read a key, or unless [`Self::can_poll_quickly`]. If the poll fails, this
+    /// does not wait for the limit to pass, and reads can still conflict.
+    ///
+    /// # Errors
+    /// See [`KvError`].
+    pub async fn poll_before_reading(&mut self, deadline: Duration) -> Result<(), KvError> {
+        if self.has_reads() || !self.can_poll_quickly() {
+            return Ok(());
+        }
+        let (router, limit) = (self.router.clone(), self.timestamps()?.limit);
+        let poll = self.timestamps.poll_or_join(|| router.join_clock_poll());
+        select(pin!(poll.ended()), pin!(router.wait_for(limit, deadline))).await;
+        let limit = self.timestamps()?.limit;
+        if router.shared.clock.now()? >= limit { self.forward_to(limit, deadline).await } else { Ok(()) }
     }
 
     /// Declares that no write to `spans` had been acknowledged when the transaction began, so that reads which stay

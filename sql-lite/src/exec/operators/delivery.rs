@@ -116,8 +116,8 @@ impl<'p> Runtime<'p> {
         self.is_restartable && self.delivery.as_ref().is_none_or(|delivery| !delivery.output.has_left())
     }
 
-    /// Records that a scan has not waited for the uncertainty limit. No rows may leave before the snapshot is certain.
-    pub(super) fn defer_limit(&mut self) {
+    /// Records that a read has not waited for the uncertainty limit. No rows may leave before the snapshot is certain.
+    pub(in crate::exec) fn defer_limit(&mut self) {
         self.has_deferred_limit = true;
         if let Some(delivery) = self.delivery.as_ref().filter(|delivery| delivery.output.mode() == Mode::Open) {
             delivery.output.set_mode(Mode::Held);

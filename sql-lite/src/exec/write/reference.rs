@@ -14,9 +14,9 @@
 //!   another transaction has written to one of them since the snapshot (see `Transaction::guard`).
 //! - READ COMMITTED takes a new snapshot for the search. No child can be added later, because the entry is locked.
 //!
-//! A READ COMMITTED statement locks the newest rows, and keeps its snapshot while it waits. That snapshot can have a row
-//! at a key from which it has moved. So a read at the statement's snapshot only suggests which keys to lock or guard.
-//! Whatever decides a check is read under a lock, or at a snapshot that is taken after the statement's locks.
+//! A READ COMMITTED statement locks the newest rows, and keeps its snapshot while it waits. That snapshot can have a
+//! row at a key from which it has moved. So a read at the statement's snapshot only suggests which keys to lock or
+//! guard. Whatever decides a check is read under a lock, or at a snapshot that is taken after the statement's locks.
 //!
 //! The child's transaction may lose its lock when a leader fails. The KV layer then lets it commit only below the
 //! timestamp of the removal's lock, where the search sees the child. The full argument is in docs/design/sql.md,

@@ -30,6 +30,7 @@ mod pushdown;
 mod queues;
 mod races;
 mod random;
+mod read_only;
 mod rechecks;
 mod restore;
 mod revocation;
