@@ -73,8 +73,8 @@ pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::span::{ChildKind, SharedSpan, Span, Tracer, current_span, in_span, span_of_batch};
 pub use trace::{Attempt, Trace, error_class};
 pub use txn::{
-    AsOf, Committed, GetManyRequest, GuardCache, KeyWrite, Projected, Projection, Savepoint, Txn, TxnOptions,
-    TxnResult, WaitHandle,
+    AsOf, Committed, Condition, ConditionCache, GetManyRequest, KeyWrite, LockGrant, OnRollback, Owner, Projected,
+    Projection, Savepoint, Txn, TxnOptions, TxnResult, WaitHandle,
 };
 pub use txn_handle::TxnHandle;
 pub use watch::{ChangeScan, Watch, WatchRequest};

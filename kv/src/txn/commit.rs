@@ -23,7 +23,7 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 
 use super::cleanup::divide_locks;
-use super::parts::Timestamps;
+use super::parts::{Timestamps, Validation};
 use super::read::refresh::refresh_failed;
 use super::step::unexpected_reply;
 use super::write::parallel::{GROUP_MAX, Writes};
@@ -93,7 +93,7 @@ impl Txn {
             if let Some(purpose) = self.writes.purpose_of_values() {
                 self.set_purpose(purpose);
             }
-            let committed = match self.check_fences(deadline).await {
+            let committed = match self.read_fences(deadline).await {
                 Ok(()) => self.commit_now(deadline).await,
                 Err(error) => Err(error),
             };
@@ -134,7 +134,7 @@ impl Txn {
         }
     }
 
-    /// Commits a transaction whose fences have been checked.
+    /// Commits a transaction whose fences have been read.
     pub(super) fn commit_now(&mut self, deadline: Duration) -> BoxFuture<'_, Result<Committed, KvError>> {
         Box::pin(async move {
             self.state.check_not_interrupted()?;
@@ -148,8 +148,8 @@ impl Txn {
                         "transaction {} has buffered writes but no record",
                         self.record.id()
                     );
-                    // Guards and the commit deadline do not apply without a record; see the module `guards`.
                     let read = self.timestamps()?.read;
+                    self.validate(Validation::ReadOnlyCommit, read, deadline).await?;
                     self.state.commit_read_only();
                     metrics::count_commit("read_only");
                     read
@@ -220,7 +220,7 @@ impl Txn {
                 break at;
             }
         };
-        self.allow_commit_at(at, deadline).await?;
+        self.validate(Validation::Commit, at, deadline).await?;
         Ok(at)
     }
 
@@ -232,7 +232,7 @@ impl Txn {
             assert_eq!(read, at, "serializable reads must be refreshed to the commit timestamp");
         }
         if let Some(max) = self.commit_max() {
-            assert!(at <= max, "a commit at {at} would be above a guard, a validated lock or the deadline at {max}");
+            assert!(at <= max, "a commit at {at} would be above a condition or a lock that is valid up to {max}");
         }
     }
 
@@ -263,7 +263,7 @@ impl Txn {
 
     /// Attempts a one-phase commit of the last `writes`. Returns `None` if they must become intents instead.
     ///
-    /// If the range cannot refresh the reads itself, or the guards have expired, the coordinator refreshes them and
+    /// If the range cannot refresh the reads itself, or conditions have expired, the coordinator refreshes them and
     /// tries once more. After that, intents keep readers from pushing the commit any further.
     async fn commit_in_one_phase(
         &mut self,
@@ -277,8 +277,8 @@ impl Txn {
                 self.prepare_commit(deadline).await?;
             }
             let timestamps = self.timestamps()?;
-            self.allow_commit_at(timestamps.write, deadline).await?;
-            commit.commit_max = self.guards.commit_max();
+            self.validate(Validation::Commit, timestamps.write, deadline).await?;
+            commit.commit_max = self.conditions.commit_max();
             self.state.send_commit();
             match self.send_one_phase(meta, commit.clone(), deadline).await {
                 Ok(Outcome::Committed { at }) => return Ok(Some(at)),
@@ -331,7 +331,7 @@ impl Txn {
         deadline: Duration,
     ) -> Option<OnePhaseCommit> {
         let router = &self.router;
-        let commit_max = self.guards.commit_max();
+        let commit_max = self.conditions.commit_max();
         let is_small =
             writes.len().max(self.held.all().count()) <= GROUP_MAX && self.writes.bytes() <= REQUEST_BYTES_MAX;
         if !router.shared.config.txn.one_phase || !is_small {
@@ -380,7 +380,7 @@ impl Txn {
     fn raise_write_timestamp_to_now(&mut self) -> Result<(), KvError> {
         let now = self.router.shared.clock.now()?;
         // Fences have just been checked, and a commit above that check would have to repeat it.
-        let checked_at = self.guards.commit_max().filter(|_| self.guards.has_fences());
+        let checked_at = self.conditions.fences().map(|(.., valid_until)| valid_until).min();
         self.timestamps.forward_write(checked_at.map_or(now, |checked_at| checked_at.min(now)));
         Ok(())
     }

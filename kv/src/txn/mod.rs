@@ -35,8 +35,7 @@
 //! | `read` | gets and scans, refreshes what they have read, and lowers the uncertainty limit |
 //! | `write` | buffers writes, sends them as intents, or streams them |
 //! | `locks` | detects the loss of locks, condenses them, and releases them after a rollback to a savepoint |
-//! | `guards` | validates reads that the caller made from a cache, and enforces the commit deadline |
-//! | `fences` | makes the commit depend on locks that are still held |
+//! | `validate` | checks the guards, fences and other conditions at the commit timestamp |
 //! | `heartbeat` | heartbeats the transaction record from the first write or lock on |
 //! | `commit` | commits or rolls back |
 //! | `cleanup` | makes the commit explicit, resolves the locks and collects the record, in the background |
@@ -51,8 +50,6 @@
 mod cleanup;
 mod commit;
 mod conflict;
-mod fences;
-mod guards;
 mod heartbeat;
 mod locks;
 mod metrics;
@@ -61,6 +58,7 @@ mod parts;
 mod read;
 mod statement;
 mod step;
+mod validate;
 mod write;
 
 use std::sync::Arc;
@@ -68,16 +66,14 @@ use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
 use flotilla_types::{Isolation, Key, Priority, Purpose, RequestId, SeqRange, Timestamp, TxnId};
-use guards::Guards;
-use parts::{CommitState, HeldLocks, ReadSet, Record, Statement, Timestamps, TxnTimestamps, WriteSet};
+use parts::{CommitState, Conditions, HeldLocks, ReadSet, Record, Statement, Timestamps, TxnTimestamps, WriteSet};
 
 use crate::{KvError, Router, TxnHandle};
 
 pub use commit::Committed;
 pub use conflict::reported_waits::WaitHandle;
-pub use guards::GuardCache;
 pub use one_shot::TxnResult;
-pub use parts::{KeyWrite, Projection, Savepoint};
+pub use parts::{Condition, ConditionCache, KeyWrite, LockGrant, OnRollback, Owner, Projection, Savepoint};
 pub use read::Projected;
 pub use read::get_many::GetManyRequest;
 
@@ -139,7 +135,7 @@ pub struct Txn {
     reads: ReadSet,
     writes: WriteSet,
     held: HeldLocks,
-    guards: Guards,
+    conditions: Conditions,
 }
 
 impl Router {
@@ -195,7 +191,7 @@ impl Router {
             statement: Statement::new(&options, self.origin.class),
             reads: ReadSet::default(),
             held: HeldLocks::new(&options, &writes, Arc::clone(record.heartbeat())),
-            guards: Guards::default(),
+            conditions: Conditions::default(),
             router,
             options,
             record,
@@ -279,7 +275,7 @@ impl Txn {
     /// first.
     pub fn savepoint(&mut self) -> Result<Savepoint, KvError> {
         self.state.check_active()?;
-        Ok(self.writes.savepoint())
+        Ok(self.conditions.mark(self.writes.savepoint()))
     }
 
     /// Undoes all writes since `savepoint`. The savepoint and all locks are kept. A failed transaction becomes usable
@@ -301,6 +297,7 @@ impl Txn {
         }
         self.writes.roll_back(savepoint, |forgotten| self.held.remove_grants(forgotten));
         self.reads.roll_back(savepoint);
+        self.conditions.roll_back(savepoint);
         self.state.recover();
         Ok(())
     }

@@ -385,7 +385,7 @@ impl Txn {
     ) -> Result<TxnResult, KvError> {
         // The timestamps are chosen first, so that the check of the fences usually covers the commit timestamp.
         self.timestamps()?;
-        self.check_fences(deadline).await?;
+        self.read_fences(deadline).await?;
         let compared: BTreeSet<Key> = conditional.compares.iter().map(|compare| compare.key.clone()).collect();
         let found = self.read_all(compared, deadline).await?;
         let value = |key: &Key| found.get(key).map(|row| &row.value);
@@ -428,7 +428,7 @@ impl Txn {
         self.count_bytes(plan.writes.size())?;
         // A retry that is fenced must learn from the dedup record whether the request has committed. A staged record
         // would not show that.
-        let needs_record = self.record.succeeded().is_some() || self.guards.has_fences();
+        let needs_record = self.record.succeeded().is_some() || self.conditions.fences().next().is_some();
         let stage = self.router.shared.config.txn.parallel_commit && !needs_record && plan.writes.may_stage();
         let outcome = match self.write_parallel(plan.writes, stage, Wait::Block, deadline).await {
             Ok(outcome) => outcome,

@@ -10,12 +10,12 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_kv::{Router, Savepoint, TxnOptions, WaitHandle};
-use flotilla_types::{Key, Strength, Wait};
+use flotilla_kv::{Condition, LockGrant, Router, Savepoint, TxnOptions, WaitHandle};
+use flotilla_types::{Key, Strength, Timestamp, Wait};
 use futures::FutureExt;
 
 use super::{LockMode, LockStatus, LockTarget, SessionLocks, keys};
-use crate::context::{KeyLock, MemoryBudget, Reservation, Transaction};
+use crate::context::{KeyLock, MemoryBudget, Reservation, Transaction, owners};
 use crate::error::{Result, SqlState, error};
 use crate::schema::Oid;
 
@@ -48,6 +48,8 @@ pub(crate) struct AdvisorySavepoint(u64);
 
 struct Held {
     txn: Transaction,
+    /// The first grant of the KV lock. A later one would hide that the lock was lost in between.
+    grant: LockGrant,
     /// Whether the KV lock is exclusive.
     is_exclusive: bool,
     /// The state of `txn` before a request for the exclusive mode that has not succeeded.
@@ -134,6 +136,14 @@ impl AdvisoryLocks {
         self.held.is_empty()
     }
 
+    /// Makes the commit of `txn` fail unless all locks are still held at its commit timestamp.
+    pub(crate) async fn add_conditions(&self, txn: &Transaction) -> Result<()> {
+        for held in self.held.values() {
+            txn.rely_on(owners::LOCKS, Condition::Lock(held.grant.clone()), Timestamp::ZERO).await?;
+        }
+        Ok(())
+    }
+
     /// Acquires a lock for a statement of the transaction `caller`, within its time limits. Returns whether the lock
     /// was acquired, which it always is if `wait` is set.
     pub(crate) async fn lock(
@@ -188,8 +198,10 @@ impl AdvisoryLocks {
                 result => result?,
             }
         }
+        let grant = txn.await_grant(self.stored_key(key)).await?;
         let new = Held {
             txn,
+            grant,
             is_exclusive: false,
             upgrade: None,
             shared: Holds::default(),

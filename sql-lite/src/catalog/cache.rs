@@ -107,10 +107,19 @@ pub(super) struct Version {
     pub(super) read_at: Timestamp,
     /// The start of the schema change window, if that was open or announced for the next few seconds.
     pub(super) window: Option<Timestamp>,
+    /// The end of the latest window, which may be in the past.
+    pub(super) window_end: Timestamp,
     /// The stored cut-off period.
     pub(super) period: Duration,
     /// Whether that period, or an earlier one, delays the next window.
     pub(super) is_delayed: bool,
+}
+
+impl Version {
+    /// Advances `known`, up to which a table lock in memory was not revoked, as far as no window can have followed it.
+    pub(super) fn unrevoked_until(&self, known: Timestamp) -> Timestamp {
+        if self.window_end <= known { known.max(self.valid_until) } else { known }
+    }
 }
 
 impl Catalog {
@@ -250,11 +259,12 @@ impl Catalog {
         }
     }
 
-    /// Returns whether no window can start before this node would have noticed its announcement.
-    pub(super) fn is_quiet(&self) -> bool {
-        let Ok(now) = self.router().clock().now() else { return false };
-        let needed = now.plus(window::lead_time(self.router()) / 4);
-        self.0.cached.lock().as_ref().is_some_and(|cached| cached.window.is_none() && cached.valid_until >= needed)
+    /// Returns the timestamp up to which no window is open, if none can start before this node would have noticed its
+    /// announcement.
+    pub(super) fn quiet_until(&self) -> Option<Timestamp> {
+        let needed = self.router().clock().now().ok()?.plus(window::lead_time(self.router()) / 4);
+        let until = self.0.cached.lock().as_ref().filter(|cached| cached.window.is_none())?.valid_until;
+        (until >= needed).then_some(until)
     }
 
     /// Names the table or index that has `key`, for an error. This sends no request, so it may not know a new table.
@@ -313,6 +323,7 @@ impl Catalog {
             valid_until: state.valid_until(at, lead_time),
             read_at: read.timestamp,
             window: (at <= state.end() && state.start() <= soon).then(|| state.start()),
+            window_end: state.end(),
             period: state.period(),
             is_delayed: !state.period().is_zero() || state.next_start(at, lead_time) > soon,
         })

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_system::auth;
-use flotilla_types::{KeySpan, Timestamp};
+use flotilla_types::Timestamp;
 
 use super::cache::Version;
 use super::locks::{Access, LockId, LockMode};
@@ -32,9 +32,8 @@ pub(super) struct Changes {
     pub(super) touched: BTreeSet<Oid>,
     /// The descriptors whose latest changes are not locked yet. [`Self::take_needed_locks`] empties this set.
     pub(super) unlocked: BTreeSet<Oid>,
-    /// The tables whose rows a schema change has scanned, for example to validate a constraint, each with the span of
-    /// its committed rows. A concurrent write to that span would invalidate the scan.
-    pub(super) scanned: BTreeMap<Oid, KeySpan>,
+    /// The tables whose rows a schema change has scanned, for example to validate a constraint.
+    pub(super) scanned: BTreeSet<Oid>,
     /// The descriptors whose latest versions are not charged to a memory budget yet.
     pub(super) uncharged: BTreeSet<Oid>,
     /// A timestamp below the entries that bulk operations have written, for each table. Empty before the commit.
@@ -89,7 +88,7 @@ impl Changes {
         let id = old.header().id;
         let has_changed_keys = self.changed_keys.range((id, Oid::NONE)..=(id, Oid(u32::MAX))).next().is_some();
         // The writers of a table also enforce the foreign keys that refer to it.
-        let min_impact = if self.scanned.contains_key(&id) || has_changed_keys {
+        let min_impact = if self.scanned.contains(&id) || has_changed_keys {
             Impact::Writers
         } else if self.touched.contains(&id) {
             Impact::SchemaChanges

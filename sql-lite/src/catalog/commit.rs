@@ -16,7 +16,7 @@ use super::changes::Changes;
 use super::roles::TxnRoles;
 use super::window::{self, State};
 use super::{guards, keys, placement, size};
-use crate::context::Transaction;
+use crate::context::{Transaction, owners};
 use crate::error::{Result, error};
 use crate::schema::{Descriptor, Snapshot};
 
@@ -27,13 +27,13 @@ const SLOW_VALIDATION: Duration = Duration::from_millis(200);
 const VALIDATIONS_PER_COMMIT: u32 = 10;
 
 /// Adds `changes` and those in `roles` to the writes of `txn`, which must commit next. Fails with a retryable error if
-/// they conflict with a concurrent change.
+/// they conflict with a concurrent change. Returns the state record with the window in which the commit must lie.
 pub(super) async fn write_changes(
     catalog: &Catalog,
     txn: &Transaction,
     changes: &Changes,
     roles: &TxnRoles,
-) -> Result<()> {
+) -> Result<State> {
     let (router, validation) = (txn.router(), prepare(txn).await?);
     window::open(router, txn.deadline()).await?;
     take_turn(txn, &author(txn, changes)).await?;
@@ -68,7 +68,7 @@ pub(super) async fn write_changes(
     next.version += 1;
     let mut writes = descriptor_writes(&changes, next.version)?;
     writes.push(next.to_write()?);
-    txn.write_many(writes).await.map(drop)
+    txn.write_many(writes).await.map(|_| state)
 }
 
 /// Like [`write_changes`], for a transaction of `user` that changes roles but no descriptor. It needs no window.
@@ -79,7 +79,7 @@ pub(super) async fn write_roles(catalog: &Catalog, txn: &Transaction, roles: &Tx
     txn.forward_to(now).await?;
     if roles.has_dropped() {
         // The turn keeps schema changes out, and the guard notices them if that lock is lost.
-        txn.guard(keys::descriptors(), now).await?;
+        txn.guard(owners::SCHEMA_CHANGES, keys::descriptors(), now).await?;
         roles.check_dropped(&catalog.current(txn.deadline()).await?)?;
     }
     roles.write(txn).await.map(drop)
@@ -185,7 +185,7 @@ async fn check_roles(
         if role.is_none_or(|role| roles.origin(name).is_some_and(|origin| origin != role.origin)) {
             return Err(error!(UNDEFINED_OBJECT, "role \"{name}\" was concurrently dropped"));
         }
-        txn.guard(KeySpan::point(keys::role_removal(name)), read).await?;
+        txn.guard(owners::SCHEMA_CHANGES, KeySpan::point(keys::role_removal(name)), read).await?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Keeps a transaction from using a descriptor that a schema change has invalidated, even if its table lock is lost.
 //!
 //! A *guard* is a key span that the transaction depends on as if it had read it. The transaction fails with a retryable
-//! error if it reads or commits above another transaction's write to that span ([`flotilla_kv::Txn::guard`]).
+//! error if it reads or commits above another transaction's write to that span ([`Condition::Guard`]).
 //!
 //! An *epoch* is a series of versions of a relation's descriptor that are interchangeable for its readers, or for its
 //! writers ([`Epochs`]). Each epoch has a key, which never has a value. A transaction guards the key of the epoch that
@@ -10,13 +10,18 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use flotilla_kv::GuardCache;
+use flotilla_kv::{Condition, ConditionCache, Owner};
 use flotilla_types::{Key, KeySpan, Timestamp};
 use futures::future::BoxFuture;
 
 use super::cache::Catalog;
 use super::keys;
+use super::locks::LockConditions;
+use super::window::{self, State};
+use crate::context::{Transaction, owners};
+use crate::error::{Result, error};
 use crate::schema::{Epochs, Header, Oid, Snapshot};
 
 /// A transaction's dependency on one reader epoch of a relation or, if `writes` is set, on one writer epoch.
@@ -54,21 +59,65 @@ impl Guard {
     }
 }
 
-/// The guards of a committing transaction, with the node's cache. The task that follows the table locks keeps that
-/// renewed for as long as the commit waits.
-pub(super) struct CachedGuards {
+/// What a committing transaction relies on in the catalog, with the node's cache. The task that follows the table locks
+/// keeps that renewed for as long as the commit waits.
+pub(super) struct CatalogConditions {
     pub(super) catalog: Catalog,
+    /// The owner of `used`.
+    pub(super) owner: Owner,
+    /// Empty unless the transaction writes.
     pub(super) used: BTreeSet<Guard>,
+    pub(super) locks: LockConditions,
 }
 
-impl GuardCache for CachedGuards {
-    fn unchanged_at(&self, at: Timestamp) -> BoxFuture<'_, Vec<(KeySpan, Timestamp)>> {
+impl CatalogConditions {
+    /// Makes the commit of `txn` depend on the table locks, and lets the cache renew them and the guards. `state` is the
+    /// state record, if `txn` has locked it.
+    pub(super) async fn add_to(self, txn: &Transaction, state: Option<State>) -> Result<()> {
+        if let Some(window) = self.locks.window() {
+            Box::pin(commit_in_window(txn, window, state)).await?;
+        }
+        for (condition, valid_until) in self.locks.stored() {
+            txn.rely_on(owners::LOCKS, condition, valid_until).await?;
+        }
+        if self.used.is_empty() && self.locks.in_memory.is_empty() {
+            return Ok(());
+        }
+        let latest = self.catalog.cached();
+        for (span, known) in &self.locks.in_memory {
+            let valid_until = latest.as_ref().map_or(*known, |latest| latest.unrevoked_until(*known));
+            txn.rely_on(owners::LOCKS, Condition::NotRevoked(span.clone()), valid_until).await?;
+        }
+        txn.set_condition_cache(Arc::new(self)).await
+    }
+}
+
+impl ConditionCache for CatalogConditions {
+    fn valid_at(&self, at: Timestamp) -> BoxFuture<'_, Vec<(Owner, Condition, Timestamp)>> {
         Box::pin(async move {
             let latest = self.catalog.cached_until(at).await;
-            let valid = self.used.iter().filter(|guard| guard.holds_in(&latest.snapshot));
-            valid.map(|guard| (guard.span(), latest.valid_until)).collect()
+            let guards = self.used.iter().filter(|guard| guard.holds_in(&latest.snapshot));
+            let guards = guards.map(|guard| (self.owner, Condition::Guard(guard.span()), latest.valid_until));
+            let locks = self.locks.in_memory.iter().map(|(span, known)| {
+                (owners::LOCKS, Condition::NotRevoked(span.clone()), latest.unrevoked_until(*known))
+            });
+            guards.chain(locks).collect()
         })
     }
+}
+
+/// Confines the commit of `txn` to the window with this `start`, outside of which nodes ignore its lock requests.
+async fn commit_in_window(txn: &Transaction, start: Timestamp, state: Option<State>) -> Result<()> {
+    let state = match state {
+        Some(state) => state,
+        None => State::read(txn.router(), txn.deadline()).await?,
+    };
+    if state.start() != start || state.end() < window::now(txn.router())? {
+        return Err(error!(SERIALIZATION_FAILURE, "could not serialize access due to a lost table lock")
+            .with_detail("This node was stalled, or could not reach the catalog, for several seconds.")
+            .with_hint("The transaction might succeed if retried."));
+    }
+    txn.set_commit_deadline(state.end()).await
 }
 
 /// Returns the keys of the epochs that a change of `relation` from `old` to `new` ends.

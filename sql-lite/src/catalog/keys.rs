@@ -70,6 +70,13 @@ pub(super) fn lock(id: &[u8]) -> Key {
     key(b'l', id)
 }
 
+/// Returns the span whose first key is deleted when a level of a table lock is taken exclusively. It never has a value.
+/// The spans of consecutive levels are adjacent.
+pub(super) fn lock_revocation(object: Oid, level: u8) -> KeySpan {
+    let [a, b, c, d] = object.0.to_be_bytes();
+    KeySpan { start: key(b'k', &[a, b, c, d, level]), end: key(b'k', &[a, b, c, d, level + 1]) }
+}
+
 /// Returns a key that belongs to the schema change window with the start `window`.
 fn in_window(window: Timestamp, kind: u8, id: &[u8]) -> Key {
     key(b'w', &[&window.wall.to_be_bytes()[..], &[kind], id].concat())

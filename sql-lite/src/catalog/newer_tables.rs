@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use super::cache::{Catalog, Version};
 use super::keys;
 use crate::codec::storage_span;
-use crate::context::Transaction;
+use crate::context::{Transaction, owners};
 use crate::error::Result;
 use crate::schema::{Descriptor, Index, IndexState, Oid, Snapshot, StorageId, Table};
 
@@ -80,9 +80,6 @@ struct State {
     visible: Version,
     /// The descriptors with which the current statement is planned instead of the real ones.
     substitutes: Vec<Arc<Table>>,
-    /// The guards on the descriptors whose new rows a substitute has hidden. They fail the transaction if its snapshot
-    /// moves above the commit of those rows.
-    guards: BTreeSet<KeySpan>,
     /// The tables whose new storage a statement has read without moving the snapshot.
     read_tables: BTreeSet<Oid>,
     /// Whether the snapshot must stay: a substitute depends on it, a refresh has failed, or a caller has fixed it.
@@ -92,8 +89,8 @@ struct State {
 impl NewerTables {
     /// `first` is the version that the transaction has used so far.
     pub(super) fn new(catalog: Catalog, txn: Transaction, first: Version) -> Self {
-        let (substitutes, guards, read_tables) = Default::default();
-        let state = State { visible: first, substitutes, guards, read_tables, is_fixed: false };
+        let (substitutes, read_tables) = Default::default();
+        let state = State { visible: first, substitutes, read_tables, is_fixed: false };
         Self { catalog, txn, state: Mutex::new(state) }
     }
 
@@ -130,10 +127,7 @@ impl NewerTables {
     pub(super) async fn end_reads(&self) -> Result<()> {
         if self.txn.isolation() != Isolation::Serializable {
             self.txn.forget_reads().await?;
-            let guards = std::mem::take(&mut self.state.lock().guards);
-            for span in &guards {
-                self.txn.remove_guard(span).await?;
-            }
+            self.txn.remove_conditions(owners::HIDDEN_STORAGE).await?;
         }
         Ok(())
     }
@@ -273,12 +267,8 @@ impl NewerTables {
     async fn hide_new_rows(&self, table: &Table, old: Option<&Arc<Table>>, read: Timestamp) -> Result<Arc<Table>> {
         let (id, guard) = (table.header.id, KeySpan::point(keys::descriptor(table.header.id)));
         // Reads of the substitute would not notice that the snapshot has moved above the commit of the new storage.
-        self.txn.guard(guard.clone(), read).await?;
-        {
-            let mut state = self.state.lock();
-            state.guards.insert(guard);
-            state.is_fixed = true;
-        }
+        self.txn.guard(owners::HIDDEN_STORAGE, guard, read).await?;
+        self.fix_snapshot();
         let mut substitute = Table { header: table.header.clone(), ..Table::clone(old.map_or(table, |old| &**old)) };
         if old.is_none() {
             // OIDs and storage ids come from one counter, so this storage never has an entry.

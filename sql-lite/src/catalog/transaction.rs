@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::Router;
+use flotilla_kv::{Owner, Router};
 use flotilla_system::jobs::Jobs;
 use flotilla_types::{Isolation, KeySpan, Purpose, Strength, Timestamp, Wait};
 use parking_lot::Mutex;
@@ -23,14 +23,14 @@ use smallvec::SmallVec;
 
 use super::cache::{Catalog, Version};
 use super::changes::Changes;
-use super::guards::{CachedGuards, Guard};
+use super::guards::{CatalogConditions, Guard};
 use super::locks::{Access, LockId, LockMode, TxnLocks};
 use super::newer_tables::{NewerTables, OwnChange, RowUse, TableUse};
 use super::roles::{RolesSavepoint, TxnRoles};
 use super::temporary::{OnCommit, TemporaryObjects, TemporarySchema};
 use super::{StagedLoad, commit, size, window};
 use crate::codec::storage_span;
-use crate::context::{LaterCatalog, MemoryBudget, Transaction};
+use crate::context::{LaterCatalog, MemoryBudget, Transaction, owners};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::{Descriptor, Epochs, Oid, Snapshot, Statistics, StorageId, Table, TableStatistics};
 
@@ -158,12 +158,6 @@ impl View {
     const fn may_repeat(&self) -> bool {
         self.may_restart || !self.has_effects
     }
-
-    /// Returns the spans that are guarded because relations were used or scanned.
-    fn guarded_spans(&self) -> BTreeSet<KeySpan> {
-        let rows = self.changes.iter().flat_map(|changes| changes.scanned.values().cloned());
-        rows.chain(self.used.iter().map(|guard| guard.span())).collect()
-    }
 }
 
 impl TxnCatalog {
@@ -192,6 +186,10 @@ impl TxnCatalog {
 
     fn is_read_committed(&self) -> bool {
         self.0.txn.isolation() == Isolation::ReadCommitted && self.0.as_of.is_none()
+    }
+
+    fn owner_of_epochs(&self) -> Owner {
+        if self.is_read_committed() { owners::STATEMENT_EPOCHS } else { owners::SNAPSHOT_EPOCHS }
     }
 
     /// Starts a statement, which gets the current catalog version with the transaction's own changes. A read of the
@@ -264,7 +262,7 @@ impl TxnCatalog {
         };
         for guard in used {
             if guard.holds_in(&latest.snapshot) {
-                self.0.txn.guard(guard.span(), latest.valid_until).await?;
+                self.0.txn.renew_guard(self.owner_of_epochs(), guard.span(), latest.valid_until).await?;
             }
         }
         Ok(())
@@ -337,7 +335,7 @@ impl TxnCatalog {
         let Some((span, valid_until)) = self.0.temporary.as_ref().and_then(TemporarySchema::guard) else {
             return Ok(());
         };
-        self.0.txn.guard(span, valid_until).await
+        self.0.txn.renew_guard(owners::STORAGE, span, valid_until).await
     }
 
     /// Returns the descriptors without the transaction's own changes.
@@ -468,7 +466,8 @@ impl TxnCatalog {
             if mode != LockMode::AccessShare && view.awaits_repair {
                 return Err(repair_is_unfinished());
             }
-            if mode != LockMode::RowShare && view.used.contains(&guard) {
+            // A guard can outlive the rollback that releases its lock.
+            if view.used.contains(&guard) && locks.holds(id, mode) {
                 return Ok(());
             }
             if writes && view.used.range(Guard::of_writers(id)).next().is_none() {
@@ -490,9 +489,14 @@ impl TxnCatalog {
         if is_outdated && may_repeat {
             return Err(self.outdated(&descriptor));
         }
-        if has_waited && self.is_read_committed() {
-            // As in PostgreSQL, the statement sees what the former holder of the lock has written.
-            Box::pin(txn.forward_to(window::now(self.router())?)).await?;
+        // As in PostgreSQL, the statement sees what the former holder of the lock has written. Without a wait, that has
+        // committed in a window, and before the node last read the catalog.
+        let free_since = match latest.as_ref().filter(|_| is_starting) {
+            _ if has_waited => window::now(self.router())?,
+            latest => latest.map(|latest| latest.read_at.min(latest.window_end)).unwrap_or_default(),
+        };
+        if self.is_read_committed() && free_since > txn.began() {
+            Box::pin(txn.forward_to(free_since)).await?;
         }
         let renewed = latest.filter(|latest| guard.holds_in(&latest.snapshot)).map(|latest| latest.valid_until);
         self.add_guard(guard, renewed.unwrap_or_default()).await
@@ -507,7 +511,7 @@ impl TxnCatalog {
     /// Adds a guard that is valid for as long as the transaction's catalog version, and at least up to `valid_until`.
     async fn add_guard(&self, guard: Guard, valid_until: Timestamp) -> Result<()> {
         let of_base = self.0.view.lock().base.as_ref().map(|base| base.valid_until).unwrap_or_default();
-        self.0.txn.guard(guard.span(), valid_until.max(of_base)).await?;
+        self.0.txn.renew_guard(self.owner_of_epochs(), guard.span(), valid_until.max(of_base)).await?;
         self.0.view.lock().used.insert(guard);
         Ok(())
     }
@@ -551,6 +555,7 @@ impl TxnCatalog {
         let Some(descriptor) = self.lockable(id) else { return Ok(()) };
         locks.reserve_memory()?;
         locks.acquire(mode.locks(id).collect(), timeout).await?;
+        locks.mark_explicit(id);
         let current = catalog.current(txn.deadline()).await?;
         let (keeps_snapshot, old) = (view.lock().keeps_snapshot, descriptor.header().epochs);
         // A new index or comment must not fail a dump that has read the catalog and now locks its tables.
@@ -729,24 +734,22 @@ impl TxnCatalog {
     pub(crate) async fn lock_for_scan(&self, id: Oid, mode: LockMode) -> Result<()> {
         let txn = &self.0.txn;
         let Some(Descriptor::Table(table)) = self.lockable(id) else { return Ok(()) };
-        if self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.scanned.contains_key(&id)) {
-            // The lock is already held. Keep the guard's timestamp: advancing it would hide writes that the first scan
-            // did not see.
+        if self.0.view.lock().changes.as_ref().is_some_and(|changes| changes.scanned.contains(&id)) {
+            // The lock is already held, and the rows are guarded.
             return txn.forward_to(window::now(self.router())?).await;
         }
         self.lock_relation(id, mode, txn.limits().lock_timeout).await?;
         let (now, storage) = (window::now(self.router())?, table.primary_index().storage);
         txn.forward_to(now).await?;
-        self.change(id, |changes| changes.scanned.extend([(id, storage_span(id, storage))]));
+        self.change(id, |changes| changes.scanned.extend([id]));
         // If this transaction has truncated or rewritten the table, it scans new storage, to which no other can write.
         if self.snapshot().table(id).is_some_and(|current| current.primary_index().storage == storage) {
             wait_for_intents(txn, storage_span(id, storage)).await?;
             // The ranges of a large table have begun to follow its writes. From a later timestamp, the guard and the
             // scan can be refreshed without reading the rows again.
             txn.forward_to(window::now(self.router())?).await?;
-            // A search for the children of a foreign key may guard the same span, from an earlier timestamp.
-            txn.check_guards().await?;
-            txn.guard(storage_span(id, storage), txn.read_timestamp().await.unwrap_or(now)).await?;
+            let read = txn.read_timestamp().await.unwrap_or(now);
+            txn.guard(owners::SCHEMA_CHANGES, storage_span(id, storage), read).await?;
         }
         Ok(())
     }
@@ -786,7 +789,7 @@ impl TxnCatalog {
     pub(crate) fn savepoint_bytes(&self) -> usize {
         const ENTRY_BYTES: usize = 48;
         let view = self.0.view.lock();
-        let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + 2 * changes.scanned.len());
+        let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + changes.scanned.len());
         (view.used.len() + changed) * ENTRY_BYTES
     }
 
@@ -805,33 +808,21 @@ impl TxnCatalog {
         }
     }
 
-    /// Undoes the changes since `savepoint`, and keeps the table locks.
-    ///
-    /// Under READ COMMITTED, this also removes guards added since the savepoint, because that level never validates the
-    /// reads of earlier statements. The other levels keep them: the client may act on rows that it read after the
-    /// savepoint, and a read refresh alone would not detect a `TRUNCATE` or a dropped column.
-    pub(crate) async fn rollback_to(&self, savepoint: &CatalogSavepoint) -> Result<()> {
+    /// Undoes the changes since `savepoint`, and keeps the table locks. The KV transaction must have been rolled back to
+    /// the same point, which under READ COMMITTED has removed the later guards.
+    pub(crate) fn rollback_to(&self, savepoint: &CatalogSavepoint) {
         self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_ref()));
         self.0.roles.rollback_to(savepoint.roles);
-        let unneeded = {
-            let mut view = self.0.view.lock();
-            let guarded = view.guarded_spans();
-            view.changes.clone_from(&savepoint.changes);
-            view.staged.clone_from(&savepoint.staged);
-            view.statistics.clone_from(&savepoint.statistics);
-            if !self.is_read_committed() {
-                return Ok(());
-            }
+        let mut view = self.0.view.lock();
+        view.changes.clone_from(&savepoint.changes);
+        view.staged.clone_from(&savepoint.staged);
+        view.statistics.clone_from(&savepoint.statistics);
+        if self.is_read_committed() {
             if let Some(changes) = &savepoint.changes {
                 view.base = Some(changes.base.clone());
             }
             view.used.clone_from(&savepoint.used);
-            &guarded - &view.guarded_spans()
-        };
-        for span in &unneeded {
-            self.0.txn.remove_guard(span).await?;
         }
-        Ok(())
     }
 
     pub(crate) fn begin_lock_scope(&self) -> LockScope {
@@ -860,21 +851,21 @@ impl TxnCatalog {
         if let Some(newer_tables) = newer_tables {
             Box::pin(newer_tables.end_reads()).await?;
         }
-        if let Some(used) = used {
-            self.0.txn.set_guard_cache(Box::new(CachedGuards { catalog: self.0.catalog.clone(), used })).await?;
-        }
         let changes = {
             let view = self.0.view.lock();
             assert!(view.staged.is_empty(), "a transaction commits without its staged rows");
             view.changes.as_ref().map(|changes| Box::new(changes.with_loads(view.loads.clone())))
         };
+        let mut state = None;
         if let Some(changes) = changes {
             Box::pin(self.set_purpose_of_changes()).await?;
-            Box::pin(commit::write_changes(&self.0.catalog, &self.0.txn, &changes, &self.0.roles)).await?;
+            state = Some(Box::pin(commit::write_changes(&self.0.catalog, &self.0.txn, &changes, &self.0.roles)).await?);
         } else if let Some(user) = self.0.roles.author() {
             Box::pin(self.set_purpose_of_changes()).await?;
             Box::pin(commit::write_roles(&self.0.catalog, &self.0.txn, &self.0.roles, &user)).await?;
         }
+        let (catalog, owner, locks) = (self.0.catalog.clone(), self.owner_of_epochs(), self.0.locks.conditions());
+        CatalogConditions { catalog, owner, used: used.unwrap_or_default(), locks }.add_to(&self.0.txn, state).await?;
         let result = self.0.txn.commit().await;
         self.0.locks.release_all();
         if let Some(temporary) = &self.0.temporary {

@@ -5,8 +5,8 @@
 //! version. Two rules apply to it:
 //!
 //! 1. A schema change increments the version, and commits within the window that it finds in the record.
-//! 2. A new window starts at least [`lead_time`] after the commit of the write that announces it. An existing window
-//!    can be extended only by a write that commits before its end.
+//! 2. A new window starts at least [`lead_time`] after the commit of the write that announces it, and that write
+//!    commits after the previous window. A window can be extended only by a write that commits before its end.
 //!
 //! A node that reads the record at timestamp `t` and finds that the window has ended therefore knows that the catalog
 //! stays as it is up to `t + lead_time`. The read did not see the next announcement, which must then commit above `t`.
@@ -75,6 +75,11 @@ impl State {
         value.map_or(Ok(Self::default()), keys::decode)
     }
 
+    /// Reads the record outside any transaction.
+    pub(super) async fn read(router: &Router, deadline: Duration) -> Result<Self> {
+        Self::decode(router.get(keys::state(), deadline).await?.row.as_ref().map(|row| &row.value[..]))
+    }
+
     /// Reads and locks the record in `txn`.
     pub(super) async fn lock(txn: &Transaction) -> Result<Self> {
         let value = txn.get_many(vec![keys::state()], Some(Strength::Exclusive), Wait::Block).await?.pop().flatten();
@@ -139,8 +144,7 @@ pub(super) async fn open_longer(router: &Router, extra: Duration, mut deadline: 
     let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
     let mut announcement_timeout = ANNOUNCEMENT_TIMEOUT;
     loop {
-        let read = router.get(keys::state(), deadline).await?;
-        let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
+        let state = State::read(router, deadline).await?;
         let now = now(router)?;
         if state.end() >= now.plus(REMAINING_MIN + extra) {
             if now >= state.start() {
@@ -171,7 +175,7 @@ pub(super) async fn open_longer(router: &Router, extra: Duration, mut deadline: 
     }
 }
 
-/// Extends the window if at least `timeout` of it is left. Otherwise announces a new one that starts `timeout` plus the
+/// Extends the window if it has not ended. Otherwise announces a new one that starts `timeout` plus the
 /// lead time from now. Fails with a retryable error if the write commits too late to satisfy rule 2 of this module.
 async fn announce(router: &Router, timeout: Duration, extra: Duration, deadline: Duration) -> Result<()> {
     // The window may be for a change that drops something. Its record does not grow.
@@ -183,10 +187,13 @@ async fn announce(router: &Router, timeout: Duration, extra: Duration, deadline:
         // A concurrent schema change has done it.
         return Ok(());
     }
-    let commit_by = now(router)?.plus(timeout);
-    let (new, commit_deadline) = if commit_by <= state.end() {
+    let now = now(router)?;
+    let commit_by = now.plus(timeout);
+    let (new, commit_deadline) = if now <= state.end() {
         (state.extended(commit_by.plus(extra)), state.end())
     } else {
+        // Nodes ignore the lock requests of a replaced window, on which commits rely up to its end.
+        txn.commit_at_or_above(state.end().next()).await?;
         let start = state.next_start(commit_by, lead_time(router));
         (State { start: start.wall, ..state }.extended(start.plus(extra)), commit_by)
     };

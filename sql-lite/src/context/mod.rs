@@ -4,6 +4,7 @@ mod environment;
 mod large_values;
 mod locks;
 mod memory;
+pub(crate) mod owners;
 mod privileges;
 mod progress;
 mod reads;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_kv::{
-    GetManyRequest, GuardCache, KeyWrite, KvError, Projection, RetryReason, Router, Savepoint, ScanChunk, ScanRequest,
-    Trace, Txn, TxnOptions, WaitHandle,
+    Condition, ConditionCache, GetManyRequest, KeyWrite, KvError, LockGrant, Owner, Projection, RetryReason, Router,
+    Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions, WaitHandle,
 };
 use flotilla_system::policies::derived;
 use flotilla_types::budget::Consumer;
@@ -426,22 +426,39 @@ impl Transaction {
         self.0.state.lock().await.txn.as_ref()?.read_timestamp()
     }
 
-    /// Declares that the transaction depends on the contents of `span`, which the caller knows to be unchanged up to
-    /// `valid_until`. At every isolation level, a read or commit above that timestamp first checks that nothing was
-    /// written since, and fails with a retryable error otherwise. Guarding the same span again raises its timestamp.
-    pub(crate) async fn guard(&self, span: KeySpan, valid_until: Timestamp) -> Result<()> {
-        self.0.state.lock().await.txn().map(|txn| txn.guard(span, valid_until))
+    /// Makes the transaction depend on a condition that is known to hold up to `valid_until`; see [`Txn::rely_on`].
+    pub(crate) async fn rely_on(&self, owner: Owner, condition: Condition, valid_until: Timestamp) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.rely_on(owner, condition, valid_until))
     }
 
-    /// Lets `cache` renew the guards that expire from now on; see [`Txn::set_guard_cache`].
-    pub(crate) async fn set_guard_cache(&self, cache: Box<dyn GuardCache>) -> Result<()> {
-        self.0.state.lock().await.txn().map(|txn| txn.set_guard_cache(cache))
+    /// Calls [`Self::rely_on`] with a [`Condition::Guard`].
+    pub(crate) async fn guard(&self, owner: Owner, span: KeySpan, valid_until: Timestamp) -> Result<()> {
+        self.rely_on(owner, Condition::Guard(span), valid_until).await
     }
 
-    /// Makes the commit check that rows which the statement has just read are the same in `projection`. Returns `false`
-    /// if they are too many; see [`Txn::guard_rows`].
-    pub(crate) async fn guard_rows(&self, keys: &[Key], projection: Projection) -> Result<bool> {
-        self.0.state.lock().await.txn().map(|txn| txn.guard_rows(keys, projection))
+    /// Like [`Self::guard`], for a span that has never changed up to `valid_until`; see [`Txn::renew`].
+    pub(crate) async fn renew_guard(&self, owner: Owner, span: KeySpan, valid_until: Timestamp) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.renew(owner, Condition::Guard(span), valid_until))
+    }
+
+    /// Calls [`Txn::set_condition_cache`].
+    pub(crate) async fn set_condition_cache(&self, cache: Arc<dyn ConditionCache>) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.set_condition_cache(cache))
+    }
+
+    /// Calls [`Txn::rely_on_rows`].
+    pub(crate) async fn rely_on_rows(&self, owner: Owner, keys: &[Key]) -> Result<bool> {
+        self.0.state.lock().await.txn().map(|txn| txn.rely_on_rows(owner, keys))
+    }
+
+    /// Calls [`Txn::await_grant`].
+    pub(crate) async fn await_grant(&self, key: Key) -> Result<LockGrant> {
+        Ok(self.0.state.lock().await.txn()?.await_grant(key, self.deadline()).await?)
+    }
+
+    /// Returns whether the transaction has written or locked a key.
+    pub(crate) async fn has_record(&self) -> bool {
+        self.0.state.lock().await.txn.as_ref().is_some_and(|txn| txn.handle().is_some())
     }
 
     /// Makes the commit fail with SQLSTATE 55000 unless `fence` holds at the commit timestamp.
@@ -455,9 +472,9 @@ impl Transaction {
         self.0.state.lock().await.txn().map(|txn| txn.set_purpose(purpose))
     }
 
-    /// Removes the guard on exactly `span`.
-    pub(crate) async fn remove_guard(&self, span: &KeySpan) -> Result<()> {
-        self.0.state.lock().await.txn().map(|txn| txn.remove_guard(span))
+    /// Calls [`Txn::remove_conditions`].
+    pub(crate) async fn remove_conditions(&self, owner: Owner) -> Result<()> {
+        self.0.state.lock().await.txn().map(|txn| txn.remove_conditions(owner))
     }
 
     /// Fails with a retryable error if a guarded span has changed before the read timestamp.

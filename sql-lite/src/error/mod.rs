@@ -338,7 +338,7 @@ fn retry_error(reason: RetryReason, key: Option<Key>) -> SqlError {
         RetryReason::RefreshFailed => ("read/write dependencies among transactions", key),
         RetryReason::Pushed => ("concurrent reads or a missed commit deadline", key),
         RetryReason::ResponseLost => ("a lost response from another node", None),
-        RetryReason::LocksLost => ("the failure of a node that held row locks", None),
+        RetryReason::LocksLost => ("a lock that was lost when a node failed or stalled", None),
         RetryReason::Interrupted => {
             let message = "the transaction cannot continue, because a statement was interrupted while it locked rows";
             return error!(SERIALIZATION_FAILURE, "{message}").with_hint("Roll back the whole transaction.");

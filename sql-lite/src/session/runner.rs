@@ -460,6 +460,7 @@ async fn commit_work(
     };
     session.interruptible(limits.deadline, pin!(prepare)).await?;
     session.check_interrupts().await?;
+    work.rely_on_advisory_locks(session).await?;
     // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
     let audited = audit_commit(&session.login.auditor, &context.catalog);
     let result = context.catalog.commit().await;

@@ -49,6 +49,8 @@ pub(super) struct Work {
     fences: Fences,
     is_historical: bool,
     pub(super) has_fixed_snapshot: bool,
+    /// Whether the transaction has consisted of one statement outside a block so far.
+    is_single_statement: bool,
     counted_round_trips: u64,
 }
 
@@ -93,6 +95,7 @@ impl Work {
             fences: Fences::default(),
             is_historical: as_of.is_some(),
             has_fixed_snapshot: as_of.is_none() && super::snapshots::is_fixed(session.current_settings().modes()),
+            is_single_statement: false,
             counted_round_trips: 0,
         };
         work.catalog.show_locks_in(&session.locks);
@@ -121,6 +124,17 @@ impl Work {
     /// Applies the setting `flotilla.fence`. Call this before a statement takes its snapshot, and before the commit.
     pub(super) async fn apply_fence(&mut self, session: &Shared) -> Result<()> {
         if self.is_historical { Ok(()) } else { self.fences.add_current(session, self.catalog.txn()).await }
+    }
+
+    /// Makes the commit depend on the session's advisory locks. A single query has no effects and reads one snapshot, so
+    /// it relies on none, and taking many locks one by one does not validate all the earlier ones each time.
+    pub(super) async fn rely_on_advisory_locks(&self, session: &Shared) -> Result<()> {
+        let (locks, txn) = (session.advisory_locks.lock().await, self.catalog.txn());
+        if locks.is_empty() {
+            return Ok(());
+        }
+        let is_query = self.is_single_statement && !self.catalog.has_written_anything() && !txn.has_record().await;
+        if is_query { Ok(()) } else { locks.add_conditions(txn).await }
     }
 
     /// Returns whether each statement reads a new snapshot.
@@ -162,7 +176,7 @@ impl Work {
 
     async fn roll_back_to(&mut self, mark: &Mark) -> Result<()> {
         self.catalog.txn().rollback_to(mark.data).await?;
-        self.catalog.rollback_to(&mark.catalog).await?;
+        self.catalog.rollback_to(&mark.catalog);
         self.deferred.rollback_to(&mark.deferred);
         Ok(())
     }
@@ -255,6 +269,7 @@ impl SqlTransaction {
         let awaits_poll = self.reader.as_ref().is_some_and(Reader::awaits_poll);
         let work = match &mut self.work {
             Some(work) => {
+                work.is_single_statement = false;
                 work.catalog.txn().set_limits(limits);
                 work.apply_fence(session).await?;
                 // `READ ONLY` may follow statements that have read no table.
@@ -267,6 +282,7 @@ impl SqlTransaction {
             }
             slot => {
                 let mut work = Work::begin_with(session, self.as_of, limits, awaits_poll).await?;
+                work.is_single_statement = self.block == Block::Implicit;
                 // Only the client can retry a block whose later statement finds an uncertain version.
                 if self.block == Block::Explicit {
                     work.catalog.txn().start_clock_poll().await;

@@ -1,13 +1,19 @@
-//! Guards, commit deadlines and explicit statements, with every way to commit.
+//! Guards and other conditions, and explicit statements, with every way to commit.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Router, TxnConfig, TxnOptions};
+use flotilla_kv::{Condition, KvError, OnRollback, Owner, RetryReason, Router, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait, Write, keys};
+use flotilla_types::{Isolation, Key, KeySpan, Strength, Timestamp, Wait, Write, keys};
 
 const LONG: Duration = Duration::from_secs(30);
+pub(crate) const KEPT: Owner = Owner { name: "kept", on_rollback: OnRollback::Keep };
+const REMOVED: Owner = Owner { name: "removed", on_rollback: OnRollback::Remove };
+
+fn guard() -> Condition {
+    Condition::Guard(KeySpan::point(key("guarded")))
+}
 
 fn key(name: &str) -> Key {
     keys::user(name.as_bytes())
@@ -32,7 +38,7 @@ fn a_pushed_commit_respects_guards_and_the_commit_deadline() {
                 if has_deadline {
                     txn.set_commit_deadline(limit);
                 } else {
-                    txn.guard(KeySpan::point(key("guarded")), limit);
+                    txn.rely_on(KEPT, guard(), limit);
                 }
                 txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
                 if changes_guarded_key {
@@ -63,7 +69,7 @@ fn a_commit_that_the_range_moves_respects_guards_and_the_commit_deadline() {
             if has_deadline {
                 txn.set_commit_deadline(limit);
             } else {
-                txn.guard(KeySpan::point(key("guarded")), limit);
+                txn.rely_on(KEPT, guard(), limit);
             }
             if changes_guarded_key {
                 put(&router, "guarded", deadline).await?;
@@ -88,7 +94,7 @@ fn a_guard_that_ends_above_the_uncertainty_limit_can_be_refreshed() {
         txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
         txn.get(key("read"), Wait::Block, deadline).await?;
         router.clock().sleep(router.clock().max_offset() * 3).await;
-        txn.guard(KeySpan::point(key("guarded")), router.get(key("guarded"), deadline).await?.timestamp);
+        txn.rely_on(KEPT, guard(), router.get(key("guarded"), deadline).await?.timestamp);
         router.get(key("written"), deadline).await?;
         txn.commit(deadline).await
     });
@@ -103,7 +109,7 @@ fn a_read_only_transaction_checks_its_guards_only_on_request() {
         put(&router, "guarded", deadline).await?;
         let (mut checked, mut unchecked) = (router.begin(TxnOptions::default())?, router.begin(TxnOptions::default())?);
         for txn in [&mut checked, &mut unchecked] {
-            txn.guard(KeySpan::point(key("guarded")), limit);
+            txn.rely_on(KEPT, guard(), limit);
             txn.set_commit_deadline(limit);
             txn.get(key("guarded"), Wait::Block, deadline).await?;
         }
@@ -152,4 +158,99 @@ fn the_steps_of_an_explicit_statement_share_a_snapshot_under_read_committed() {
         txn.get(key("a"), Wait::Block, deadline).await
     });
     assert!(done.unwrap().result.unwrap().is_some());
+}
+
+/// Runs every sequence of four steps. The model is a list of all observations, which never share an entry.
+#[test]
+fn a_commit_fails_exactly_if_a_guard_that_is_still_relied_on_is_broken() {
+    #[derive(Debug, Clone, Copy)]
+    enum Step {
+        Guard(Owner),
+        RemoveOwner(Owner),
+        Change,
+        Savepoint,
+        Rollback,
+    }
+    let kinds = [
+        Step::Guard(KEPT),
+        Step::Guard(REMOVED),
+        Step::RemoveOwner(KEPT),
+        Step::Change,
+        Step::Savepoint,
+        Step::Rollback,
+    ];
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig::default());
+    for number in 0..kinds.len().pow(4) {
+        let steps = [0, 1, 2, 3].map(|place| kinds[number / kinds.len().pow(place) % kinds.len()]);
+        let done = cluster.call(1, LONG, move |router, deadline| async move {
+            let mut txn = router.begin(TxnOptions::default())?;
+            // Each observation has its owner, the number of its step, and whether the key has changed since.
+            let (mut model, mut savepoint) = (Vec::<(Owner, usize, bool)>::new(), (txn.savepoint()?, 0));
+            for (position, step) in steps.into_iter().enumerate() {
+                match step {
+                    Step::Guard(owner) => {
+                        txn.rely_on(owner, guard(), router.get(key("guarded"), deadline).await?.timestamp);
+                        model.push((owner, position, false));
+                    }
+                    Step::RemoveOwner(removed) => {
+                        txn.remove_conditions(removed);
+                        model.retain(|(owner, ..)| *owner != removed);
+                    }
+                    Step::Change => {
+                        put(&router, "guarded", deadline).await?;
+                        model.iter_mut().for_each(|(.., is_broken)| *is_broken = true);
+                    }
+                    Step::Savepoint => savepoint = (txn.savepoint()?, position),
+                    Step::Rollback => {
+                        txn.rollback_to(savepoint.0)?;
+                        model.retain(|(owner, position, _)| *owner == KEPT || *position < savepoint.1);
+                    }
+                }
+            }
+            txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
+            let committed = txn.commit(deadline).await;
+            assert_eq!(committed.is_err(), model.iter().any(|(.., is_broken)| *is_broken), "{steps:?}: {committed:?}");
+            Ok(())
+        });
+        done.unwrap().result.unwrap();
+    }
+}
+
+#[test]
+fn every_commit_path_validates_the_lock_of_another_transaction() {
+    for (one_phase, parallel_commit, local_commit) in
+        [(true, true, true), (false, true, true), (false, false, true), (false, false, false)]
+    {
+        let config = TxnConfig { one_phase, parallel_commit, local_commit, ..TxnConfig::default() };
+        let mut cluster = Cluster::with_txn_config(1, 3, config);
+        for isolation in [Isolation::Serializable, Isolation::Snapshot, Isolation::ReadCommitted] {
+            for (writes, is_lost) in [(false, false), (false, true), (true, false), (true, true)] {
+                let done = cluster.call(1, LONG, move |router, deadline| async move {
+                    let options = TxnOptions { durable_locks: true, ..TxnOptions::default() };
+                    let (mut holder, mut next) = (router.begin(options.clone())?, router.begin(options)?);
+                    next.get(key("read"), Wait::Block, deadline).await?;
+                    holder.get_and_lock(key("lock"), Strength::Exclusive, Wait::Block, deadline).await?;
+                    let grant = holder.await_grant(key("lock"), deadline).await?;
+                    let mut txn = router.begin(TxnOptions { isolation, ..TxnOptions::default() })?;
+                    txn.rely_on(KEPT, Condition::Lock(grant), Timestamp::ZERO);
+                    if writes {
+                        txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
+                    }
+                    if is_lost {
+                        holder.commit(deadline).await?;
+                        let result = txn.commit(deadline).await;
+                        assert!(matches!(result, Err(KvError::RetryTxn { reason: RetryReason::LocksLost, .. })));
+                        return Ok(());
+                    }
+                    let committed = txn.commit(deadline).await?;
+                    holder.rollback().await;
+                    // The next holder is older than the commit, and must still be ordered after it.
+                    next.get_and_lock(key("lock"), Strength::Exclusive, Wait::Block, deadline).await?;
+                    assert!(next.commit(deadline).await?.at > committed.at);
+                    Ok(())
+                });
+                assert_eq!(done.unwrap().result, Ok(()), "{config:?}, {isolation:?}, {writes}, {is_lost}");
+            }
+        }
+    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, RetryReason, Router, ScanRequest, TxnOptions, TxnResult};
+use flotilla_kv::{Condition, KvError, RetryReason, Router, ScanRequest, TxnOptions, TxnResult};
 use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{
     BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, KeySpan, Outcome, RequestId, Strength, Wait, Write, keys,
@@ -457,7 +457,7 @@ fn refresh_covers_overlapping_spans_across_a_split_that_the_gateway_has_not_seen
             txn.get(key("z"), Wait::Block, deadline).await?;
             let read = txn.read_timestamp().unwrap();
             for (start, end) in [("a", "y"), ("c", "e")] {
-                txn.guard(KeySpan { start: key(start), end: key(end) }, read);
+                txn.rely_on(crate::guards::KEPT, Condition::Guard(KeySpan { start: key(start), end: key(end) }), read);
             }
             Ok(txn)
         });

@@ -38,7 +38,7 @@ const CONCURRENT_REQUESTS: usize = 64;
 impl Txn {
     /// Returns the highest timestamp at which the record may commit without another check, if there is a limit.
     pub(super) fn commit_max(&self) -> Option<Timestamp> {
-        self.guards.commit_max().into_iter().chain(self.held.valid_until()).min()
+        self.conditions.commit_max().into_iter().chain(self.held.valid_until()).min()
     }
 
     /// Checks that the unreplicated locks of a transaction below SERIALIZABLE are held up to the commit timestamp `at`.
@@ -224,7 +224,7 @@ impl Router {
 
     /// Sends `op` for `keys`, which are sorted and distinct, concurrently to their ranges. Each request carries the
     /// entries of `held` for its keys.
-    async fn send_lock_ops(
+    pub(super) async fn send_lock_ops(
         &self,
         header: &TxnHeader,
         keys: &[Key],

@@ -9,8 +9,10 @@
 //! | [`ReadSet`] | condensing loses no key | regains the reads that undone intents had replaced |
 //! | [`WriteSet`] | a rolled-back write never takes effect | keeps exactly the earlier writes |
 //! | [`HeldLocks`] | a lock that can be lost is known exactly | names the locks that may be released |
+//! | [`Conditions`] | no condition weakens another | removes the later ones whose owners ask for that |
 
 mod commit_state;
+mod conditions;
 mod held_locks;
 mod read_set;
 mod record;
@@ -19,6 +21,8 @@ mod timestamps;
 mod write_set;
 
 pub(super) use commit_state::CommitState;
+pub use conditions::{Condition, ConditionCache, LockGrant, OnRollback, Owner};
+pub(super) use conditions::{Conditions, Validation};
 pub(super) use held_locks::HeldLocks;
 pub use read_set::Projection;
 pub(super) use read_set::ReadSet;

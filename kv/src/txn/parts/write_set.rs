@@ -44,6 +44,8 @@ pub struct Savepoint {
     pub(super) seq: Seq,
     /// The number of older savepoints. It distinguishes savepoints with the same sequence number.
     depth: usize,
+    /// The number of conditions that were added before the savepoint. `Conditions::mark` sets it.
+    pub(super) conditions: u64,
 }
 
 /// Buffered writes that became intents under a new sequence number. A rollback to a savepoint between the two numbers
@@ -182,7 +184,7 @@ impl WriteSet {
 
     pub(crate) fn savepoint(&mut self) -> Savepoint {
         self.savepoints.push(self.seq);
-        Savepoint { seq: self.seq, depth: self.savepoints.len() - 1 }
+        Savepoint { seq: self.seq, depth: self.savepoints.len() - 1, conditions: 0 }
     }
 
     /// Releases `savepoint`, if it is open, and all later ones.

@@ -270,7 +270,7 @@ impl Queue<'_> {
         delay: Duration,
     ) -> Result<()> {
         task.due = index_time(now) + nanoseconds(delay);
-        rows.txn.lower_commit_deadline(Timestamp::from_wall(task.due).plus(COMMIT_WINDOW));
+        rows.txn.set_commit_deadline(Timestamp::from_wall(task.due).plus(COMMIT_WINDOW));
         let entry = IndexRecord { payload_bytes: task.payload_bytes(), is_claimed: task.is_claimed };
         rows.put(self.index_key(task.due, id), &entry).await?;
         rows.put(self.task_key(id), &task).await

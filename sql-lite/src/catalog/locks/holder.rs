@@ -3,17 +3,18 @@
 //! A SQL transaction cannot hold them itself. It may be in the middle of a step when a lock has to be transferred, and
 //! a lock would give a transaction that only reads a record to commit.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_kv::{Router, Savepoint, TxnOptions, WaitHandle};
-use flotilla_types::{Key, Priority, Purpose, Strength, Wait};
+use flotilla_kv::{LockGrant, Router, Savepoint, TxnOptions, WaitHandle};
+use flotilla_types::{Key, Priority, Purpose, Strength, Timestamp, Wait};
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use super::{Access, LockId};
-use crate::catalog::keys;
+use super::{Access, Level, LockId};
+use crate::catalog::{keys, window};
 use crate::context::{KeyLock, Reservation, TimeLimits, Transaction};
-use crate::error::Result;
+use crate::error::{Result, SqlError};
 
 /// The memory that is assumed for a holder and its heartbeat task, in bytes.
 const HOLDER_BYTES: usize = 8 << 10;
@@ -26,6 +27,8 @@ pub(super) struct Holder {
     txn: Transaction,
     /// The state of `txn` before [`Self::upgrade`].
     before_upgrade: Mutex<Option<Savepoint>>,
+    /// The first grant of each lock. That of a sharer is listed under [`Level::Share`], as its transaction lists it.
+    grants: Mutex<BTreeMap<LockId, LockGrant>>,
     _memory: Option<Reservation>,
 }
 
@@ -36,7 +39,8 @@ impl Holder {
         // `DROP` needs locks too.
         let router = owner.router().for_purpose(Purpose::FreeSpace);
         let options = TxnOptions { priority, durable_locks: true, ..TxnOptions::default() };
-        Ok(Self { txn: Transaction::begin(&router, options)?, before_upgrade: Mutex::new(None), _memory })
+        let txn = Transaction::begin(&router, options)?;
+        Ok(Self { txn, before_upgrade: Mutex::new(None), grants: Mutex::default(), _memory })
     }
 
     /// Takes a lock. With `Wait::Error`, this overtakes the waiters, and fails with SQLSTATE 55P03 only if a holder
@@ -50,7 +54,38 @@ impl Holder {
         let strength = if access == Access::Shared { Strength::Shared } else { Strength::Exclusive };
         let keys = ids.iter().map(key_of).collect::<Result<Vec<Key>>>()?;
         self.txn.set_limits(limits);
-        self.txn.get_many(keys, Some(strength), wait).await.map(drop)
+        self.txn.get_many(keys, Some(strength), wait).await?;
+        for id in ids {
+            self.record_grant(id).await?;
+        }
+        Ok(())
+    }
+
+    async fn record_grant(&self, id: &LockId) -> Result<()> {
+        let grant = self.txn.await_grant(key_of(id)?).await?;
+        let id =
+            if let LockId::Sharer(relation, _) = id { LockId::Object(*relation, Level::Share) } else { id.clone() };
+        // A later grant would hide that the lock was lost in between.
+        self.grants.lock().entry(id).or_insert(grant);
+        Ok(())
+    }
+
+    pub(super) fn grant(&self, id: &LockId) -> Option<LockGrant> {
+        self.grants.lock().get(id).cloned()
+    }
+
+    /// Returns whether the lock `id`, which this holder has just taken, was revoked after `since`.
+    pub(super) async fn was_revoked(&self, id: &LockId, since: Timestamp) -> Result<bool> {
+        let Some(span) = id.revocation() else { return Ok(false) };
+        // The search ends at the write timestamp, which may be older than a revocation that preceded the grant.
+        let (since, now) = (since.min(self.txn.began()), window::now(self.txn.router())?);
+        self.txn.commit_at_or_above(now).await?;
+        Ok(self.txn.find_write(vec![span], since).await?.is_some())
+    }
+
+    /// Releases the locks. Fails with a retryable error if they were lost before.
+    pub(super) async fn release_if_held(&self) -> Result<()> {
+        self.txn.commit().await.map(drop).map_err(SqlError::of_auxiliary_transaction)
     }
 
     /// Makes a shared lock exclusive. The shared lock stays if this fails, even in a deadlock, or is dropped.
@@ -59,7 +94,8 @@ impl Holder {
         let savepoint = self.txn.savepoint().await?;
         *self.before_upgrade.lock() = Some(savepoint);
         self.txn.set_limits(limits);
-        self.txn.lock_keys(vec![key_of(id)?], KeyLock::Absent, Wait::Block).await.map(drop)
+        self.txn.lock_keys(vec![key_of(id)?], KeyLock::Absent, Wait::Block).await?;
+        self.record_grant(id).await
     }
 
     /// Returns to the shared lock after [`Self::upgrade`], and withdraws its request if that is still waiting.

@@ -18,17 +18,18 @@
 //! therefore holds the writers' lock only while it locks a key of its own ([`LockId::Sharer`]). Its request names that
 //! key and stays, so each later writer finds the key, and waits for it.
 //!
-//! The locks only prevent aborts. A node that is cut off or slow loses its locks, and the guards of its transactions
-//! then keep them from committing with an outdated schema.
+//! A node that is cut off or slow loses its locks. Its transactions then fail at their commit, which validates them.
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `held` | the record of one lock, and the conditions that it puts on the commit |
 //! | `holder` | the auxiliary transactions that hold the KV locks |
 //! | `request` | the records with which a transaction asks for a transfer, and nodes acknowledge it |
 //! | `node` | a node's view of the requests, and the task that polls them |
 //! | `status` | the locks of a session, for `pg_locks` |
 //! | `transaction` | the locks of one transaction |
 
+mod held;
 mod holder;
 mod node;
 mod request;
@@ -37,6 +38,7 @@ mod transaction;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::held::LockConditions;
 pub(super) use self::node::NodeLocks;
 pub(crate) use self::status::{LockStatus, LockTarget, SessionLocks};
 pub(super) use self::transaction::TxnLocks;
@@ -88,6 +90,7 @@ pub(super) enum LockId {
 ///
 /// Each mode takes one level, and shares all later ones. An exclusive lock on a level therefore makes the earlier ones
 /// unnecessary, and a transaction that waits for its holder has taken nothing that the holder may still need.
+/// The discriminants are part of stored keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Level {
     Change,

@@ -21,7 +21,6 @@ use super::transaction::{Locks, transfer};
 use crate::catalog::cache::Version;
 use crate::catalog::{Catalog, window};
 use crate::error::Result;
-use crate::schema::Oid;
 
 /// Interval at which a node reads the requests of a window. Each request waits for up to this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
@@ -69,6 +68,8 @@ pub(super) struct Registry {
     is_polled: bool,
     /// `None` unless a window is open or announced.
     joined: Option<Joined>,
+    /// The timestamp up to which no lock has been taken exclusively, except those that `joined` lists as requested.
+    known_until: Timestamp,
 }
 
 struct Joined {
@@ -97,18 +98,11 @@ impl Registry {
         self.txns.remove(&number);
     }
 
-    /// Returns whether a shared lock may be kept in memory. `is_quiet` is the result of [`Catalog::is_quiet`].
-    pub(super) fn allows(&self, id: &LockId, is_quiet: bool) -> bool {
-        match &self.joined {
-            Some(joined) => joined.requested.as_ref().is_some_and(|requested| !requested.contains(id)),
-            None => is_quiet,
-        }
-    }
-
-    /// Returns the locks of the transactions that hold or await the mode `SHARE` on a relation.
-    pub(super) fn sharers(&self, relation: Oid) -> Vec<LockId> {
-        let Some(requested) = self.requested() else { return Vec::new() };
-        requested.range(LockId::Sharer(relation, [0; 16])..=LockId::Sharer(relation, [u8::MAX; 16])).cloned().collect()
+    /// If a shared lock may be kept in memory, returns the timestamp up to which it cannot be revoked. `quiet_until` is
+    /// the result of [`Catalog::quiet_until`] or of [`join`].
+    pub(super) fn allows(&self, id: &LockId, quiet_until: Option<Timestamp>) -> Option<Timestamp> {
+        let Some(joined) = &self.joined else { return quiet_until };
+        (!joined.requested.as_ref()?.contains(id)).then_some(self.known_until)
     }
 
     fn requested(&self) -> Option<Arc<BTreeSet<LockId>>> {
@@ -116,12 +110,13 @@ impl Registry {
     }
 }
 
-/// Finds out which locks are requested, unless the node knows that already.
-pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<()> {
+/// Finds out which locks are requested, unless the node knows that already. If there is no window, returns the
+/// timestamp up to which that is known.
+pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<Option<Timestamp>> {
     let node = catalog.locks();
     let is_known = || node.registry.lock().requested().is_some();
     if is_known() {
-        return Ok(());
+        return Ok(None);
     }
     let _polling = node.polling.lock().await;
     if !is_known() {
@@ -130,7 +125,8 @@ pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<()> {
             node.poll_now();
         }
     }
-    Ok(())
+    let registry = node.registry.lock();
+    Ok(registry.joined.is_none().then_some(registry.known_until))
 }
 
 async fn poll_while_needed(catalog: Catalog) {
@@ -212,9 +208,9 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
     let is_recent = |cached: &Version| {
         now.since(cached.read_at) < WINDOW_INTERVAL || (cached.window.is_none() && cached.valid_until > soon)
     };
-    let window = match catalog.cached().filter(is_recent) {
-        Some(cached) => cached.window,
-        None => catalog.read(deadline).await?.window,
+    let Version { window, window_end, valid_until, .. } = match catalog.cached().filter(is_recent) {
+        Some(cached) => cached,
+        None => catalog.read(deadline).await?,
     };
     let known = {
         let mut registry = registry.lock();
@@ -222,10 +218,13 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
             let new = |window| Joined { window, requested: None, newest: Timestamp::ZERO, acknowledged: None };
             registry.joined = window.map(new);
         }
+        if window.is_none() {
+            registry.known_until = valid_until;
+        }
         registry.requested()
     };
     let Some(window) = window else { return Ok(Vec::new()) };
-    let requests = request::read_all(catalog.router(), window, deadline).await?;
+    let (requests, read_at) = request::read_all(catalog.router(), window, deadline).await?;
     let requested: BTreeSet<LockId> = requests.iter().flat_map(|request| &request.1).cloned().collect();
     let newest = requests.iter().map(|request| request.0).max().unwrap_or_default();
     if known.is_none_or(|known| !known.is_subset(&requested)) {
@@ -233,7 +232,10 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
         // its lock without waiting, learns from the cache that it is outdated.
         catalog.read(deadline).await?;
     }
-    if let Some(joined) = &mut registry.lock().joined {
+    let mut registry = registry.lock();
+    // After the end of this window, another may have requests. Before its start, none has any.
+    registry.known_until = read_at.min(window_end).max(valid_until.min(window));
+    if let Some(joined) = &mut registry.joined {
         (joined.requested, joined.newest) = (Some(Arc::new(requested)), joined.newest.max(newest));
     }
     Ok(requests)

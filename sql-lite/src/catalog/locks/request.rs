@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_kv::{Router, ScanRequest};
+use flotilla_kv::{Condition, Router, ScanRequest};
 use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, Purpose, RequestId, Row, StoreId, Timestamp, Write};
 use serde::{Deserialize, Serialize};
@@ -111,6 +111,15 @@ impl Request {
         Ok(request)
     }
 
+    pub(super) const fn window(&self) -> Timestamp {
+        self.window
+    }
+
+    /// Returns the condition that the request is still stored. The late write of a cancelled one could replace it.
+    pub(super) fn condition(&self) -> (Condition, Timestamp) {
+        (Condition::NotRevoked(KeySpan::point(keys::lock_request(self.window, self.id))), self.stored_at)
+    }
+
     /// Waits until every node has transferred its locks, or has failed to do so in time.
     pub(super) async fn wait_for_nodes(&self, deadline: Duration) -> Result<()> {
         let clock = self.router.clock();
@@ -118,7 +127,7 @@ impl Request {
         clock.sleep(self.registered_by.saturating_sub(clock.mono())).await;
         loop {
             let (mut late, mut is_complete, mut timeout) = (Vec::new(), true, UNREACHABLE_TIMEOUT);
-            for row in scan(&self.router, keys::acknowledgements(self.window), deadline).await? {
+            for row in scan(&self.router, keys::acknowledgements(self.window), deadline).await?.0 {
                 let progress: Progress = keys::decode(&row.value)?;
                 let is_late = progress.newest < self.stored_at;
                 let is_busy = progress.incomplete.contains(&self.stored_at);
@@ -159,12 +168,11 @@ impl Drop for Request {
     }
 }
 
-pub(super) async fn read_all(router: &Router, window: Timestamp, deadline: Duration) -> Result<Requests> {
-    let mut requests = Requests::new();
-    for row in scan(router, keys::lock_requests(window), deadline).await? {
-        requests.push((row.timestamp, keys::decode(&row.value)?));
-    }
-    Ok(requests)
+/// Returns the requests of a window, and a timestamp at which it had no others that are still stored.
+pub(super) async fn read_all(router: &Router, window: Timestamp, deadline: Duration) -> Result<(Requests, Timestamp)> {
+    let (rows, read_at) = scan(router, keys::lock_requests(window), deadline).await?;
+    let requests = rows.iter().map(|row| Ok((row.timestamp, keys::decode(&row.value)?)));
+    Ok((requests.collect::<Result<_>>()?, read_at))
 }
 
 /// Stores the acknowledgement of `node`.
@@ -184,15 +192,17 @@ async fn write(router: &Router, write: Write, deadline: Duration) -> Result<Time
     written.map(|(_, at)| at).map_err(|error| SqlError::from(error).of_auxiliary_transaction())
 }
 
-async fn scan(router: &Router, mut span: KeySpan, deadline: Duration) -> Result<Vec<Row>> {
-    let mut rows = Vec::new();
+/// Returns the rows of `span`, and the timestamp of the first chunk.
+async fn scan(router: &Router, mut span: KeySpan, deadline: Duration) -> Result<(Vec<Row>, Timestamp)> {
+    let (mut rows, mut first) = (Vec::new(), None);
     while span.start < span.end {
         let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: CHUNK_BYTES, at: None };
         let chunk = router.scan(request, deadline).await?;
+        first.get_or_insert(chunk.timestamp);
         rows.extend(chunk.rows);
         span.start = chunk.resume.unwrap_or_else(|| span.end.clone());
     }
-    Ok(rows)
+    Ok((rows, first.unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -16,12 +16,13 @@ use std::time::Duration;
 
 use flotilla_kv::{Router, WaitHandle};
 use flotilla_types::budget::Consumer;
-use flotilla_types::{Priority, Wait};
+use flotilla_types::{Priority, Timestamp, Wait};
 use futures::future::{Either, join, select};
 use parking_lot::Mutex;
 
+use super::held::{Exclusive, Held, LockConditions, revoke};
 use super::holder::{Holder, report_waits};
-use super::request::Request;
+use super::request::{self, Request};
 use super::status::strongest;
 use super::{Access, Level, LockId, LockMode, LockTarget, SessionLocks, node};
 use crate::catalog::{Catalog, window};
@@ -33,6 +34,9 @@ use crate::schema::Oid;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which a transaction that has requests extends the window.
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(1);
+/// A transaction extends the window by half the time for which it has had requests, up to this. It loses its exclusive
+/// locks if the window ends, and a long one has more to lose.
+const EXTRA_WINDOW_MAX: Duration = Duration::from_secs(30);
 /// The memory that is assumed for a lock and the guard of its relation, in bytes.
 const LOCK_BYTES: usize = 512;
 /// The number of locks that a transaction can have without reserving memory for them.
@@ -74,33 +78,10 @@ struct State {
     session: Option<SessionLocks>,
 }
 
-#[derive(Default)]
-struct Held {
-    /// The scope in which the lock was first taken.
-    scope: u64,
-    /// The scope in which it was taken exclusively.
-    exclusive_scope: Option<u64>,
-    /// `None` while the lock is only in memory.
-    holder: Option<Arc<Holder>>,
-    /// Whether a transfer has found the lock taken.
-    is_lost: bool,
-    _request: Option<Arc<Request>>,
-}
-
-impl Held {
-    fn in_memory(scope: u64) -> Self {
-        Self { scope, ..Self::default() }
-    }
-
-    fn is_in_memory(&self) -> bool {
-        self.holder.is_none() && !self.is_lost
-    }
-}
-
 impl State {
     /// Returns whether the locks that are held make this one unnecessary.
     fn covers(&self, id: &LockId, access: Access) -> bool {
-        let is_exclusive = |id: &LockId| self.held.get(id).is_some_and(|held| held.exclusive_scope.is_some());
+        let is_exclusive = |id: &LockId| self.held.get(id).is_some_and(|held| held.exclusive.is_some());
         let is_held = if access == Access::Shared { self.held.contains_key(id) } else { is_exclusive(id) };
         match id {
             LockId::Object(object, level) if !is_held => {
@@ -132,10 +113,10 @@ impl State {
     /// Records that `holder` has taken a lock. An exclusive one keeps `request` stored.
     fn record(&mut self, id: LockId, access: Access, holder: Arc<Holder>, request: Option<&Arc<Request>>) {
         let scope = self.scope;
-        let held = self.held.entry(id).or_insert_with(|| Held::in_memory(scope));
+        let held = self.held.entry(id).or_insert_with(|| Held { scope, ..Held::default() });
         held.holder = Some(holder);
         if access == Access::Exclusive {
-            (held.exclusive_scope, held._request) = (Some(scope), request.cloned());
+            held.exclusive = Some(Exclusive { scope, request: request.cloned(), has_revoked: false });
         }
     }
 
@@ -169,12 +150,29 @@ impl TxnLocks {
         Ok(())
     }
 
-    /// Takes shared locks in memory, as far as that is possible without a request. Returns whether all are held.
-    pub(in crate::catalog) fn try_share(&self, ids: impl Iterator<Item = LockId>) -> bool {
-        self.share_in_memory(ids, self.0.catalog.is_quiet())
+    pub(in crate::catalog) fn holds(&self, object: Oid, mode: LockMode) -> bool {
+        let state = self.0.state.lock();
+        mode.locks(object).all(|(id, access)| state.covers(&id, access))
     }
 
-    fn share_in_memory(&self, mut ids: impl Iterator<Item = LockId>, is_quiet: bool) -> bool {
+    /// Makes the commit depend on the lock on `object`, even if its mode is only that of a reader.
+    pub(in crate::catalog) fn mark_explicit(&self, object: Oid) {
+        if let Some(held) = self.0.state.lock().held.get_mut(&LockId::Object(object, Level::Read)) {
+            held.is_explicit = true;
+        }
+    }
+
+    /// Returns what the commit has to validate for the locks that are held now.
+    pub(in crate::catalog) fn conditions(&self) -> LockConditions {
+        LockConditions::of(&self.0.state.lock().held)
+    }
+
+    /// Takes shared locks in memory, as far as that is possible without a request. Returns whether all are held.
+    pub(in crate::catalog) fn try_share(&self, ids: impl Iterator<Item = LockId>) -> bool {
+        self.share_in_memory(ids, self.0.catalog.quiet_until())
+    }
+
+    fn share_in_memory(&self, mut ids: impl Iterator<Item = LockId>, quiet_until: Option<Timestamp>) -> bool {
         // While the registry is locked, the node cannot learn of a request and miss these locks in its transfer.
         let mut registry = self.0.catalog.locks().registry.lock();
         let mut state = self.0.state.lock();
@@ -185,11 +183,11 @@ impl TxnLocks {
             if state.covers(&id, Access::Shared) {
                 return true;
             }
-            let (is_allowed, scope) = (registry.allows(&id, is_quiet), state.scope);
-            if is_allowed {
-                state.held.insert(id, Held::in_memory(scope));
+            let (unrevoked_until, scope) = (registry.allows(&id, quiet_until), state.scope);
+            if unrevoked_until.is_some() {
+                state.held.insert(id, Held { scope, unrevoked_until, ..Held::default() });
             }
-            is_allowed
+            unrevoked_until.is_some()
         })
     }
 
@@ -221,7 +219,21 @@ impl TxnLocks {
             self.0.state.lock().record(id, access, holder, request.as_ref());
             has_waited = true;
         }
+        Box::pin(self.revoke_shared_locks()).await?;
         Ok(has_waited)
+    }
+
+    /// Revokes the locks in memory that conflict with new exclusive locks, including those of a call that has failed.
+    async fn revoke_shared_locks(&self) -> Result<()> {
+        let keys = {
+            let state = self.0.state.lock();
+            let new = state.held.iter().filter(|(_, held)| held.exclusive.as_ref().is_some_and(|it| !it.has_revoked));
+            new.filter_map(|(id, _)| Some(id.revocation()?.start)).collect()
+        };
+        revoke(&self.0.txn, keys).await?;
+        let mut state = self.0.state.lock();
+        state.held.values_mut().filter_map(|held| held.exclusive.as_mut()).for_each(|it| it.has_revoked = true);
+        Ok(())
     }
 
     /// Waits until nobody holds a lock without a fast path, and does not keep it. In a deadlock, this is the wait that
@@ -306,9 +318,14 @@ impl TxnLocks {
         let (waiting, give_up_at) = (LockId::WaitingWriters(relation), self.deadline_after(limits.lock_timeout));
         let mut overtakes = false;
         loop {
-            let writers = self.lock_alone(&LockId::Object(relation, Level::Write), Access::Exclusive, limits).await?;
+            let id = LockId::Object(relation, Level::Write);
+            let writers = self.lock_alone(&id, Access::Exclusive, limits).await?;
             if overtakes || self.is_free(&waiting, Access::Exclusive).await? {
-                return self.lock_directly(&self.as_sharer(relation)?, Access::Exclusive, limits).await;
+                let holder = self.lock_directly(&self.as_sharer(relation)?, Access::Exclusive, limits).await?;
+                // Once the writers' lock is free, only the revocation stops a late transfer of it.
+                Box::pin(revoke(&self.0.txn, id.revocation().into_iter().map(|span| span.start).collect())).await?;
+                // If the writers' lock was lost, a writer may have found the sharer's key free.
+                return writers.release_if_held().await.map(|()| holder);
             }
             drop(writers);
             overtakes = self.queue(&waiting, Access::Exclusive, give_up_at).await?.is_some();
@@ -339,14 +356,16 @@ impl TxnLocks {
     }
 
     /// Returns the lock of another transaction that holds the mode `SHARE` on a relation. While the caller holds the
-    /// writers' lock, this misses none: a sharer takes that only after the node has acknowledged its request.
+    /// writers' lock, this misses none: a sharer takes that only after it has stored its request.
     async fn find_sharer(&self, relation: Oid) -> Result<Option<LockId>> {
-        // A node keeps polling the requests only if a transaction has registered.
-        self.try_share(std::iter::empty());
-        node::join(&self.0.catalog, self.0.txn.deadline()).await?;
-        let (own, sharers) = (self.as_sharer(relation)?, self.0.catalog.locks().registry.lock().sharers(relation));
+        // The node's own list of the requests is outdated if a sharer has stopped waiting for its acknowledgement.
+        let (catalog, deadline, own) = (&self.0.catalog, self.0.txn.deadline(), self.as_sharer(relation)?);
+        let Some(window) = catalog.current_version(deadline).await?.window else { return Ok(None) };
+        let (requests, _) = request::read_all(catalog.router(), window, deadline).await?;
+        let is_other = |id: &LockId| matches!(id, LockId::Sharer(of, _) if *of == relation) && *id != own;
+        let sharers: BTreeSet<LockId> = requests.into_iter().flat_map(|(_, ids)| ids).filter(is_other).collect();
         for sharer in sharers {
-            if sharer != own && !self.is_free(&sharer, Access::Shared).await? {
+            if !self.is_free(&sharer, Access::Shared).await? {
                 return Ok(Some(sharer));
             }
         }
@@ -357,19 +376,19 @@ impl TxnLocks {
         if self.try_share(std::iter::once(id.clone())) {
             return Ok(true);
         }
-        node::join(&self.0.catalog, self.0.txn.deadline()).await?;
-        Ok(self.share_in_memory(std::iter::once(id.clone()), true))
+        let quiet_until = node::join(&self.0.catalog, self.0.txn.deadline()).await?;
+        Ok(self.share_in_memory(std::iter::once(id.clone()), quiet_until))
     }
 
     /// Makes a shared lock exclusive. Its holder goes ahead of the transactions that wait for it.
     async fn upgrade(&self, id: &LockId, limits: TimeLimits) -> Result<Arc<Holder>> {
+        Box::pin(transfer(&Arc::downgrade(&self.0), id, self.0.txn.deadline())).await;
         let transferred = self.0.state.lock().held.get(id).and_then(|held| held.holder.clone());
         let holder = match transferred {
             Some(holder) => holder,
             None => {
                 let holder = self.0.new_holder(Priority::High)?;
-                // If the lock has been lost, the upgrade waits like a new request.
-                self.try_lock(&holder, id, Access::Shared).await?;
+                // The lock has been lost, so the upgrade waits like a new request. The commit will notice the loss.
                 self.0.state.lock().record(id.clone(), Access::Shared, Arc::clone(&holder), None);
                 holder
             }
@@ -516,15 +535,14 @@ impl TxnLocks {
         state.reusable = None;
         state.held.retain(|id, held| {
             let is_older = held.scope < scope;
-            if held.exclusive_scope.is_some_and(|exclusive| exclusive >= scope) {
+            if held.exclusive.take_if(|exclusive| exclusive.scope >= scope).is_some() {
                 // The holder of a lock without a fast path may have other locks too, and then cannot weaken it.
-                let holder = held.holder.take().filter(|_| is_older && id.has_fast_path());
-                *held = Held { holder, ..Held::in_memory(held.scope) };
+                held.holder.take_if(|_| !id.has_fast_path());
                 return is_older;
             }
             is_older || (keeps_shared && id.has_fast_path())
         });
-        let shared = state.held.iter().filter(|(id, held)| id.has_fast_path() && held.exclusive_scope.is_none());
+        let shared = state.held.iter().filter(|(id, held)| id.has_fast_path() && held.exclusive.is_none());
         shared.filter_map(|(_, held)| held.holder.clone()).collect()
     }
 
@@ -563,7 +581,7 @@ impl Locks {
     /// Returns the shared locks that are only in memory although they are among `requested`.
     pub(super) fn in_memory_among(&self, requested: &BTreeSet<LockId>) -> Vec<LockId> {
         let state = self.state.lock();
-        let found = state.held.iter().filter(|(id, held)| held.is_in_memory() && requested.contains(*id));
+        let found = state.held.iter().filter(|(id, held)| held.needs_transfer() && requested.contains(*id));
         found.map(|(id, _)| id.clone()).collect()
     }
 
@@ -588,7 +606,7 @@ impl Locks {
     pub(super) fn strongest_modes(&self) -> BTreeMap<Oid, LockMode> {
         let state = self.state.lock();
         let modes = state.held.iter().filter_map(|(id, held)| {
-            LockMode::of(id, if held.exclusive_scope.is_some() { Access::Exclusive } else { Access::Shared })
+            LockMode::of(id, if held.exclusive.is_some() { Access::Exclusive } else { Access::Shared })
         });
         strongest(modes.filter(|(object, mode)| mode.locks(*object).all(|(id, access)| state.covers(&id, access))))
     }
@@ -614,19 +632,21 @@ struct Maintenance {
 /// Reports that the holders wait for their transaction, and keeps the window open for its requests.
 async fn maintain(locks: Weak<Locks>, router: Router) {
     let clock = router.clock();
-    let mut extend_at = clock.mono();
+    let (mut extend_at, mut requested_at) = (clock.mono(), None);
     loop {
         clock.sleep(REPORT_INTERVAL).await;
         let Some(work) = locks.upgrade().and_then(|locks| locks.maintenance()) else { return };
+        requested_at = work.has_requests.then(|| requested_at.unwrap_or_else(|| clock.mono()));
+        let extra = requested_at.map(|at| (clock.mono().saturating_sub(at) / 2).min(EXTRA_WINDOW_MAX));
         let extends = work.has_requests && clock.mono() >= extend_at;
         if extends {
             extend_at = clock.mono() + EXTENSION_INTERVAL;
         }
         let extend = async {
-            if extends {
-                // If the window ends, other transactions ignore the requests, and one side may have to restart.
+            if let Some(extra) = extra.filter(|_| extends) {
+                // If the window ends, other transactions ignore the requests, and the commit fails.
                 let deadline = clock.mono() + window::LENGTH;
-                let _ = router.before(deadline, Box::pin(window::open(&router, deadline))).await;
+                let _ = router.before(deadline, Box::pin(window::open_longer(&router, extra, deadline))).await;
             }
         };
         let report = async {
@@ -640,15 +660,24 @@ async fn maintain(locks: Weak<Locks>, router: Router) {
 
 /// Moves a shared lock from memory to the KV layer, and returns whether it did. The next poll repeats a failed attempt.
 pub(super) async fn transfer(locks: &Weak<Locks>, id: &LockId, deadline: Duration) -> bool {
-    let Some(holder) = locks.upgrade().and_then(|locks| locks.new_holder(Priority::High).ok()) else { return false };
+    let begin = |locks: Arc<Locks>| {
+        let since = locks.state.lock().held.get(id).filter(|held| held.needs_transfer())?.unrevoked_until;
+        Some((locks.new_holder(Priority::High).ok()?, since))
+    };
+    let Some((holder, since)) = locks.upgrade().and_then(begin) else { return false };
     let limits = TimeLimits { deadline: Some(deadline), lock_timeout: None };
-    let result = holder.lock(id, Access::Shared, Wait::Error, limits).await;
+    let is_held = match (is_granted(holder.lock(id, Access::Shared, Wait::Error, limits).await), since) {
+        // An exclusive holder may have come and gone while this node was stalled.
+        (Ok(true), Some(since)) => holder.was_revoked(id, since).await.map(|was_revoked| !was_revoked),
+        (result, _) => result,
+    };
     let Some(locks) = locks.upgrade() else { return false };
     let mut state = locks.state.lock();
-    let Some(held) = state.held.get_mut(id).filter(|held| held.is_in_memory()) else { return false };
-    match result {
-        Ok(()) => held.holder = Some(holder),
-        Err(error) => held.is_lost = error.state == SqlState::LOCK_NOT_AVAILABLE,
+    let Some(held) = state.held.get_mut(id).filter(|held| held.needs_transfer()) else { return false };
+    match is_held {
+        Ok(true) => (held.holder, held.unrevoked_until) = (Some(holder), None),
+        Ok(false) => held.is_lost = true,
+        Err(_) => {}
     }
     held.holder.is_some()
 }

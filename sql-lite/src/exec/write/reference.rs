@@ -35,7 +35,7 @@ use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait};
 
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
 use crate::codec::{IndexCodec, RowDecoder, existence, in_region, span_in_region, storage_span, write_sort_key};
-use crate::context::{Environment, KeyLock, Reservation, Transaction, span_scan};
+use crate::context::{Environment, KeyLock, Reservation, Transaction, owners, span_scan};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::exec::regions::{get_some_anywhere, regions};
@@ -145,7 +145,7 @@ impl Reference {
             // SERIALIZABLE validates all of its reads. A parent that seems to be missing may be newer than the
             // snapshot, which only a lock reveals.
             let is_serializable = txn.isolation() == Isolation::Serializable;
-            if !exists.contains(&false) && (is_serializable || txn.guard_rows(&keys, existence()).await?) {
+            if !exists.contains(&false) && (is_serializable || txn.rely_on_rows(owners::FOREIGN_KEYS, &keys).await?) {
                 return Ok(exists);
             }
         }
@@ -550,16 +550,12 @@ async fn protect_search(spans: &[KeySpan], guards_max: usize, is_global: bool, c
     match txn.isolation() {
         Isolation::Serializable => return Ok(()),
         Isolation::ReadCommitted if !is_global => return txn.renew_snapshot().await,
-        Isolation::ReadCommitted => {
-            txn.renew_snapshot().await?;
-            // An earlier search for other parents may guard the same span, and the new guard raises its timestamp.
-            txn.check_guards().await?;
-        }
+        Isolation::ReadCommitted => txn.renew_snapshot().await?,
         Isolation::Snapshot => {}
     }
     let read = txn.read_timestamp().await.ok_or_else(|| SqlError::internal("a write has no snapshot"))?;
     for group in spans.chunks(spans.len().div_ceil(guards_max).max(1)) {
-        txn.guard(group[0].hull(&group[group.len() - 1]), read).await?;
+        txn.guard(owners::FOREIGN_KEYS, group[0].hull(&group[group.len() - 1]), read).await?;
     }
     Ok(())
 }

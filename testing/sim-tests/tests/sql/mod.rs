@@ -5,6 +5,7 @@ mod audit;
 mod bulk;
 mod cases;
 mod concurrency;
+mod conditions;
 mod distribution;
 mod extensions;
 mod failover;

@@ -32,7 +32,7 @@ use self::transactional::TransactionalWriter;
 use super::row::{EntryBuffer, duplicate_entry};
 use super::unique::{check_regions_are_disjoint, needs_claim};
 use crate::catalog::keys;
-use crate::context::{OwnTask, Phase, Transaction};
+use crate::context::{OwnTask, Phase, Transaction, owners};
 use crate::error::{Result, SqlError, error};
 use crate::exec::ExecContext;
 use crate::plan::BoundTable;
@@ -270,7 +270,7 @@ impl BulkLoader {
         // Unlike a read, a guard also finds a record that has been deleted again.
         for position in &self.indexes {
             let record = keys::discarded(table.header.id, table.indexes[*position].storage);
-            txn.guard(KeySpan::point(record), outer.began()).await?;
+            txn.guard(owners::STORAGE, KeySpan::point(record), outer.began()).await?;
         }
         txn.check_guards().await.map(|()| as_of)
     }
