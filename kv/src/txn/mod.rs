@@ -31,6 +31,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `step` | builds headers, sends a single operation, and records failures |
+//! | `retry` | repeats a step above the uncertain or newer versions that it has found |
 //! | `statement` | begins and repeats statements, and takes the snapshots of READ COMMITTED |
 //! | `read` | gets and scans, refreshes what they have read, and lowers the uncertainty limit |
 //! | `write` | buffers writes, sends them as intents, or streams them |
@@ -56,6 +57,7 @@ mod metrics;
 mod one_shot;
 mod parts;
 mod read;
+mod retry;
 mod statement;
 mod step;
 mod validate;

@@ -1,8 +1,7 @@
 //! The work that all steps share, and the sending of a single operation. A *step* is one call on a [`Txn`].
 //!
 //! An operation is sent to the range of its key, or range by range for a span. If it finds an uncertain or newer
-//! version, the coordinator moves the read timestamp forward and sends it again. That requires a refresh of the earlier
-//! reads, except under READ COMMITTED, which simply takes a new snapshot.
+//! version, the coordinator moves the read timestamp forward and sends it again (see `retry`).
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -10,23 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Key, LockOptions, RangeDescriptor, RangeReply, Reply, Seq, SeqRange, Timestamp, TxnHeader, TxnMeta, TxnOp,
-    TxnOpResult, TxnRejection, Wait,
+    Command, Key, KeySpan, LockOptions, RangeDescriptor, RangeReply, Reply, Seq, SeqRange, Timestamp, TxnHeader,
+    TxnMeta, TxnOp, TxnOpResult, Wait,
 };
 use futures::future::{BoxFuture, Either, select};
 
 use super::parts::Timestamps;
+use super::retry::Retries;
 use super::{AsOf, REQUEST_BYTES_MAX, Txn};
+use crate::KvError;
 use crate::router::send::{Action, Failed, Target};
-use crate::{KvError, RetryReason};
 
 /// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.
 const FIRST_LOCK_WAIT: Duration = Duration::from_secs(1);
 /// The size of the locked keys and written values above which a transaction's intents replace its reads. The point
 /// reads of that many keys are still exact.
 const MANY_WRITES_BYTES: usize = 64 << 10;
-/// Maximum number of attempts for one operation, each at a higher read timestamp.
-pub(super) const OP_ATTEMPTS_MAX: u32 = 10;
 
 /// Options for executing one operation of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +65,7 @@ impl Txn {
             let prepared =
                 self.prepare_for_keys(std::slice::from_ref(&span.start), call.locks, call.wait, call.deadline).await;
             self.end_step(prepared).await?;
-            let done = self.step_at(&Target::Key(span.start.clone()), &span.start, call, |_| Some(op.clone())).await;
+            let done = self.step_at(&Target::Key(span.start.clone()), &span, call, |_| Some(op.clone())).await;
             let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
             let observed = match &done {
                 // A key skipped by `Wait::Skip` was not read.
@@ -155,12 +153,12 @@ impl Txn {
         }
     }
 
-    /// Sends an operation to one range, retrying at a higher timestamp if necessary. Returns the result and the
-    /// timestamp of the lock acquired, if any.
+    /// Sends an operation within `span` to one range, retrying at a higher timestamp if necessary. Returns the result
+    /// and the timestamp of the lock acquired, if any.
     pub(super) async fn step_at(
         &mut self,
         target: &Target,
-        first: &Key,
+        span: &KeySpan,
         call: Call,
         mut build: impl FnMut(&RangeDescriptor) -> Option<TxnOp> + Send,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
@@ -171,7 +169,7 @@ impl Txn {
                 if call.locks {
                     self.state.start_write();
                 }
-                let done = self.try_step(target, first, call, &mut build).await;
+                let done = self.try_step(target, span, call, &mut build).await;
                 self.state.finish_write();
                 done
             }
@@ -181,8 +179,8 @@ impl Txn {
         if done.is_err() && call.locks && self.state.is_active() && self.writes.seq() > before {
             // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the end.
             self.ignore(SeqRange { from: self.writes.seq(), to: self.writes.seq() });
-            self.track_locks([first.clone()])?;
-            self.count_bytes(first.as_bytes().len())?;
+            self.track_locks([span.start.clone()])?;
+            self.count_bytes(span.start.as_bytes().len())?;
         }
         done
     }
@@ -190,18 +188,17 @@ impl Txn {
     fn try_step<'a>(
         &'a mut self,
         target: &'a Target,
-        first: &'a Key,
+        span: &'a KeySpan,
         call: Call,
         build: &'a mut (dyn FnMut(&RangeDescriptor) -> Option<TxnOp> + Send),
     ) -> BoxFuture<'a, Result<(TxnOpResult, Option<Timestamp>), KvError>> {
         Box::pin(async move {
-            let snapshot_per_statement = self.statement.has_snapshot_per_step() && !call.keeps_snapshot;
-            if snapshot_per_statement {
+            if !call.keeps_snapshot {
                 self.start_statement()?;
             }
             let seq = if call.writes { self.writes.next_write_seq() } else { self.writes.next_seq() };
-            let mut conflict = (RetryReason::Uncertain, first.clone(), None);
-            for _ in 0..OP_ATTEMPTS_MAX {
+            let (first, mut retries) = (&span.start, Retries::new(call.locks));
+            loop {
                 if self.record.heartbeat().is_aborted() {
                     return Err(self.aborted());
                 }
@@ -239,38 +236,23 @@ impl Txn {
                 };
                 let Some(sent) = sent else { return Err(self.aborted()) };
                 self.state.finish_op();
-                let newer = match sent {
+                match sent {
                     Ok((reply, _)) => {
                         if matches!(reply.reply, Reply::Txn { locked: Some(_), .. }) {
                             self.router.start_heartbeat(&mut self.record, &header.meta);
                         }
                         return self.handle_reply(reply);
                     }
-                    Err(Failed::Uncertain(existing)) => {
-                        conflict = (RetryReason::Uncertain, first.clone(), None);
-                        self.timestamps.above_uncertain(existing, &*self.router.shared.clock)?
-                    }
-                    Err(Failed::Rejected(TxnRejection::WriteTooOld { key, existing, other })) => {
-                        conflict = (RetryReason::WriteTooOld, key, other);
-                        existing.max(router.shared.clock.now()?)
-                    }
                     Err(failed) => {
                         // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
                         if is_ambiguous(&failed) {
                             self.track_possible_lock(&header.meta, first);
                         }
-                        return Err(step_error(failed, first));
+                        retries.record_failure(self, failed, first)?;
                     }
-                };
-                if snapshot_per_statement {
-                    self.start_statement()?;
-                    continue;
                 }
-                self.refresh_to(newer, call.deadline).await?;
+                retries.begin_next(self, || vec![span.clone()], call.deadline).await?;
             }
-            let (reason, key, other) = conflict;
-            let message = format!("its read of {key} repeatedly conflicted with newer writes");
-            Err(KvError::RetryTxn { reason, message, key: Some(key), other })
         })
     }
 
@@ -335,30 +317,9 @@ impl Txn {
     }
 }
 
-/// Interprets the failure of one of several concurrent requests, whose first key is `key`. Returns the timestamp of the
-/// newer version that it conflicted with, if a later read timestamp may help.
-pub(super) fn newer_version(failed: Failed, key: &Key) -> Result<Timestamp, KvError> {
-    match failed {
-        Failed::Uncertain(_) | Failed::Rejected(TxnRejection::WriteTooOld { .. }) => failed.newer(),
-        failed => Err(step_error(failed, key)),
-    }
-}
-
 /// Returns whether the request that failed may have acquired locks anyway.
 const fn is_ambiguous(failed: &Failed) -> bool {
     matches!(failed, Failed::Kv(KvError::Ambiguous { .. }) | Failed::TooOld(_))
-}
-
-/// Converts the failure of a request whose first key is `key`. A lost response restarts the transaction, but does not
-/// make its outcome ambiguous.
-pub(super) fn step_error(failed: Failed, key: &Key) -> KvError {
-    match failed {
-        Failed::Kv(KvError::Ambiguous { message }) => {
-            KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key: Some(key.clone()), other: None }
-        }
-        // Do not make `TooOld` retryable: a one-shot would restart with the same request id and fail again.
-        failed => failed.into(),
-    }
 }
 
 /// Returns whether a step that failed with `error` has written nothing and leaves its transaction usable, like a failed
@@ -377,12 +338,6 @@ const fn leaves_usable(error: &KvError) -> bool {
 /// Chooses the error to report for concurrent requests. One that fails the transaction must never be hidden.
 pub(super) fn more_severe(first: Option<KvError>, second: KvError) -> KvError {
     first.filter(|first| !leaves_usable(first) || leaves_usable(&second)).unwrap_or(second)
-}
-
-/// Returns the error for a step that has used up its attempts.
-pub(super) fn repeated_conflict(key: &Key) -> KvError {
-    let message = format!("its read of {key} repeatedly conflicted with newer writes");
-    KvError::RetryTxn { reason: RetryReason::WriteTooOld, message, key: Some(key.clone()), other: None }
 }
 
 pub(super) fn unexpected_reply() -> KvError {

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Router, ScanRequest, Txn, TxnOptions};
+use flotilla_kv::{ChunkLimits, GetManyRequest, KvError, RetryReason, Router, ScanRequest, SpanScan, Txn, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{Isolation, Key, KeySpan, Timestamp, Wait, keys};
-use futures::future::join;
+use flotilla_types::{Isolation, Key, KeySpan, Strength, Timestamp, Wait, Write, keys};
+use futures::future::{BoxFuture, Either, join, select, try_join};
+use futures::{FutureExt, TryFutureExt};
 
 const LONG: Duration = Duration::from_secs(30);
 
@@ -137,4 +138,68 @@ fn the_limit_stays_if_a_store_is_unknown_or_does_not_respond() {
         });
         assert_eq!(done.unwrap().result, Ok(true), "unknown: {is_unknown}");
     }
+}
+
+/// Overwrites the key until the future is dropped.
+async fn keep_writing(router: &Router, deadline: Duration) -> Result<(), KvError> {
+    loop {
+        router.write(router.request_id()?, Write::Put { key: key(), value: Bytes::from(vec![1]) }, deadline).await?;
+    }
+}
+
+/// Runs a step on a key that is overwritten between any two of its attempts. Returns whether the transaction has moved
+/// to its uncertainty limit.
+fn beside_writers(step: fn(&mut Txn, Duration) -> BoxFuture<'_, Result<(), KvError>>) -> Result<bool, KvError> {
+    let mut cluster = cluster();
+    // Polls fail, so the limit is far above the timestamps of the first attempts.
+    cluster.cut(4, 5);
+    let done = cluster.call(5, LONG, move |router, deadline| async move {
+        let reader = async {
+            let mut txn = router.begin(TxnOptions::default())?;
+            // After an earlier read, the range cannot move the read timestamp itself.
+            txn.get(keys::user(b"other"), Wait::Block, deadline).await?;
+            let limit = txn.read_timestamp().map(|read| read.plus(router.clock().max_offset()));
+            pause(&router).await;
+            step(&mut txn, deadline).await?;
+            Ok(txn.read_timestamp() >= limit)
+        };
+        let writers = try_join(keep_writing(&router, deadline), keep_writing(&router, deadline));
+        match select(reader.boxed(), writers.boxed()).await {
+            Either::Left((result, _)) => result,
+            Either::Right((result, _)) => panic!("a writer has stopped: {result:?}"),
+        }
+    });
+    done.unwrap().result
+}
+
+#[test]
+fn every_read_that_writers_keep_overtaking_ends_at_the_uncertainty_limit() {
+    let get = beside_writers(|txn, deadline| read(txn, deadline).map_ok(drop).boxed());
+    let get_many = beside_writers(|txn, deadline| {
+        let request = GetManyRequest { keys: vec![key()], lock: None, bytes_max: 1024 };
+        txn.get_many(request, Wait::Block, deadline).map_ok(drop).boxed()
+    });
+    let scan = beside_writers(|txn, deadline| {
+        let request = ScanRequest { span: keys::user_span(), reverse: false, rows_max: 0, bytes_max: 1024, at: None };
+        txn.scan(request, Wait::Block, deadline).map_ok(drop).boxed()
+    });
+    let span_scan = beside_writers(|txn, deadline| {
+        let mut scan = SpanScan::new([keys::user_span()].into(), false, None);
+        let limits =
+            ChunkLimits { rows_max: 0, span_rows_max: 0, bytes_max: 1024, ahead_bytes: 0, is_restartable: false };
+        async move {
+            txn.begin_statement()?;
+            txn.next_chunk(&mut scan, limits, Wait::Block, deadline).await.map(drop)
+        }
+        .boxed()
+    });
+    assert_eq!([get, get_many, scan, span_scan], [Ok(true), Ok(true), Ok(true), Ok(true)]);
+}
+
+#[test]
+fn a_locking_read_that_writers_keep_overtaking_restarts_its_transaction() {
+    let locked = beside_writers(|txn, deadline| {
+        txn.get_and_lock(key(), Strength::Exclusive, Wait::Block, deadline).map_ok(drop).boxed()
+    });
+    assert!(matches!(locked, Err(KvError::RetryTxn { reason: RetryReason::WriteTooOld, .. })), "{locked:?}");
 }

@@ -93,20 +93,6 @@ pub(crate) enum Failed {
     TooOld(String),
 }
 
-impl Failed {
-    /// Returns the timestamp of the newer version that a transactional operation conflicted with. The operation may
-    /// succeed after a refresh to that timestamp or above.
-    ///
-    /// # Errors
-    /// Returns any other failure, for which a refresh does not help.
-    pub(crate) fn newer(self) -> Result<Timestamp, KvError> {
-        match self {
-            Self::Uncertain(existing) | Self::Rejected(TxnRejection::WriteTooOld { existing, .. }) => Ok(existing),
-            failed => Err(failed.into()),
-        }
-    }
-}
-
 impl From<KvError> for Failed {
     fn from(error: KvError) -> Self {
         Self::Kv(error)

@@ -28,6 +28,7 @@ use super::Txn;
 use super::cleanup::{CONCURRENT_SEARCHES, for_each_range};
 use super::parts::Savepoint;
 use super::read::get_many::{Batch, RESPONSE_BYTES_MAX};
+use super::retry::Retries;
 use super::write::parallel::GROUP_MAX;
 use crate::router::send::{Action, Target};
 use crate::{KvError, RetryReason, Router};
@@ -168,11 +169,12 @@ impl Txn {
             // The values are not used, so no version is uncertain.
             let locking = LockOptions { omit_values: true, ..header.locking };
             let header = TxnHeader { durable: true, can_forward: false, limit: header.read, locking, ..header };
-            let (responses, newest) = match self.read_concurrently(&header, &keys, batch).await {
+            let mut retries = Retries::new(true);
+            let responses = match self.read_concurrently(&header, &keys, batch, &mut retries).await {
                 Err(KvError::Locked(by)) => return Err(lock_lost(Some(by.key), Some(by.holder))),
                 result => result?,
             };
-            if newest > header.read {
+            if retries.must_move_from(header.read) {
                 return Err(lock_lost(None, None));
             }
             for (key, _) in responses.iter().flat_map(|(_, keys)| keys) {

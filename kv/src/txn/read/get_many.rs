@@ -20,7 +20,8 @@ use futures::future::{BoxFuture, join_all};
 
 use crate::router::send::{Action, Failed, Target};
 use crate::txn::Txn;
-use crate::txn::step::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict, unexpected_reply};
+use crate::txn::retry::Retries;
+use crate::txn::step::{more_severe, unexpected_reply};
 use crate::txn::write::parallel::GROUP_MAX;
 use crate::{KvError, Router};
 
@@ -223,15 +224,12 @@ impl Txn {
     /// Reads `keys`, which are sorted and distinct, until all of them have been read at the transaction's read
     /// timestamp.
     async fn read_at_one_timestamp(&mut self, keys: &[Key], batch: Batch) -> Result<BTreeMap<Key, KeyRead>, KvError> {
-        let (mut done, mut attempt) = (BTreeMap::new(), 1);
+        let (mut done, mut retries) = (BTreeMap::new(), Retries::new(batch.lock.is_some()));
         loop {
             let size = |read: &KeyRead| if let KeyRead::Row(row) = read { row.size_bytes() } else { 0 };
             let left = batch.bytes_max.checked_sub(done.values().map(size).sum());
             let rest: Vec<Key> = keys.iter().filter(|key| !done.contains_key(*key)).cloned().collect();
             let (Some(first), Some(bytes_max)) = (rest.first(), left) else { return Ok(done) };
-            if attempt > OP_ATTEMPTS_MAX {
-                return Err(repeated_conflict(first));
-            }
             let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.writes.seq(), batch.wait)? };
             if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
                 header.read_seq = None;
@@ -243,31 +241,26 @@ impl Txn {
                 header.limit = header.limit.max(header.write);
             }
             // With bounded staleness, replicas would otherwise choose a later timestamp every time.
-            header.can_forward &= !header.historical || (attempt == 1 && done.is_empty());
-            let (results, mut read) = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }).await?;
-            if read > header.read {
-                attempt += 1;
-                if attempt == OP_ATTEMPTS_MAX && batch.lock.is_none() {
-                    // Every attempt has found newer versions. A read at the uncertainty limit cannot be uncertain, so
-                    // the last attempt succeeds.
-                    let spans = keys.iter().cloned().map(KeySpan::point).collect();
-                    read = read.max(self.await_limit(spans, batch.deadline).await?);
-                }
-                self.refresh_to(read, batch.deadline).await?;
+            header.can_forward &= !header.historical || (retries.is_first_attempt() && done.is_empty());
+            let results = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }, &mut retries).await?;
+            if retries.must_move_from(header.read) {
+                retries.begin_next(self, || keys.iter().cloned().map(KeySpan::point).collect(), batch.deadline).await?;
                 done.clear();
             }
+            let read = self.timestamps()?.read;
             done.extend(results.into_iter().filter(|(at, _)| *at == read).flat_map(|(_, keys)| keys));
         }
     }
 
-    /// Sends one round of concurrent requests for some of `keys`. Returns the successful responses, and the timestamp
-    /// at which the batch must be read.
+    /// Sends one round of concurrent requests for some of `keys`. Returns the successful responses, and records
+    /// the conflicts in `retries`.
     pub(crate) async fn read_concurrently(
         &mut self,
         header: &TxnHeader,
         keys: &[Key],
         batch: Batch,
-    ) -> Result<(Vec<Response>, Timestamp), KvError> {
+        retries: &mut Retries,
+    ) -> Result<Vec<Response>, KvError> {
         let (router, heartbeat) = (self.router.clone(), Arc::clone(self.record.heartbeat()));
         let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
         let keys_max = if skips { 1 } else { GROUP_MAX };
@@ -279,24 +272,22 @@ impl Txn {
             groups.iter().map(|group| read_group(&router, header, &keys[group.clone()], each)).collect();
         let Some(responses) = heartbeat.unless_aborted(join_all(requests)).await else { return Err(self.aborted()) };
 
-        let (mut results, mut read, mut failure) = (Vec::new(), header.read, None);
+        let (mut results, mut failure) = (Vec::new(), None);
         for (group, response) in groups.into_iter().zip(responses) {
             match response {
                 Ok((reply, sent)) => {
                     let at = reply.timestamp.max(header.read);
-                    read = read.max(at);
+                    retries.record_response(at);
                     results.push((at, self.handle_rows(reply, &keys[group][..sent], batch)?));
                 }
-                Err(Failed::Uncertain(existing)) => {
-                    read = read.max(self.timestamps.above_uncertain(existing, &*self.router.shared.clock)?)
+                Err(failed) => {
+                    if let Err(error) = retries.record_failure(self, failed, &keys[group.start]) {
+                        failure = Some(more_severe(failure, error));
+                    }
                 }
-                Err(failed) => match newer_version(failed, &keys[group.start]) {
-                    Ok(newer) => read = read.max(newer).max(router.shared.clock.now()?),
-                    Err(error) => failure = Some(more_severe(failure, error)),
-                },
             }
         }
-        failure.map_or(Ok((results, read)), Err)
+        failure.map_or(Ok(results), Err)
     }
 
     /// Records the locks in the response to a read of `keys`, and returns the result for each key that it covers.

@@ -205,7 +205,7 @@ impl Txn {
             let stored_max = grown_limit(stored_max, short_responses);
             let mut requested = rest.clone();
             let (result, _) = self
-                .step_at(&start_target(request, rest), &rest.start, call, |owner| {
+                .step_at(&start_target(request, rest), rest, call, |owner| {
                     requested = owner.span.intersection(rest)?;
                     let (span, reverse) = (requested.clone(), request.reverse);
                     Some(TxnOp::Scan { span, reverse, rows_max: stored_max, bytes_max })

@@ -22,7 +22,8 @@ use crate::span_scan::{
 use crate::state::txn::buffer::{Mutation, WriteBuffer, write_bytes};
 use crate::txn::Txn;
 use crate::txn::parts::Timestamps;
-use crate::txn::step::{OP_ATTEMPTS_MAX, more_severe, unexpected_reply};
+use crate::txn::retry::Retries;
+use crate::txn::step::{more_severe, unexpected_reply};
 use crate::{KvError, Router};
 
 /// Maximum number of parts of a scan that have requests in flight.
@@ -112,12 +113,12 @@ impl Txn {
     ) -> Result<Option<ScanOutput>, KvError> {
         self.resume_scan(scan, wait, deadline).await?;
         let (cutoff, heartbeat) = (self.router.halfway_to(deadline), Arc::clone(self.record.heartbeat()));
-        let (mut moves, mut has_waited) = (0, false);
+        let (mut retries, mut has_waited) = (Retries::new(false), false);
         loop {
             self.reach_deferred_limit(deadline).await?;
             let is_first_read = self.reads.is_empty();
             poll_all(scan, &mut Context::from_waker(Waker::noop()));
-            self.accept_responses(scan, &mut moves, deadline).await?;
+            self.accept_responses(scan, &mut retries, deadline).await?;
             // With concurrent writers, an uncertain version in a later chunk could force a refresh of the first ones,
             // which would fail. A transaction that has read nothing else avoids that by moving to its limit.
             let has_more = limits.rows_max == 0 && scan.parts.iter().any(|part| !part.spans.is_empty());
@@ -173,29 +174,28 @@ impl Txn {
         Ok(())
     }
 
-    /// Removes the requests whose responses have arrived, and accepts those that are still valid. `moves` counts how
-    /// often the step has moved the read timestamp.
+    /// Removes the requests whose responses have arrived, and accepts those that are still valid.
     async fn accept_responses(
         &mut self,
         scan: &mut SpanScan,
-        moves: &mut u32,
+        retries: &mut Retries,
         deadline: Duration,
     ) -> Result<(), KvError> {
         let before = self.timestamps()?.read;
-        let (mut replies, mut read, mut failure) = (Vec::new(), before, None);
+        let (mut replies, mut failure) = (Vec::new(), None);
         for (index, part) in scan.parts.iter_mut().enumerate() {
             let Some(request) = part.request.take_if(|request| request.response.is_some()) else { continue };
             match request.response {
                 Some(Ok(None)) => part.has_large_rows = true,
                 Some(Ok(Some((reply, end)))) => {
                     let at = reply.timestamp.max(request.read);
-                    read = read.max(at);
+                    retries.record_response(at);
                     replies.push((index, at, reply, end, request.own_writes));
                 }
-                Some(Err(Failed::Uncertain(existing)))
+                Some(Err(failed @ Failed::Uncertain(existing)))
                     if existing > before && !self.timestamps.is_certain_in(&part.spans) =>
                 {
-                    read = read.max(self.timestamps.above_uncertain(existing, &*self.router.shared.clock)?);
+                    retries.record_failure(self, failed, &part.spans[0].start)?;
                 }
                 // The timestamps have moved since, or the request may have failed only because of its earlier deadline.
                 Some(Err(Failed::Uncertain(_))) | None => {}
@@ -204,14 +204,9 @@ impl Txn {
             }
         }
         failure.map_or(Ok(()), Err)?;
-        if read > before {
-            *moves += 1;
-            if *moves >= OP_ATTEMPTS_MAX {
-                // A read at the uncertainty limit cannot be uncertain.
-                let spans = scan.spans_to_read().cloned().collect();
-                read = read.max(self.await_limit(spans, deadline).await?);
-            }
-            self.refresh_to(read, deadline).await?;
+        if retries.must_move_from(before) {
+            let scan = &mut *scan;
+            retries.begin_next(self, move || scan.spans_to_read().cloned().collect(), deadline).await?;
         }
         let read = self.timestamps()?.read;
         for part in &mut scan.parts {

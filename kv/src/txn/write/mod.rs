@@ -119,7 +119,7 @@ impl Txn {
                 let mut requested = rest.clone();
                 let call = Call { locks: true, writes: true, ..Call::new(wait, deadline) };
                 let piece = self
-                    .step_at(&Target::Key(rest.start.clone()), &rest.start, call, |owner| {
+                    .step_at(&Target::Key(rest.start.clone()), &rest, call, |owner| {
                         requested = owner.span.intersection(&rest)?;
                         Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
                     })

@@ -23,7 +23,8 @@ use futures::future::{BoxFuture, OptionFuture, join_all, join3};
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::{Mutation, write_bytes};
 use crate::txn::parts::GroupWritten;
-use crate::txn::step::{OP_ATTEMPTS_MAX, more_severe, newer_version, repeated_conflict, unexpected_reply};
+use crate::txn::retry::Retries;
+use crate::txn::step::{more_severe, unexpected_reply};
 use crate::txn::{REQUEST_BYTES_MAX, Txn, metrics};
 use crate::{KvError, Router};
 
@@ -160,31 +161,25 @@ impl Txn {
             let all = join3(batches, join_all(adds), OptionFuture::from(record));
             let Some((sent, added, record)) = heartbeat.unless_aborted(all).await else { return Err(self.aborted()) };
 
-            let rejected = self.record_intents(sent);
+            let mut retries = Retries::new(true);
+            let rejected = self.record_intents(sent, &mut retries);
             // If the range could not stage the record, its response has raised the write timestamp above `at`.
             let was_carried = carrier.is_some_and(|carrier| carrier.has_succeeded.load(Ordering::Relaxed));
             let mut staged = self.check_staged(record)? || was_carried;
-            if let Some(rejected) = rejected? {
-                staged = false;
-                self.retry_writes(rejected, &header, deadline).await?;
-            }
-            let (mut outcome, mut retries, mut newer) = (WriteOutcome::default(), Vec::new(), Timestamp::ZERO);
+            let (rejected, mut outcome, mut rejected_increments) = (rejected?, WriteOutcome::default(), Vec::new());
             for (increment, result) in writes.increments.into_iter().zip(added) {
                 match result {
                     Ok(reply) => self.record_increment(increment.key, reply, &mut outcome)?,
                     Err(failed) => {
-                        newer = newer.max(failed.newer()?);
-                        retries.push(increment);
+                        retries.record_failure(self, failed, &increment.key)?;
+                        rejected_increments.push(increment);
                     }
                 }
             }
-            if !retries.is_empty() {
-                staged = false;
-                let now = router.shared.clock.now()?;
-                self.refresh_to(newer.max(now), deadline).await?;
-                for increment in retries {
-                    self.retry_increment(increment, header.seq, deadline, &mut outcome).await?;
-                }
+            staged &= rejected.is_empty() && rejected_increments.is_empty();
+            self.retry_writes(rejected, retries.clone(), &header, deadline).await?;
+            for increment in rejected_increments {
+                self.retry_increment(increment, retries.clone(), header.seq, deadline, &mut outcome).await?;
             }
             outcome.committed = self.timestamps.get().filter(|timestamps| staged && timestamps.write == at).map(|_| at);
             Ok(outcome)
@@ -200,48 +195,45 @@ impl Txn {
         Staging { in_flight, lock_spans: self.held.all().spans() }
     }
 
-    /// Records the intents that were written. Returns the writes that were rejected because of newer versions, if any,
-    /// with the timestamp of the newest. At SERIALIZABLE, only [`Writes::checks_versions`] causes that.
-    fn record_intents(&mut self, sent: Vec<Sent>) -> Result<Option<(Vec<Mutation>, Timestamp)>, KvError> {
-        let (mut rejected, mut newest, mut failure) = (Vec::new(), Timestamp::ZERO, None);
+    /// Records the intents that were written. Returns the writes that were rejected because of newer versions.
+    /// At SERIALIZABLE, only [`Writes::checks_versions`] causes that.
+    fn record_intents(&mut self, sent: Vec<Sent>, retries: &mut Retries) -> Result<Vec<Mutation>, KvError> {
+        let (mut rejected, mut failure) = (Vec::new(), None);
         for (writes, result) in sent {
-            let first = &writes[0].0;
-            match result.map_err(|failed| newer_version(failed, first)) {
+            match result {
                 Ok(reply) => {
                     self.handle_reply(reply)?;
                     for (key, value) in &writes {
                         self.held.confirm_intent(key, Strength::of_write(value.as_ref()), true, &self.writes);
                     }
                 }
-                Err(Ok(newer)) => {
-                    newest = newest.max(newer);
-                    rejected.extend(writes);
-                }
-                Err(Err(error)) => failure = Some(more_severe(failure, error)),
+                Err(failed) => match retries.record_failure(self, failed, &writes[0].0) {
+                    Ok(()) => rejected.extend(writes),
+                    Err(error) => failure = Some(more_severe(failure, error)),
+                },
             }
         }
-        failure.map_or(Ok((!rejected.is_empty()).then_some((rejected, newest))), Err)
+        failure.map_or(Ok(rejected), Err)
     }
 
     /// Moves the read timestamp above the versions that writes were rejected for, and sends those writes again.
     async fn retry_writes(
         &mut self,
-        (mut writes, mut newer): (Vec<Mutation>, Timestamp),
+        mut writes: Vec<Mutation>,
+        mut retries: Retries,
         first_attempt: &TxnHeader,
         deadline: Duration,
     ) -> Result<(), KvError> {
-        let (router, heartbeat) = (self.router.clone(), Arc::clone(self.record.heartbeat()));
-        for _ in 1..OP_ATTEMPTS_MAX {
-            self.refresh_to(newer.max(router.shared.clock.now()?), deadline).await?;
-            let mut header = self.header(&writes[0].0, first_attempt.seq, first_attempt.wait)?;
+        while let Some((first, _)) = writes.first() {
+            retries.begin_next(self, Vec::new, deadline).await?;
+            let mut header = self.header(first, first_attempt.seq, first_attempt.wait)?;
             self.held.rely_on(&mut header, writes.iter().map(|(key, _)| key), &self.writes);
-            let groups = group_writes(&router, &header, writes, deadline).await;
-            let sent = heartbeat.unless_aborted(write_groups(&router, &header, None, groups, deadline)).await;
-            let Some(sent) = sent else { return Err(self.aborted()) };
-            let Some(rejected) = self.record_intents(sent)? else { return Ok(()) };
-            (writes, newer) = rejected;
+            let groups = group_writes(&self.router, &header, writes, deadline).await;
+            let sent = write_groups(&self.router, &header, None, groups, deadline);
+            let Some(sent) = self.record.heartbeat().unless_aborted(sent).await else { return Err(self.aborted()) };
+            writes = self.record_intents(sent, &mut retries)?;
         }
-        Err(repeated_conflict(&writes[0].0))
+        Ok(())
     }
 
     /// Interprets the response to a separate staging request, if any. Returns whether the record is now staged.
@@ -270,21 +262,19 @@ impl Txn {
     async fn retry_increment(
         &mut self,
         increment: Increment,
+        mut retries: Retries,
         seq: Seq,
         deadline: Duration,
         outcome: &mut WriteOutcome,
     ) -> Result<(), KvError> {
-        for _ in 0..OP_ATTEMPTS_MAX {
+        loop {
+            retries.begin_next(self, Vec::new, deadline).await?;
             let header = self.header(&increment.key, seq, Wait::Block)?;
             match send_increment(&self.router, &header, None, increment.clone(), deadline).await {
                 Ok(reply) => return self.record_increment(increment.key, reply, outcome),
-                Err(failed) => {
-                    let now = self.router.shared.clock.now()?;
-                    self.refresh_to(failed.newer()?.max(now), deadline).await?;
-                }
+                Err(failed) => retries.record_failure(self, failed, &increment.key)?,
             }
         }
-        Err(repeated_conflict(&increment.key))
     }
 
     /// Ends a transaction that is implicitly committed, and marks its record as committed in the background.
