@@ -290,6 +290,7 @@ impl ReadSet {
 #[cfg(test)]
 mod tests {
     use flotilla_types::condensed::SHORT_KEY_BYTES;
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -329,5 +330,32 @@ mod tests {
         assert_eq!([1, 2].map(|n| reads.has_whole_value(&row(1, n, 0))), [false, true]);
         reads.drop_projections();
         assert_eq!([1, 2].map(|n| reads.has_whole_value(&row(1, n, 0))), [true, true]);
+    }
+
+    proptest! {
+        /// Each key must stay in a span with its own projection, or in one of whole values.
+        #[test]
+        fn condensing_loses_no_key(steps in prop::collection::vec((0u8..8, 1u16..4, 0u32..600, 0usize..200), 0..60)) {
+            let (mut reads, mut model) = (ReadSet::default(), Vec::new());
+            for (kind, table, first, size) in steps {
+                match kind {
+                    0 => reads.merge_overlaps(),
+                    1 => reads.widen(size * 8),
+                    2 => reads.drop_projections(),
+                    _ => {
+                        let description = Bytes::from(vec![kind]);
+                        let part = (kind > 5).then_some(Projection { description, is_same: |_, _, _| true });
+                        let keys: Vec<_> = (first..=first + first % 3).map(|n| row(table, n, size)).collect();
+                        reads.set_projection(part.clone());
+                        reads.record(KeySpan { start: keys[0].clone(), end: keys.last().unwrap().next() });
+                        model.extend(keys.into_iter().map(|key| (key, part.clone())));
+                    }
+                }
+                for (key, part) in &model {
+                    let mut groups = reads.groups().filter(|(kept, _)| kept.is_none() || *kept == part.as_ref());
+                    prop_assert!(groups.any(|(_, spans)| spans.iter().any(|span| span.contains(key))), "lost {}", key);
+                }
+            }
+        }
     }
 }

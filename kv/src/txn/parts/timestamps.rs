@@ -202,3 +202,70 @@ impl TxnTimestamps {
         self.has_fixed_snapshot
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use flotilla_types::Key;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::state::txn::clock_polls::ClockPolls;
+
+    const MAX_OFFSET: u64 = 40;
+
+    /// The model keeps every bound that it has learned. A statement's upper bounds are dropped when the next begins.
+    fn compare_with_model(steps: Vec<(u8, u64)>) {
+        let (at, span) = (Timestamp::from_wall, KeySpan::point(Key::new(vec![1])));
+        let new_poll = || ClockPolls::default().join(Duration::ZERO).0;
+        let mut timestamps = TxnTimestamps::default();
+        timestamps.start(&TxnOptions::default(), at(0), at(MAX_OFFSET));
+        let (mut reads, mut pushes, mut limits, mut local_limits) = (vec![0], vec![], vec![MAX_OFFSET], vec![]);
+        let mut poll = timestamps.poll_or_join(new_poll);
+        for (now, (kind, ahead)) in (0..).step_by(5).zip(steps) {
+            let time = now + ahead;
+            match kind {
+                0 => {
+                    timestamps.forward_read(at(time));
+                    reads.push(time);
+                }
+                1 => {
+                    timestamps.forward_write(at(time));
+                    pushes.push(time);
+                }
+                2 => limits.extend(poll.limit.set(at(time)).map(|()| time)),
+                3 => {
+                    timestamps.add_local_limit(LocalLimit::new(at(time), vec![span.clone()]));
+                    local_limits.push(time);
+                }
+                _ => {
+                    let (earlier, next_poll, is_same_statement) = (timestamps.clone(), new_poll(), kind == 4);
+                    timestamps.take_snapshot(at(now), at(now + MAX_OFFSET), Some(Arc::clone(&next_poll)), true);
+                    reads.extend(pushes.iter().chain([&now]));
+                    if is_same_statement {
+                        timestamps.restore_limits(earlier);
+                    } else {
+                        (poll, limits, local_limits) = (next_poll, vec![now + MAX_OFFSET], vec![]);
+                    }
+                }
+            }
+            let read = at(*reads.iter().max().unwrap());
+            let write = at(*reads.iter().chain(&pushes).max().unwrap());
+            let limit = at(*limits.iter().min().unwrap()).max(read);
+            assert_eq!(timestamps.apply_poll(), Some(Timestamps { started: at(0), read, write, limit }));
+            let is_above_local = local_limits.iter().max().is_some_and(|local| read >= at(*local));
+            assert_eq!(timestamps.is_certain_in([&span]), read == limit || is_above_local);
+            assert_eq!(timestamps.is_certain_in([&KeySpan::ALL]), read == limit);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn only_the_limits_of_the_current_statement_end_uncertainty(
+            steps in prop::collection::vec((0u8..6, 0..MAX_OFFSET), 0..60),
+        ) {
+            compare_with_model(steps);
+        }
+    }
+}

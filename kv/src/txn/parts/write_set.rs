@@ -369,3 +369,109 @@ impl WriteSet {
         std::mem::take(&mut self.stream.should_yield).then_some(self.stream.sent_at)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use flotilla_types::{KeySpan, is_ignored};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::state::txn::memory::TxnMemory;
+
+    /// A write set, and all intents that were sent for it. The ranges apply even those that are reported as failed.
+    struct Writer {
+        set: WriteSet,
+        intents: Vec<(Seq, Vec<Mutation>)>,
+    }
+
+    impl Writer {
+        fn send(&mut self, writes: Vec<Mutation>) -> Seq {
+            self.intents.push((self.set.next_write_seq(), writes));
+            self.set.seq()
+        }
+
+        fn flush(&mut self, layers_max: usize) {
+            for _ in 0..layers_max {
+                let Some(layer) = self.set.oldest_layer() else { return };
+                self.send(layer.writes);
+                self.set.finish_flush(layer.last);
+            }
+        }
+
+        /// Completes the streamed group, if there is one.
+        fn complete_group(&mut self, needs_retry: bool) {
+            if self.set.groups().is_empty() {
+                return;
+            }
+            let written = (!needs_retry).then_some(GroupWritten { at: Timestamp::ZERO, should_yield: false });
+            let (seq, writes) = self.set.settle_group(0, written);
+            if needs_retry {
+                drop(self.set.ignore(SeqRange { from: seq, to: seq }));
+                self.send(writes.to_vec());
+                self.set.record_flushed_layer(seq);
+                self.set.finish_retry(Vec::new());
+            }
+        }
+
+        /// Returns the values that a commit would write.
+        fn values(&self) -> BTreeMap<Key, Option<Bytes>> {
+            let kept = self.intents.iter().filter(|(seq, _)| !is_ignored(self.set.ignored(), *seq));
+            let buffered = self.set.buffer().newest_in(&KeySpan::ALL).map(|(key, value)| (key.clone(), value.cloned()));
+            let mut values = BTreeMap::new();
+            values.extend(kept.flat_map(|(_, writes)| writes.clone()).chain(buffered));
+            values
+        }
+    }
+
+    /// The model is a map that is copied at every savepoint.
+    fn compare_with_model(steps: Vec<(u8, u8, u8)>) {
+        // With this limit, rollbacks without a write are forgotten as early as possible.
+        let config = TxnConfig { exact_locks_bytes_max: 0, ..TxnConfig::default() };
+        let set = WriteSet::new(TxnMemory::new(&config).node_buffer(), &TxnOptions::default(), &config);
+        let (mut writer, mut model, mut saved) = (Writer { set, intents: Vec::new() }, BTreeMap::new(), Vec::new());
+        for (kind, key, value) in steps {
+            let writes = vec![(Key::new(vec![key]), (value > 30).then(|| Bytes::from(vec![value])))];
+            let depth = usize::from(value) % saved.len().max(1);
+            match kind {
+                0..3 => {
+                    writer.complete_group(value < 128);
+                    writer.set.insert_into_buffer(&writes).unwrap();
+                    model.extend(writes);
+                }
+                3 => {
+                    writer.complete_group(value < 128);
+                    writer.flush(usize::MAX);
+                    writer.send(writes.clone());
+                    writer.set.push_group(Arc::new(writes.clone()), false, None);
+                    model.extend(writes);
+                }
+                4 => writer.flush(usize::from(key)),
+                5 => {
+                    let failed = writer.send(writes);
+                    drop(writer.set.ignore(SeqRange { from: failed, to: failed }));
+                }
+                6..8 => saved.push((writer.set.savepoint(), model.clone())),
+                _ if saved.is_empty() => {}
+                8 => writer.set.release(saved.split_off(depth)[0].0),
+                _ => {
+                    writer.set.roll_back(saved[depth].0, |_| {});
+                    model.clone_from(&saved[depth].1);
+                    saved.truncate(depth + 1);
+                }
+            }
+            assert_eq!(writer.values(), model);
+            assert_eq!(writer.set.savepoints().len(), saved.len());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_rollback_keeps_exactly_the_earlier_writes(
+            steps in prop::collection::vec((0u8..11, 0u8..5, any::<u8>()), 0..80),
+        ) {
+            compare_with_model(steps);
+        }
+    }
+}
