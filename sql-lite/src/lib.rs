@@ -58,8 +58,8 @@ pub use functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
 pub use notify::Notification;
 pub use parse::{STACK_BYTES, Splitter, created_names, stand_in};
 pub use session::{
-    BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig, EngineServices,
-    Format, Output, PlanCacheTotals, RemoteSessions, Roles, ScanProcessor, Session, Signal, SignalOutcome, SqlConsumer,
-    StatementTotals, TransactionStatus,
+    BlockId, BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig,
+    EngineServices, Format, Output, PlanCacheTotals, RemoteSessions, Roles, ScanProcessor, Session, Signal,
+    SignalOutcome, SqlConsumer, StatementRef, StatementTotals, TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

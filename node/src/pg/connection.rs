@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use bytes::Bytes;
-use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, TransactionStatus};
+use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, StatementRef, TransactionStatus};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
@@ -293,17 +293,20 @@ impl Connection<'_> {
     /// Runs a request, and returns whether it has succeeded. If not, the client has been sent the error. Returns `Err`
     /// only if the connection must close.
     async fn handle(&mut self, message: Received) -> Result<bool, SqlError> {
+        let discarded_sql = message.discarded_sql();
         let (request, _memory) = match message.into_frame() {
             Ok((frame, memory)) => (frame.into_request(), memory),
             Err(error) => (Err(error), None),
         };
+        let statement = request.as_ref().map_or(discarded_sql.as_deref().map(StatementRef::Text), Request::statement);
+        let ending = statement.and_then(|statement| self.session.block_ended_by(statement));
         let result = match &request {
             Ok(request) => self.execute(request).await,
             Err(error) => Err(error.clone()),
         };
         self.transport.copy_memory = None;
         let Err(error) = result else { return Ok(true) };
-        self.session.fail().await;
+        self.session.fail(&error, ending).await;
         let sql = match &request {
             Ok(Request::Query(sql) | Request::Parse { sql, .. }) => sql,
             _ => "",

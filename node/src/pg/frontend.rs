@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes, BytesMut};
-use flotilla_sql_lite::{Format, SqlError, SqlState};
+use flotilla_sql_lite::{Format, SqlError, SqlState, StatementRef};
 
 /// Maximum size of a message before and after authentication, in bytes.
 pub(super) const STARTUP_BYTES_MAX: usize = 10_000;
@@ -35,6 +35,20 @@ pub(super) enum Request {
     Close(Target),
 }
 
+impl Request {
+    /// Returns the statement that the request prepares, describes or runs.
+    pub(super) fn statement(&self) -> Option<StatementRef<'_>> {
+        Some(match self {
+            Self::Query(sql) | Self::Parse { sql, .. } => StatementRef::Text(sql),
+            Self::Bind { statement, .. } | Self::Describe(Target::Statement(statement)) => {
+                StatementRef::Prepared(statement)
+            }
+            Self::Execute { portal, .. } | Self::Describe(Target::Portal(portal)) => StatementRef::Portal(portal),
+            Self::Close(_) => return None,
+        })
+    }
+}
+
 pub(super) enum Target {
     Statement(String),
     Portal(String),
@@ -47,6 +61,7 @@ pub(super) mod tag {
     pub(in crate::pg) const COPY_FAIL: u8 = b'f';
     pub(in crate::pg) const FLUSH: u8 = b'H';
     pub(in crate::pg) const FUNCTION_CALL: u8 = b'F';
+    pub(in crate::pg) const PARSE: u8 = b'P';
     pub(in crate::pg) const PASSWORD: u8 = b'p';
     pub(in crate::pg) const QUERY: u8 = b'Q';
     pub(in crate::pg) const SYNC: u8 = b'S';
@@ -111,7 +126,7 @@ impl Frame {
         let mut body = Body(self.body);
         let request = match self.tag {
             tag::QUERY => Request::Query(body.string()?),
-            b'P' => Request::Parse {
+            tag::PARSE => Request::Parse {
                 name: body.string()?,
                 sql: body.string()?,
                 types: body.list(|body| body.i32().map(i32::cast_unsigned))?,

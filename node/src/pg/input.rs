@@ -21,22 +21,35 @@ const READ_BYTES: usize = 16 << 10;
 const UNTIMED_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of messages in a batch. Each takes more memory than the shortest ones have on the wire.
 const BATCH_MAX: usize = 512;
+/// The part of a discarded message that is kept, to tell whether it was meant to end the transaction.
+const KEPT_BYTES: usize = 1 << 10;
 /// The size of the type byte and the length.
 const HEADER_BYTES: usize = 5;
 
 /// A message from the client.
 pub(super) struct Received {
     pub(super) tag: u8,
-    /// `None` if there was no memory for the message.
-    body: Option<Bytes>,
+    /// If there was no memory for the message, the error has the start of the body.
+    body: Result<Bytes, Bytes>,
     /// Covers a large message, also after it has been decoded.
     memory: Option<Box<Reservation>>,
 }
 
 impl Received {
+    /// Returns the start of the query string, if the message has one and there was no memory for it.
+    pub(super) fn discarded_sql(&self) -> Option<String> {
+        let mut strings = self.body.as_ref().err()?.split(|byte| *byte == 0);
+        let sql = match self.tag {
+            tag::QUERY => strings.next(),
+            tag::PARSE => strings.nth(1),
+            _ => None,
+        };
+        Some(String::from_utf8_lossy(sql?).into_owned())
+    }
+
     /// Returns the message, and the reservation to keep while it is handled.
     pub(super) fn into_frame(self) -> Result<(Frame, Option<Box<Reservation>>), SqlError> {
-        let body = self.body.ok_or_else(|| out_of_memory("this message"))?;
+        let body = self.body.map_err(|_| out_of_memory("this message"))?;
         Ok((Frame { tag: self.tag, body }, self.memory))
     }
 }
@@ -64,7 +77,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
 
     async fn step(&mut self, batches: &mpsc::Sender<Vec<Received>>) -> Result<(), SqlError> {
         let frames = std::iter::from_fn(|| split_frame(&mut self.buffer, true, MESSAGE_BYTES_MAX).transpose());
-        let small = |Frame { tag, body }| Received { tag, body: Some(body), memory: None };
+        let small = |Frame { tag, body }| Received { tag, body: Ok(body), memory: None };
         let batch: Vec<_> = frames.take(BATCH_MAX).map(|frame| frame.map(small)).collect::<Result<_, _>>()?;
         if !batch.is_empty() {
             send(batches, batch).await;
@@ -85,9 +98,10 @@ impl<R: AsyncRead + Unpin> Input<R> {
         let mut waiting = (Instant::now(), missing);
         loop {
             let count = missing.min(self.buffer.len());
-            if body.take_if(|body| !memory.append(body, &self.buffer[..count], length)).is_some() {
+            if let Some(body) = body.take_if(|body| !memory.append(body, &self.buffer[..count], length)) {
+                let start = body.into_iter().chain(self.buffer[..count].iter().copied()).take(KEPT_BYTES).collect();
                 memory.resize(0);
-                send(batches, vec![Received { tag, body: None, memory: None }]).await;
+                send(batches, vec![Received { tag, body: Err(start), memory: None }]).await;
                 waiting.0 = Instant::now();
             }
             self.buffer.advance(count);
@@ -106,7 +120,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
             }
         }
         if let Some(body) = body {
-            send(batches, vec![Received { tag, body: Some(body.into()), memory: Some(Box::new(memory)) }]).await;
+            send(batches, vec![Received { tag, body: Ok(body.into()), memory: Some(Box::new(memory)) }]).await;
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ mod stand_in;
 mod tests;
 mod tokens;
 mod traceparent;
+mod transaction_end;
 mod tree;
 
 use pg_query::NodeEnum;
@@ -28,6 +29,7 @@ pub(crate) use self::shape::{LiteralToken, Shape};
 pub use self::stand_in::{created_names, stand_in};
 pub(crate) use self::tokens::normalize;
 pub(crate) use self::traceparent::find_traceparent;
+pub(crate) use self::transaction_end::may_end_transaction;
 pub(crate) use self::tree::{child, malformed, required, string, strings};
 use crate::context::{MemoryBudget, Reservation};
 use crate::error::{Result, SqlError, error};

@@ -11,12 +11,14 @@
 //! # Guarantees
 //!
 //! - Any error, including a panic, fails the transaction and leaves the session usable.
+//! - `ROLLBACK` and `COMMIT` end either the transaction or the session (`block_end`).
 //! - A statement can be canceled or time out at any point after it has been parsed. A commit cannot.
 //! - An implicit transaction commits before its last `CommandComplete`, if the session knows that it is the last.
 //! - A retry is invisible to the client, except for gaps in sequences.
 
 mod activity;
 mod authorization;
+mod block_end;
 mod calls;
 mod command;
 mod consumers;
@@ -60,6 +62,7 @@ use flotilla_kv::in_span;
 use flotilla_types::TraceParent;
 use futures::future::{Either, select};
 
+pub use self::block_end::{BlockId, StatementRef};
 use self::calls::{Calls, before_parsing, check_script, simple_call};
 use self::command::Call;
 pub use self::consumers::SqlConsumer;
@@ -204,12 +207,6 @@ impl Session {
         let result = in_span(span.as_ref(), pin!(catch_panic(pin!(self.runner.commit_implicit(&mut request))))).await;
         finish_span(span, &result);
         self.end_message(result).await
-    }
-
-    /// Fails the transaction because of an error that the caller found in a message.
-    pub async fn fail(&mut self) {
-        self.runner.fail().await;
-        self.show_idle();
     }
 
     /// Returns the status for `ReadyForQuery`.
