@@ -66,6 +66,12 @@ impl Router {
         true
     }
 
+    /// Returns whether a request of [`Router::failing_when_cut_off`] to `range` would fail now.
+    pub(crate) fn cannot_reach(&self, range: &RangeDescriptor) -> bool {
+        let router = self.clone().failing_when_cut_off();
+        router.has_lost_quorum(range) || router.is_cut_off_from(range)
+    }
+
     /// Returns whether a request that has been cut off from its range since the monotonic time `since` goes on,
     /// because another node may still turn out to reach the range.
     pub(super) fn waits_for_relay(&self, since: Duration) -> bool {

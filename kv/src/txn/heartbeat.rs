@@ -5,13 +5,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Outcome, RecordOp, Reply, TxnMeta};
+use flotilla_types::{ClusterVersion, Outcome, RecordOp, Reply, Timestamp, TxnMeta};
 use futures::FutureExt;
 use futures::future::{Either, select};
 
 use super::parts::Record;
 use crate::state::txn::heartbeat::Heartbeat;
-use crate::{Router, TxnHandle};
+use crate::{Router, TxnHandle, WaitHandle};
 
 /// The heartbeat interval. A transaction that misses five heartbeats may be considered abandoned.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -24,6 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for rolling back a transaction that exceeded the maximum age. If that fails, its heartbeats expire.
 const ROLLBACK_TIME: Duration = Duration::from_secs(10);
+/// The interval between the checks of [`Router::await_loss`].
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The time without a successful heartbeat after which a node that is cut off assumes that its locks are lost.
+const CUT_OFF_LOSS_AFTER: Duration = Duration::from_secs(2);
+/// The same on a node that is not cut off. Its range has probably stalled, and then grants the locks to nobody else.
+/// After this time, the record expires even without a waiter.
+const LOSS_AFTER: Duration = Duration::from_secs(30);
 
 impl Router {
     /// Sets the metadata of `record` and starts its heartbeats, unless that has been done.
@@ -36,6 +43,13 @@ impl Router {
 }
 
 impl Heartbeat {
+    /// Returns the maximum age of the transaction, if it has one. A leader of release 0.1 collects no garbage above any
+    /// lock, so long-lived transactions have one until the upgrade is finalized.
+    pub(super) fn age_max(&self, router: &Router) -> Option<Duration> {
+        let is_exempt = self.is_long_lived() && router.cluster_version() >= ClusterVersion::V0_2;
+        (!is_exempt).then(|| router.txn_age_max())
+    }
+
     async fn run(&self, router: &Router, meta: &TxnMeta) {
         let (mut pause, mut timeout, mut is_first) = (INTERVAL, TIMEOUT, true);
         loop {
@@ -46,7 +60,7 @@ impl Heartbeat {
                 pause = COMMIT_DELAY;
                 continue;
             }
-            let too_old = meta.min_ts.plus(router.txn_age_max());
+            let too_old = self.age_max(router).map_or(Timestamp::MAX, |max| meta.min_ts.plus(max));
             if router.shared.clock.now().is_ok_and(|now| now > too_old) {
                 return self.roll_back(router, meta).await;
             }
@@ -56,7 +70,10 @@ impl Heartbeat {
             (pause, timeout) = match router.send_to_record(op, began + timeout).await {
                 Ok(Reply::Ended(Outcome::Aborted)) => return self.mark_aborted(),
                 Ok(Reply::Ended(_)) => return,
-                Ok(_) => (INTERVAL, TIMEOUT),
+                Ok(_) => {
+                    self.count_accepted();
+                    (INTERVAL, TIMEOUT)
+                }
                 Err(_) => ((began + INTERVAL).saturating_sub(router.shared.clock.mono()), RETRY_TIMEOUT),
             };
         }
@@ -71,6 +88,33 @@ impl Heartbeat {
             let locks = self.locks().to_resolve();
             // Any remaining locks are resolved by the requests that run into them.
             drop(router.resolve_locks(meta, Outcome::Aborted, &[], &locks, until).await);
+        }
+    }
+}
+
+impl Router {
+    /// Waits until the open transaction `holder` is aborted, or may be without this node learning of it. Returns the
+    /// cause, as a clause about the transaction.
+    ///
+    /// HAZARD: another transaction may have had the locks for any time before this returns, if this process was paused.
+    pub async fn await_loss(&self, holder: &WaitHandle) -> &'static str {
+        let heartbeat = &holder.0;
+        let (mut accepted, mut silence, mut range) = (heartbeat.accepted(), Duration::ZERO, None);
+        loop {
+            self.shared.clock.sleep(LOSS_CHECK_INTERVAL).await;
+            // A pause counts as one interval, so that the next heartbeat can still find the transaction alive.
+            let before = std::mem::replace(&mut accepted, heartbeat.accepted());
+            silence = if accepted == before { silence + LOSS_CHECK_INTERVAL } else { Duration::ZERO };
+            // Failed requests may evict the descriptor.
+            range = heartbeat.meta().and_then(|meta| self.shared.cache.owner(&meta.anchor)).or(range);
+            let is_cut_off = || range.as_ref().map_or_else(|| self.is_cut_off(), |range| self.cannot_reach(range));
+            if heartbeat.is_aborted() {
+                return "it was aborted";
+            } else if silence >= CUT_OFF_LOSS_AFTER && is_cut_off() {
+                return "its node is cut off from the range of its record";
+            } else if silence >= LOSS_AFTER {
+                return "its heartbeats keep failing";
+            }
         }
     }
 }

@@ -102,6 +102,9 @@ pub struct TxnOptions {
     /// Later steps see the buffered writes. Below SERIALIZABLE, a buffered write still locks its key in its step, in
     /// the leader's memory. At SERIALIZABLE, a write of an unlocked key is not buffered if it must not wait for locks.
     pub unbuffered: bool,
+    /// Whether the transaction has no maximum age, from cluster version 16 on. It must run at READ COMMITTED and write
+    /// nothing, because it would otherwise hold back garbage collection.
+    pub long_lived: bool,
 }
 
 /// The timestamp of a historical transaction. All reads use that one timestamp and go to the nearest replica that has
@@ -185,6 +188,10 @@ impl Router {
     /// id, so that at most one of them commits.
     fn begin_as(&self, commit_id: RequestId, options: TxnOptions, id: TxnId) -> Txn {
         let (mut router, record) = (self.clone(), Record::new(id, commit_id));
+        if options.long_lived {
+            assert_eq!(options.isolation, Isolation::ReadCommitted, "a long-lived transaction cannot keep a snapshot");
+            record.heartbeat().mark_long_lived();
+        }
         router.txn = Some(Arc::clone(record.heartbeat()));
         let writes = WriteSet::new(self.shared.txn_memory.node_buffer(), &options, &self.shared.config.txn);
         let mut txn = Txn {
@@ -336,7 +343,7 @@ impl Txn {
     /// exempt: they block nothing, and can run until GC reaches their timestamp. So are those that only read a fixed
     /// snapshot.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
-        let max = self.router.txn_age_max();
+        let Some(max) = self.record.heartbeat().age_max(&self.router) else { return Ok(()) };
         let is_exempt =
             self.options.as_of.is_some() || (self.timestamps.has_fixed_snapshot() && self.record.meta().is_none());
         let Some(timestamps) = self.timestamps.get().filter(|_| !is_exempt) else { return Ok(()) };

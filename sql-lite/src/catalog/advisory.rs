@@ -2,6 +2,10 @@
 //!
 //! Each lock is a replicated KV lock, held by a transaction that does nothing else. Unlocking ends that
 //! transaction. If the node fails, the transaction's heartbeats stop and the next request for the lock aborts it.
+//! The transaction is [long-lived](TxnOptions::long_lived), so it has no maximum age and keeps no snapshot.
+//!
+//! A task watches each lock, and terminates the session when the lock is lost or can no longer be renewed. A closed
+//! connection is the only sign of a lost lock that PostgreSQL's clients know.
 //!
 //! While one of a session's transactions waits, the others cannot end. They are declared as its dependents, so a
 //! deadlock is detected even if it involves both advisory locks and row locks. Its victim is a transaction that waits
@@ -9,20 +13,26 @@
 //! that can fail in a deadlock without its transaction.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_kv::{Condition, LockGrant, Router, Savepoint, TxnOptions, WaitHandle};
-use flotilla_types::{Key, Strength, Timestamp, Wait};
-use futures::FutureExt;
+use flotilla_types::{Isolation, Key, Strength, Timestamp, Wait};
 
 use super::{LockMode, LockStatus, LockTarget, SessionLocks, keys};
-use crate::context::{KeyLock, MemoryBudget, Reservation, Transaction, owners};
-use crate::error::{Result, SqlState, error};
+use crate::context::{KeyLock, MemoryBudget, OwnTask, Reservation, Transaction, owners};
+use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::Oid;
 
 /// Maximum number of distinct advisory locks that a session holds.
 const LOCKS_MAX: usize = 1024;
-/// The memory that is assumed for the transaction of a lock and its heartbeat task, in bytes.
+/// The memory that is assumed for the transaction of a lock and its tasks, in bytes.
 const LOCK_BYTES: usize = 8 << 10;
+/// Time for which a release waits for the lock's range, enough for a failover. It then continues in the background.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Ends the session with the given error.
+type Terminate = Arc<dyn Fn(SqlError) + Send + Sync>;
 
 /// The key of an advisory lock. The two forms do not conflict with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +50,7 @@ pub(crate) struct AdvisoryLocks {
     acquisitions: u64,
     memory: MemoryBudget,
     shown: SessionLocks,
+    terminate: Terminate,
 }
 
 /// The transaction-level locks of a session at one point.
@@ -57,6 +68,8 @@ struct Held {
     shared: Holds,
     exclusive: Holds,
     _memory: Reservation,
+    /// The task of [`watch`].
+    _watch: OwnTask<()>,
 }
 
 /// How a session holds a lock in one mode.
@@ -82,7 +95,7 @@ impl Held {
     /// Makes the transaction usable again after a request for the exclusive mode has failed or was cancelled.
     async fn undo_upgrade(&mut self) {
         let Some(savepoint) = self.upgrade.take() else { return };
-        // After a failure, `check` finds that the lock is lost.
+        // After a failure, `check` ends the session.
         let _ = Box::pin(self.txn.rollback_and_unlock(savepoint)).await;
         self.txn.release(savepoint).await;
     }
@@ -112,8 +125,14 @@ impl Drop for Delegation<'_> {
 }
 
 impl AdvisoryLocks {
-    pub(crate) const fn new(router: Router, database: Oid, memory: MemoryBudget, shown: SessionLocks) -> Self {
-        Self { router, database, held: BTreeMap::new(), acquisitions: 0, memory, shown }
+    pub(crate) const fn new(
+        router: Router,
+        database: Oid,
+        memory: MemoryBudget,
+        shown: SessionLocks,
+        terminate: Terminate,
+    ) -> Self {
+        Self { router, database, held: BTreeMap::new(), acquisitions: 0, memory, shown, terminate }
     }
 
     /// Updates what `pg_locks` shows.
@@ -160,7 +179,11 @@ impl AdvisoryLocks {
             None if self.held.len() >= LOCKS_MAX => {
                 return Err(error!(OUT_OF_MEMORY, "a session cannot hold more than {LOCKS_MAX} advisory locks"));
             }
-            None => Transaction::begin(&self.router, TxnOptions { durable_locks: true, ..TxnOptions::default() })?,
+            None => {
+                let isolation = Isolation::ReadCommitted;
+                let options = TxnOptions { isolation, durable_locks: true, long_lived: true, ..TxnOptions::default() };
+                Transaction::begin(&self.router, options)?
+            }
         };
         let strength = if shared { Strength::Shared } else { Strength::Exclusive };
         // As in PostgreSQL, an attempt does not overtake waiters. Those imply a holder, which alone makes the most
@@ -199,7 +222,8 @@ impl AdvisoryLocks {
             }
         }
         let grant = txn.await_grant(self.stored_key(key)).await?;
-        let new = Held {
+        let held = self.held.entry(key).or_insert_with(|| Held {
+            _watch: watch(&txn, Arc::clone(&self.terminate)),
             txn,
             grant,
             is_exclusive: false,
@@ -207,8 +231,7 @@ impl AdvisoryLocks {
             shared: Holds::default(),
             exclusive: Holds::default(),
             _memory,
-        };
-        let held = self.held.entry(key).or_insert(new);
+        });
         held.is_exclusive |= !shared;
         let holds = held.holds(shared);
         if transactional {
@@ -236,13 +259,22 @@ impl AdvisoryLocks {
             return false;
         };
         holds.count -= 1;
-        self.release_unused().await;
+        self.release_session_locks().await;
         true
     }
 
     pub(crate) async fn unlock_all(&mut self) {
         self.held.values_mut().for_each(|held| (held.shared.count, held.exclusive.count) = (0, 0));
+        self.release_session_locks().await;
+    }
+
+    /// Releases the unused locks. One may have been lost since its last heartbeat, which the client must still learn.
+    async fn release_session_locks(&mut self) {
+        let holders = self.holders();
         self.release_unused().await;
+        if holders.iter().any(WaitHandle::is_aborted) {
+            (self.terminate)(lock_lost("it was aborted"));
+        }
     }
 
     pub(crate) const fn savepoint(&self) -> AdvisorySavepoint {
@@ -276,27 +308,47 @@ impl AdvisoryLocks {
         let (used, unused): (_, BTreeMap<_, _>) =
             std::mem::take(&mut self.held).into_iter().partition(|(_, held)| is_used(held));
         self.held = used;
-        // A failed commit rolls back, which releases the lock too.
-        futures::future::join_all(unused.values().map(|held| held.txn.commit())).await;
+        // A commit that fails or is dropped rolls back, which releases the lock too.
+        let commits = futures::future::join_all(unused.values().map(|held| held.txn.commit()));
+        self.router.before(self.router.clock().mono() + RELEASE_TIMEOUT, commits).await;
+        drop(unused);
         let is_too_strong = |held: &Held| held.is_exclusive && !held.exclusive.is_held();
         let keys: Vec<_> = self.held.iter().filter(|(_, held)| is_too_strong(held)).map(|(key, _)| *key).collect();
         for key in keys {
             let stored = self.stored_key(key);
             let Some(held) = self.held.get_mut(&key) else { continue };
             held.is_exclusive = false;
-            // After a failure the lock stays exclusive, or else `check` finds that it is lost.
+            // After a failure the lock stays exclusive, or else `check` ends the session.
             let _ = Box::pin(held.txn.weaken_lock(stored, Strength::Shared)).await;
         }
     }
 
-    /// Fails if a lock was lost, for example during a long partition. The session must then end.
-    pub(crate) fn check(&self) -> Result<()> {
-        // A cancelled upgrade is undone when its statement has failed.
-        let mut settled = self.held.values().filter(|held| held.upgrade.is_none());
-        match settled.find_map(|held| held.txn.begin_statement().now_or_never()?.err()) {
-            Some(cause) => Err(error!(ADMIN_SHUTDOWN, "terminating connection because it has lost an advisory lock")
-                .with_detail(format!("The transaction that held the lock has ended: {}.", cause.message))),
-            None => Ok(()),
+    /// Fails if a change of mode has left the transaction of a lock unusable. The session must then end.
+    pub(crate) async fn check(&self) -> Result<()> {
+        for held in self.held.values() {
+            // A cancelled upgrade is undone when its statement has failed.
+            if held.upgrade.is_none() && !held.txn.is_usable().await {
+                return Err(lock_lost("it could not change the mode of the lock"));
+            }
         }
+        Ok(())
     }
+}
+
+/// Starts the task that terminates the session when `txn` has, or may have, lost its lock.
+fn watch(txn: &Transaction, terminate: Terminate) -> OwnTask<()> {
+    let (router, holder) = (txn.router().clone(), txn.wait_handle());
+    let task = async move {
+        terminate(lock_lost(router.await_loss(&holder).await));
+        Ok(())
+    };
+    OwnTask::spawn(txn.router(), Box::pin(task))
+}
+
+/// Counts a lost lock, and returns the error that ends its session.
+fn lock_lost(cause: &str) -> SqlError {
+    metrics::counter!("flotilla_sql_advisory_locks_lost_total").increment(1);
+    error!(ADMIN_SHUTDOWN, "terminating connection because it has lost an advisory lock")
+        .with_detail(format!("The transaction that held the lock has failed: {cause}."))
+        .with_hint("Stop the work that the lock protects, connect again, and wait for the lock.")
 }

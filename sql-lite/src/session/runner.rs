@@ -296,7 +296,7 @@ impl Runner {
             }
             Kind::TransStmtRelease => txn.release_savepoint(name).await.map(|()| "RELEASE"),
             Kind::TransStmtRollbackTo => {
-                let portal_number = txn.roll_back_to(name, session).await?;
+                let portal_number = session.unless_terminated(Box::pin(txn.roll_back_to(name, session))).await??;
                 self.portals.close_after(portal_number);
                 Ok("ROLLBACK")
             }
@@ -313,7 +313,7 @@ impl Runner {
             self.txn.iter_mut().for_each(|txn| txn.block = Block::Implicit);
             self.commit_implicit(request).await?;
         } else {
-            self.roll_back().await;
+            Arc::clone(&self.session).unless_terminated(Box::pin(self.roll_back())).await?;
         }
         if let Some((modes, as_of)) = chained {
             let txn = self.txn.insert(SqlTransaction::begin(&self.session, Block::Explicit));
@@ -387,10 +387,15 @@ impl Runner {
 
     /// Handles an error: rolls back an implicit transaction, or marks a block as failed.
     pub(super) async fn fail(&mut self) {
-        let Some(txn) = self.txn.as_mut().filter(|txn| txn.block != Block::Implicit) else {
-            return self.roll_back().await;
+        let session = Arc::clone(&self.session);
+        let rollback = async {
+            match self.txn.as_mut().filter(|txn| txn.block != Block::Implicit) {
+                Some(txn) => txn.fail(&session).await,
+                None => self.roll_back().await,
+            }
         };
-        Box::pin(txn.fail(&self.session)).await;
+        // The caller reports a termination in place of its error.
+        let _ = session.unless_terminated(Box::pin(rollback)).await;
     }
 }
 

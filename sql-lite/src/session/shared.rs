@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use flotilla_system::auth::READ_ALL_STATS;
 use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, select};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
@@ -38,6 +39,8 @@ use crate::value::{BaseType, Datum};
 
 /// Maximum memory of a session's syntax trees, plans, parameters, settings, savepoints and schema changes, in bytes.
 const SESSION_BYTES_MAX: usize = 128 << 20;
+/// Time for which a terminated session still waits for a rollback.
+const ROLLBACK_GRACE: Duration = Duration::from_millis(100);
 
 /// Nothing in here may hold an [`Environment`], which would form a reference cycle.
 pub(super) struct Shared {
@@ -142,9 +145,16 @@ impl Shared {
         let (router, locks) = (node.router.for_user(&options.user), SessionLocks::default());
         let cancel = CancelHandle::new(Arc::clone(&turns));
         let (notifier, handle) = (Arc::clone(&node.notifier), cancel.clone());
-        let terminate = Box::new(move |reason| handle.terminate(reason));
+        let terminate = move |reason| handle.terminate(reason);
+        let advisory = AdvisoryLocks::new(router, database, memory.clone(), locks.clone(), Arc::new(terminate.clone()));
         Self {
-            notifications: Notifications::new(notifier, database, options.process_id, memory.clone(), terminate),
+            notifications: Notifications::new(
+                notifier,
+                database,
+                options.process_id,
+                memory.clone(),
+                Box::new(terminate),
+            ),
             process_id: options.process_id,
             cancel_secret: options.cancel_secret,
             user: options.user.into(),
@@ -153,7 +163,7 @@ impl Shared {
             txn_roles: Mutex::default(),
             database,
             cancel,
-            memory: memory.clone(),
+            memory,
             temporaries: Temporaries::new(Arc::clone(&node), total_memory.clone()),
             total_memory,
             spill: node.memory.spill.account(&consumer),
@@ -173,7 +183,7 @@ impl Shared {
             cursors: CursorList::default(),
             temporary_schema: TemporarySchema::default(),
             sequences: AsyncMutex::new(Sequences::new(node.catalog.clone())),
-            advisory_locks: AsyncMutex::new(AdvisoryLocks::new(router, database, memory, locks.clone())),
+            advisory_locks: AsyncMutex::new(advisory),
             client_address: options.client_address,
             server_address: options.server_address,
             system_identifier: options.system_identifier,
@@ -260,9 +270,23 @@ impl Shared {
         self.cancel.race(&**self.node.router.clock(), deadline, measured).await
     }
 
+    /// Runs `rollback`, but drops it soon after the session is terminated, and then returns the reason. A range that
+    /// does not respond must not delay that error. Dropping the session releases the rest in the background.
+    pub(super) async fn unless_terminated<T>(&self, rollback: BoxFuture<'_, T>) -> Result<T> {
+        let terminated = async {
+            let reason = self.cancel.terminated().await;
+            self.node.router.clock().sleep(ROLLBACK_GRACE).await;
+            reason
+        };
+        match select(rollback, pin!(terminated)).await {
+            Either::Left((result, _)) => Ok(result),
+            Either::Right((reason, _)) => Err(reason),
+        }
+    }
+
     /// Fails if the session is interrupted. Ends it if it has lost an advisory lock or its temporary tables.
     pub(super) async fn check_interrupts(&self) -> Result<()> {
-        if let Err(error) = self.advisory_locks.lock().await.check() {
+        if let Err(error) = self.advisory_locks.lock().await.check().await {
             self.cancel.terminate(error);
         }
         if let Some(error) = self.temporary_schema.find_loss(&self.node.catalog).await? {

@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 
 use flotilla_types::{Key, TxnMeta};
@@ -28,6 +28,10 @@ pub(crate) struct Heartbeat {
     sent: AtomicBool,
     /// Set before a one-phase commit is sent.
     committing: AtomicBool,
+    /// See [`crate::TxnOptions::long_lived`].
+    long_lived: AtomicBool,
+    /// The number of heartbeats that the record has accepted.
+    accepted: AtomicU64,
     /// The keys that the transaction has, or may have, locked.
     locks: Mutex<LockSet>,
     /// Locates the transaction record. Set when the heartbeats start.
@@ -104,6 +108,22 @@ impl Heartbeat {
 
     pub(crate) fn is_committing(&self) -> bool {
         self.committing.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn mark_long_lived(&self) {
+        self.long_lived.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_long_lived(&self) -> bool {
+        self.long_lived.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn count_accepted(&self) {
+        self.accepted.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn accepted(&self) -> u64 {
+        self.accepted.load(Ordering::Relaxed)
     }
 
     /// Marks the transaction as aborted and interrupts its running operation.

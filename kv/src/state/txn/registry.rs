@@ -140,10 +140,13 @@ impl Registry {
         gauges.buffers.set(buffer_bytes as f64);
     }
 
-    /// Returns the number of locks, and the age of the oldest transaction that has any.
+    /// Returns the number of locks, and the age of the oldest transaction that has any and is not long-lived.
     fn locks(&self, mono: Duration) -> (usize, Duration) {
         let all: Vec<_> = self.open.iter().map(|entry| (entry.began, Arc::clone(&entry.heartbeat))).collect();
-        let all = all.iter().map(|(began, heartbeat)| (heartbeat.locks().count(), mono.saturating_sub(*began)));
+        let all = all.iter().map(|(began, heartbeat)| {
+            let age = if heartbeat.is_long_lived() { Duration::ZERO } else { mono.saturating_sub(*began) };
+            (heartbeat.locks().count(), age)
+        });
         let holders = all.filter(|(locks, _)| *locks > 0);
         holders.fold((0, Duration::ZERO), |(sum, oldest), (locks, age)| (sum + locks, oldest.max(age)))
     }

@@ -16,7 +16,15 @@ use crate::txn::Txn;
 
 /// Identifies a transaction in the wait-for graph. It can be used while a running operation borrows the [`Txn`].
 #[derive(Debug, Clone)]
-pub struct WaitHandle(Arc<Heartbeat>);
+pub struct WaitHandle(pub(in crate::txn) Arc<Heartbeat>);
+
+impl WaitHandle {
+    /// Returns whether a heartbeat or a step has found the transaction aborted.
+    #[must_use]
+    pub fn is_aborted(&self) -> bool {
+        self.0.is_aborted()
+    }
+}
 
 /// Returns the placeholder that a reported edge has instead of the key of a lock. The key is never locked. It tells the
 /// deadlock detector that no range can confirm the wait.

@@ -331,6 +331,7 @@ impl Session {
             as_of: read_time(begin)?,
             durable_locks: begin.durable_locks,
             unbuffered: begin.unbuffered,
+            long_lived: false,
         };
         self.admission.check_txn_priority(admitted, options.priority)?;
         let id = admitted.router.request_id()?;

@@ -480,8 +480,15 @@ pub(crate) async fn perform(
     };
     let strict = strict || random.random_bool(0.05);
     let (durable_locks, unbuffered) = (random.random_bool(0.3), random.random_bool(0.2));
-    let options =
-        TxnOptions { isolation, strict, priority, durable_locks, unbuffered, as_of: historical, causality_token: None };
+    let options = TxnOptions {
+        isolation,
+        strict,
+        priority,
+        durable_locks,
+        unbuffered,
+        as_of: historical,
+        ..TxnOptions::default()
+    };
     let record = new_record(client, router.clock().mono(), isolation);
     let Ok(txn) = router.begin(options) else {
         return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });
