@@ -13,6 +13,7 @@ import fault_bank
 import fault_builds
 import fault_outcomes
 import fault_placement
+import fault_sessions
 from cluster import run_script
 from sql_cluster import SqlCluster
 
@@ -22,6 +23,8 @@ CHECKS = {
     "builds": fault_builds.check,
     "retries": fault_outcomes.check_retries,
     "unknown": fault_outcomes.check_unknown_outcome,
+    "lost-lock": fault_sessions.check_lost_lock,
+    "rollback": fault_sessions.check_rollback,
     "placement": fault_placement.check,
 }
 

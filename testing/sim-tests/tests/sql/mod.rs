@@ -1,6 +1,7 @@
 //! SQL on the simulated cluster.
 
 mod activity;
+mod advisory_locks;
 mod audit;
 mod bulk;
 mod cases;
@@ -36,6 +37,7 @@ mod rechecks;
 mod restore;
 mod revocation;
 mod roles;
+mod rollbacks;
 mod round_trips;
 mod row_locks;
 mod schema_changes;
