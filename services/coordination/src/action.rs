@@ -11,7 +11,7 @@ use crate::error::check_range;
 use crate::limits::BATCH_MAX;
 use crate::queue::{self, Queue};
 use crate::rows::Rows;
-use crate::{Claim, CoordinationError, Coordinator, Name, NewTask, Result, Retry, TaskId, topic};
+use crate::{Claim, CoordinationError, Coordinator, Name, NewTask, Result, Retry, ScheduledTasks, TaskId, topic};
 
 /// One operation of a transaction. The name in each variant is that of a queue or a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,15 +106,21 @@ impl Coordinator {
 
     /// Executes actions as one step of the caller's transaction, and returns the ids of the enqueued tasks.
     ///
-    /// A transaction that enqueues a task, or changes when one is due, must commit within five seconds. Otherwise its
-    /// commit may fail with `RetryTxn`.
+    /// The caller must pass the same `scheduled` to all steps, and then to [`Self::prepare_commit`]. Otherwise claims
+    /// may never find the tasks.
     ///
     /// # Errors
     /// Returns the error of the first action that fails. If the transaction is still usable, the step wrote nothing.
-    pub async fn execute_in(&self, txn: &mut Txn, actions: &[Action], deadline: Duration) -> Result<Vec<TaskId>> {
+    pub async fn execute_in(
+        &self,
+        txn: &mut Txn,
+        scheduled: &mut ScheduledTasks,
+        actions: &[Action],
+        deadline: Duration,
+    ) -> Result<Vec<TaskId>> {
         let (tasks, savepoint) = (task_ids(self.router.request_id()?, actions)?, txn.savepoint()?);
         txn.set_purpose(purpose_of(actions));
-        let result = self.run(&mut Rows::new(txn, deadline), actions, &tasks).await;
+        let result = self.run(&mut Rows { txn, deadline, scheduled: Some(scheduled) }, actions, &tasks).await;
         txn.set_purpose(Purpose::Data);
         if result.is_err() && txn.is_usable() {
             txn.rollback_to(savepoint)?;

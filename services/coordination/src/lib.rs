@@ -56,7 +56,7 @@ pub use group::{GroupObserver, Member};
 pub use lock::{Acquired, Candidate, Holder, LockObserver, LockState};
 pub use name::Name;
 pub use owned::{owned_version, ownership_span};
-pub use queue::{Claim, ClaimedTask, DeadLetter, NewTask, QueueStats, Retry, TaskId};
+pub use queue::{Claim, ClaimedTask, DeadLetter, NewTask, QueueStats, Retry, ScheduledTasks, TaskId};
 pub use repair::{RepairStep, restored_value};
 pub use session::{EXPIRY_GRACE, SessionLease, TTL_DEFAULT};
 pub use session_id::SessionId;

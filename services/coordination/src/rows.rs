@@ -10,7 +10,7 @@ use flotilla_kv::{AsOf, Backoff, GetManyRequest, KvError, ScanRequest, Txn, TxnO
 use flotilla_types::{Key, KeySpan, RequestId, Row, Strength, Timestamp, Wait};
 use prost::Message;
 
-use crate::{CoordinationError, Coordinator, Result};
+use crate::{CoordinationError, Coordinator, Result, ScheduledTasks};
 
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(200));
 /// Maximum size of the rows that one batched read returns.
@@ -34,11 +34,13 @@ pub(crate) fn result_unknown(at: Timestamp, cause: impl Display) -> Coordination
 pub(crate) struct Rows<'a> {
     pub(crate) txn: &'a mut Txn,
     pub(crate) deadline: Duration,
+    /// Set if a client decides when the transaction commits.
+    pub(crate) scheduled: Option<&'a mut ScheduledTasks>,
 }
 
 impl<'a> Rows<'a> {
     pub(crate) const fn new(txn: &'a mut Txn, deadline: Duration) -> Self {
-        Self { txn, deadline }
+        Self { txn, deadline, scheduled: None }
     }
 
     pub(crate) async fn get_row(&mut self, key: &Key) -> Result<Option<Row>> {

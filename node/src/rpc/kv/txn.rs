@@ -14,7 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_coordination::{Action, CoordinationError};
+use flotilla_coordination::{Action, CoordinationError, ScheduledTasks};
 use flotilla_kv::{
     AsOf, Committed, GetManyRequest, KeyWrite, KvError, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions,
 };
@@ -102,6 +102,14 @@ impl StepError {
     }
 }
 
+/// Converts the error of an operation on a queue or a topic.
+fn action_error(admitted: &Admitted, error: CoordinationError) -> StepError {
+    match error {
+        CoordinationError::Kv(error) => error.into(),
+        error => coordination_status(&admitted.principal, error).into(),
+    }
+}
+
 /// The server-side state of one `Kv.Txn` stream.
 struct Session {
     admission: Admission,
@@ -115,6 +123,7 @@ struct Session {
     /// partial transaction by accident.
     failures: u32,
     fenced: Option<FencedStep>,
+    scheduled: ScheduledTasks,
 }
 
 /// A `complete` or `acknowledge` step that failed with `FENCED`. It prevents the commit, whose writes would otherwise
@@ -186,6 +195,7 @@ pub(super) async fn serve(
         unscoped_id: None,
         failures: 0,
         fenced: None,
+        scheduled: ScheduledTasks::default(),
     };
     let ended = loop {
         // Shutdown and revocation interrupt every step except a commit, so the node can still roll the transaction
@@ -303,6 +313,11 @@ impl Session {
                         self.failures
                     );
                     return Err(error_status(Reason::TxnFailed, &text).into());
+                }
+                if !self.scheduled.is_empty() {
+                    let coordinator = self.admission.coordinator(admitted)?;
+                    let prepared = Box::pin(coordinator.prepare_commit(&mut txn, &self.scheduled, deadline)).await;
+                    prepared.map_err(|error| action_error(admitted, error))?;
                 }
                 let Committed { at } = txn.commit(deadline).await?;
                 Ok(Reply::Committed(v1::TxnCommitted { timestamp: Some(at.into()) }))
@@ -471,18 +486,18 @@ impl Session {
     ) -> Result<Reply, StepError> {
         let coordinator = self.admission.coordinator(admitted)?;
         self.admission.check_request_size(convert::payload_bytes(&action))?;
-        match Box::pin(coordinator.execute_in(txn, std::slice::from_ref(&action), deadline)).await {
+        match Box::pin(coordinator.execute_in(txn, &mut self.scheduled, std::slice::from_ref(&action), deadline)).await
+        {
             Ok(tasks) if matches!(action, Action::Enqueue(..)) => {
                 Ok(Reply::Enqueued(v1::TxnEnqueued { task_ids: tasks.into_iter().map(convert::task_bytes).collect() }))
             }
             Ok(_) => Ok(Reply::Done(v1::TxnDone {})),
-            Err(CoordinationError::Kv(error)) => Err(error.into()),
             Err(error) => {
                 if let (CoordinationError::Fenced(message), None) = (&error, &self.fenced) {
                     self.fenced =
                         Some(FencedStep { message: message.clone(), earlier_savepoints: self.savepoints.len() });
                 }
-                Err(coordination_status(&admitted.principal, error).into())
+                Err(action_error(admitted, error))
             }
         }
     }

@@ -3,8 +3,8 @@
 //! A scan from the start of the index would pass the tombstones of all tasks that have finished within the GC TTL. The
 //! queue's head row therefore stores two times at which a scan can start:
 //!
-//! - The *low watermark* is exact: no index entry is, or will ever be, below it. `Queue::schedule` sets a commit
-//!   deadline, so an entry that commits after a scan is due at most `COMMIT_WINDOW` before that scan.
+//! - The *low watermark* is exact: no index entry is below it. An entry that commits after a scan is due at most
+//!   `COMMIT_WINDOW` before that scan, or its transaction moves the watermark back (see `scheduled`).
 //! - The *hint* trails the last scan by only `HINT_LAG`, and misses the entries of slower commits.
 //!
 //! On a busy queue, most scans start at the hint. A *full scan* starts at the watermark. It runs if the head records

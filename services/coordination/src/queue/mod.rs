@@ -19,6 +19,7 @@ mod claim;
 mod dispatcher;
 mod receipt;
 mod repair;
+mod scheduled;
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -29,13 +30,15 @@ use flotilla_types::{Key, KeySpan, RequestId, Row, Timestamp, nanoseconds};
 
 pub(crate) use self::dispatcher::Dispatchers;
 pub(crate) use self::repair::without_claim;
+pub use self::scheduled::ScheduledTasks;
 use crate::error::{check_range, check_size};
 use crate::limits::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::name::key_suffix;
 use crate::rows::{Rows, decode};
 use crate::{CoordinationError, Coordinator, Name, Result};
 
-/// A transaction commits at most this long after the time of any index entry that it adds.
+/// A transaction commits at most this long after the time of any index entry that it adds, unless it moves the
+/// queue's low watermark back.
 const COMMIT_WINDOW: Duration = Duration::from_secs(5);
 const DELAY_ALLOWED: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(366 * 24 * 3600);
 const LEASE_ALLOWED: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
@@ -270,7 +273,9 @@ impl Queue<'_> {
         delay: Duration,
     ) -> Result<()> {
         task.due = index_time(now) + nanoseconds(delay);
-        rows.txn.set_commit_deadline(Timestamp::from_wall(task.due).plus(COMMIT_WINDOW));
+        if !rows.scheduled.as_mut().is_some_and(|scheduled| scheduled.insert(self.name, task.due)) {
+            rows.txn.set_commit_deadline(scheduled::commit_deadline(task.due));
+        }
         let entry = IndexRecord { payload_bytes: task.payload_bytes(), is_claimed: task.is_claimed };
         rows.put(self.index_key(task.due, id), &entry).await?;
         rows.put(self.task_key(id), &task).await

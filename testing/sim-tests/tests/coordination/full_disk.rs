@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_coordination::CoordinationError::Kv;
-use flotilla_coordination::{Action, Member, NewTask, QueueStats, Retry};
+use flotilla_coordination::{Action, Member, NewTask, QueueStats, Retry, ScheduledTasks};
 use flotilla_kv::{KvError, ProtectRequest, TxnOptions};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{Control, JobState, Jobs, NewJob};
@@ -88,7 +88,12 @@ fn full_disk_lets_queues_and_topics_drain_but_not_grow() {
         for step in steps {
             match *step {
                 "put" => sim.write_in(&mut txn, "k", "v"),
-                _ => drop(sim.ok(coordinator.execute_in(&mut txn, &acknowledge, sim.deadline()))),
+                _ => drop(sim.ok(coordinator.execute_in(
+                    &mut txn,
+                    &mut ScheduledTasks::default(),
+                    &acknowledge,
+                    sim.deadline(),
+                ))),
             }
         }
         assert_eq!(sim.run(txn.commit(sim.deadline())).is_ok(), steps.len() == 1, "{steps:?}");

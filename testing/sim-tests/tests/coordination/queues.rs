@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::CoordinationError::{Fenced, Kv};
-use flotilla_coordination::{Action, Claim, ClaimedTask, DeadLetter, Name, NewTask, QueueStats, Result, Retry, TaskId};
+use flotilla_coordination::{
+    Action, Claim, ClaimedTask, DeadLetter, Name, NewTask, QueueStats, Result, Retry, ScheduledTasks, TaskId,
+};
 use flotilla_kv::{KvError, Txn, TxnOptions};
-use flotilla_types::keys;
+use flotilla_types::{Isolation, keys};
 use futures::future::try_join_all;
 
 use super::harness::{GATEWAY, HOUR, OTHER_GATEWAY, SECOND, Scenario, TIMEOUT, bytes, commit_paths, key, name};
@@ -24,10 +26,10 @@ fn enqueue(sim: &mut Scenario, tasks: &[NewTask]) -> Vec<TaskId> {
 }
 
 /// Returns an open transaction that has executed `action`.
-fn begin_with(sim: &mut Scenario, options: TxnOptions, action: Action) -> Txn {
-    let mut txn = sim.router().begin(options).unwrap();
-    sim.ok(sim.coordinator().execute_in(&mut txn, &[action], sim.deadline()));
-    txn
+fn begin_with(sim: &mut Scenario, options: TxnOptions, action: Action) -> (Txn, ScheduledTasks) {
+    let (mut txn, mut scheduled) = (sim.router().begin(options).unwrap(), ScheduledTasks::default());
+    sim.ok(sim.coordinator().execute_in(&mut txn, &mut scheduled, &[action], sim.deadline()));
+    (txn, scheduled)
 }
 
 fn claim_request(
@@ -300,33 +302,48 @@ fn a_step_with_one_invalid_claim_writes_nothing() {
     let sim = &mut Scenario::new();
     enqueue(sim, &["1", "2"].map(task));
     let claims = vec![claim(sim, HOUR).claim, Claim { number: 9, ..claim(sim, HOUR).claim }];
-    let mut txn = begin_with(sim, TxnOptions::default(), Action::Enqueue(queue(), vec![task("3")]));
-    let step = sim.run(sim.coordinator().execute_in(&mut txn, &[Action::Complete(queue(), claims)], sim.deadline()));
+    let (mut txn, mut scheduled) = begin_with(sim, TxnOptions::default(), Action::Enqueue(queue(), vec![task("3")]));
+    let complete = [Action::Complete(queue(), claims)];
+    let step = sim.run(sim.coordinator().execute_in(&mut txn, &mut scheduled, &complete, sim.deadline()));
     assert_matches!(step, Err(Fenced(_)));
     sim.ok(txn.commit(sim.deadline()));
     assert_eq!(stats(sim), QueueStats { ready: 1, claimed: 2, ..QueueStats::default() });
 }
 
+/// Enqueues and claims other tasks, which moves the start of the scans forward.
+fn serve_other_tasks(sim: &mut Scenario, seconds: u32) {
+    let until = sim.now() + seconds * SECOND;
+    while sim.now() < until {
+        sim.run_for(SECOND / 4);
+        enqueue(sim, &[task("fast")]);
+        assert_eq!(claim_due(sim, 9), ["fast"]);
+    }
+}
+
 #[test]
-fn a_slow_enqueue_is_either_delivered_or_fails_to_commit() {
-    for (unbuffered, seconds) in [(false, 3), (true, 3), (false, 8), (true, 8)] {
+fn an_enqueue_is_delivered_however_late_its_transaction_commits() {
+    for isolation in [Isolation::ReadCommitted, Isolation::Snapshot, Isolation::Serializable] {
         let sim = &mut Scenario::new();
-        let options = TxnOptions { unbuffered, ..TxnOptions::default() };
-        let slow = begin_with(sim, options, Action::Enqueue(queue(), vec![task("slow")]));
-        // Other tasks move the start of the scans past the slow task's position.
-        let until = sim.now() + seconds * SECOND;
-        while sim.now() < until {
-            sim.run_for(SECOND / 4);
-            enqueue(sim, &[task("fast")]);
-            assert_eq!(claim_due(sim, 9), ["fast"]);
+        for (unbuffered, seconds) in [(false, 2), (true, 2), (false, 12), (true, 12)] {
+            let options = TxnOptions { isolation, unbuffered, ..TxnOptions::default() };
+            let (mut slow, scheduled) = begin_with(sim, options, Action::Enqueue(queue(), vec![task("slow")]));
+            serve_other_tasks(sim, seconds);
+            sim.write_in(&mut slow, "k", "v");
+            sim.ok(sim.coordinator().prepare_commit(&mut slow, &scheduled, sim.deadline()));
+            sim.ok(slow.commit(sim.deadline()));
+            assert_eq!(claim_due(sim, 9), ["slow"], "{isolation:?} after {seconds} s");
         }
-        let committed = sim.run(slow.commit(sim.deadline()));
-        if seconds < 5 {
-            committed.unwrap();
-            assert_eq!(claim_due(sim, 9), ["slow"]);
-        } else {
-            assert_matches!(committed, Err(KvError::RetryTxn { .. }));
-        }
+    }
+}
+
+#[test]
+fn an_enqueue_fails_if_the_scans_pass_it_during_its_commit() {
+    for unbuffered in [false, true] {
+        let (sim, options) = (&mut Scenario::new(), TxnOptions { unbuffered, ..TxnOptions::default() });
+        let (mut slow, scheduled) = begin_with(sim, options, Action::Enqueue(queue(), vec![task("slow")]));
+        sim.ok(sim.coordinator().prepare_commit(&mut slow, &scheduled, sim.deadline()));
+        serve_other_tasks(sim, 8);
+        assert_matches!(sim.run(slow.commit(sim.deadline())), Err(KvError::RetryTxn { .. }));
     }
 }
 
@@ -336,7 +353,7 @@ fn a_worker_that_pauses_while_it_completes_a_task_blocks_only_that_task() {
         let sim = &mut Scenario::new();
         enqueue(sim, &[task("paused")]);
         let completion = Action::Complete(queue(), vec![claim(sim, SECOND).claim]);
-        let paused = begin_with(sim, TxnOptions { unbuffered, ..TxnOptions::default() }, completion);
+        let (paused, _) = begin_with(sim, TxnOptions { unbuffered, ..TxnOptions::default() }, completion);
         for _ in 0..4 {
             sim.run_for(2 * SECOND);
             enqueue(sim, &[task("other")]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::CoordinationError::{Fenced, Invalid, SubscriptionNotFound};
-use flotilla_coordination::{Action, Result};
+use flotilla_coordination::{Action, Result, ScheduledTasks};
 use flotilla_kv::TxnOptions;
 use flotilla_types::keys;
 
@@ -90,7 +90,12 @@ fn a_waiting_pull_receives_only_committed_messages_without_a_gap() {
     sim.gateway = OTHER_GATEWAY;
     let (coordinator, second) = (sim.coordinator(), [publish(&["committed"])]);
     let mut txn = sim.router().begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).unwrap();
-    sim.ok(coordinator.execute_in(&mut txn, &[publish(&["rolled back"])], sim.deadline()));
+    sim.ok(coordinator.execute_in(
+        &mut txn,
+        &mut ScheduledTasks::default(),
+        &[publish(&["rolled back"])],
+        sim.deadline(),
+    ));
     let blocked = sim.waiting(coordinator.execute(sim.id(), &second, &[], sim.deadline()));
     let waiting = sim.waiting(waiting);
     sim.run(txn.rollback());
