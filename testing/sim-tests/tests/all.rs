@@ -7,6 +7,7 @@ mod anomalies;
 mod backup;
 mod checker;
 mod clock_polls;
+mod commit_age;
 mod commit_faults;
 mod coordination;
 mod etcd;

@@ -78,6 +78,7 @@ impl Session {
         let old = self.read(&key, lock, Wait::Block).await?;
         if old.is_some() && self.random.random_bool(0.1) {
             let deadline = self.deadline();
+            self.record.last_write_at = self.router.clock().physical();
             self.txn.write(key.clone(), None, Wait::Block, deadline).await?;
             self.record.writes.insert(key, None);
             return Ok(());

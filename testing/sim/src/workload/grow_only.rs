@@ -127,6 +127,7 @@ impl Session {
         for _ in 0..2 {
             let (key, by) = (counter(self.random.random_range(0..COUNTERS)), self.random.random_range(1..4));
             let deadline = self.deadline();
+            self.record.last_write_at = self.router.clock().physical();
             let to = self.txn.increment(key.clone(), by, Wait::Block, deadline).await?;
             added(&mut self.record, &key, by, Some(to));
         }

@@ -74,6 +74,7 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
     let Ok(id) = router.request_id() else {
         return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });
     };
+    record.last_write_at = router.clock().physical();
     let value = seen.ok().and_then(|response| response.row).map(|row| row.value);
     let one_shot = draw(&mut random, index, (compared, value));
     record.one_shot = Some((id, one_shot.clone()));

@@ -69,6 +69,10 @@ impl Session {
                 writes.push(KeyWrite { key: key.clone(), value, must_be_absent: is_insert });
             }
             let deadline = self.deadline();
+            // An insertion may collide, and then writes nothing.
+            if !is_insert {
+                self.record.last_write_at = self.router.clock().physical();
+            }
             collisions.extend(self.txn.stream_writes(&writes, Wait::Block, deadline).await?);
             written.extend(writes.into_iter().map(|write| (write.key.clone(), write)));
             if self.random.random_bool(0.3) {

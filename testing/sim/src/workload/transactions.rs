@@ -8,6 +8,7 @@
 //!   commit timestamp order;
 //! - at the weaker levels, the same holds for the values that were read under a lock;
 //! - the writes of committed transactions are visible and those of aborted transactions are not;
+//! - no commit timestamp is more than five seconds older than its transaction's last write;
 //! - the total of all accounts is constant;
 //! - the history shows none of the phenomena in Adya's thesis that its isolation levels forbid.
 
@@ -41,6 +42,8 @@ const ACCOUNTS: u8 = 6;
 const INITIAL_BALANCE: i64 = 100;
 /// Timeout of one transaction step, including the commit.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum time by which a commit timestamp may precede the last write. `flotilla restore --before` relies on it.
+const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the `n`th key of a workload. Each `kind` has its own prefix, so splits can separate the workloads.
 pub(crate) fn key(kind: u8, n: u8) -> Key {
@@ -87,6 +90,8 @@ pub(crate) struct Record {
     pub(crate) columns: Vec<(Key, Option<Bytes>, u8)>,
     /// The last value written to each key. `None` is a deletion.
     pub(crate) writes: BTreeMap<Key, Option<Bytes>>,
+    /// The gateway's physical clock when it received the last write that was not rolled back.
+    pub(crate) last_write_at: Timestamp,
     /// The total increment of each counter.
     pub(crate) added: BTreeMap<Key, Added>,
     /// List reads and appends, for the isolation checker.
@@ -181,8 +186,9 @@ impl Session {
     }
 
     pub(crate) async fn write(&mut self, key: &Key, value: Bytes, wait: Wait) -> Result<(), KvError> {
-        let deadline = self.deadline();
+        let (deadline, sent_at) = (self.deadline(), self.router.clock().physical());
         self.txn.write(key.clone(), Some(value.clone()), wait, deadline).await?;
+        self.record.last_write_at = sent_at;
         self.record.writes.insert(key.clone(), Some(value));
         Ok(())
     }
@@ -220,8 +226,10 @@ impl Session {
     ) -> Result<(), KvError> {
         let write = |(key, value)| KeyWrite { key, value: Some(value), must_be_absent };
         let (writes, deadline) = (rows.iter().cloned().map(write).collect(), self.deadline());
+        let sent_at = self.router.clock().physical();
         self.txn.write_many(writes, wait, deadline).await?;
         for (key, value) in rows {
+            self.record.last_write_at = sent_at;
             if must_be_absent {
                 self.record_read(&key, None);
             }
@@ -374,7 +382,7 @@ impl Session {
     async fn roll_back_to_savepoint(&mut self) -> Result<(), KvError> {
         let savepoint = self.txn.savepoint()?;
         let (writes, ops) = (self.record.writes.clone(), self.record.ops.clone());
-        let locks = self.record.locked_reads.len();
+        let (locks, last_write_at) = (self.record.locked_reads.len(), self.record.last_write_at);
         let done = self.list().await;
         let done = if done.is_ok() { self.list().await } else { done };
         if self.random.random_bool(0.6) {
@@ -388,6 +396,7 @@ impl Session {
         // The rollback undoes only the writes. Reads of other transactions' values must still be serializable.
         self.record.writes = writes;
         self.record.ops = ops;
+        self.record.last_write_at = last_write_at;
         match done {
             // The rollback has undone whatever the step did.
             Err(KvError::RetryTxn { reason: RetryReason::ResponseLost, .. }) => Ok(()),
@@ -415,10 +424,12 @@ impl Session {
                     if self.random.random_bool(0.1) {
                         self.roll_back_to_savepoint().await?;
                     }
-                    // Sometimes pause for long enough that the transaction sends heartbeats.
+                    // Sometimes pause for long enough that the transaction sends heartbeats, or must commit above its
+                    // snapshot because of its age.
                     if self.random.random_bool(0.04) {
                         let think_time = Duration::from_millis(self.random.random_range(1..1500));
-                        self.router.clock().sleep(think_time).await;
+                        let extra = if think_time.as_millis() < 200 { COMMIT_AGE_MAX } else { Duration::ZERO };
+                        self.router.clock().sleep(think_time + extra).await;
                     }
                 }
                 Ok(())
@@ -544,6 +555,7 @@ pub(crate) fn new_record(client: u64, began: Duration, isolation: Isolation) -> 
         scans: Vec::new(),
         columns: Vec::new(),
         writes: BTreeMap::new(),
+        last_write_at: Timestamp::ZERO,
         added: BTreeMap::new(),
         ops: Vec::new(),
         violation: None,
@@ -595,7 +607,7 @@ pub(crate) async fn resolve(router: Router, log: Log, index: usize) {
 /// Checks all transactions of a run. Returns the violations and the number of committed transactions.
 ///
 /// `strict` adds real-time order to the isolation check. `skewed` means that clock skew may have exceeded the maximum
-/// offset, and disables the real-time checks of the set and the counters.
+/// offset, and disables the real-time checks of the set, the counters and the age of commit timestamps.
 pub(crate) fn check(log: &[Record], strict: bool, skewed: bool) -> (Vec<String>, u64) {
     let mut violations: Vec<String> = Vec::new();
     let committed = log.iter().filter_map(|record| match record.status {
@@ -604,7 +616,12 @@ pub(crate) fn check(log: &[Record], strict: bool, skewed: bool) -> (Vec<String>,
     });
     let mut in_order: Vec<_> = committed.collect();
     in_order.sort_by_key(|(at, record)| (*at, record.writes.is_empty()));
-    for (_, record) in &in_order {
+    for (at, record) in &in_order {
+        let has_written = !record.writes.is_empty() || !record.added.is_empty();
+        if has_written && !skewed && at.plus(COMMIT_AGE_MAX) < record.last_write_at {
+            let Record { client, last_write_at, .. } = record;
+            violations.push(format!("client {client} committed at {at}, long before its write at {last_write_at}"));
+        }
         violations.extend(
             record.violation.iter().map(|violation| format!("transaction of client {}: {violation}", record.client)),
         );

@@ -1,0 +1,73 @@
+//! A commit timestamp is at most five seconds older than the arrival of the transaction's last write.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::{KeyWrite, KvError, Txn, TxnConfig, TxnOptions};
+use flotilla_sim::Cluster;
+use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait, keys};
+
+pub(crate) const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Read,
+    Lock,
+    Buffer,
+    Flush,
+    Increment,
+    DeleteRange,
+    Stream,
+}
+
+async fn run(step: Step, txn: &mut Txn, key: Key, deadline: Duration) -> Result<(), KvError> {
+    let (value, wait) = (Some(Bytes::from_static(&[0; 8])), Wait::Block);
+    match step {
+        Step::Read => txn.get(key, wait, deadline).await.map(drop),
+        Step::Lock => txn.get_and_lock(key, Strength::Exclusive, wait, deadline).await.map(drop),
+        Step::Buffer => txn.write(key, value, wait, deadline).await,
+        Step::Flush => txn.write(key, value, wait, deadline).await.and(txn.flush_writes(wait, deadline).await),
+        Step::Increment => txn.increment(key, 1, wait, deadline).await.map(drop),
+        Step::DeleteRange => txn.delete_range(KeySpan::point(key), 0, wait, deadline).await.map(drop),
+        Step::Stream => {
+            txn.stream_writes(&[KeyWrite { key, value, must_be_absent: false }], wait, deadline).await.map(drop)
+        }
+    }
+}
+
+/// Between the two steps, no other client keeps the key's range awake, and the transaction's guard expires.
+fn check(cluster: &mut Cluster, options: TxnOptions, first: Step, last: Step) {
+    let (key, case) = (keys::user(b"written"), format!("{first:?}, then {last:?}, with {options:?}"));
+    cluster.put(1, &key, "00000000", TIMEOUT).unwrap().result.unwrap();
+    let done = cluster.call(1, TIMEOUT, |router, deadline| async move {
+        let mut txn = router.begin(options)?;
+        txn.guard(KeySpan::point(keys::user(b"guarded")), router.clock().now()?);
+        run(Step::Read, &mut txn, keys::user(b"read"), deadline).await?;
+        run(first, &mut txn, key.clone(), deadline).await?;
+        router.clock().sleep(COMMIT_AGE_MAX * 2).await;
+        let sent_at = router.clock().now()?;
+        run(last, &mut txn, key, deadline).await?;
+        Ok(sent_at.since(txn.commit(deadline).await?.at))
+    });
+    let age = done.unwrap().result.expect(&case);
+    assert!(age <= COMMIT_AGE_MAX, "{case}: {age:?}");
+}
+
+#[test]
+fn an_old_transaction_commits_close_to_its_last_write() {
+    // The one-phase, parallel, local and explicit commit, and then the local one without a write buffer.
+    for path in 0..5 {
+        let (one_phase, parallel_commit, local_commit, unbuffered) = (path == 0, path == 1, path != 3, path == 4);
+        let config = TxnConfig { one_phase, parallel_commit, local_commit, ..TxnConfig::default() };
+        let mut cluster = Cluster::with_txn_config(1, 3, config);
+        assert!(cluster.split(&keys::user(b"w")));
+        for isolation in [Isolation::ReadCommitted, Isolation::Snapshot, Isolation::Serializable] {
+            for first in [Step::Read, Step::Lock, Step::Buffer, Step::Flush] {
+                for last in [Step::Buffer, Step::Flush, Step::Increment, Step::DeleteRange, Step::Stream] {
+                    check(&mut cluster, TxnOptions { isolation, unbuffered, ..TxnOptions::default() }, first, last);
+                }
+            }
+        }
+    }
+}
