@@ -152,7 +152,7 @@ impl Router {
                 }
                 if needs_id {
                     let ids = self.reserve_ids(&keys::range_id_counter(), Self::FIRST_RANGE_ID, 1, deadline).await;
-                    right = RangeId(ids.map_err(|error| unfinished("the split", error))?.start);
+                    right = RangeId(ids.map_err(|error| unfinished("the split", error))?.0.start);
                     (sent_at, may_have_split) = (None, true);
                     continue;
                 }

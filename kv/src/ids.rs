@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{Key, Write, WriteResult};
+use flotilla_types::{Key, Timestamp, Write, WriteResult};
 
 use crate::{KvError, Router};
 
@@ -12,7 +12,8 @@ impl Router {
     /// The first range id to allocate. Lower ids are reserved for the ranges created at bootstrap.
     pub const FIRST_RANGE_ID: u64 = 16;
 
-    /// Reserves the next `size` ids by compare-and-swap on the counter at `key`, which starts at `first`.
+    /// Reserves the next `size` ids by compare-and-swap on the counter at `key`, which starts at `first`. Returns them
+    /// with the timestamp of that write.
     ///
     /// # Errors
     /// Fails if the counter is corrupt or its range is unavailable.
@@ -22,7 +23,7 @@ impl Router {
         first: u64,
         size: u64,
         deadline: Duration,
-    ) -> Result<Range<u64>, KvError> {
+    ) -> Result<(Range<u64>, Timestamp), KvError> {
         let corrupt = || KvError::Invalid { message: format!("the ID counter {key} is corrupt") };
         loop {
             let expected = self.get(key.clone(), deadline).await?.row.map(|row| row.value);
@@ -34,7 +35,7 @@ impl Router {
             let new = Some(Bytes::copy_from_slice(&end.to_be_bytes()));
             let write = Write::CompareAndSwap { key: key.clone(), expected, new };
             match self.write(self.request_id()?, write, deadline).await {
-                Ok((WriteResult::Done, _)) => return Ok(start..end),
+                Ok((WriteResult::Done, at)) => return Ok((start..end, at)),
                 // Another node won the race, or the result is ambiguous. The block may not be ours, so reserve another.
                 Ok(_) | Err(KvError::Ambiguous { .. }) => {}
                 Err(error) => return Err(error),

@@ -19,6 +19,7 @@ use futures::future::{self, FutureExt, join, try_join_all};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
+use super::allocated::Allocated;
 use super::keys;
 use super::locks::NodeLocks;
 use super::sequences::NodeSequences;
@@ -472,18 +473,20 @@ impl Catalog {
         self.check_counters(deadline).await?;
         // `DROP` and `TRUNCATE` need ids too.
         let router = router.for_purpose(Purpose::FreeSpace);
-        let offsets = self.0.ids.allocate(&router, count, deadline).await?;
+        // A schema change commits at the current time, and so above the reservation.
+        let (offsets, _) = self.0.ids.allocate(&router, count, deadline).await?;
         let id = |offset| u32::try_from(offset).ok()?.checked_add(Oid::FIRST_USER.0);
         let first = id(offsets.end).filter(|end| *end <= Oid::TEMPORARY_SCHEMA.0).and(id(offsets.start));
         first.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))
     }
 
     /// Allocates a number for `txid_current()`. It takes a request, so that the numbers increase across the cluster.
-    pub(crate) async fn allocate_transaction_id(&self, deadline: Duration) -> Result<i64> {
+    pub(crate) async fn allocate_transaction_id(&self, deadline: Duration) -> Result<Allocated<i64>> {
         /// PostgreSQL gives the lower numbers special meanings.
         const FIRST: i64 = 3;
-        let ids = IdAllocator::new(keys::transaction_counter(), 0, 1).allocate(self.router(), 1, deadline).await?;
-        Ok(ids.start.cast_signed() + FIRST)
+        let (ids, at) =
+            IdAllocator::new(keys::transaction_counter(), 0, 1).allocate(self.router(), 1, deadline).await?;
+        Ok(Allocated::new(ids.start.cast_signed() + FIRST, at))
     }
 
     /// Makes the node reserve row ids in the background from now on, so that no statement waits for another region.
@@ -501,9 +504,9 @@ impl Catalog {
     }
 
     /// Allocates `count` unused numbers for `Table::row_id`. They increase on each node.
-    pub(crate) async fn allocate_row_ids(&self, count: u64, deadline: Duration) -> Result<Range<i64>> {
+    pub(crate) async fn allocate_row_ids(&self, count: u64, deadline: Duration) -> Result<Allocated<Range<i64>>> {
         self.check_counters(deadline).await?;
-        let ids = self.0.row_ids.allocate(self.router(), count, deadline).await?;
-        Ok(ids.start.cast_signed()..ids.end.cast_signed())
+        let (ids, at) = self.0.row_ids.allocate(self.router(), count, deadline).await?;
+        Ok(Allocated::new(ids.start.cast_signed()..ids.end.cast_signed(), at))
     }
 }

@@ -23,11 +23,13 @@
 //! | `roles` | uncommitted changes of users and roles |
 //! | `dependents` | the objects that refer to a role |
 //! | `sequences` | the values of sequences, which are not transactional |
+//! | `allocated` | orders a commit after the writes of the sequences and other counters that it has used |
 //! | `lost_ids` | skips the ids that a recovery from a lost quorum may have lost |
 //! | `statistics` | the statistics of tables, and the counts of changed rows |
 //! | `advisory` | advisory locks |
 
 mod advisory;
+mod allocated;
 mod cache;
 mod changes;
 mod commit;

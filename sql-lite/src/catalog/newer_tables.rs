@@ -84,13 +84,15 @@ struct State {
     read_tables: BTreeSet<Oid>,
     /// Whether the snapshot must stay: a substitute depends on it, a refresh has failed, or a caller has fixed it.
     is_fixed: bool,
+    /// A timestamp at or above the commits of the descriptors that were passed to [`NewerTables::note_use`].
+    commit_min: Timestamp,
 }
 
 impl NewerTables {
     /// `first` is the version that the transaction has used so far.
     pub(super) fn new(catalog: Catalog, txn: Transaction, first: Version) -> Self {
-        let (substitutes, read_tables) = Default::default();
-        let state = State { visible: first, substitutes, read_tables, is_fixed: false };
+        let (substitutes, read_tables, commit_min) = Default::default();
+        let state = State { visible: first, substitutes, read_tables, is_fixed: false, commit_min };
         Self { catalog, txn, state: Mutex::new(state) }
     }
 
@@ -121,10 +123,21 @@ impl NewerTables {
         self.state.lock().is_fixed = true;
     }
 
+    /// Makes the commit follow that of a relation's descriptor in `current`. This takes effect only at the commit, so
+    /// it does not affect a transaction that only reads.
+    pub(super) fn note_use(&self, id: Oid, current: &Version) {
+        let State { visible, commit_min, .. } = &mut *self.state.lock();
+        if current.snapshot.get(id).is_some_and(|used| used.header().version > visible.number) {
+            *commit_min = current.valid_from.max(*commit_min);
+        }
+    }
+
     /// Prepares the commit. REPEATABLE READ does not validate its reads, so this removes the guards. The
     /// transaction may then commit above the rows that substitutes have hidden, and above the entries of a new index
     /// that its buffered writes replace.
     pub(super) async fn end_reads(&self) -> Result<()> {
+        let commit_min = self.state.lock().commit_min;
+        self.txn.commit_at_or_above(commit_min).await?;
         if self.txn.isolation() != Isolation::Serializable {
             self.txn.forget_reads().await?;
             self.txn.remove_conditions(owners::HIDDEN_STORAGE).await?;
@@ -181,6 +194,8 @@ impl NewerTables {
         let skips_definition = committed.header.epochs.readers > old.header.epochs.readers + 1;
         if row_use != RowUse::Read || skips_definition {
             self.txn.commit_at_or_above(current.valid_from).await?;
+        } else if !has_same_columns(old, table) {
+            self.note_use(id, current);
         }
         let substitute = at_snapshot(table, old, is_new);
         if substitute == **table {
@@ -253,11 +268,12 @@ impl NewerTables {
         let spans = table.indexes.iter().map(|index| storage_span(table.header.id, index.storage));
         self.txn.exclude_uncertainty(spans.collect()).await?;
         // If only transactions have written to the storage, the KV layer detects all conflicts with them. This
-        // transaction can then read the table as empty and commit before its creator, as in PostgreSQL.
+        // transaction can then read the table as empty and commit before its creator, as in PostgreSQL. It must not
+        // do so with rows in the table: a restore to a time in between would have only its other writes.
         let epochs = table.header.epochs;
         let has_only_transactional_writes =
             old.is_none() && table.loaded_after.is_none() && (epochs.readers, epochs.writers) == (0, 0);
-        if !(has_only_transactional_writes && (is_serializable || row_use == RowUse::Read)) {
+        if !(has_only_transactional_writes && row_use == RowUse::Read) {
             self.txn.commit_at_or_above(current.valid_from).await?;
         }
         Ok(None)

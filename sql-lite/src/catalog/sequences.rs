@@ -17,14 +17,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
-use flotilla_types::{Key, SequenceOp, Write, WriteResult};
+use flotilla_types::{Key, SequenceOp, Timestamp, Write, WriteResult};
 use futures::future::try_join;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 
 use super::Catalog;
+use super::allocated::Allocated;
 use super::transaction::conflict;
 use crate::codec::storage_span;
+use crate::context::Transaction;
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Descriptor, Oid, Sequence, Snapshot, SurvivalGoal};
 
@@ -101,6 +103,8 @@ struct Block {
     /// The counter's value for the last value that was used, and after the block was taken.
     used: i64,
     end: i64,
+    /// The timestamp of the counter's version that covers `end`.
+    written_at: Timestamp,
     /// The number of values that the current statement has taken, in this block and earlier ones. For the block
     /// of a node, its size.
     taken: i64,
@@ -115,11 +119,11 @@ impl Block {
         self.key == *key && self.increment == sequence.increment
     }
 
-    /// Returns the counter's value for the next value in the block, if there is one.
-    fn take(&mut self) -> Option<i64> {
+    /// Returns the counter's value for the next value in the block, if there is one, and `written_at`.
+    fn take(&mut self) -> Option<(i64, Timestamp)> {
         (self.used != self.end).then(|| {
             self.used += self.increment;
-            self.used
+            (self.used, self.written_at)
         })
     }
 }
@@ -164,10 +168,10 @@ impl Sequences {
         snapshot: &Snapshot,
         expected: usize,
         deadline: Duration,
-    ) -> Result<i64> {
+    ) -> Result<Allocated<i64>> {
         let (id, placement) = (sequence.header.id, Placement::of(sequence, snapshot));
         loop {
-            let counter = if placement.is_cached_per_node {
+            let (counter, written_at) = if placement.is_cached_per_node {
                 self.next_counter_of_node(sequence, placement, snapshot, deadline).await?
             } else {
                 self.next_counter(sequence, placement, expected, deadline).await?
@@ -181,7 +185,7 @@ impl Sequences {
                     self.blocks.retain(|id, _| exists(id));
                 }
                 self.last = Some(id);
-                return Ok(value);
+                return Ok(Allocated::new(value, written_at));
             }
             let end = self.blocks.remove(&id).map_or(counter, |block| block.end);
             let (word, limit, restart) = match sequence.increment {
@@ -207,7 +211,7 @@ impl Sequences {
         placement: Placement,
         expected: usize,
         deadline: Duration,
-    ) -> Result<i64> {
+    ) -> Result<(i64, Timestamp)> {
         let (key, started) = (counter_key(sequence), self.catalog.router().clock().mono());
         let (mut taken, mut is_fast) = (0, placement.has_regions);
         if let Some(block) = self.blocks.get_mut(&sequence.header.id).filter(|block| block.is_of(sequence, &key)) {
@@ -222,13 +226,13 @@ impl Sequences {
         let wanted = if left > 0 { left } else { taken / 2 };
         let size = if is_fast { sequence.cache.max(wanted.min(BLOCK_MAX)) } else { sequence.cache };
         let mut block = self.allocate(sequence, placement, size, deadline).await?;
-        let (now, used) = (self.catalog.router().clock().mono(), block.used);
+        let (now, first) = (self.catalog.router().clock().mono(), (block.used, block.written_at));
         let value_time = SLOW_VALUE_TIME + now.saturating_sub(started) * SLOW_VALUE_ROUND_TRIPS;
         let size = u32::try_from(block.taken).unwrap_or(u32::MAX);
         block.slow_after = now.saturating_add(value_time.saturating_mul(size));
         block.taken = block.taken.saturating_add(taken);
         self.blocks.insert(sequence.header.id, block);
-        Ok(used)
+        Ok(first)
     }
 
     async fn next_counter_of_node(
@@ -237,7 +241,7 @@ impl Sequences {
         placement: Placement,
         snapshot: &Snapshot,
         deadline: Duration,
-    ) -> Result<i64> {
+    ) -> Result<(i64, Timestamp)> {
         let (shared, key) = (self.catalog.sequences().block(sequence.header.id, snapshot), counter_key(sequence));
         let mut slot = shared.lock().await;
         let (now, mut size) = (self.catalog.router().clock().mono(), RESERVED_ACROSS_REGIONS);
@@ -250,7 +254,8 @@ impl Sequences {
             }
         }
         let block = self.allocate(sequence, placement, limit_to_share(sequence, size), deadline).await?;
-        Ok(slot.insert(Block { slow_after: now + NODE_BLOCK_TIME, ..block }).used)
+        let block = slot.insert(Block { slow_after: now + NODE_BLOCK_TIME, ..block });
+        Ok((block.used, block.written_at))
     }
 
     /// Takes up to `size` values from the counter. The first of them counts as used.
@@ -268,19 +273,20 @@ impl Sequences {
         let across_regions = always_reserves.then(|| limit_to_share(sequence, RESERVED_ACROSS_REGIONS));
         let ahead = Some(RESERVED_VALUES.max(across_regions.unwrap_or(0))).filter(fits).unwrap_or(0) * increment;
         let op = SequenceOp::Advance { by: size * increment, ahead, always_reserves };
-        let WriteResult::Number(end) = self.write(Write::Sequence { key: key.clone(), op }, deadline).await? else {
+        let advance = Write::Sequence { key: key.clone(), op };
+        let (WriteResult::Number(end), written_at) = self.write(advance, deadline).await? else {
             return Err(SqlError::internal("an increment returned no number"));
         };
         self.check_not_replaced(sequence, deadline).await?;
         let (used, is_cached) = (end - (size - 1) * increment, sequence.cache > 1);
-        Ok(Block { key, increment, used, end, taken: size, slow_after: Duration::ZERO, is_cached })
+        Ok(Block { key, increment, used, end, written_at, taken: size, slow_after: Duration::ZERO, is_cached })
     }
 
-    /// Applies a write to a counter.
-    async fn write(&self, write: Write, deadline: Duration) -> Result<WriteResult> {
+    /// Applies a write to a counter. Returns the result, and the timestamp of the counter's newest version.
+    async fn write(&self, write: Write, deadline: Duration) -> Result<(WriteResult, Timestamp)> {
         let router = self.catalog.router();
         match router.write(router.request_id()?, write, deadline).await {
-            Ok((result, _)) => Ok(result),
+            Ok(written) => Ok(written),
             // At worst some values are skipped. The statement itself has certainly failed.
             Err(KvError::Ambiguous { message }) => Err(error!(SYSTEM_ERROR, "could not update a sequence: {message}")),
             Err(KvError::Invalid { .. }) => {
@@ -324,7 +330,7 @@ impl Sequences {
         value: i64,
         is_called: bool,
         deadline: Duration,
-    ) -> Result<()> {
+    ) -> Result<Allocated<i64>> {
         let Sequence { header, min, max, increment, .. } = sequence;
         if !(min..=max).contains(&&value) {
             let name = &header.name;
@@ -336,18 +342,19 @@ impl Sequences {
         let counter = counter_of(sequence, i128::from(value) - i128::from(if is_called { 0 } else { *increment }))?;
         self.blocks.remove(&header.id);
         let put = Write::Put { key: counter_key(sequence), value: encode(counter) };
-        self.write(put, deadline).await?;
+        let (_, counter_at) = self.write(put, deadline).await?;
         // The two writes need not be atomic, because the second one never changes the next value.
         let behind = if *increment > 0 { i64::MIN } else { i64::MAX };
         let uncalled = encode(if is_called { behind } else { counter });
-        self.write(Write::Put { key: uncalled_key(sequence), value: uncalled }, deadline).await?;
+        let (_, uncalled_at) =
+            self.write(Write::Put { key: uncalled_key(sequence), value: uncalled }, deadline).await?;
         // Other nodes use up their blocks, as other sessions do with `CACHE` in PostgreSQL.
         self.catalog.sequences().0.lock().remove(&header.id);
         self.check_not_replaced(sequence, deadline).await?;
         if is_called {
             self.current.insert(header.id, value);
         }
-        Ok(())
+        Ok(Allocated::new(value, counter_at.max(uncalled_at)))
     }
 
     /// Implements `currval`.
@@ -396,7 +403,7 @@ pub(crate) async fn advance_sequence(
     let (key, increment, mut has_advanced) = (counter_key(sequence), i128::from(sequence.increment), false);
     let end = i128::from(if increment > 0 { sequence.max } else { sequence.min });
     loop {
-        let expected = read_counter(router, key.clone(), deadline).await?;
+        let (expected, _) = read_counter(router, key.clone(), deadline).await?;
         let next = value_of(sequence, expected) + increment;
         let distances = values.iter().map(|value| (i128::from(*value) - next) * increment.signum());
         let reach = 0..=((end - next) * increment.signum()).div_euclid(2);
@@ -413,22 +420,24 @@ pub(crate) async fn advance_sequence(
     }
 }
 
-/// Reads a counter from its leaseholder's memory. The stored value may include reserved values.
-async fn read_counter(router: &Router, key: Key, deadline: Duration) -> Result<i64> {
+/// Reads a counter from its leaseholder's memory, because the stored value may include reserved values. Also returns
+/// the timestamp of the stored value.
+async fn read_counter(router: &Router, key: Key, deadline: Duration) -> Result<(i64, Timestamp)> {
     let op = SequenceOp::Advance { by: 0, ahead: 0, always_reserves: false };
     let read = Write::Sequence { key, op };
     match router.write(router.request_id()?, read, deadline).await {
-        Ok((WriteResult::Number(counter), _)) => Ok(counter),
+        Ok((WriteResult::Number(counter), at)) => Ok((counter, at)),
         Ok(_) => Err(SqlError::internal("the read of a counter returned no number")),
         Err(KvError::Ambiguous { message }) => Err(error!(SYSTEM_ERROR, "could not read a sequence: {message}")),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Reads the `last_value` and `is_called` of a sequence.
-pub(crate) async fn sequence_state(router: &Router, sequence: &Sequence, deadline: Duration) -> Result<(i64, bool)> {
-    let read = |key| read_counter(router, key, deadline);
-    let (counter, uncalled) = try_join(read(counter_key(sequence)), read(uncalled_key(sequence))).await?;
+/// Reads the `last_value` and `is_called` of a sequence. `txn` then commits above the write of that value.
+pub(crate) async fn sequence_state(txn: &Transaction, sequence: &Sequence) -> Result<(i64, bool)> {
+    let read = |key| read_counter(txn.router(), key, txn.deadline());
+    let ((counter, at), (uncalled, _)) = try_join(read(counter_key(sequence)), read(uncalled_key(sequence))).await?;
+    txn.commit_at_or_above(at).await?;
     let (last, min, max) = (value_of(sequence, counter), i128::from(sequence.min), i128::from(sequence.max));
     let is_called = counter != uncalled && if sequence.increment > 0 { last >= min } else { last <= max };
     let value = if is_called { last } else { last + i128::from(sequence.increment) };

@@ -399,13 +399,22 @@ impl TxnCatalog {
         self.0.view.lock().newer_tables.is_some()
     }
 
+    /// Returns whether only the transaction's reads and guards depend on its read timestamp.
+    pub(super) fn may_move_snapshot(&self) -> bool {
+        let view = self.0.view.lock();
+        self.0.as_of.is_none() && !view.keeps_snapshot && view.newer_tables.is_none()
+    }
+
     /// Prepares the use of a table whose descriptor may be newer than the snapshot. Returns a new substitute if the
     /// statement must use that instead, for which it may call [`Self::plan_again`].
     pub(crate) async fn prepare_use(&self, id: Oid, row_use: RowUse) -> Result<Option<Arc<Table>>> {
         let (newer_tables, request) = {
             let view = self.0.view.lock();
             let (Some(newer_tables), Some(current)) = (&view.newer_tables, &view.base) else { return Ok(None) };
-            let Some(table) = view.with_changes().table(id).cloned() else { return Ok(None) };
+            let Some(table) = view.with_changes().table(id).cloned() else {
+                newer_tables.note_use(id, current);
+                return Ok(None);
+            };
             if view.keeps_snapshot {
                 newer_tables.fix_snapshot();
             }

@@ -357,6 +357,11 @@ impl Transaction {
         Ok(self.0.state.lock().await.txn()?.continue_statement()?)
     }
 
+    /// Returns [`Txn::has_reads`].
+    pub(crate) async fn has_reads(&self) -> bool {
+        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::has_reads)
+    }
+
     /// Returns [`Txn::uses_local_limits`].
     pub(crate) async fn uses_local_limits(&self) -> bool {
         self.0.state.lock().await.txn.as_ref().is_some_and(Txn::uses_local_limits)

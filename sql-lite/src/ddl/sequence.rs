@@ -104,7 +104,7 @@ pub(super) async fn change(editor: &mut Editor<'_>, id: Oid, ty: Option<Type>, o
     if first.is_none() && progression(&new) != progression(&old) {
         // The open transactions that use the sequence may draw more values while this waits for them.
         editor.lock(id, LockMode::AccessExclusive).await?;
-        let (last, is_called) = sequence_state(editor.txn().router(), &old, editor.txn().deadline()).await?;
+        let (last, is_called) = sequence_state(editor.txn(), &old).await?;
         check_within("RESTART", last, &new)?;
         // A counter that has reached a bound may have run past it. One that runs in both directions repeats values.
         let is_at_bound = is_called && [old.min, old.max][usize::from(old.increment > 0)] == last;

@@ -391,6 +391,6 @@ pub(crate) async fn last_value(sequence: &Sequence, env: &Environment, txn: &Tra
     if !may(Privilege::Select) && !may(Privilege::Usage) {
         return Ok(Datum::Null);
     }
-    let (value, is_called) = sequence_state(txn.router(), sequence, txn.deadline()).await?;
+    let (value, is_called) = sequence_state(txn, sequence).await?;
     Ok(is_called.then_some(value).into())
 }

@@ -1,8 +1,9 @@
 //! Keeps new rows from getting the row ids and sequence values of restored rows.
 //!
-//! Counters are not transactional. A transaction can increment one and then commit at its earlier read timestamp, so a
-//! snapshot between the two has the row but not the increment. This module therefore looks up the values in use in
-//! the restored indexes. It changes only descriptors, so a restore can repeat it.
+//! A commit follows the increments of its own session (ADR 0105). A snapshot can still have a row without its increment
+//! if a node of 0.1 coordinated the transaction, or if the client took the value in another session. This module
+//! therefore looks up the values in use in the restored indexes. It changes only descriptors, so a restore can repeat
+//! it.
 //!
 //! Row ids come from one counter per cluster, of which the nodes cache blocks. Raising that counter would not affect
 //! the cached blocks, so each restored table gets a [`Table::row_id_offset`] instead.

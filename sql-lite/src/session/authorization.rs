@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use flotilla_kv::KvError;
 use flotilla_system::auth::audit::SQL_ACTION;
 use flotilla_system::auth::{self, is_builtin};
 
 use super::shared::Shared;
 use crate::catalog::TxnCatalog;
-use crate::context::{Environment, Identity, LaterCatalog, SessionState};
+use crate::context::{Environment, Identity, LaterCatalog, SessionState, Transaction};
 use crate::error::{Result, SqlError, SqlState, error};
 
 impl Shared {
@@ -124,8 +125,11 @@ fn role_conflict(role: &str, change: &str) -> SqlError {
 ///
 /// Only committed memberships count here. The commit checks the right to those that the transaction has granted, and
 /// the transaction may revoke its own.
-#[derive(Default)]
-pub(super) struct WriterRoles(BTreeMap<Identity, Memberships>);
+pub(super) struct WriterRoles {
+    /// The node's roles from before the transaction's snapshot.
+    initial: Arc<auth::Catalog>,
+    used: BTreeMap<Identity, Memberships>,
+}
 
 #[derive(Default)]
 struct Memberships {
@@ -137,14 +141,30 @@ struct Memberships {
     inherited: BTreeMap<String, BTreeSet<String>>,
 }
 
+impl Memberships {
+    /// Returns a role that `identity` has used, but does not have in `roles`.
+    fn missing_in<'a>(&'a self, identity: &'a Identity, roles: &auth::Catalog) -> Option<&'a str> {
+        let user = identity.current_user()?;
+        if self.is_committed && identity.check(roles).is_err() {
+            return Some(&**user);
+        }
+        let mut inherited = self.inherited.iter().flat_map(|(member, all)| all.iter().map(move |it| (member, it)));
+        inherited.find(|(member, role)| !roles.is_member(member, role)).map(|(_, role)| role.as_str())
+    }
+}
+
 impl WriterRoles {
+    pub(super) fn new(session: &Shared) -> Self {
+        Self { initial: session.node.roles.current(), used: BTreeMap::new() }
+    }
+
     /// Adds the roles with which a statement is about to write.
     pub(super) fn add(&mut self, env: &Environment) {
         if is_builtin(env.login_user()) && is_builtin(&env.user) {
             return;
         }
         let (identity, version) = (&env.settings.identity, env.roles.is_committed().then(|| env.roles.version()));
-        let held = self.0.entry(identity.clone()).or_default();
+        let held = self.used.entry(identity.clone()).or_default();
         if std::mem::replace(&mut held.version, version) == version && version.is_some() {
             return;
         }
@@ -157,16 +177,19 @@ impl WriterRoles {
         }
     }
 
+    /// Makes `txn` commit at the current time if it has written with a role that was created or granted after it
+    /// began. The node's cache does not have the timestamp of that change.
+    pub(super) async fn commit_after_grants(&self, txn: &Transaction) -> Result<()> {
+        if self.used.iter().any(|(identity, held)| held.missing_in(identity, &self.initial).is_some()) {
+            txn.commit_at_or_above(txn.router().clock().now().map_err(KvError::from)?).await?;
+        }
+        Ok(())
+    }
+
     /// Fails with a retryable error if the user has lost one of the roles. If it was needed, the retry is denied.
     pub(super) fn check(&self, session: &Shared) -> Result<()> {
-        let revoked = self.0.iter().find_map(|(identity, held)| {
-            let (roles, user) = (session.node.roles.current(), identity.current_user()?);
-            if held.is_committed && identity.check(&roles).is_err() {
-                return Some(&**user);
-            }
-            let mut inherited = held.inherited.iter().flat_map(|(member, all)| all.iter().map(move |it| (member, it)));
-            inherited.find(|(member, role)| !roles.is_member(member, role)).map(|(_, role)| role.as_str())
-        });
+        let revoked =
+            self.used.iter().find_map(|(identity, held)| held.missing_in(identity, &session.node.roles.current()));
         let Some(role) = revoked else { return Ok(()) };
         let error = role_conflict(role, "revoked");
         session.login.auditor.deny(SQL_ACTION, &error.message, Some("COMMIT"));

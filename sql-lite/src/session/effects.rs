@@ -71,7 +71,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             check_may_advance(sequence, "nextval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             let (expected, deadline) = (context.listed_rows, context.txn().deadline());
-            Ok(session.sequences.lock().await.next_value(sequence, &env.snapshot, expected, deadline).await?.into())
+            let next = session.sequences.lock().await.next_value(sequence, &env.snapshot, expected, deadline).await?;
+            Ok(next.use_in(&context.catalog).await?.into())
         }
         (Effect::CurrVal, [id]) => {
             let sequence = find_sequence(id, &[Privilege::Usage, Privilege::Select], env)?;
@@ -89,8 +90,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             check_may_advance(sequence, "setval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             let (is_called, deadline) = (rest.first().is_none_or(Datum::is_true), context.txn().deadline());
-            session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, deadline).await?;
-            Ok(value.clone())
+            let set = session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, deadline).await?;
+            Ok(set.use_in(&context.catalog).await?.into())
         }
         (Effect::AdvisoryLock { shared, transactional, wait }, key) => {
             let (key, txn) = (advisory_key(key)?, context.txn());
@@ -124,7 +125,10 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             let id = match known {
                 Some(id) => id,
                 None if !assigns && !context.catalog.has_written_anything() => return Ok(Datum::Null),
-                None => Box::pin(session.node.catalog.allocate_transaction_id(context.txn().deadline())).await?,
+                None => {
+                    let id = Box::pin(session.node.catalog.allocate_transaction_id(context.txn().deadline())).await?;
+                    id.use_in(&context.catalog).await?
+                }
             };
             session.activity.lock().transaction_id = Some(id);
             Ok(if is_xid8 { system::from_number(id.cast_unsigned(), BaseType::Xid8) } else { id.into() })

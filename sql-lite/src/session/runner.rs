@@ -458,6 +458,7 @@ async fn commit_work(
     context.txn().set_limits(limits);
     work.apply_fence(session).await?;
     work.writer_roles.check(session)?;
+    work.writer_roles.commit_after_grants(context.txn()).await?;
     work.changed_roles = work.catalog.roles().has_changes();
     let prepare = async {
         context.catalog.await_delayed_window().await?;

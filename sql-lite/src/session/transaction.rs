@@ -90,7 +90,7 @@ impl Work {
             deferred: DeferredChecks::default(),
             schema_changes: SchemaChanges::new(session.node.ddl.clone()),
             changed_roles: false,
-            writer_roles: WriterRoles::default(),
+            writer_roles: WriterRoles::new(session),
             later: None,
             fences: Fences::default(),
             is_historical: as_of.is_some(),

@@ -74,7 +74,8 @@ impl Maintenance {
         for key in [stored.name.span().start, log.start, log.end].iter().filter(|_| !self.has_split) {
             let range = router.owner(key, deadline).await?;
             if range.span.start != *key || range.split_expiry != SplitExpiry::NEVER {
-                let ids = router.reserve_ids(&keys::range_id_counter(), Router::FIRST_RANGE_ID, 1, deadline).await?;
+                let (ids, _) =
+                    router.reserve_ids(&keys::range_id_counter(), Router::FIRST_RANGE_ID, 1, deadline).await?;
                 router.split(key, RangeId(ids.start), deadline).await?;
             }
         }

@@ -196,7 +196,7 @@ impl Lease {
         loop {
             // The counter is truncated, so an id is used again after 2^32 allocations in the cluster.
             let id =
-                StorageId(catalog.temporary_lease().storage_ids.allocate(&router, 1, deadline).await?.start as u32);
+                StorageId(catalog.temporary_lease().storage_ids.allocate(&router, 1, deadline).await?.0.start as u32);
             if id != MOVE_MARKERS {
                 return Ok(id);
             }

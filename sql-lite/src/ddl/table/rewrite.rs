@@ -200,7 +200,8 @@ pub(super) async fn rewrite(
         let mut row = convert(&sources, old_row, context).await?;
         if needs_row_ids && row_ids.is_empty() {
             block_size = ROW_IDS_MAX.min(block_size * 8);
-            row_ids = context.catalog.catalog().allocate_row_ids(block_size, context.txn().deadline()).await?;
+            let block = context.catalog.catalog().allocate_row_ids(block_size, context.txn().deadline()).await?;
+            row_ids = block.use_in(&context.catalog).await?;
         }
         if let Some(allocated) = row_ids.next() {
             // `drop_primary_key` has inserted the hidden row id as the first column.

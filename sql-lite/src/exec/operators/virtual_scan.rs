@@ -55,7 +55,7 @@ impl<'p> WholeScan<'p> {
     async fn compute(&mut self, runtime: &mut Runtime<'p>) -> Result<Rows> {
         let (env, txn) = (runtime.env(), runtime.context.txn());
         let computed = if let Some(Descriptor::Sequence(sequence)) = env.snapshot.get(self.table) {
-            let (last_value, is_called) = sequence_state(txn.router(), sequence, txn.deadline()).await?;
+            let (last_value, is_called) = sequence_state(txn, sequence).await?;
             vec![vec![last_value.into(), Datum::Int(0), is_called.into()]]
         } else {
             let unknown = || SqlError::internal(format!("there is no virtual table {}", self.table));

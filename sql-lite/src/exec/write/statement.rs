@@ -232,7 +232,8 @@ impl RowIds {
             if self.unused.is_empty() {
                 self.block_size = (self.block_size * 2).clamp(1, ROW_IDS_MAX);
                 let deadline = context.txn().deadline();
-                self.unused = context.catalog.catalog().allocate_row_ids(self.block_size, deadline).await?;
+                let block = context.catalog.catalog().allocate_row_ids(self.block_size, deadline).await?;
+                self.unused = block.use_in(&context.catalog).await?;
             }
             let allocated = self.unused.next().ok_or_else(|| SqlError::internal("no row id was allocated"))?;
             row[0] = target.table.row_id(allocated).into();

@@ -71,12 +71,15 @@ fn a_serializable_transaction_that_has_missed_rows_commits_only_before_their_cre
     with_stack(|| {
         let (mut sql, _, old) = with_sessions();
         let creator = sql.connect(3);
-        // Each reads what the other writes only in the second round.
-        for (rows, commits) in [("VALUES (1)", true), ("TABLE flag", false)] {
+        // Each reads what the other writes only in the second round. In the third, a row would precede its table.
+        for (rows, target, commits) in
+            [("VALUES (1)", "flag", true), ("TABLE flag", "flag", false), ("VALUES (1)", "t", false)]
+        {
             sql.run(&old, "BEGIN; SELECT 1");
             sql.run(&creator, &format!("CREATE TABLE t (k int); INSERT INTO t {rows}"));
             assert_eq!(sql.run(&old, "SELECT count(*) FROM t"), ["0"]);
-            let result = sql.try_run(&old, "INSERT INTO t VALUES (2); UPDATE flag SET n = n + 1; COMMIT");
+            let result =
+                sql.try_run(&old, &format!("INSERT INTO {target} VALUES (2); UPDATE flag SET n = n + 1; COMMIT"));
             assert_eq!(result.err().map(|error| error.state.code()), (!commits).then_some("40001"));
             sql.run(&old, "ROLLBACK; DROP TABLE t");
         }

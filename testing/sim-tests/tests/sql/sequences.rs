@@ -6,6 +6,7 @@ use flotilla_sql_lite::data_span;
 use flotilla_types::Key;
 
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
+use super::round_trips::measure;
 
 /// The number of values that a leaseholder reserves ahead.
 const RESERVED: i64 = 32;
@@ -41,6 +42,25 @@ fn draw(sql: &mut SqlCluster, sessions: &[Connection]) -> (i64, i64) {
     let values: Vec<_> = sessions.iter().cycle().take(20).map(|it| number(sql, it, "SELECT nextval('s')")).collect();
     assert!(values.windows(2).all(|pair| pair[1] == pair[0] + 1), "{values:?}");
     (values[0], values[19])
+}
+
+/// The commit follows the counter's write, but an `INSERT` has read nothing before that.
+#[test]
+fn an_insert_with_a_serial_key_needs_no_refresh() {
+    with_stack(|| {
+        let one_way = Duration::from_millis(10);
+        let mut sql = SqlCluster::with_delay(1, one_way);
+        let session = sql.connect(1);
+        sql.run(&session, "CREATE TABLE t (k serial PRIMARY KEY); CREATE TABLE u (k int PRIMARY KEY)");
+        for name in ["t", "t_k_seq", "u"] {
+            move_to_remote_range(&mut sql, &session, name);
+        }
+        sql.cluster.run_for(Duration::from_secs(8));
+        let inserts = "BEGIN; INSERT INTO t DEFAULT VALUES; INSERT INTO u VALUES (lastval()); COMMIT";
+        let time = (0..5).map(|_| measure(&mut sql, &session, inserts.to_owned())).min().unwrap();
+        // The counter and the commit each wait for consensus, and each key is locked.
+        assert_eq!(time.div_duration_f64(2 * one_way).round() as u32, 6);
+    });
 }
 
 #[test]

@@ -6,4 +6,5 @@ mod harness;
 mod localities;
 mod publishing;
 mod table;
+mod timestamps;
 mod user_types;
