@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use flotilla_node::config::GatewayConfig;
 use flotilla_proto::v1::{self, backups_client::BackupsClient};
@@ -51,7 +52,11 @@ async fn keys_and_tables_are_restored_to_a_point_in_time() {
 
     let table = format!("restore DIR --table t --into u --as-of {}", now.replace(' ', "~"));
     let prefix = format!("restore DIR --prefix a/ --into b/ --as-of {written_at}");
+    let before =
+        format!("restore DIR --prefix a/ --into c/ --json --before {}", written_at.plus(Duration::from_millis(5001)));
     tokio::join!(
+        cli.check(&before, 0, r#""as_of":"20"#),
+        cli.check("restore DIR --cluster --before 2001-01-01T00:00:10Z", 2, "covers 2001-01-01T00:00:04.999Z"),
         cli.check(&table, 0, "restored 2 keys"),
         cli.check(&prefix, 0, "succeeded"),
         cli.check("restore DIR --from a --to b", 1, "the destination is not empty"),

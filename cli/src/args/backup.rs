@@ -127,6 +127,10 @@ pub struct Restore {
     /// another command printed. Default: the end of the newest backup.
     #[arg(long, value_name = "WHEN", value_parser = parse_time)]
     pub as_of: Option<Timestamp>,
+    /// Restore a time just over 5 s before WHEN, which has no write that was sent at or after WHEN. Use it to undo a
+    /// mistake: a transaction can commit at an earlier time than that of its statements. Formats as for --as-of.
+    #[arg(long, value_name = "WHEN", value_parser = parse_time, conflicts_with = "as_of")]
+    pub before: Option<Timestamp>,
     /// Leave out the regions of SQL databases and the localities of tables, for a cluster that lacks those regions.
     /// Rows that were confined to a region can then be stored on any node.
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use flotilla_client::json::field::time;
 use flotilla_client::{BackupKind, Client, RestoreOptions, RestoreTarget, ScheduleOptions};
 use flotilla_proto::v1::{self, JobState};
+use flotilla_types::{CLOSED_TIMESTAMP_LAG, Timestamp};
 use serde_json::{Value, json};
 
 use super::{jobs, list};
@@ -15,6 +16,11 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{Output, print_stderr, size};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Maximum time by which a commit timestamp precedes the arrival of the transaction's last write. Ranges enforce it,
+/// because they place every write above their closed timestamp (docs/design/transactions.md, "Commit timestamps").
+const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
+// HAZARD: the difference must cover the steps in which a closed timestamp advances, and the offset between clocks.
+const _: () = assert!(CLOSED_TIMESTAMP_LAG.as_millis() + 2000 <= COMMIT_AGE_MAX.as_millis());
 const BACKUP_COLUMNS: [&str; 6] = ["kind", "from", "to", "size", "schedule", "damage"];
 const SCHEDULE_COLUMNS: [&str; 9] =
     ["schedule", "every", "full_every", "retain", "last_backup", "last_job", "next_run", "overdue", "url"];
@@ -23,11 +29,11 @@ pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Ou
     match command {
         BackupCommand::Create { location, incremental, no_wait } => {
             let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
-            report_job(client, &client.create_backup(location, kind).await?, no_wait, output).await
+            report_job(client, &client.create_backup(location, kind).await?, None, no_wait, output).await
         }
         BackupCommand::Ls { location } => list_backups(client.backups(location).await?, output),
         BackupCommand::Verify { location, as_of, no_wait } => {
-            report_job(client, &client.verify_backups(location, as_of).await?, no_wait, output).await
+            report_job(client, &client.verify_backups(location, as_of).await?, None, no_wait, output).await
         }
         BackupCommand::Schedule(command) => schedule(client, command, output).await,
     }
@@ -44,24 +50,42 @@ pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<
         },
         _ => RestoreTarget::Span(args.encoding.span(&args.span)?),
     };
-    let options = RestoreOptions { as_of: args.as_of, without_localities: args.without_localities };
-    report_job(client, &client.restore(args.location, target, options).await?, args.no_wait, output).await
+    let as_of = args.as_of.or(args.before.map(time_before));
+    let options = RestoreOptions { as_of, without_localities: args.without_localities };
+    report_job(client, &client.restore(args.location, target, options).await?, as_of, args.no_wait, output).await
 }
 
-/// Prints a job that has just started, or waits for it and prints its result.
+/// Returns a timestamp below the commit of every write that arrived at or after `time`. It is a whole millisecond, so
+/// that `--as-of` restores the same state from the time that the job prints.
+fn time_before(time: Timestamp) -> Timestamp {
+    let wall = time.minus(COMMIT_AGE_MAX).wall.saturating_sub(1);
+    Timestamp::from_wall(wall - wall % 1_000_000)
+}
+
+/// Prints a job that has just started, or waits for it and prints its result. `as_of` is the time that was chosen for
+/// a restore.
 async fn report_job(
     client: &Client,
     job: &v1::Job,
+    as_of: Option<Timestamp>,
     no_wait: bool,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
+    let print_state = |job: &v1::Job, output: &mut Output<'_>| {
+        let mut object = flotilla_client::json::job(job);
+        if let Some(as_of) = as_of {
+            object["as_of"] = time(as_of.wall).into();
+        }
+        output.result(&object, || jobs::state_line(job))
+    };
     if no_wait {
-        return jobs::print_state(job, output).map(|()| Outcome::Done);
+        return print_state(job, output).map(|()| Outcome::Done);
     }
     if !output.json {
         print_stderr(&format!("waiting for job {}, which continues if you press Ctrl-C", job.job_id));
     }
-    let job = jobs::follow(client, job.job_id, output).await?;
+    let job = jobs::follow(client, job.job_id, output.json).await?;
+    print_state(&job, output)?;
     let succeeded = job.state() == JobState::Succeeded;
     if succeeded && !output.json {
         output.result(&(), || job.status)?;

@@ -33,17 +33,19 @@ pub(crate) async fn run(client: &Client, command: JobsCommand, output: &mut Outp
     Ok(Outcome::Done)
 }
 
-/// Runs [`follow`]. The outcome is negative unless the job succeeded.
+/// Runs [`follow`], and prints the final state. The outcome is negative unless the job succeeded.
 pub(crate) async fn wait(client: &Client, id: u64, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    Ok(Outcome::of(follow(client, id, output).await?.state() == JobState::Succeeded))
+    let job = follow(client, id, output.json).await?;
+    print_state(&job, output)?;
+    Ok(Outcome::of(job.state() == JobState::Succeeded))
 }
 
-/// Waits for a job to finish, prints its final state, and returns it.
+/// Waits for a job to finish, and returns it.
 ///
 /// Progress goes to standard error: as a bar on a terminal, as one line per change elsewhere, and not at all with
 /// `--json`.
-pub(super) async fn follow(client: &Client, id: u64, output: &mut Output<'_>) -> Result<v1::Job, Failure> {
-    let (bar, json, mut shown) = (progress::percent_bar(output.json), output.json, None);
+pub(super) async fn follow(client: &Client, id: u64, json: bool) -> Result<v1::Job, Failure> {
+    let (bar, mut shown) = (progress::percent_bar(json), None);
     let show_progress = |job: &v1::Job| {
         let is_working = job.state() == JobState::Running && !job.status.is_empty();
         let status = if is_working { job.status.clone() } else { job_state(job) };
@@ -57,12 +59,14 @@ pub(super) async fn follow(client: &Client, id: u64, output: &mut Output<'_>) ->
     };
     let job = client.wait_for_job(id, show_progress).await;
     bar.finish_and_clear();
-    let job = job?;
-    print_state(&job, output)?;
-    Ok(job)
+    Ok(job?)
 }
 
-pub(super) fn print_state(job: &v1::Job, output: &mut Output<'_>) -> Result<(), Failure> {
+fn print_state(job: &v1::Job, output: &mut Output<'_>) -> Result<(), Failure> {
+    output.result(&json::job(job), || state_line(job))
+}
+
+pub(super) fn state_line(job: &v1::Job) -> String {
     let error = job.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-    output.result(&json::job(job), || format!("job {} ({}): {}{error}", job.job_id, job.description, job_state(job)))
+    format!("job {} ({}): {}{error}", job.job_id, job.description, job_state(job))
 }
