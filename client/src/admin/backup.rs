@@ -30,7 +30,8 @@ pub enum BackupKind {
 /// The optional arguments of [`Client::restore`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// The time to restore, or `None` for the end of the newest backup.
+    /// The time to restore, or `None` for the end of the newest backup. To leave out a write, choose a time more than
+    /// five seconds before it was sent: a transaction can commit below the time of its writes.
     pub as_of: Option<Timestamp>,
     /// Whether to leave out the regions of SQL databases and the localities of tables. Otherwise the job fails if the
     /// cluster cannot satisfy them.

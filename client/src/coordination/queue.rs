@@ -224,8 +224,7 @@ impl Queue {
 }
 
 impl Txn {
-    /// Adds tasks to a queue when the transaction commits, and returns their ids. Commit within five seconds, or the
-    /// commit may fail with `RETRY_TXN`.
+    /// Adds tasks to a queue when the transaction commits, and returns their ids.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`].

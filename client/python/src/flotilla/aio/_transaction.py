@@ -191,7 +191,7 @@ class Transaction:
         return (await self._step(TxnRequest(increment=kv_pb2.TransactIncrement(key=to_bytes(key), by=by)))).number
 
     async def enqueue(self, queue: str, payload: Data, *, delay: float = 0, max_attempts: int = 5) -> bytes:
-        """Adds a task if the transaction commits, which it should within five seconds. See `Queue.enqueue`."""
+        """Adds a task if the transaction commits. See `Queue.enqueue`."""
         enqueue = kv_pb2.TxnEnqueue(queue=queue, tasks=to_new_tasks([payload], delay, max_attempts))
         return (await self._step(TxnRequest(enqueue=enqueue))).enqueued.task_ids[0]
 
