@@ -327,11 +327,6 @@ impl Transaction {
         self.0.has_lost_lock.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the transaction can take another step without a rollback.
-    pub(crate) async fn is_usable(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::is_usable)
-    }
-
     /// Returns whether a statement has written more than one batch, with [`Self::stream_writes`].
     pub(crate) fn has_streamed(&self) -> bool {
         self.0.has_streamed.load(Ordering::Relaxed)
