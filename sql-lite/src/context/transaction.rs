@@ -327,6 +327,12 @@ impl Transaction {
         self.0.has_lost_lock.load(Ordering::Relaxed)
     }
 
+    /// Sets [`Self::has_lost_lock`] for a table lock, and returns the error of the statement.
+    pub(crate) fn report_lost_table_lock(&self) -> SqlError {
+        self.0.has_lost_lock.store(true, Ordering::Relaxed);
+        error!(SERIALIZATION_FAILURE, "could not serialize access: the transaction has lost a table lock")
+    }
+
     /// Returns whether a statement has written more than one batch, with [`Self::stream_writes`].
     pub(crate) fn has_streamed(&self) -> bool {
         self.0.has_streamed.load(Ordering::Relaxed)

@@ -23,6 +23,8 @@ fn schedules_that_have_found_bugs_pass() {
         "c=none a-lock=advisory-xact,advisory-session b-lock=advisory-xact event=pause-a moment=before-commit",
         "parent=homed a=move-parent b=delete-parent",
         "parent=global a=insert-parent-and-child a-savepoint=retried b=insert-parent",
+        "a=truncate-and-load a-lock=advisory-xact-shared b=move-child gateways=same event=pause-a moment=commit*",
+        "b=truncate b-lock=table-share-update-exclusive b-savepoint=none,retried event=pause-b moment=commit1",
     ] {
         explore(schedules);
     }

@@ -89,9 +89,11 @@ impl Holder {
     }
 
     /// Makes a shared lock exclusive. The shared lock stays if this fails, even in a deadlock, or is dropped.
-    pub(super) async fn upgrade(&self, id: &LockId, limits: TimeLimits) -> Result<()> {
+    ///
+    /// A holder that an earlier request has left unusable, as after its expiry, counts as a lost lock of `owner`.
+    pub(super) async fn upgrade(&self, id: &LockId, owner: &Transaction, limits: TimeLimits) -> Result<()> {
         self.undo_upgrade().await;
-        let savepoint = self.txn.savepoint().await?;
+        let savepoint = self.txn.savepoint().await.map_err(|_| owner.report_lost_table_lock())?;
         *self.before_upgrade.lock() = Some(savepoint);
         self.txn.set_limits(limits);
         self.txn.lock_keys(vec![key_of(id)?], KeyLock::Absent, Wait::Block).await?;

@@ -393,7 +393,7 @@ impl TxnLocks {
                 holder
             }
         };
-        self.wait_for(&holder, holder.upgrade(id, limits)).await??;
+        self.wait_for(&holder, holder.upgrade(id, &self.0.txn, limits)).await??;
         Ok(holder)
     }
 
