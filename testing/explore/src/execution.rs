@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::fixture::{Fixture, NODES, Query, TIMEOUT};
 use crate::history::{Call, Effect, History, NAMES, Response, RowVersion, Step, Table, show};
 use crate::invariants::{self, Invariant};
-use crate::schedule::{Batches, Event, Gateways, InitialRows, Layout, Moment, Schedule};
+use crate::schedule::{Age, Batches, Event, Gateways, InitialRows, Layout, Moment, Schedule};
 use crate::script::{SUM, Script};
 
 /// The time after which a step counts as blocked: without and with a WAN, and in addition if it may have to wait for a
@@ -168,6 +168,11 @@ impl Execution<'_> {
 
     fn take_turns(&mut self) -> Result<(), String> {
         let step_time = if self.schedule.layout == Layout::Wan { WAN_STEP_TIME } else { STEP_TIME };
+        let mut idle_time = match self.schedule.age {
+            Age::Fresh => None,
+            Age::Certain => Some(Duration::from_millis(300)),
+            Age::Closed => Some(Duration::from_millis(3500)),
+        };
         for name in self.schedule.order.turns() {
             let session = usize::from(name - b'A');
             let Some(client) = self.clients.get_mut(session) else { continue };
@@ -175,6 +180,9 @@ impl Execution<'_> {
             let may_open_window = client.script.locks_tables() && !self.has_waited_for_window();
             let limit = if may_open_window { step_time + WINDOW_LEAD } else { step_time };
             self.report.has_blocked |= !self.wait_for(session, limit);
+            if let Some(time) = idle_time.take_if(|_| session == 0) {
+                self.fixture.cluster.run_for(time);
+            }
         }
         match (0..self.clients.len()).find(|session| !self.wait_for(*session, TIMEOUT)) {
             Some(session) => Err(format!("{} still waits after {TIMEOUT:?}", NAMES[session])),

@@ -79,6 +79,7 @@ dimensions! {
     batches: Batches,
     gateways: Gateways,
     order: Order,
+    age: Age,
     event: Event,
     range: Range,
     moment: Moment,
@@ -264,6 +265,17 @@ impl Order {
             Self::Serial => b"AAAABBBBCCCC",
         }
     }
+}
+
+/// How long all sessions are idle after A has begun.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Age {
+    /// Not at all, so later commits are uncertain for the open snapshots, and may move them.
+    Fresh,
+    /// Longer than the maximum clock offset.
+    Certain,
+    /// Until the open snapshots are below the closed timestamp, and their catalog guards have expired.
+    Closed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

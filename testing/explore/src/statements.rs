@@ -48,7 +48,7 @@ impl Statement {
                     Effect::Join,
                 ),
                 Step::new("SELECT tag FROM parent WHERE code IN (1, 2, 3)", Effect::Read),
-                // A unique index lets the planner leave out the DISTINCT.
+                // A plan that relied on a unique index that is newer than its snapshot would return a duplicate.
                 Step::new("SELECT DISTINCT parent_id FROM child WHERE parent_id = 2", Effect::Read),
             ],
             Self::InsertParent => vec![insert(Parent, &format!("(3, 3, {tag})"))],
