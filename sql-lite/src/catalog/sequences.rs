@@ -437,7 +437,10 @@ async fn read_counter(router: &Router, key: Key, deadline: Duration) -> Result<(
 pub(crate) async fn sequence_state(txn: &Transaction, sequence: &Sequence) -> Result<(i64, bool)> {
     let read = |key| read_counter(txn.router(), key, txn.deadline());
     let ((counter, at), (uncalled, _)) = try_join(read(counter_key(sequence)), read(uncalled_key(sequence))).await?;
-    txn.commit_at_or_above(at).await?;
+    // A counter at zero covers no value. It is usually absent, and `at` is then the current time.
+    if counter != 0 {
+        txn.commit_at_or_above(at).await?;
+    }
     let (last, min, max) = (value_of(sequence, counter), i128::from(sequence.min), i128::from(sequence.max));
     let is_called = counter != uncalled && if sequence.increment > 0 { last >= min } else { last <= max };
     let value = if is_called { last } else { last + i128::from(sequence.increment) };

@@ -399,10 +399,10 @@ impl TxnCatalog {
         self.0.view.lock().newer_tables.is_some()
     }
 
-    /// Returns whether only the transaction's reads and guards depend on its read timestamp.
+    /// Returns whether the current statement has taken the snapshot, and nothing has fixed it.
     pub(super) fn may_move_snapshot(&self) -> bool {
         let view = self.0.view.lock();
-        self.0.as_of.is_none() && !view.keeps_snapshot && view.newer_tables.is_none()
+        self.0.as_of.is_none() && view.may_restart && !view.keeps_snapshot && view.newer_tables.is_none()
     }
 
     /// Prepares the use of a table whose descriptor may be newer than the snapshot. Returns a new substitute if the

@@ -118,6 +118,7 @@ fn a_commit_follows_the_counters_descriptors_and_roles_that_it_has_used() {
             // The node now has a block of row ids.
             ("SELECT 1", "INSERT INTO u VALUES ('old')", false),
             ("SELECT 1", "SELECT txid_current()", true),
+            ("SELECT 1", "SELECT last_value FROM s", false),
             ("SELECT 1", "CREATE TABLE own ()", true),
             ("CREATE TABLE unused ()", "SELECT 1", false),
             ("CREATE TABLE new (k int PRIMARY KEY)", "INSERT INTO new VALUES (1)", true),
@@ -134,6 +135,17 @@ fn a_commit_follows_the_counters_descriptors_and_roles_that_it_has_used() {
             sim.run(&format!("{statement}; INSERT INTO t VALUES ({k}); COMMIT"));
             assert_eq!(committed_at(&mut sim, "t") > before_change, follows, "{change}; {statement}");
         }
+    });
+}
+
+#[test]
+fn nextval_does_not_move_the_snapshot_of_an_earlier_statement() {
+    with_stack(|| {
+        let mut sim = with_tables(RestoreCluster::new());
+        let other = sim.sql.connect(2);
+        sim.run("BEGIN; DECLARE c CURSOR FOR SELECT count(*) FROM t; SELECT pg_sleep(1)");
+        sim.sql.run(&other, "INSERT INTO t VALUES (1)");
+        assert_eq!(sim.run("SELECT nextval('s'); FETCH c"), ["1", "0"]);
     });
 }
 
