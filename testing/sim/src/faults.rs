@@ -12,6 +12,9 @@ use crate::setup::Sites;
 use crate::world::World;
 use crate::world::crash_trigger::{CrashTrigger, Step};
 
+/// How long after its end a fault may still cause errors: leaders are elected, clocks agree again, and locks expire.
+pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(10);
+
 /// A fault that the simulator can inject.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Fault {
@@ -158,10 +161,21 @@ pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault
 }
 
 impl World {
+    /// Records that a fault lasts from now on for `duration`.
+    pub(crate) fn record_fault(&mut self, duration: Duration) {
+        self.faults_end = self.faults_end.max(self.now() + duration);
+    }
+
+    /// Returns whether a fault can have affected work that has run from the time `began` until now.
+    pub(crate) fn is_near_fault(&self, began: Duration) -> bool {
+        began < self.faults_end + RECOVERY_TIME
+    }
+
     /// Starts a fault that will last for `duration`.
     pub(crate) fn inject(&mut self, fault: &Fault, duration: Duration) {
         let now = self.now();
         self.note(&format!("{fault:?} for {:.3} s", duration.as_secs_f64()));
+        self.record_fault(duration);
         let all: Vec<_> = self.hosts.keys().copied().collect();
         match fault {
             Fault::Crash(stores) => {
@@ -307,6 +321,7 @@ impl World {
     pub(crate) fn heal(&mut self) {
         let now = self.now();
         self.note("healed all faults");
+        self.faults_end = self.faults_end.min(now);
         self.network.heal();
         (self.duplicate_rate, self.crash_trigger) = (0.0, None);
         for host in self.hosts.values_mut() {

@@ -230,8 +230,14 @@ fn run_on_this_thread(seed: u64, options: Options) -> Report {
         run.faults_stopped = now >= planned * 2;
         run.run_until(now + Duration::from_secs(5));
     }
-    if run.sql.is_some() && options.seconds >= 60 && run.world.random.random_bool(0.5) {
-        run.isolate_committing_gateway();
+    if run.sql.is_some() && options.seconds >= 60 {
+        if run.world.random.random_bool(0.5) {
+            run.isolate_committing_gateway();
+        } else {
+            // So far, nearly every error has been near a fault, and has been accepted.
+            run.stop_faults();
+            run.run_until(run.world.now() + 2 * faults::RECOVERY_TIME);
+        }
     }
     run.finish()
 }
@@ -598,9 +604,7 @@ impl Run {
     /// The random faults rarely leave the outcome of a commit unknown.
     fn isolate_committing_gateway(&mut self) {
         // The end of another network fault would also end this partition.
-        self.plans.retain(|_, plan| !matches!(plan, Plan::EndFault(_)));
-        self.faults_stopped = true;
-        self.world.heal();
+        self.stop_faults();
         let take_committing = |run: &mut Self| run.sql.as_mut()?.take_committing();
         take_committing(self);
         let next_commit = (0..10_000).find_map(|_| {
@@ -620,6 +624,12 @@ impl Run {
         }
         // The gateway rejects requests until its pings succeed again, which must happen before the checks.
         self.world.network.heal();
+    }
+
+    fn stop_faults(&mut self) {
+        self.plans.retain(|_, plan| !matches!(plan, Plan::EndFault(_)));
+        self.faults_stopped = true;
+        self.world.heal();
     }
 
     fn stop_workloads(&mut self) {

@@ -118,6 +118,8 @@ pub(crate) struct World {
     pub(crate) wan: Option<Duration>,
     /// Base probability that a transactional request is duplicated or delayed (see `send_request`).
     pub(crate) duplicate_rate: f64,
+    /// The time by which all faults so far have ended or will end.
+    pub(crate) faults_end: Duration,
     pub(crate) crash_trigger: Option<CrashTrigger>,
     /// The latest write request that also stages a transaction record.
     staging_call: Option<CallId>,
@@ -181,6 +183,7 @@ impl World {
             network: Network::default(),
             wan: setup.wan,
             duplicate_rate: 0.0,
+            faults_end: Duration::ZERO,
             crash_trigger: None,
             staging_call: None,
             slow_requests: None,
@@ -537,6 +540,7 @@ impl World {
             });
         }
         let down = Duration::from_millis(self.random.random_range(100..7000));
+        self.record_fault(down);
         self.crash(store);
         self.restart(store, down);
     }
@@ -600,6 +604,7 @@ impl World {
         let packet = Packet::Request(call, request);
         if self.random.random_bool(rate / 2.0) {
             self.trace.count("requests delayed");
+            self.record_fault(extra_delay);
             return self.schedule(
                 extra_delay,
                 SimEvent::Arrival { from, to, sent, delay: extra_delay, redeliveries: 0, packet },
@@ -736,6 +741,7 @@ impl World {
         self.outbox.forget(store);
         self.hosts.keys().for_each(|other| self.outbox.doubt(*other, store));
         self.note(&format!("{store} crashes"));
+        self.record_fault(Duration::ZERO);
         // The store's connections break, so its in-flight requests are ambiguous. About half of the callers notice
         // immediately; the others time out.
         let callers: Vec<_> =

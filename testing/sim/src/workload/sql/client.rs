@@ -17,11 +17,12 @@ use super::model::{Outcome, TxnId};
 use crate::services::Services;
 use crate::sql::Recorder;
 
-const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
+const READ_COMMITTED: &str = "read committed";
+const LEVELS: [&str; 3] = [READ_COMMITTED, "repeatable read", "serializable"];
 /// Time limit for a split or the leadership transfers of a step.
 const RANGE_CHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The errors that any statement may have, with their counters.
+/// The errors that any statement may have, with their counters. Some of them [need a fault](Attempt::needs_fault).
 const TRANSIENT_ERRORS: [(SqlState, &str); 6] = [
     (SqlState::SERIALIZATION_FAILURE, "SQL errors 40001 (serialization failure)"),
     (SqlState::DEADLOCK_DETECTED, "SQL errors 40P01 (deadlock)"),
@@ -132,11 +133,31 @@ impl Script {
     }
 }
 
+/// A transaction or a login, as far as it determines which errors are acceptable.
+#[derive(Clone, Copy)]
+struct Attempt {
+    began: Duration,
+    is_read_committed: bool,
+}
+
+impl Attempt {
+    /// Returns whether concurrent transactions alone must never cause `error`.
+    fn needs_fault(self, error: &SqlError) -> bool {
+        match error.state {
+            SqlState::SYSTEM_ERROR | SqlState::STATEMENT_COMPLETION_UNKNOWN | SqlState::DISK_FULL => true,
+            SqlState::SERIALIZATION_FAILURE => self.is_read_committed,
+            _ => false,
+        }
+    }
+}
+
 /// A client with its session.
 pub(super) struct Client {
     id: usize,
     gateway: Gateway,
     session: Session,
+    default_level: &'static str,
+    attempt: Attempt,
     /// The errors that the session's time limits can cause.
     timeouts: Vec<SqlState>,
     pub(super) random: ChaCha8Rng,
@@ -146,7 +167,8 @@ impl Client {
     /// Opens a session with a random isolation level and batch sizes and, if `may_time_out`, sometimes with time limits.
     pub(super) async fn connect(gateway: Gateway, id: usize, may_time_out: bool) -> Result<Self, SqlError> {
         let mut random = ChaCha8Rng::seed_from_u64(gateway.seed);
-        let mut settings = vec![("default_transaction_isolation".to_owned(), draw_level(&mut random).to_owned())];
+        let default_level = draw_level(&mut random);
+        let mut settings = vec![("default_transaction_isolation".to_owned(), default_level.to_owned())];
         let mut timeouts = Vec::new();
         for (name, state) in
             [("statement_timeout", SqlState::QUERY_CANCELED), ("lock_timeout", SqlState::LOCK_NOT_AVAILABLE)]
@@ -173,9 +195,10 @@ impl Client {
         let (user, database, process_id) = ("root".to_owned(), "flotilla".to_owned(), id as i32 + 1);
         let line = format!("connect {settings:?}");
         let options = ConnectOptions { user, database, settings, process_id, ..ConnectOptions::default() };
+        let attempt = Attempt { began: gateway.services.router.clock().mono(), is_read_committed: true };
         let session = gateway.services.sql.connect(options).await;
-        gateway.report(id, &line, session.as_ref().err(), &[]);
-        Ok(Self { id, gateway, session: session?, timeouts, random })
+        gateway.report(id, attempt, &line, session.as_ref().err(), &[]);
+        Ok(Self { id, gateway, session: session?, default_level, attempt, timeouts, random })
     }
 
     pub(super) fn shared(&self) -> MutexGuard<'_, Shared> {
@@ -212,9 +235,13 @@ impl Client {
 
     /// Sends one message. An error that is neither transient nor `expected` is reported as a violation.
     pub(super) async fn query(&mut self, sql: &str, expected: &[SqlState]) -> Result<Recorder, SqlError> {
+        if self.session.status() == TransactionStatus::Idle {
+            let level = sql.strip_prefix("BEGIN ISOLATION LEVEL ").unwrap_or(self.default_level);
+            self.attempt = Attempt { began: self.now(), is_read_committed: level.starts_with(READ_COMMITTED) };
+        }
         let mut recorder = Recorder::default();
         let result = self.session.simple_query(sql, &mut recorder).await;
-        self.gateway.report(self.id, sql, result.as_ref().err(), &[expected, &self.timeouts].concat());
+        self.gateway.report(self.id, self.attempt, sql, result.as_ref().err(), &[expected, &self.timeouts].concat());
         result.map(|()| recorder)
     }
 
@@ -331,7 +358,7 @@ impl Client {
 
 impl Gateway {
     /// Traces a response, and counts or reports its error.
-    fn report(&self, client: usize, request: &str, error: Option<&SqlError>, expected: &[SqlState]) {
+    fn report(&self, client: usize, attempt: Attempt, request: &str, error: Option<&SqlError>, expected: &[SqlState]) {
         let response = error.map_or_else(|| "ok".to_owned(), SqlError::to_string);
         let line = format!("client {client} on {}: {request}: {response}", self.store);
         let mut shared = self.shared.lock();
@@ -341,6 +368,9 @@ impl Gateway {
             if counter(&TRANSIENT_ERRORS).is_none() && !expected.contains(&state) {
                 shared.violations.push(format!("unexpected error of {line}"));
             }
+        }
+        if error.is_some_and(|error| attempt.needs_fault(error)) {
+            shared.fault_errors.push((attempt.began, line.clone()));
         }
         shared.notes.push(format!("SQL {line}"));
     }

@@ -96,6 +96,8 @@ struct Shared {
     counts: Vec<&'static str>,
     violations: Vec<String>,
     build_owners: Vec<(JobId, StoreId)>,
+    /// Errors that are violations unless they were near a fault, each with the start of its transaction.
+    fault_errors: Vec<(Duration, String)>,
 }
 
 /// The state of the SQL workload of one run.
@@ -190,6 +192,11 @@ impl SqlWorkload {
         shared.notes.drain(..).for_each(|line| world.note(&line));
         shared.counts.drain(..).for_each(|name| world.trace.count(name));
         shared.violations.drain(..).for_each(|violation| world.fail(format!("SQL: {violation}")));
+        for (began, line) in shared.fault_errors.drain(..) {
+            if !world.is_near_fault(began) {
+                world.fail(format!("SQL: no fault explains the error of {line}"));
+            }
+        }
         let owners = std::mem::take(&mut shared.build_owners);
         drop(shared);
         for (job, owner) in owners {
