@@ -2,7 +2,7 @@
 """Runs SQLAlchemy's dialect compliance suite with the PostgreSQL dialect, on PostgreSQL and on three Flotilla nodes.
 
 The pass rate is relative to the tests that pass on PostgreSQL. A test may fail only because Flotilla rejects a feature
-as unsupported, or for a reason in `KNOWN_DIFFERENCES`.
+as unsupported.
 """
 
 import argparse
@@ -20,8 +20,6 @@ from harness import INSTALLATIONS, JOBS, Database, Workspace
 
 VERSION = "2.0.59"
 SUITE_TIMEOUT_SECONDS = 3600
-# Patterns for the names of tests, each with the reason why they fail.
-KNOWN_DIFFERENCES = {}
 
 
 def fetch_sources(workspace):
@@ -61,11 +59,11 @@ def run_suite(server, folder, arguments):
     return outcomes
 
 
-def expected_reason(name, message):
+def expected_reason(message):
     """Returns why a test may fail, or None if it may not."""
     if rejected := re.search(r"FeatureNotSupported\) (.*)", message):
         return rejected[1]
-    return next((reason for pattern, reason in KNOWN_DIFFERENCES.items() if re.search(pattern, name)), None)
+    return None
 
 
 def run(arguments, stores):
@@ -77,12 +75,12 @@ def run(arguments, stores):
     tests = [name for name, message in reference.items() if not message]
     require(tests, "no test passes on PostgreSQL")
     failures = {name: message for name in tests if (message := outcomes.get(name, "the test did not run"))}
-    reasons = collections.Counter(expected_reason(name, message) for name, message in failures.items())
+    reasons = collections.Counter(map(expected_reason, failures.values()))
     unexpected = reasons.pop(None, 0)
     for reason, count in reasons.most_common():
         print(f"{count:5}  {reason}")
     for name, message in failures.items():
-        if not expected_reason(name, message):
+        if not expected_reason(message):
             print(f"FAILED {name}: {message[:300]}")
     passed = len(tests) - len(failures)
     counts = f"postgres_passed={len(tests)} passed={passed} pass_percent={100 * passed / len(tests):.1f}"

@@ -1,8 +1,32 @@
-"""The differences that are accepted. Only in `cube_root` do both systems return rows."""
+"""The differences that are accepted. Only in `cube_root` do both systems return rows.
+
+If Flotilla returns rows, PostgreSQL must return them for an equivalent statement. If only Flotilla fails, the cause
+must be present. test_known.py has a wrong result for each difference.
+"""
 
 import re
 
 from expressions import select
+from outcomes import compare
+from tree import node
+
+WEEKDAYS, FRACTIONS = "day|dy|i?d", "ff[1-6]|ms|us"
+
+
+def confirms(difference, run, equivalent):
+    """Returns whether PostgreSQL's outcome of the statement `equivalent` is the one that Flotilla has given."""
+    expected = run(node(None, equivalent)).expected
+    return compare(expected, difference.actual, is_query=False, is_ordered=True) in ("same", "error")
+
+
+def holds(run, condition):
+    return run(select(condition)).expected.rows == [("t",)]
+
+
+def arguments_of(difference, function):
+    """Returns the arguments if the statement is a call of `function`, and otherwise an empty list."""
+    is_call = str(difference.statement).startswith(f'SELECT "{function}"(')
+    return list(difference.statement.parts[1].parts[2].parts[::2]) if is_call else []
 
 
 def evaluation_order(difference, run):
@@ -10,37 +34,55 @@ def evaluation_order(difference, run):
     if difference.statement.kind != "expression" or "INSTEAD" not in difference.kind:
         return False
     operands = [operand for operand in difference.statement.parts[1].descendants() if operand.kind]
-    return any(run(select(operand)).kind == "error" for operand in operands)
+    verdicts = {operand: run(select(operand)) for operand in operands}
+    errors = {operand: verdict.actual.sqlstate for operand, verdict in verdicts.items() if verdict.kind == "error"}
+    if difference.actual.sqlstate in errors.values():
+        return True
+    # The value of an operand that is not evaluated does not matter.
+    equivalent = str(difference.statement)
+    for operand in errors:
+        equivalent = equivalent.replace(str(operand), f"NULL::{operand.kind}")
+    return bool(errors) and confirms(difference, run, equivalent)
 
 
-def overflow_in_postgres(difference, _):
+def overflow_in_postgres(difference, run):
     """PostgreSQL 15 does not notice an overflow or an infinity in these functions, and returns a meaningless value."""
-    is_listed = re.match(r'SELECT "(age|make_interval)"', str(difference.statement))
-    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed
+    causes = [f"NOT isfinite({argument})" for argument in arguments_of(difference, "age")]
+    if arguments := arguments_of(difference, "make_interval"):
+        years, months, weeks, days, hours, minutes, seconds, *_ = (f"abs({it}::numeric)" for it in arguments + [0] * 6)
+        causes.append(f"greatest({years} * 12 + {months}, {weeks} * 7 + {days}) > {2**31 - 1}")
+        causes.append(f"({hours} * 3600 + {minutes} * 60 + {seconds}) * 1e6 > {2**63 - 1}")
+    return difference.kind == "22008 INSTEAD OF SUCCESS" and any(holds(run, cause) for cause in causes)
 
 
-def date_of_timetz(difference, _):
+def date_of_timetz(difference, run):
     """The date in the text of a `timetz` is out of range. PostgreSQL then ignores the time zone."""
     is_listed = re.match(r"SELECT CAST\(' *\d{4,}-.* AS timetz", str(difference.statement))
-    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed and "field value" in difference.actual.message
+    with_date = str(difference.statement).replace(" AS timetz", " AS timestamptz")
+    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed and confirms(difference, run, with_date)
 
 
-def no_overflow(difference, _):
+def no_overflow(difference, run):
     """`avg` and `width_bucket` return a result where one of PostgreSQL's intermediate values overflows."""
-    is_listed = re.match(r'SELECT "?(avg|width_bucket)', str(difference.statement))
-    return difference.kind == "SUCCESS INSTEAD OF 22003" and is_listed
+    equivalent = str(difference.statement).replace("SELECT avg(column1)", "SELECT sum(column1) / count(column1)")
+    if len(arguments := arguments_of(difference, "width_bucket")) == 4:
+        equivalent = "SELECT width_bucket({}::numeric, {}::numeric, {}::numeric, {})".format(*arguments)
+    return difference.kind == "SUCCESS INSTEAD OF 22003" and confirms(difference, run, equivalent)
 
 
 def large_offset(difference, _):
     """A `timetz` cannot be moved to an offset of 16 hours or more. PostgreSQL could not read such a value again."""
-    return difference.kind == "22009 INSTEAD OF SUCCESS" and str(difference.statement).startswith('SELECT "timezone"')
+    if difference.kind != "22009 INSTEAD OF SUCCESS" or not arguments_of(difference, "timezone"):
+        return False
+    offset = re.fullmatch(r"[\d:.]+[+-](\d+)[\d:]*", difference.expected.rows[0][0] or "")
+    return offset and int(offset[1]) >= 16
 
 
 def date_after_timestamps(difference, _):
     """A date after the last timestamp is compared with a timestamp. The date is converted first, which fails."""
-    is_listed = re.search(r"\d{6}-\d\d-\d\d'::date", str(difference.statement))
+    is_late = any(int(year) > 294276 for year in re.findall(r"(\d+)-\d\d-\d\d'::date", str(difference.statement)))
     is_conversion = difference.actual.message == "date out of range for timestamp"
-    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_listed and is_conversion
+    return difference.kind == "22008 INSTEAD OF SUCCESS" and is_late and is_conversion
 
 
 def invalid_datetime(difference, _):
@@ -68,10 +110,20 @@ def mean_time(difference, _):
     return difference.kind == "22007 INSTEAD OF SUCCESS" and re.search(r' [A-FH-Z]MT"$', difference.actual.message)
 
 
-def repeated_field(difference, _):
+def repeated_field(difference, run):
     """A template has the weekday or the fraction of a second twice. PostgreSQL compares the two in different units."""
     messages = difference.expected.message + difference.actual.message
-    return re.search(r'conflicting values for "(day|dy|i?d|ff.|ms|us)"', messages, re.IGNORECASE)
+    conflict = re.search(rf'(?i)conflicting values for "(?:({WEEKDAYS})|{FRACTIONS})"', messages)
+    arguments = arguments_of(difference, "to_date") or arguments_of(difference, "to_timestamp")
+    if not conflict or len(arguments) != 2:
+        return False
+    statement, template = str(difference.statement), str(arguments[1])
+    fields = list(re.finditer(rf"(?i)(?:FM|TM)?(?:{WEEKDAYS if conflict[1] else FRACTIONS})(?:th)?", template))
+    if difference.actual.sqlstate:
+        return difference.actual.sqlstate == "22007" and len(fields) > 1
+    # Quoted text skips as many characters as it has, and a field has at most nine.
+    skipping = [f'{template[: it.start()]}"{"x" * size}"{template[it.end() :]}' for it in fields for size in range(10)]
+    return any(confirms(difference, run, statement.replace(template, other)) for other in skipping)
 
 
 CHECKS = [

@@ -1,15 +1,124 @@
 """The differences from PostgreSQL that remain. They are counted by name, and do not fail a run.
 
 Each function recognizes one `Difference`, and its docstring is the explanation. docs/reference/sql.md lists them too.
+The shape of a schedule is never enough. A recognizer rewrites the history as its explanation says, and PostgreSQL must
+then give the results that were observed. test_known.py has a wrong result for each one.
 """
 
+import itertools
 import re
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
-from schedule import Step
-from sessions import DEADLOCK
+from schedule import NEED_NOT_WAIT, TIMES_OUT, UNORDERED, Step
+from sessions import DEADLOCK, Outcome
 
 KNOWN = {}
+WAITS = Outcome("waits")
+# Aborts a transaction, or its part since the last savepoint, as any failed statement does.
+FAILING = "SELECT 1 / 0"
+
+
+@dataclass(frozen=True)
+class Statement:
+    """A step, and the outcome that PostgreSQL must confirm, if any.
+
+    `sent` and `ended` are positions in the history. A statement that is still running has the last one as `ended`.
+    """
+
+    step: Step
+    outcome: Outcome | None = None
+    sent: int = -1
+    ended: int = -1
+
+    @property
+    def session(self):
+        return self.step.session
+
+    @property
+    def sql(self):
+        return self.step.sql
+
+
+class Case:
+    """The `statements` up to a difference, among them the `differing` one. `last` is the position of the last one."""
+
+    def __init__(self, difference, reference):
+        self.difference, self.reference = difference, reference
+        self.statements, self.last, latest = [], len(difference.history) - 1, {}
+        for position, (step, outcomes) in enumerate(difference.history):
+            self.statements.append(Statement(step, None, position, self.last))
+            latest[step.session] = position
+            for name, outcome in outcomes.items():
+                self.statements[latest[name]] = replace(self.statements[latest[name]], outcome=outcome, ended=position)
+        # Unless the run has timed out, the outcomes of the running statements may be on their way.
+        if not difference.actual:
+            self.statements = [replace(each, outcome=each.outcome or WAITS) for each in self.statements]
+        self.differing = self.statements[latest[difference.step.session]]
+
+    def recent(self):
+        """Returns the statements that ran during the last step."""
+        return [each for each in self.statements if each.ended == self.last]
+
+    def without(self, removed):
+        return [each for each in self.statements if each not in removed]
+
+    def transaction(self, statement):
+        """Returns all statements of the transaction of `statement`."""
+        return next(each for each in transactions(self.statements, statement.session) if statement in each)
+
+    def is_concurrent(self, other):
+        """Returns whether `other` is in another transaction that had not ended when `differing` was sent."""
+        own = self.transaction(other)
+        return other.session != self.differing.session and (is_open(own) or own[-1].ended >= self.differing.sent)
+
+    def confirms(self, statements):
+        """Returns whether PostgreSQL can give `statements` their outcomes, if they are sent in this order."""
+        # The other marks would make the reference leave out steps.
+        steps = [each.step if each.step.mark == TIMES_OUT else replace(each.step, mark=None) for each in statements]
+        traces = self.reference.traces(self.difference.schedule.with_steps(steps))
+        return any(matches(trace, statements) for trace in traces)
+
+
+def matches(trace, statements):
+    unsent, running, outcomes = list(range(len(statements))), {}, {}
+    for event in trace:
+        at = next((at for at in unsent if statements[at].session == event.step.session), None)
+        if at is None or statements[at].sql != event.step.sql or event.is_cut:
+            # The rollbacks that follow a schedule would end every wait.
+            break
+        unsent.remove(at)
+        running[event.step.session] = at
+        outcomes |= {at: WAITS} | {running[name]: outcome for name, outcome in event.finished.items()}
+
+    def agrees(statement, outcome):
+        if outcome == WAITS and statement.step.mark == NEED_NOT_WAIT:
+            return not statement.outcome.text.startswith("ERROR")
+        return statement.outcome == outcome
+
+    return all(agrees(each, outcomes.get(at)) for at, each in enumerate(statements) if each.outcome)
+
+
+def is_open(transaction):
+    return transaction[0].sql == "BEGIN" and transaction[-1].sql not in ("COMMIT", "ROLLBACK")
+
+
+def transactions(statements, session):
+    """Returns the statements of a session, with one list for each transaction."""
+    found = []
+    for statement in (each for each in statements if each.session == session):
+        if not found or not is_open(found[-1]):
+            found.append([])
+        found[-1].append(statement)
+    return found
+
+
+def added(session, *texts):
+    return [Statement(Step(session, sql)) for sql in texts]
+
+
+def rows_named(pattern, statements):
+    """Returns the table and the primary key, which are the groups of `pattern`, of the statements that match it."""
+    return {match.groups() for each in statements if (match := re.match(pattern, each.sql))}
 
 
 def known(recognizes):
@@ -19,138 +128,109 @@ def known(recognizes):
 
 def name_of(difference, reference):
     """Returns the name of a known difference, or `None`."""
-    return next((name for name, recognizes in KNOWN.items() if recognizes(difference, reference)), None)
-
-
-def transaction(history, name):
-    """Returns the statements of the last transaction that the session `name` has begun in `history`, without BEGIN."""
-    statements, in_block = [], False
-    for sql in (step.sql for step, _ in history if step.session == name):
-        statements = [*statements, sql] if in_block else [] if sql == "BEGIN" else [sql]
-        in_block = sql == "BEGIN" or (in_block and sql not in ("COMMIT", "ROLLBACK"))
-    return statements
-
-
-def others_have_run(difference, pattern):
-    """Returns whether an open transaction of another session has a statement that starts with `pattern`."""
-    others = set(difference.schedule.sessions) - {difference.step.session}
-    blocks = [transaction(difference.history, name) for name in others]
-    open_blocks = [block for block in blocks if block and block[-1] not in ("COMMIT", "ROLLBACK")]
-    return any(re.match(pattern, sql) for block in open_blocks for sql in block)
-
-
-def is_aborted(difference):
-    """Returns whether the statement has failed because of a conflict or a fault, and not because of its data."""
-    return bool(difference.actual) and difference.actual.text.startswith(("ERROR 40", "ERROR 5", "ERROR X"))
-
-
-def victims(difference):
-    """Returns the transaction of each session that has failed with 40P01, up to that statement."""
-    return [
-        transaction(difference.history[: position + 1], name)
-        for position, (_, outcomes) in enumerate(difference.history)
-        for name, outcome in outcomes.items()
-        if outcome == DEADLOCK
-    ]
+    case = Case(difference, reference)
+    return next((name for name, recognizes in KNOWN.items() if recognizes(case)), None)
 
 
 @known
-def duplicate_key_without_waiting(difference, reference):
+def duplicate_key_without_waiting(case):
     """A statement that meets a duplicate key does not wait for an uncommitted update of that row which keeps the key.
     PostgreSQL waits, and then gives the same result, whether the update commits or not. If its wait completes a
     deadlock, there is none here."""
-    last, outcomes = difference.history[-1]
-    if difference.expected == DEADLOCK and last.session in difference.possible_victims:
-        difference = replace(difference, step=last, expected=None, actual=outcomes.get(last.session))
-    if difference.expected or not difference.actual or difference.actual.text not in ("ERROR 23505", "INSERT 0 0"):
-        return False
-    # The statements that are still waiting come after this one.
-    has_finished = lambda position, name: any(name in outcomes for _, outcomes in difference.history[position:])
-    steps = [step for position, (step, _) in enumerate(difference.history) if has_finished(position, step.session)]
-    position = max(position for position, step in enumerate(steps) if step == difference.step)
-    others = [name for name in difference.schedule.sessions if name != difference.step.session]
-    for ending in ("COMMIT", "ROLLBACK"):
-        ended = [*steps[:position], *steps[position + 1 :], *(Step(name, ending) for name in others), difference.step]
-        for trace in reference.traces(difference.schedule.with_steps(ended)):
-            own = [event.finished.get(event.step.session) for event in trace if event.step == difference.step]
-            if own[-1:] == [difference.actual]:
-                break
-        else:
-            return False
-    return True
+
+    def holds_after(ending, duplicate):
+        # The statements that are still waiting come after this one.
+        earlier = [each for each in case.without([duplicate]) if each.outcome not in (None, WAITS)]
+        others = sorted({each.session for each in earlier} - {duplicate.session})
+        endings = [Statement(Step(name, ending)) for name in others if is_open(transactions(earlier, name)[-1])]
+        return case.confirms([*(replace(each, outcome=None) for each in earlier), *endings, duplicate])
+
+    effects = {Outcome("ERROR 23505"): [FAILING], Outcome("INSERT 0 0"): []}
+    return case.difference.expected in (None, DEADLOCK) and any(
+        holds_after("COMMIT", each)
+        and holds_after("ROLLBACK", each)
+        and case.confirms([*case.without([each]), *added(each.session, *effects[each.outcome])])
+        for each in case.recent()
+        if each.outcome in effects
+    )
 
 
 @known
-def reinserted_row_is_rechecked(difference, _):
+def reinserted_row_is_rechecked(case):
     """A row is identified by its primary key. If it is deleted while a statement waits for it, and another row gets the
     same key, the statement continues with the new row. PostgreSQL skips it."""
-    steps = [step for step, _ in difference.history]
-    removals = r"(?:DELETE FROM (\w+)|UPDATE (\w+) SET id = \d+) WHERE id = (\d+)"
-    removed = {(match[1] or match[2], match[3]) for step in steps if (match := re.match(removals, step.sql))}
-    insertions = r"(?:INSERT INTO|UPDATE) (\w+) (?:VALUES \(|SET id = )(\d+)"
-    others = [step for step in steps if step.session != difference.step.session]
-    inserted = {match.groups() for step in others if (match := re.match(insertions, step.sql))}
-    has_resumed = steps[-1] != difference.step and difference.expected not in (None, DEADLOCK)
-    return has_resumed and bool(removed & inserted) and not is_aborted(difference)
+    concurrent = list(filter(case.is_concurrent, case.statements))
+    removed = rows_named(r"(?:DELETE FROM|UPDATE) (\w+) (?:SET id = \d+ )?WHERE id = (\d+)", concurrent)
+    inserted = rows_named(r"INSERT INTO (\w+) VALUES \((\d+)", concurrent)
+    moved_in = rows_named(r"UPDATE (\w+) SET id = (\d+)", concurrent)
+    waiters = [each for each in case.recent() if each.sent < case.last]
+    if case.differing not in waiters or not removed & (inserted | moved_in):
+        return False
+
+    def sent_late(statement):
+        """Returns a statement that sees the reinserted rows, but none of the other new ones."""
+        new = sorted((table, key) for table, key in inserted - removed if table in statement.sql)
+        hidden = "".join(f"{table}.id <> {key} AND " for table, key in new)
+        is_scan = statement.step.mark == UNORDERED and not statement.sql.startswith("INSERT")
+        sql = statement.sql.replace(" WHERE ", f" WHERE {hidden}", 1) if is_scan else statement.sql
+        return replace(statement, step=Step(statement.session, sql))
+
+    orders = itertools.permutations(map(sent_late, waiters))
+    return any(case.confirms([*case.without(waiters), *order]) for order in orders)
 
 
 @known
-def moved_row_is_not_locked(difference, reference):
+def moved_row_is_not_locked(case):
     """If a statement waits for a row that it selects by primary key, and the key changes, the statement skips the row.
     PostgreSQL does too, but keeps a lock on the row under its new key, for which others then wait."""
-    is_blocked = not difference.expected or difference.expected.text == "ERROR 55P03"
-    if not difference.actual or not (is_blocked or "SKIP LOCKED" in difference.step.sql) or is_aborted(difference):
-        return False
-    history = difference.history
-    moves = [re.match(r"UPDATE \w+ SET id = (\d+) WHERE id = (\d+)$", step.sql) for step, _ in history]
-    old_keys = {move[2] for move in moves if move and move[1] != move[2]}
+    moved = rows_named(r"UPDATE (\w+) SET id = \d+ WHERE id = (\d+)$", case.statements)
 
-    def has_skipped(position, step):
-        key = re.search(r"WHERE id = (\d+)", step.sql)
-        if step == difference.step or not key or key[1] not in old_keys or step.session in history[position][1]:
-            return False
-        results = [outcomes[step.session] for _, outcomes in history[position:] if step.session in outcomes]
-        return bool(results) and results[0].text.endswith(" 0")
+    def has_skipped(statement):
+        is_empty = statement.outcome and statement.outcome.text.endswith(" 0")
+        row = rows_named(r"(?:UPDATE|.*? FROM) (\w+) .*?WHERE id = (\d+)", [statement])
+        return statement.sent < statement.ended and is_empty and row & moved
 
-    # Without the statements that have skipped the row, PostgreSQL must give the same result.
-    steps = [step for position, (step, _) in enumerate(history) if not has_skipped(position, step)]
-    if len(steps) == len(history):
-        return False
-    name = difference.step.session
-    count = sum(step.session == name for step in steps)
-    for trace in reference.traces(difference.schedule.with_steps(steps)):
-        results = [event.finished[name] for event in trace if name in event.finished]
-        if results[count - 1 : count] == [difference.actual]:
-            return True
-    return False
+    skipped = list(filter(has_skipped, case.without([case.differing])))
+    return bool(skipped) and case.confirms(case.without(skipped))
 
 
 @known
-def deadlock_ends_whole_transaction(difference, _):
+def deadlock_ends_whole_transaction(case):
     """The victim of a deadlock can lose its whole transaction with all its locks if it waits in a plain read. In
     PostgreSQL, it can always continue from a savepoint."""
-    failed = victims(difference)
-    if difference.actual and not is_aborted(difference):
+
+    def is_victim(statement):
         # Another member can continue before the victim has received its error.
-        others = difference.possible_victims - {difference.step.session}
-        failed += [transaction(difference.history, name) for name in others]
-    is_plain_read = lambda sql: sql.startswith("SELECT") and " FOR " not in sql
-    with_savepoint = [statements for statements in failed if any(sql.startswith("SAVEPOINT") for sql in statements)]
-    return any(is_plain_read(statements[-1]) for statements in with_savepoint)
+        is_unreported = not statement.outcome and statement.session in case.difference.possible_victims
+        is_possible = statement.ended < case.last or statement.session in case.difference.possible_victims
+        is_plain_read = statement.sql.startswith("SELECT") and " FOR " not in statement.sql
+        return is_plain_read and (is_unreported or (statement.outcome == DEADLOCK and is_possible))
+
+    def has_lost_transaction(victim):
+        own = case.transaction(victim)
+        earlier, later = own[: own.index(victim)], own[own.index(victim) + 1 :]
+        has_savepoint = any(each.sql.startswith("SAVEPOINT") for each in earlier)
+        stays_failed = all(each.outcome in (DEADLOCK, Outcome("ERROR 25P02"), Outcome("ROLLBACK")) for each in later)
+        rollback = Statement(Step(victim.session, "ROLLBACK"), sent=victim.ended)
+        rewritten = sorted([*case.without([victim, *later]), rollback], key=lambda each: each.sent)
+        return has_savepoint and stays_failed and case.confirms(rewritten)
+
+    return any(map(has_lost_transaction, filter(is_victim, case.statements)))
 
 
 @known
-def deadlock_is_retried(difference, _):
+def deadlock_is_retried(case):
     """If the victim of a deadlock is the first statement of its transaction, the server repeats that statement, and no
     client gets an error."""
-    is_first = lambda name: len(transaction(difference.history, name)) == 1
-    has_continued = bool(difference.history[-1][1])
-    return any(map(is_first, difference.possible_victims)) and has_continued and not is_aborted(difference)
+    is_first = lambda victim: all(re.match("BEGIN|SAVEPOINT", each.sql) for each in case.transaction(victim)[:-1])
+    victims = [each for each in case.recent() if each.session in case.difference.possible_victims and is_first(each)]
+    return any(case.confirms([*case.without([victim]), victim]) for victim in victims)
 
 
 @known
-def grant_blocks_no_change(difference, _):
+def grant_blocks_no_change(case):
     """A schema change does not wait for an uncommitted GRANT on its table. PostgreSQL waits for the catalog row, and
     fails with "tuple concurrently updated" if the GRANT commits."""
-    is_change = re.match("ALTER|CREATE|DROP|TRUNCATE", difference.step.sql)
-    return is_change and not difference.expected and others_have_run(difference, "GRANT")
+    grants = [each for each in case.statements if each.sql.startswith("GRANT") and case.is_concurrent(each)]
+    is_change = re.match("ALTER|CREATE|DROP|TRUNCATE", case.differing.sql)
+    return bool(is_change and grants) and not case.difference.expected and case.confirms(case.without(grants))
