@@ -138,10 +138,11 @@ def inject(cluster, load, fault, target, rng):
     leader, holders = cluster.wait_for_holders(rng.choice(PREFIXES))
     node = leader if "leader" in target else rng.choice(holders)
     nodes = cluster.in_region(region_of(node.locality)) if "region" in target else [node]
-    with fault(nodes), load.writing_elsewhere(nodes):
-        seconds = wait_for_increments(load, f"while {target} is {fault.__name__}")
-    for node in nodes:
-        node.wait_until_serving()
+    with load.faults.fault():
+        with fault(nodes), load.writing_elsewhere(nodes):
+            seconds = wait_for_increments(load, f"while {target} is {fault.__name__}")
+        for node in nodes:
+            node.wait_until_serving()
     wait_for_increments(load, "after the fault")
     check_holders_serve(cluster, load)
     print(f"  {fault.__name__:8} {target:22} {INCREMENTS} more increments took {seconds:.1f} s", flush=True)

@@ -10,11 +10,13 @@ import concurrent.futures
 import contextlib
 import random
 import threading
+import time
 
 import grpc
 import psycopg
 
 from cluster import in_background, require
+from fault_times import FaultTimes
 
 KEY = b"counter/value"
 # The two rows have the same value in every snapshot.
@@ -56,24 +58,26 @@ class GrpcClient:
 
 
 class SqlClient:
-    def __init__(self, dsn):
-        self.dsn, self.connection = dsn, None
+    def __init__(self, dsn, faults):
+        self.dsn, self.faults, self.connection = dsn, faults, None
 
     @contextlib.contextmanager
-    def session(self):
-        """Yields the connection, and replaces it after an error."""
+    def session(self, level=None):
+        """Yields the connection for one transaction at `level`, and replaces it after an error."""
         options = {"connect_timeout": TIMEOUT_SECONDS, "options": f"-c statement_timeout={TIMEOUT_SECONDS}s"}
         self.connection = self.connection or psycopg.connect(self.dsn, autocommit=True, **options)
+        began = time.monotonic()
         try:
             yield self.connection
-        except psycopg.Error:
+        except psycopg.Error as error:
+            require(not self.faults.is_unexplained(error.sqlstate, began, level), f"no fault explains: {error}")
             self.connection.close()
             self.connection = None
             raise
 
     def read(self):
-        with self.session() as session:
-            level = random.choice([None, *LEVELS])
+        level = random.choice([None, *LEVELS])
+        with self.session(level) as session:
             if not level:
                 return self.same(session.execute("SELECT n FROM counter").fetchall())
             session.execute(f"BEGIN ISOLATION LEVEL {level}")
@@ -109,9 +113,10 @@ class Readers:
     """
 
     def __init__(self, grpc_nodes, dsns):
+        self.faults = FaultTimes()
         self.clients = {
             Counter("the key"): lambda: [GrpcClient(node) for node in grpc_nodes],
-            Counter("the row"): lambda: [SqlClient(dsn) for dsn in dsns],
+            Counter("the row"): lambda: [SqlClient(dsn, self.faults) for dsn in dsns],
         }
         self.counts, self.avoided = collections.Counter(failed=0), set()
         self.stop, self.futures = threading.Event(), []

@@ -1,6 +1,7 @@
 """The faults of the soak test. The seed determines their order, their victims and their durations."""
 
 import collections
+import contextlib
 import random
 import signal
 import time
@@ -26,8 +27,9 @@ class FaultSchedule:
     def __init__(self, cluster, seed, journal):
         self.cluster, self.journal, self.counts = cluster, journal, collections.Counter()
         self._rng, self._round, self._restartable = random.Random(seed), [], cluster.nodes[1:]
-        self._kinds = [self.kill, self.kill_majority, self.restart, self.pause, self.isolate, self.cut_link]
-        self._kinds += [self.transfer_leases, self.split_and_merge]
+        self._failures = [self.kill, self.kill_majority, self.restart, self.pause, self.isolate, self.cut_link]
+        # Clients must not notice these two.
+        self._kinds = [*self._failures, self.transfer_leases, self.split_and_merge]
 
     def inject(self):
         """Injects the next fault, ends it, and waits until all nodes serve again. Returns the name of its kind."""
@@ -37,8 +39,9 @@ class FaultSchedule:
         # affect the later faults.
         rng = random.Random(self._rng.getrandbits(64))
         self.cluster.check_alive()
-        kind(rng, round(rng.uniform(*DURATION_SECONDS), 1))
-        self.cluster.wait_until_healthy()
+        with self.journal.faults.fault() if kind in self._failures else contextlib.nullcontext():
+            kind(rng, round(rng.uniform(*DURATION_SECONDS), 1))
+            self.cluster.wait_until_healthy()
         self.counts[kind.__name__] += 1
         return kind.__name__
 

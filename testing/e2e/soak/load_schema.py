@@ -15,6 +15,7 @@ from window import require_none_lost
 # Update n sets the column `serial` of row n % ROWS to n, so the table always holds the last ROWS numbers.
 ROWS, UPDATE_RATE, CHANGE_SECONDS = 1000, 10, 6
 # A conflict, a deadlock, an unknown outcome, an overloaded node, a node that stops or is cut off, an unreachable range.
+# The journal accepts some of them only near a fault.
 TRANSIENT = {"40001", "40P01", "40003", "53000", "57P01", "57P03", "58000"}
 # A statement is repeated after an unknown outcome, so each one is idempotent. The second item is an index to wait for.
 CHANGES = [
@@ -49,13 +50,14 @@ class Session:
         results = []
 
         def succeeds():
+            began = time.monotonic()
             try:
                 if not self._connection or self._connection.closed:
                     self._connection = self._cluster.connect(random.choice(self._cluster.nodes))
                 results.append(work(self._connection))
             except psycopg.Error as error:
                 is_disconnect = isinstance(error, psycopg.OperationalError) and not error.sqlstate
-                self._journal.client_errors[f"SQL {error.sqlstate or 'disconnect'}"] += 1
+                self._journal.sql_error("SQL", error.sqlstate or "disconnect", began, str(error))
                 if not is_disconnect and error.sqlstate not in TRANSIENT:
                     self._journal.problem(f"a SQL statement failed with {error.sqlstate}", str(error))
             return results

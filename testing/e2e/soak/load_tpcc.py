@@ -4,6 +4,7 @@ import itertools
 import json
 import re
 import statistics
+import time
 
 from cluster import require
 from load_schema import Session
@@ -55,29 +56,38 @@ class Tpcc(SoakWorkload):
         load = (f"--rate={max(1, round(RATE * self.arguments.load))}", f"--clients={CLIENTS}")
         times = (f"--duration={RUN_SECONDS}s", "--warm-up=0s")
         options = (*load, *times, f"--seed={next(self._seeds)}", "--skip-check", "--json=-")
+        began = time.monotonic()
         done = self.cluster.bench("tpcc", "run", *options, timeout=RUN_SECONDS + self.arguments.timeout)
         if not done.stdout:
             # A fault can keep a run from starting. If that persists, the workload makes no progress.
             self.journal.client_errors[f"TPC-C did not start: {re.sub('[0-9.]{6,}', 'N', done.stderr.strip())}"] += 1
+            self._report_failure(done, began)
             return
         (run,) = json.loads(done.stdout)["runs"]
         if run["unexpected_errors"]:
             self.journal.problem("a TPC-C transaction failed with an unexpected error", done.stderr)
-        self.journal.client_errors.update({f"TPC-C {code}": count for code, count in run["errors"].items()})
+        for code, count in run["errors"].items():
+            self.journal.sql_error("TPC-C", code, began, done.stderr, count)
         kinds = {kind["kind"]: kind for kind in run["kinds"]}
         self._payments += kinds["payment"]["operations"] if "payment" in kinds else 0
         latency = kinds["new_order"]["p50_us"] / 1e6 if "new_order" in kinds else None
         self.meters["tpcc"].add_run(sum(kind["operations"] for kind in kinds.values()), latency)
+
+    def _report_failure(self, done, began):
+        for code in re.findall(r"SQLSTATE (\w{5})", done.stderr):
+            self.journal.sql_error("TPC-C", code, began, done.stderr)
 
     def acknowledged(self):
         return self._payments
 
     def check(self, cluster, acknowledged):
         def completes():
+            began = time.monotonic()
             done = cluster.bench("tpcc", "check", timeout=4 * self.arguments.timeout)
             require("ok=false" not in done.stdout, f"TPC-C is inconsistent: {done.stdout}{done.stderr}")
             if done.returncode != 0:
                 self.journal.say(f"repeating an interrupted check of TPC-C: {done.stderr.strip()}")
+                self._report_failure(done, began)
             return done.returncode == 0
 
         cluster.wait("a complete check of TPC-C", completes, pause=5)

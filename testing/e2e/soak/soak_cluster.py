@@ -12,6 +12,7 @@ import psycopg
 import client
 from cluster import BENCH, require, wait_for_start
 from delayed import DelayedCluster
+from fault_times import FaultTimes
 from harness import EtcdCluster
 
 
@@ -62,11 +63,12 @@ class Journal:
     """Prints what happens, with the time in UTC as in the nodes' logs, and appends it to the file `path`.
 
     A *problem* fails the run at its end, so that one unexpected error does not cost the remaining hours. The
-    nodes' `warnings` and the `client_errors` that faults may cause are only counted.
+    nodes' `warnings` and the `client_errors` that conflicts or `faults` explain are only counted.
     """
 
     def __init__(self, path):
         self.problems, self.warnings, self.client_errors = (collections.Counter() for _ in range(3))
+        self.faults = FaultTimes()
         self._path, self._lock, self._log_offsets = path, threading.Lock(), {}
 
     def say(self, text):
@@ -82,6 +84,12 @@ class Journal:
             is_first = self.problems[kind] == 1
         if is_first:
             self.say(f"PROBLEM: {kind} {detail}")
+
+    def sql_error(self, client, sqlstate, began, detail, count=1):
+        """Counts errors of SERIALIZABLE transactions that have run since the `time.monotonic()` in `began`."""
+        self.client_errors[f"{client} {sqlstate}"] += count
+        if self.faults.is_unexplained(sqlstate, began):
+            self.problem(f"no fault explains the error {sqlstate} of a {client} client", detail)
 
     def read_logs(self, cluster):
         """Reads the new lines of the nodes' logs. Counts warnings, and treats errors and other output as problems."""

@@ -3,6 +3,7 @@
 
 import pathlib
 import tempfile
+import time
 import types
 import unittest
 
@@ -10,6 +11,7 @@ import load_etcd
 import server_pb2
 import trends
 from cluster import Failed
+from fault_times import RECOVERY_SECONDS, FaultTimes
 from load_queue import SLOTS, check_tasks
 from soak_cluster import Journal
 from window import Lost, Window
@@ -90,6 +92,22 @@ class Trends(unittest.TestCase):
         size = lambda at: 50 + at / 2
         self.assertEqual(self.exceeded(range_mib=size, tpcc_transactions=lambda at: 300 * at), [])
         self.assertEqual(self.exceeded(range_mib=size, tpcc_transactions=lambda at: 0), ["range_mib"])
+
+
+class SqlErrors(unittest.TestCase):
+    def test_unavailability_is_a_problem_unless_it_is_near_a_fault(self):
+        journal, began = Journal(None), time.monotonic()
+        journal.say = lambda _: None
+        problems_after = lambda began: journal.sql_error("SQL", "58000", began, "") or journal.problems.total()
+        self.assertEqual(problems_after(began), 1)
+        with journal.faults.fault():
+            self.assertEqual(problems_after(began), 1)
+        self.assertEqual(problems_after(began + RECOVERY_SECONDS - 1), 1)
+        self.assertEqual(problems_after(time.monotonic() + RECOVERY_SECONDS + 1), 2)
+
+    def test_conflict_needs_a_fault_only_at_read_committed(self):
+        self.assertTrue(FaultTimes().is_unexplained("40001", time.monotonic(), "READ COMMITTED"))
+        self.assertFalse(FaultTimes().is_unexplained("40001", time.monotonic(), "REPEATABLE READ"))
 
 
 class Logs(unittest.TestCase):

@@ -5,10 +5,12 @@ import contextlib
 import itertools
 import random
 import threading
+import time
 
 import psycopg
 
 from cluster import Failed, in_background, require
+from fault_times import FaultTimes
 from sql_cluster import check_index, load, rows, say, value
 
 INITIAL_BALANCE = 1000
@@ -58,12 +60,12 @@ class Client:
             self.bank.cluster.wait("a connection", is_connected, 0.1)
         return self.connection
 
-    def attempt(self, work, commit=None):
+    def attempt(self, work, commit=None, level="SERIALIZABLE"):
         """Calls `work(connection)`, runs the statement `commit` if given, and returns what the client knows.
 
-        Raises `Failed` after an error that an application could not handle.
+        Raises `Failed` after an error that an application could not handle, or does not expect at `level`.
         """
-        connection, may_have_committed = self.connect(), commit is None
+        connection, may_have_committed, began = self.connect(), commit is None, time.monotonic()
         try:
             work(connection)
             if commit:
@@ -77,7 +79,8 @@ class Client:
                 self.bank.count("disconnects")
                 return AMBIGUOUS if may_have_committed else REJECTED
             is_unknown = error.sqlstate == UNKNOWN_OUTCOME and may_have_committed
-            if error.sqlstate not in RETRYABLE and not is_unknown:
+            is_unexplained = self.bank.faults.is_unexplained(error.sqlstate, began, level)
+            if is_unexplained or (error.sqlstate not in RETRYABLE and not is_unknown):
                 raise Failed(f"node {self.node.number} returned SQLSTATE {error.sqlstate}: {error}") from error
             self.bank.count(error.sqlstate)
             with contextlib.suppress(psycopg.OperationalError):
@@ -93,7 +96,7 @@ class Bank:
         self.outcomes, self.counts = {}, collections.Counter()
         self.numbers, self.lock, self.stop = itertools.count(), threading.Lock(), threading.Event()
         self.workers, self.killed, self.split_points = [], [], set()
-        self.builds_started = 0
+        self.builds_started, self.faults = 0, FaultTimes()
 
     def count(self, name, amount=1):
         with self.lock:
@@ -125,7 +128,8 @@ class Bank:
             outcome, level = REJECTED, rng.choice(LEVELS)
             while outcome == REJECTED and not self.stop.is_set():
                 transfer = Transfer(rng.getrandbits(62), next(self.numbers), *accounts, amount)
-                outcome = client.attempt(lambda connection: write_transfer(connection, transfer, level), "COMMIT")
+                write = lambda connection: write_transfer(connection, transfer, level)
+                outcome = client.attempt(write, "COMMIT", level)
                 self.outcomes[transfer] = outcome
                 self.count(outcome)
             if outcome == COMMITTED:
@@ -180,11 +184,12 @@ class Bank:
         """Kills a node, and restarts it once the other two have committed transfers without it."""
         self.cluster.check_alive()
         self.killed.append(node.child)
-        self.cluster.crash(node)
-        self.count("kills")
-        self.count("kills_in_builds", self.builds_started > self.counts["builds"])
-        self.wait_for_commits(3 * self.arguments.workers)
-        self.cluster.restart(node)
+        with self.faults.fault():
+            self.cluster.crash(node)
+            self.count("kills")
+            self.count("kills_in_builds", self.builds_started > self.counts["builds"])
+            self.wait_for_commits(3 * self.arguments.workers)
+            self.cluster.restart(node)
         self.wait_for_commits(3 * self.arguments.workers)
         counts = self.counts
         say(f"killed node {node.number}; so far {counts[COMMITTED]} transfers and {counts['builds']} index builds")

@@ -14,6 +14,7 @@ import sys
 import tempfile
 
 import mix
+import mixed_locks
 from cluster import BINARY, ROOT, require, run_script
 from harness import report, say
 from soak_cluster import FullCluster, Journal
@@ -54,15 +55,19 @@ def replace_all(cluster, load, binary, nodes):
     ids = {row["address"]: row["node"] for row in cluster.query("node", "ls")}
     for node in nodes:
         cluster.query("node", "can-stop", str(ids[node.listen]), "--wait")
-        cluster.stop_gracefully(node)
-        node.binary = binary
-        node.start()
-        cluster.wait_until_healthy()
+        with load.journal.faults.fault():
+            cluster.stop_gracefully(node)
+            node.binary = binary
+            node.start()
+            cluster.wait_until_healthy()
         load.wait_for_progress()
         load.journal.say(f"{node.name} runs {os.readlink(f'/proc/{node.child.pid}/exe')}")
         if node is nodes[0]:
             # The two builds must compute the same checksums, or consistency checks would quarantine replicas.
             load.check()
+            mixed_locks.check(cluster, nodes[0], nodes[1])
+            mixed_locks.check(cluster, nodes[1], nodes[0])
+            load.journal.say("the table locks and advisory locks of the two builds exclude each other")
     load.check()
 
 
