@@ -110,7 +110,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=etcdctl|differential|kubernetes|patroni|moving_in|restore, or large for a keyspace of
                      9 GiB, or steady for the disk space under half an hour of updates
   e2e-isolation      Compare random interleavings of READ COMMITTED transactions with PostgreSQL: results, errors and
-                     who waits, while ranges split and leaders move.  ARGS="--help"
+                     who waits, while ranges split and leaders move. Without ARGS, first check that no commit relies on
+                     a lost lock or row.  SCENARIO=compare|commit_conditions  ARGS="--help"
   e2e-large          Test transactions of two million rows, rows of 256 KiB and statements on large tables, within 1 GiB
                      of memory for each process.  ARGS="--rows 50000"
   sqllogictest       Compare Flotilla with PostgreSQL on SQLite's sqllogictest files.  CORPUS=folder  ARGS="--help"
@@ -158,6 +159,7 @@ test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $
 test: libraries
 	scripts/run-tests --workspace
 	@$(call link,debug,flotilla flotilla-bench,bin/dev)
+	@$(foreach tests,isolation/test_known differential/test_known soak/test_checks,testing/e2e/run $(tests) &&) true
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run getting_started
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run upgrade/fixtures
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
@@ -318,7 +320,8 @@ e2e-differential: build
 	@testing/e2e/run differential/compare $(ARGS)
 
 e2e-isolation: build
-	@testing/e2e/run isolation/compare $(ARGS)
+	@$(foreach scenario,$(or $(SCENARIO),$(if $(ARGS),,commit_conditions) compare),\
+		testing/e2e/run isolation/$(scenario) $(ARGS) &&) true
 
 sqllogictest: build
 	@testing/e2e/run sql/logictest $(CORPUS) $(ARGS)

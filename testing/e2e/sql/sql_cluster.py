@@ -51,10 +51,10 @@ def check_index(connection, table, index, columns):
 
 
 class SqlCluster(Cluster):
-    """Three nodes in three datacenters. `spare` has the variables of a fourth. Waits last at most `timeout` seconds."""
+    """One node per locality. `spare` has the variables of one more. Waits last at most `timeout` seconds."""
 
-    def __init__(self, stores, timeout, **options):
-        *variables, self.spare = layout(DATACENTERS, sql=True)
+    def __init__(self, stores, timeout, localities=DATACENTERS[:3], **options):
+        *variables, self.spare = layout([*localities, DATACENTERS[3]], sql=True)
         super().__init__(stores, variables=variables, **options)
         self.timeout = timeout
 
