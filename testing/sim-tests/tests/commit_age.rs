@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KeyWrite, KvError, Txn, TxnConfig, TxnOptions};
+use flotilla_kv::{Condition, KeyWrite, KvError, Txn, TxnConfig, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait, keys};
 
@@ -42,7 +42,11 @@ fn check(cluster: &mut Cluster, options: TxnOptions, first: Step, last: Step) {
     cluster.put(1, &key, "00000000", TIMEOUT).unwrap().result.unwrap();
     let done = cluster.call(1, TIMEOUT, |router, deadline| async move {
         let mut txn = router.begin(options)?;
-        txn.guard(KeySpan::point(keys::user(b"guarded")), router.clock().now()?);
+        txn.rely_on(
+            crate::guards::KEPT,
+            Condition::Guard(KeySpan::point(keys::user(b"guarded"))),
+            router.clock().now()?,
+        );
         run(Step::Read, &mut txn, keys::user(b"read"), deadline).await?;
         run(first, &mut txn, key.clone(), deadline).await?;
         router.clock().sleep(COMMIT_AGE_MAX * 2).await;

@@ -72,7 +72,11 @@ fn a_commit_succeeds_after_a_pause_if_no_lock_that_it_relies_on_was_lost() {
             let (mut sql, a, b) = with_table();
             sql.run(&a, &format!("BEGIN; {first}"));
             during_pause(&mut sql, &a, &b, &format!("BEGIN; {second}; COMMIT"));
-            assert_eq!(sql.try_run(&a, "TABLE t; COMMIT").err().map(|error| error.message), None, "{first}, {second}");
+            assert_eq!(
+                sql.try_run(&a, "TABLE t; COMMIT").err().map(|error| error.to_string()),
+                None,
+                "{first}, {second}"
+            );
         }
     });
 }
