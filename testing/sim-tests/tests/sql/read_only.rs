@@ -9,7 +9,7 @@ use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 use super::round_trips::measure;
 
 const ONE_WAY: Duration = Duration::from_millis(1);
-const REPORTS: usize = 40;
+const REPORTS: usize = 50;
 const QUERY: &str = "SELECT v FROM a WHERE k = 0";
 
 /// Creates ten accounts whose balances add up to 0, and returns a session on the first node.
@@ -21,14 +21,18 @@ fn create_accounts(sql: &mut SqlCluster) -> Connection {
     session
 }
 
-/// Returns a cluster whose other nodes keep transferring between the accounts.
+/// Returns a cluster whose other nodes make 100 transfers per second between the accounts.
 fn with_transfers() -> SqlCluster {
     let mut sql = SqlCluster::with_delay(1, ONE_WAY);
     create_accounts(&mut sql);
     for node in [2, 3] {
         let session = Arc::clone(&sql.connect(node).session);
+        let router = sql.cluster.router(node).unwrap();
         sql.spawn(node, async move {
+            let mut due = router.clock().mono() + Duration::from_millis(10 * node);
             for from in (0..5).cycle().skip(node as usize) {
+                router.clock().sleep(due.saturating_sub(router.clock().mono())).await;
+                due += Duration::from_millis(20);
                 let transfer = format!("UPDATE a SET v = v + k / 5 * 2 - 1 WHERE k IN ({from}, {})", from + 5);
                 session.lock().await.simple_query(&transfer, &mut Recorder::default()).await.unwrap();
             }
@@ -46,6 +50,21 @@ fn report(sql: &mut SqlCluster, session: &Connection, begin: &str) -> Result<i64
     };
     let sum = (0..5).map(read).sum();
     sql.try_run(session, "COMMIT").and(sum)
+}
+
+/// Shows that the workload of the other tests has conflicts to avoid.
+#[test]
+fn transfers_fail_many_reports_that_wait_for_no_poll() {
+    with_stack(|| {
+        let mut sql = with_transfers();
+        let fails = |number: &usize| {
+            let session = sql.connect(1);
+            report(&mut sql, &session, &format!("BEGIN; SELECT 1 AS unique{number}")).is_err()
+        };
+        let failures = (0..REPORTS).filter(fails).count();
+        println!("{failures} of {REPORTS} reports failed");
+        assert!(failures >= REPORTS / 10);
+    });
 }
 
 #[test]
