@@ -237,7 +237,8 @@ fn every_commit_path_validates_the_lock_of_another_transaction() {
                         txn.write(key("written"), Some(Bytes::new()), Wait::Block, deadline).await?;
                     }
                     if is_lost {
-                        holder.commit(deadline).await?;
+                        holder.rollback().await;
+                        next.get_and_lock(key("lock"), Strength::Exclusive, Wait::Block, deadline).await?;
                         let result = txn.commit(deadline).await;
                         assert!(matches!(result, Err(KvError::RetryTxn { reason: RetryReason::LocksLost, .. })));
                         return Ok(());

@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use super::harness::{Connection, Recorder, SqlCluster, with_stack};
+use super::table_locks::move_catalog;
 
 /// Long enough for heartbeats to expire, and for a lock request to stop waiting for the node.
 const PAUSE: Duration = Duration::from_secs(12);
 /// Long enough for the schema change window to close.
 const WINDOW_CLOSED: Duration = Duration::from_secs(20);
 
-/// Returns a cluster with a table `t` of two rows, and READ COMMITTED sessions on nodes 3 and 2. Node 3 leads no range.
+/// Returns a cluster with a table `t` of two rows, and READ COMMITTED sessions on nodes 3 and 2. Node 1 leads it.
 fn with_table() -> (SqlCluster, Connection, Connection) {
     let mut sql = SqlCluster::new(1);
     let [a, b] = [3, 2].map(|node| sql.connect_read_committed(node));
     sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 0), (2, 0)");
     sql.cluster.run_for(WINDOW_CLOSED);
-    assert!(sql.cluster.leaders().values().all(|leader| *leader != 3));
+    move_catalog(&mut sql, 1);
     (sql, a, b)
 }
 

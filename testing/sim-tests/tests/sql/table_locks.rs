@@ -37,7 +37,7 @@ fn start_blocked(sql: &mut SqlCluster, connection: &Connection, query: &str) -> 
     pending
 }
 
-fn move_catalog(sql: &mut SqlCluster, node: u64) {
+pub(super) fn move_catalog(sql: &mut SqlCluster, node: u64) {
     let key = data_span(&[0]).start;
     // A newly elected leader may reject a transfer.
     for _ in 0..20 {
