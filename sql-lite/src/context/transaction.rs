@@ -395,11 +395,17 @@ impl Transaction {
         self.0.state.lock().await.txn.as_ref().is_some_and(Txn::can_poll_quickly)
     }
 
-    /// Calls [`Txn::poll_before_reading`].
+    /// Calls [`Txn::poll_before_reading`]. If the poll fails although no store is down, as it does while one joins the
+    /// cluster, waits for up to the maximum clock offset instead.
     pub(crate) async fn poll_before_reading(&self) -> Result<()> {
         let mut state = self.0.state.lock().await;
-        let request = pin!(state.txn()?.poll_before_reading(self.deadline()));
-        self.limited(request).await
+        let txn = state.txn()?;
+        self.limited(pin!(txn.poll_before_reading(self.deadline()))).await?;
+        if txn.has_reads() || !txn.can_poll_quickly() {
+            return Ok(());
+        }
+        drop(state);
+        self.end_uncertainty(vec![KeySpan::ALL]).await
     }
 
     /// Calls [`Txn::serialize_at_snapshot`].

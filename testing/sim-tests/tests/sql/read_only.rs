@@ -93,6 +93,19 @@ fn transfers_fail_no_report_that_is_declared_read_only() {
 }
 
 #[test]
+fn transfers_fail_no_declared_report_while_a_store_joins() {
+    with_stack(|| {
+        let mut sql = with_transfers();
+        let session = sql.connect(1);
+        // The other nodes do not know the store yet, so their polls fail.
+        sql.cluster.add_store(4);
+        for _ in 0..10 {
+            assert_eq!(report(&mut sql, &session, "BEGIN READ ONLY").unwrap(), 0);
+        }
+    });
+}
+
+#[test]
 fn transfers_fail_no_read_only_statement_whose_first_rows_have_left() {
     with_stack(|| {
         let mut sql = with_transfers();
