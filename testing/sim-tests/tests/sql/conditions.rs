@@ -20,7 +20,7 @@ fn with_table() -> (SqlCluster, Connection, Connection) {
     (sql, a, b)
 }
 
-/// Pauses the node of `a`, runs `query` in `b` meanwhile, and returns when the pause ends.
+/// Pauses the node of `a`, runs `query` in `b` meanwhile, and returns as soon as that node has its clock again.
 #[track_caller]
 fn during_pause(sql: &mut SqlCluster, a: &Connection, b: &Connection, query: &str) {
     let end = sql.cluster.now() + PAUSE;
@@ -28,6 +28,8 @@ fn during_pause(sql: &mut SqlCluster, a: &Connection, b: &Connection, query: &st
     sql.run(b, query);
     assert!(sql.cluster.now() < end, "{query} has waited for the paused node");
     sql.cluster.run_until(end, || false);
+    let router = sql.cluster.router(a.node).unwrap();
+    sql.cluster.run_until(end + PAUSE, || router.clock().now().is_ok());
 }
 
 #[test]
