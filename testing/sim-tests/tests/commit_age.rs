@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{Condition, KeyWrite, KvError, Txn, TxnConfig, TxnOptions};
-use flotilla_sim::Cluster;
+use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{Isolation, Key, KeySpan, Strength, Wait, keys};
 
 pub(crate) const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
@@ -36,11 +36,10 @@ async fn run(step: Step, txn: &mut Txn, key: Key, deadline: Duration) -> Result<
     }
 }
 
-/// Between the two steps, no other client keeps the key's range awake, and the transaction's guard expires.
-fn check(cluster: &mut Cluster, options: TxnOptions, first: Step, last: Step) {
-    let (key, case) = (keys::user(b"written"), format!("{first:?}, then {last:?}, with {options:?}"));
+/// Starts a transaction that returns the age of its commit timestamp. Its guard expires between the two steps.
+fn start(cluster: &mut Cluster, key: Key, options: TxnOptions, first: Step, last: Step) -> Pending<Duration> {
     cluster.put(1, &key, "00000000", TIMEOUT).unwrap().result.unwrap();
-    let done = cluster.call(1, TIMEOUT, |router, deadline| async move {
+    let started = cluster.start(1, TIMEOUT, |router, deadline| async move {
         let mut txn = router.begin(options)?;
         txn.rely_on(
             crate::guards::KEPT,
@@ -54,8 +53,7 @@ fn check(cluster: &mut Cluster, options: TxnOptions, first: Step, last: Step) {
         run(last, &mut txn, key, deadline).await?;
         Ok(sent_at.since(txn.commit(deadline).await?.at))
     });
-    let age = done.unwrap().result.expect(&case);
-    assert!(age <= COMMIT_AGE_MAX, "{case}: {age:?}");
+    started.unwrap()
 }
 
 #[test]
@@ -66,12 +64,19 @@ fn an_old_transaction_commits_close_to_its_last_write() {
         let config = TxnConfig { one_phase, parallel_commit, local_commit, ..TxnConfig::default() };
         let mut cluster = Cluster::with_txn_config(1, 3, config);
         assert!(cluster.split(&keys::user(b"w")));
+        let mut running = Vec::new();
         for isolation in [Isolation::ReadCommitted, Isolation::Snapshot, Isolation::Serializable] {
             for first in [Step::Read, Step::Lock, Step::Buffer, Step::Flush] {
                 for last in [Step::Buffer, Step::Flush, Step::Increment, Step::DeleteRange, Step::Stream] {
-                    check(&mut cluster, TxnOptions { isolation, unbuffered, ..TxnOptions::default() }, first, last);
+                    let case = format!("with path {path} at {isolation:?}: {first:?}, then {last:?}");
+                    let options = TxnOptions { isolation, unbuffered, ..TxnOptions::default() };
+                    running.push((start(&mut cluster, keys::user(case.as_bytes()), options, first, last), case));
                 }
             }
+        }
+        for (pending, case) in running {
+            let age = cluster.wait(&pending, TIMEOUT).unwrap().result.expect(&case);
+            assert!(age <= COMMIT_AGE_MAX, "{case}: {age:?}");
         }
     }
 }

@@ -71,6 +71,8 @@ fn a_serializable_transaction_that_has_missed_rows_commits_only_before_their_cre
     with_stack(|| {
         let (mut sql, _, old) = with_sessions();
         let creator = sql.connect(3);
+        // The node reserves its row ids now, which would otherwise raise the commit timestamp.
+        sql.run(&old, "INSERT INTO flag VALUES (0)");
         // Each reads what the other writes only in the second round. In the third, a row would precede its table.
         for (rows, target, commits) in
             [("VALUES (1)", "flag", true), ("TABLE flag", "flag", false), ("VALUES (1)", "t", false)]
