@@ -37,8 +37,8 @@ impl Txn {
         self.conditions.renew(owner, condition, valid_until);
     }
 
-    /// Relies on [`Condition::RowExists`] for `keys`, which the transaction has just found present. Returns `false`, and
-    /// adds nothing, if it has too many such conditions.
+    /// Relies on [`Condition::RowExists`] for `keys`, which the transaction has just found present. Returns `false`,
+    /// and adds nothing, if it has too many such conditions.
     ///
     /// # Panics
     /// Panics if `owner` keeps its conditions at a rollback. A key may be present only by the transaction's own write,
@@ -60,8 +60,8 @@ impl Txn {
         self.conditions.set_cache(cache);
     }
 
-    /// Makes the commit fail with `RetryTxn` instead of using a timestamp above `at`. The lowest deadline counts. Has no
-    /// effect on a transaction that neither writes nor locks.
+    /// Makes the commit fail with `RetryTxn` instead of using a timestamp above `at`. The lowest deadline counts. Has
+    /// no effect on a transaction that neither writes nor locks.
     pub fn set_commit_deadline(&mut self, at: Timestamp) {
         self.conditions.add(TRANSACTION, Condition::Deadline, at);
     }
@@ -276,8 +276,8 @@ impl Txn {
     /// Checks that the holders of the sorted `grants` still have those locks, and keeps later grants above `at`.
     async fn check_grants(&mut self, grants: &[LockGrant], at: Timestamp, deadline: Duration) -> Result<(), KvError> {
         let Some(first) = grants.first() else { return Ok(()) };
-        // A SERIALIZABLE commit can lie below its own grant. An earlier holder that takes its lost lock again must still
-        // get it above its first grant, or it would not notice the loss.
+        // A SERIALIZABLE commit can lie below its own grant. An earlier holder that takes its lost lock again must
+        // still get it above its first grant, or it would not notice the loss.
         let at = at.max(self.router.shared.clock.now()?);
         let own = self.header(&first.key, Seq::default(), Wait::Error)?;
         let header = TxnHeader { read: at, write: at, limit: at, ignored: Vec::new(), historical: false, ..own };

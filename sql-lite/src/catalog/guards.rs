@@ -71,8 +71,8 @@ pub(super) struct CatalogConditions {
 }
 
 impl CatalogConditions {
-    /// Makes the commit of `txn` depend on the table locks, and lets the cache renew them and the guards. `state` is the
-    /// state record, if `txn` has locked it.
+    /// Makes the commit of `txn` depend on the table locks, and lets the cache renew them and the guards. `state` is
+    /// the state record, if `txn` has locked it.
     pub(super) async fn add_to(self, txn: &Transaction, state: Option<State>) -> Result<()> {
         if let Some(window) = self.locks.window() {
             Box::pin(commit_in_window(txn, window, state)).await?;

@@ -817,8 +817,8 @@ impl TxnCatalog {
         }
     }
 
-    /// Undoes the changes since `savepoint`, and keeps the table locks. The KV transaction must have been rolled back to
-    /// the same point, which under READ COMMITTED has removed the later guards.
+    /// Undoes the changes since `savepoint`, and keeps the table locks. The KV transaction must have been rolled back
+    /// to the same point, which under READ COMMITTED has removed the later guards.
     pub(crate) fn rollback_to(&self, savepoint: &CatalogSavepoint) {
         self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_ref()));
         self.0.roles.rollback_to(savepoint.roles);

@@ -1,6 +1,7 @@
 //! The fuzz target `sql_text`, which parses, binds and optimizes a query string (docs/design/testing.md, "Fuzzing").
 //!
-//! The only tables are those of the catalog. The random statements of `testing/sim-tests/tests/sql/random` cover the others.
+//! The only tables are those of the catalog. The random statements of `testing/sim-tests/tests/sql/random` cover the
+//! others.
 
 use pg_query::NodeEnum;
 
