@@ -335,6 +335,7 @@ fn simulated_nodes_keep_an_older_version_until_they_hear_of_its_finalization() {
 
     cluster.finalize([1, 2]);
     cluster.crash(2, Duration::ZERO);
-    cluster.run_for(Duration::from_secs(1));
+    // The store starts once its clock has passed its HLC upper bound.
+    cluster.run_for(TIMEOUT);
     assert_eq!(versions(&cluster), [CURRENT, CURRENT, old]);
 }
