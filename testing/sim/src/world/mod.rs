@@ -151,7 +151,7 @@ pub(crate) struct World {
     has_driver: bool,
     watch: WatchConfig,
     etcd: EtcdConfig,
-    hands_over_locks: bool,
+    pub(crate) hands_over_locks: bool,
     shards: u8,
     condenses_locks: bool,
     has_regions: bool,

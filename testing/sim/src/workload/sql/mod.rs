@@ -193,7 +193,9 @@ impl SqlWorkload {
         shared.counts.drain(..).for_each(|name| world.trace.count(name));
         shared.violations.drain(..).for_each(|violation| world.fail(format!("SQL: {violation}")));
         for (began, line) in shared.fault_errors.drain(..) {
-            if !world.is_near_fault(began) {
+            // In some seeds, every split and every transfer loses locks as a crash does.
+            let is_injected = !world.hands_over_locks && line.contains("due to a lock that was lost");
+            if !is_injected && !world.is_near_fault(began) {
                 world.fail(format!("SQL: no fault explains the error of {line}"));
             }
         }
