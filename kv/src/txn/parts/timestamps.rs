@@ -211,14 +211,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::state::txn::clock_polls::ClockPolls;
+    use crate::state::txn::clock_polls::{ClockPolls, PollKind};
 
     const MAX_OFFSET: u64 = 40;
 
     /// The model keeps every bound that it has learned. A statement's upper bounds are dropped when the next begins.
     fn compare_with_model(steps: Vec<(u8, u64)>) {
         let (at, span) = (Timestamp::from_wall, KeySpan::point(Key::new(vec![1])));
-        let new_poll = || ClockPolls::default().join(Duration::ZERO).0;
+        let new_poll = || ClockPolls::default().join(PollKind::Background, Duration::ZERO).0;
         let mut timestamps = TxnTimestamps::default();
         timestamps.start(&TxnOptions::default(), at(0), at(MAX_OFFSET));
         let (mut reads, mut pushes, mut limits, mut local_limits) = (vec![0], vec![], vec![MAX_OFFSET], vec![]);

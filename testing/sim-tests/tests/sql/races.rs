@@ -114,6 +114,7 @@ fn timeouts_have_their_own_codes_and_are_not_early_when_a_request_waits_for_a_la
             }
             (1..=3).for_each(|store| sql.cluster.stall_disk(store, Duration::from_millis(600)));
             let commit = sql.start(&a, "COMMIT", Recorder::default());
+            sql.cluster.poll_calls();
             sql.cluster.run_for(Duration::from_millis(5));
             let waiting = waiting.unwrap_or_else(|| sql.start(&b, statement, Recorder::default()));
             assert_eq!(sql.wait(&waiting).unwrap_err().state.code(), code, "{statement}");
