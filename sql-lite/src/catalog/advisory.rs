@@ -19,7 +19,7 @@ use std::time::Duration;
 use flotilla_kv::{Condition, LockGrant, Router, Savepoint, TxnOptions, WaitHandle};
 use flotilla_types::{Isolation, Key, Strength, Timestamp, Wait};
 
-use super::{LockMode, LockStatus, LockTarget, SessionLocks, keys};
+use super::{LockMode, LockStatus, LockTarget, SessionLocks, keys, window};
 use crate::context::{KeyLock, MemoryBudget, OwnTask, Reservation, Transaction, owners};
 use crate::error::{Result, SqlError, SqlState, error};
 use crate::schema::Oid;
@@ -222,6 +222,10 @@ impl AdvisoryLocks {
             }
         }
         let grant = txn.await_grant(self.stored_key(key)).await?;
+        // An older snapshot would otherwise let the caller commit below the previous holder.
+        if caller.isolation() != Isolation::ReadCommitted {
+            caller.commit_at_or_above(window::now(&self.router)?).await?;
+        }
         let held = self.held.entry(key).or_insert_with(|| Held {
             _watch: watch(&txn, Arc::clone(&self.terminate)),
             txn,

@@ -576,7 +576,13 @@ impl TxnCatalog {
         }
         // As in PostgreSQL, a transaction that locks its tables before it reads sees all that was written to them.
         let has_read = keeps_snapshot || !view.lock().used.is_empty();
-        if self.is_read_committed() || !has_read { txn.forward_to(window::now(self.router())?).await } else { Ok(()) }
+        // Any other still commits above the previous holder.
+        let now = window::now(self.router())?;
+        if self.is_read_committed() || !has_read {
+            txn.forward_to(now).await
+        } else {
+            txn.commit_at_or_above(now).await
+        }
     }
 
     /// Waits for the transactions that may write to a table with an earlier descriptor than this transaction's. Writers

@@ -126,7 +126,7 @@ impl Work {
         if self.is_historical { Ok(()) } else { self.fences.add_current(session, self.catalog.txn()).await }
     }
 
-    /// Makes the commit depend on the session's advisory locks. A single query has no effects and reads one snapshot,
+    /// Makes the commit depend on the session's advisory locks. A single query writes no row and reads one snapshot,
     /// so it relies on none, and taking many locks one by one does not validate all the earlier ones each time.
     pub(super) async fn rely_on_advisory_locks(&self, session: &Shared) -> Result<()> {
         let (locks, txn) = (session.advisory_locks.lock().await, self.catalog.txn());

@@ -134,6 +134,22 @@ fn work_under_a_lock_is_done_once_wherever_a_pause_interrupts_the_commit() {
 }
 
 #[test]
+fn a_transaction_with_an_older_snapshot_commits_above_the_previous_holder_of_its_lock() {
+    with_stack(|| {
+        for lock in ["SELECT pg_advisory_xact_lock(1)", "LOCK t"] {
+            let (mut sql, a, b) = with_table();
+            sql.run(&b, &format!("CREATE TABLE u (k int PRIMARY KEY); COMMIT; BEGIN; {lock}"));
+            sql.run(&a, "BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE u");
+            let second = sql.start_and_pause(&a, &format!("{lock}; INSERT INTO t VALUES (4, 0); COMMIT"));
+            let before = sql.cluster.router(b.node).unwrap().clock().now().unwrap();
+            sql.run(&b, "INSERT INTO t VALUES (3, 0); COMMIT");
+            sql.wait(&second).unwrap();
+            assert_eq!(sql.run(&b, &format!("SELECT count(*) FROM t AS OF SYSTEM TIME '{before}'")), ["2"], "{lock}");
+        }
+    });
+}
+
+#[test]
 fn a_write_takes_its_table_lock_again_after_a_rollback_has_released_a_stronger_one() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
