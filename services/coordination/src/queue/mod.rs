@@ -30,7 +30,6 @@ use flotilla_types::{Key, KeySpan, RequestId, Row, Timestamp, nanoseconds};
 
 pub(crate) use self::dispatcher::Dispatchers;
 pub(crate) use self::repair::without_claim;
-pub use self::scheduled::ScheduledTasks;
 use crate::error::{check_range, check_size};
 use crate::limits::{BATCH_MAX, PAYLOAD_BYTES_MAX};
 use crate::name::key_suffix;

@@ -3,7 +3,6 @@
 //! No index entry may commit below its queue's low watermark (see `claim`). A prompt commit ensures that with a commit
 //! deadline, which costs nothing. A late one moves the watermark back to its entries, under the lock that claims take.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_kv::Txn;
@@ -12,33 +11,10 @@ use flotilla_types::Timestamp;
 use super::claim::Head;
 use super::{COMMIT_WINDOW, head_key};
 use crate::rows::Rows;
-use crate::{Coordinator, Name, Result};
+use crate::{Coordinator, Result, ScheduledTasks};
 
-/// Maximum number of queues in a [`ScheduledTasks`]. The entries of further ones get a commit deadline at once.
-const QUEUES_MAX: usize = 256;
 /// A commit is late if its commit deadline would leave it less than this time.
 const COMMIT_TIME_MIN: Duration = Duration::from_secs(2);
-
-/// The time of the earliest index entry that a transaction has added to each queue. A rollback to a savepoint keeps it.
-#[derive(Debug, Default)]
-pub struct ScheduledTasks(BTreeMap<Name, u64>);
-
-impl ScheduledTasks {
-    /// Returns whether [`Coordinator::prepare_commit`] has nothing to do.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Records an entry with the time `due`. Returns `false` instead if there are too many queues.
-    pub(super) fn insert(&mut self, queue: &Name, due: u64) -> bool {
-        let fits = self.0.len() < QUEUES_MAX || self.0.contains_key(queue);
-        if fits {
-            self.0.entry(queue.clone()).and_modify(|earliest| *earliest = due.min(*earliest)).or_insert(due);
-        }
-        fits
-    }
-}
 
 /// Returns the highest commit timestamp at which the watermark cannot have passed an entry with the time `due`.
 pub(super) fn commit_deadline(due: u64) -> Timestamp {
@@ -51,7 +27,7 @@ impl Coordinator {
     /// # Errors
     /// Returns the error of a step of `txn`, which must then be rolled back.
     pub async fn prepare_commit(&self, txn: &mut Txn, scheduled: &ScheduledTasks, deadline: Duration) -> Result<()> {
-        for (queue, &due) in &scheduled.0 {
+        for (queue, &due) in scheduled.by_queue() {
             if self.now()?.plus(COMMIT_TIME_MIN) <= commit_deadline(due) {
                 txn.set_commit_deadline(commit_deadline(due));
                 continue;
