@@ -57,7 +57,8 @@ fn rule_accepts_only_constant_summaries() {
 
 #[test]
 fn log_messages_start_with_a_constant() {
-    let files: Vec<_> = crates().iter().flat_map(source_files).collect();
+    let with_sources = crates().iter().filter(|package| package.targets.iter().any(|it| it.is_lib() || it.is_bin()));
+    let files: Vec<_> = with_sources.flat_map(source_files).collect();
     assert!(!files.is_empty());
     let found = files.iter().map(|file| (file, violations(&read(file))));
     let found: Vec<_> = found.filter(|(_, violations)| !violations.is_empty()).collect();
