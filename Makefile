@@ -147,7 +147,7 @@ link = mkdir -p $(3) && ln -sf $(2:%=$(abspath $(CARGO_TARGET_DIR))/$(1)/%) $(3)
 demo: dev
 	@bin/dev/flotilla demo --nodes $(NODES)
 
-# Every target passes --workspace. With -p, Cargo would enable fewer features, and compile many crates a second time.
+# Only dist selects packages. Without --workspace, Cargo enables fewer features, and compiles many crates a second time.
 dev: libraries
 	cargo build --workspace --bin flotilla
 	@$(call link,debug,flotilla,bin/dev)
@@ -203,9 +203,10 @@ dist: dist-binaries
 	@deploy/debian/build $(DIST_DIR) bin
 
 # Without these two variables, Cargo compiles RocksDB and jemalloc from source and links them statically.
+# With --workspace, the simulator would enable the feature that can turn safety rules off.
 dist-binaries: packages
 	env -u ROCKSDB_LIB_DIR -u JEMALLOC_OVERRIDE \
-		cargo build --profile dist --workspace --bin flotilla --bin flotilla-bench
+		cargo build --profile dist --package=flotilla-node --package=flotilla-bench
 	@$(call link,dist,flotilla flotilla-bench,bin)
 
 wheel: packages

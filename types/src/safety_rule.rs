@@ -3,6 +3,7 @@
 
 pub use switches::SafetySwitches;
 
+#[cfg(feature = "safety-switches")]
 mod switches {
     /// The protections that a test has turned off. The default turns off none.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -32,6 +33,28 @@ mod switches {
         #[must_use]
         pub const fn verifies_entries(self) -> bool {
             !self.skips_checksums
+        }
+    }
+}
+
+#[cfg(not(feature = "safety-switches"))]
+mod switches {
+    /// Has no state without the Cargo feature `safety-switches`, so that no protection can be turned off.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+    pub struct SafetySwitches {}
+
+    #[allow(missing_docs, reason = "the methods are documented where they can return false")]
+    impl SafetySwitches {
+        pub const fn follows(self, _: super::SafetyRule) -> bool {
+            true
+        }
+
+        pub const fn hands_over_locks(self) -> bool {
+            true
+        }
+
+        pub const fn verifies_entries(self) -> bool {
+            true
         }
     }
 }

@@ -139,13 +139,27 @@ fn only_the_main_file_of_node_imports_the_cli() {
     assert_eq!(files, [root().join("node/src/main.rs")], "move what the server shares with the CLI to the SDK");
 }
 
+/// Returns a line with the name and the features of each crate in a build of the packages that `selection` selects.
+/// `cargo metadata` would unify the features of the whole workspace.
+fn cargo_tree(selection: &[&str]) -> String {
+    let arguments = ["tree", "--locked", "--edges=normal", "--prefix=none", "--format={p} {f}"];
+    let output = Command::new(env!("CARGO")).args(arguments).args(selection).current_dir(root()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn dist_build_cannot_turn_off_safety_rules() {
+    let has_switches = |selection: &[&str]| cargo_tree(selection).contains("safety-switches");
+    assert!(has_switches(&["--package=flotilla-sim"]), "the feature has another name: update this test");
+    let makefile = read("Makefile");
+    let (_, selection) = makefile.lines().find_map(|line| line.split_once("cargo build --profile dist ")).unwrap();
+    assert!(!has_switches(&Vec::from_iter(selection.split(' '))), "`{selection}` enables the feature safety-switches");
+}
+
 #[test]
 fn sdk_does_not_depend_on_the_libraries_of_the_cli() {
-    // `cargo metadata` unifies the features of the whole workspace. `cargo tree` resolves them for one crate.
-    let arguments = ["tree", "--locked", "--package=flotilla-client", "--edges=normal", "--prefix=none"];
-    let output = Command::new(env!("CARGO")).args(arguments).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let tree = String::from_utf8(output.stdout).unwrap();
+    let tree = cargo_tree(&["--package=flotilla-client"]);
     let names: BTreeSet<_> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
     assert!(names.contains("hyper"), "the tree lacks the indirect dependencies: {tree}");
     let found: Vec<_> = NOT_IN_SDK.iter().filter(|name| names.contains(*name)).collect();
