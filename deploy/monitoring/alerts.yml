@@ -214,7 +214,7 @@ groups:
 
       # Leaders report only replicated locks. The gateway of a transaction also knows those of its locking reads.
       - alert: FlotillaLockHeldLong
-        expr: flotilla_txn_lock_holder_age_seconds > 300 or flotilla_lock_age_seconds > 300
+        expr: flotilla_txn_row_lock_holder_age_seconds > 300 or flotilla_gc_lock_age_seconds > 300
         for: 1m
         labels:
           severity: warning

@@ -337,9 +337,9 @@ tests:
   - name: FlotillaLockHeldLong
     interval: 1m
     input_series:
-      - series: flotilla_lock_age_seconds{job="flotilla", instance="a"}
+      - series: flotilla_gc_lock_age_seconds{job="flotilla", instance="a"}
         values: 5x60 400x30
-      - series: flotilla_txn_lock_holder_age_seconds{job="flotilla-gateway", instance="b"}
+      - series: flotilla_txn_row_lock_holder_age_seconds{job="flotilla-gateway", instance="b"}
         values: 5x60 400x30
     promql_expr_test:
       - expr: ALERTS

@@ -116,7 +116,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     // The lock of a locking read is not replicated, but blocks writers like any other.
     let idle = first.begin(TxnOptions::default()).await.unwrap();
     idle.get_for_update("warm").await.unwrap();
-    at_least(&one, "flotilla_txn_lock_holder_age_seconds", 0.1).await;
+    at_least(&one, "flotilla_txn_row_lock_holder_age_seconds", 0.1).await;
     idle.commit().await.unwrap();
 
     // The holder locks two keys. The waiter locks a third, then waits for one of the holder's.
@@ -161,7 +161,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     exactly(&two, "flotilla_txn_locks_held", 1.0).await;
     // These gauges are set by the leader's periodic scan of its locks.
     at_least(&one, "flotilla_locks", 3.0).await;
-    at_least(&one, "flotilla_lock_age_seconds", 0.001).await;
+    at_least(&one, "flotilla_gc_lock_age_seconds", 0.001).await;
 
     holder.commit().await.unwrap();
     let (waiter, done) = waiting.await.unwrap();

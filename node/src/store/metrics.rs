@@ -82,7 +82,7 @@ impl RaftStoreMetrics {
             gc_scans: gauge!("flotilla_gc_scans_pending"),
             gc_age: gauge!("flotilla_gc_threshold_age_seconds"),
             locks: gauge!("flotilla_locks"),
-            lock_age: gauge!("flotilla_lock_age_seconds"),
+            lock_age: gauge!("flotilla_gc_lock_age_seconds"),
             closed_age: gauge!("flotilla_closed_timestamp_age_seconds"),
         }
     }

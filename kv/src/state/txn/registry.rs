@@ -130,7 +130,7 @@ impl Registry {
         let gauges = self.gauges.get_or_init(|| Gauges {
             open: gauge!("flotilla_txn_open"),
             locks: gauge!("flotilla_txn_locks_held"),
-            holder_age: gauge!("flotilla_txn_lock_holder_age_seconds"),
+            holder_age: gauge!("flotilla_txn_row_lock_holder_age_seconds"),
             buffers: gauge!("flotilla_txn_buffer_bytes"),
         });
         gauges.open.set(self.open.len() as f64);
