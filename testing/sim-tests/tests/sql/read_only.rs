@@ -62,7 +62,6 @@ fn transfers_fail_many_reports_that_wait_for_no_poll() {
             report(&mut sql, &session, &format!("BEGIN; SELECT 1 AS unique{number}")).is_err()
         };
         let failures = (0..REPORTS).filter(fails).count();
-        println!("{failures} of {REPORTS} reports failed");
         assert!(failures >= REPORTS / 10);
     });
 }
