@@ -494,11 +494,7 @@ impl Cluster {
 
     /// Freezes a store's process for the given time. Its tasks and the messages to it wait, as after `SIGSTOP`.
     pub fn pause(&mut self, store: u64, time: Duration) {
-        let until = self.world.now() + time;
-        if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
-            host.paused_until = until;
-            self.world.executor.suspend(StoreId(store));
-        }
+        self.world.pause(StoreId(store), time);
     }
 
     /// Drops all messages to and from a store, until [`Cluster::heal`] is called.

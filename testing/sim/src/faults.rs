@@ -219,7 +219,7 @@ impl World {
             Fault::OneWay(..) => {}
             Fault::Pause(store) => {
                 self.trace.count("pauses");
-                self.update_host(*store, |host| host.paused_until = now + duration);
+                self.pause(*store, duration);
             }
             Fault::Stall(store) => {
                 self.trace.count("stalled disks");
@@ -314,6 +314,15 @@ impl World {
     fn update_host(&mut self, store: StoreId, change: impl FnOnce(&mut crate::node::Host)) {
         if let Some(host) = self.hosts.get_mut(&store) {
             change(host);
+        }
+    }
+
+    /// Freezes the process of `store` for `time`, with all its tasks.
+    pub(crate) fn pause(&mut self, store: StoreId, time: Duration) {
+        let until = self.now() + time;
+        if let Some(host) = self.hosts.get_mut(&store) {
+            host.paused_until = until;
+            self.executor.suspend(store);
         }
     }
 

@@ -41,16 +41,8 @@ impl World {
         }
     }
 
-    /// Fails `call` as not sent if `peer` is still silent for `node`, or if `node` is paused by a random fault, which
-    /// does not stop its tasks. Returns whether it has done so.
+    /// Fails `call` as not sent if `peer` is still silent for `node`. Returns whether it has done so.
     pub(super) fn reject_unsendable(&mut self, node: StoreId, peer: StoreId, call: CallId) -> bool {
-        if let Some(until) = self.hosts.get(&node).map(|host| host.paused_until).filter(|until| *until > self.now()) {
-            self.schedule_at(
-                until,
-                SimEvent::CallCompleted(call, Err(SendError::NotSent(format!("{node} was paused")))),
-            );
-            return true;
-        }
         if !self.outbox.is_silent(node, peer) {
             return false;
         }
