@@ -96,7 +96,7 @@ pub(crate) fn write(
         Write::Increment(Increment { key, by }) => increment(lookup(key)?, floor, key, *by),
         // Only a prefetch gets here. The leaseholder evaluates the request with its own counters.
         Write::Sequence { key, op } => {
-            let request = SequenceRequest { reader, requests, id, key, floor, hint };
+            let request = SequenceRequest { reader, requests, id, key, floor, past_floor: floor, hint };
             SequenceCounters::default().evaluate(&request, *op, Duration::ZERO)
         }
         Write::DeleteRange { span, keys_max } => delete_range(reader, id, floor, span, *keys_max),

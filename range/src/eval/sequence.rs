@@ -13,6 +13,9 @@
 //!
 //! A response from memory is a read of the current state. The caller sends it only under the lease, so values increase
 //! across leaders too.
+//!
+//! A transaction commits above the write that covers its value (ADR 0105). An increment is therefore written at the
+//! oldest timestamp that the range allows, which is usually below the transaction's snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -77,8 +80,10 @@ pub(crate) struct SequenceRequest<'a> {
     pub(crate) requests: &'a RequestIndex,
     pub(crate) id: RequestId,
     pub(crate) key: &'a Key,
-    /// The minimum write timestamp.
+    /// The minimum timestamp of a write at the current time.
     pub(crate) floor: Timestamp,
+    /// The minimum timestamp of a write in the past.
+    pub(crate) past_floor: Timestamp,
     pub(crate) hint: WriteHint,
 }
 
@@ -94,7 +99,7 @@ impl SequenceCounters {
         op: SequenceOp,
         mono: Duration,
     ) -> Result<Evaluated, EvalError> {
-        let SequenceRequest { reader, requests, id, key, floor, hint } = *request;
+        let SequenceRequest { reader, requests, id, key, floor, past_floor, hint } = *request;
         check_issue_time(id, floor)?;
         let newest = match op {
             SequenceOp::Advance { .. } => mvcc::newest(reader, key)?,
@@ -106,8 +111,12 @@ impl SequenceCounters {
         let stored = decode_counter(key, newest.as_ref().and_then(|version| version.value.as_ref()))?;
         let block = self.block(key, newest.as_ref());
         let value = block.map_or(stored, |block| block.used);
+        // A new counter must not precede the allocation of its sequence's id, or a restored cluster could give that
+        // id to a table. The retry of a swap looks for its version only around the issue time.
+        let exists = newest.as_ref().is_some_and(|version| version.value.is_some());
+        let lowest = if exists && matches!(op, SequenceOp::Advance { .. }) { past_floor } else { floor };
         let written_at = newest.map(|version| version.timestamp);
-        let timestamp = written_at.map_or(floor, |at| floor.max(at.next()));
+        let timestamp = written_at.map_or(lowest, |at| lowest.max(at.next()));
         let respond = |result| Evaluated::Respond(done(written_at.unwrap_or(floor), result));
         let store = |new, result| propose(timestamp, vec![(key.clone(), Some(encode(new)))], result);
         Ok(match op {
@@ -213,7 +222,8 @@ mod tests {
             self.number += 1;
             let (key, requests, id) = (keys::user(b"s"), RequestIndex::default(), RequestId::new(0, 1, self.number));
             let (floor, hint) = (Timestamp::from_wall(self.number.into()), WriteHint::FirstAttempt);
-            let request = SequenceRequest { reader: &self.engine, requests: &requests, id, key: &key, floor, hint };
+            let (reader, past_floor) = (&self.engine, Timestamp::ZERO);
+            let request = SequenceRequest { reader, requests: &requests, id, key: &key, floor, past_floor, hint };
             let reply = match self.counters.evaluate(&request, op, Duration::ZERO).unwrap() {
                 Evaluated::Respond(reply) => reply,
                 Evaluated::Propose(..) if is_lost => return None,

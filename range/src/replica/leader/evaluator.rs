@@ -323,11 +323,12 @@ impl Evaluator<'_> {
             hint
         };
         let engine = MeteredReader::new(self.engine);
-        let evaluated = if let Write::Sequence { key, op } = write {
-            let request = SequenceRequest { reader: &engine, requests: &self.caches.requests, id, key, floor, hint };
-            self.caches.sequences.evaluate(&request, *op, ctx.mono)?
+        let (evaluated, floor) = if let Write::Sequence { key, op } = write {
+            let (requests, past_floor) = (&self.caches.requests, self.min_past_write_timestamp(span, None));
+            let request = SequenceRequest { reader: &engine, requests, id, key, floor, past_floor, hint };
+            (self.caches.sequences.evaluate(&request, *op, ctx.mono)?, past_floor)
         } else {
-            eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?
+            (eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?, floor)
         };
         if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
             assert!(versions.timestamp >= floor, "{id} writes at {}, below the minimum {floor}", versions.timestamp);
@@ -449,7 +450,7 @@ impl Evaluator<'_> {
         }
         let batch = op.batch_spans();
         let spans = batch.as_deref().unwrap_or(std::slice::from_ref(span));
-        let floor = spans.iter().map(|span| self.min_txn_write_timestamp(span, txn)).max().unwrap_or_default();
+        let floor = spans.iter().map(|span| self.min_past_write_timestamp(span, Some(txn))).max().unwrap_or_default();
         if op.locks() {
             spans.iter().for_each(|span| self.caches.refreshing_writers.record(header, &span.start, ctx.now));
         }
@@ -531,9 +532,10 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Returns the lowest timestamp at which `txn` may lock or write the keys in `span`.
-    pub(super) fn min_txn_write_timestamp(&self, span: &KeySpan, txn: TxnId) -> Timestamp {
-        let above_reads = self.caches.reads.floor(span, Some(txn));
+    /// Returns the lowest timestamp at which the keys in `span` may be locked or written, by `txn` or by a request that
+    /// need not write at the current time.
+    pub(super) fn min_past_write_timestamp(&self, span: &KeySpan, txn: Option<TxnId>) -> Timestamp {
+        let above_reads = self.caches.reads.floor(span, txn);
         // A GC threshold that is proposed before this lock is applied cannot take the lock into account. Thresholds are
         // a full TTL old, so a lock that is at most half a TTL old stays above them.
         let above_gc = self.ctx.now.minus(self.gc_ttl / 2).max(self.core.state.thresholds.gc.next());

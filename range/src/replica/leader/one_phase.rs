@@ -28,7 +28,7 @@ impl Evaluator<'_> {
         }
         commit.writes.iter().for_each(|(key, _)| self.caches.refreshing_writers.record(header, key, ctx.now));
         let written = commit.writes.iter().map(|(key, _)| KeySpan::point(key.clone()));
-        let floor = written.map(|span| self.min_txn_write_timestamp(&span, txn)).max().unwrap_or_default();
+        let floor = written.map(|span| self.min_past_write_timestamp(&span, Some(txn))).max().unwrap_or_default();
         let (engine, may_have_locks) = (MeteredReader::new(self.engine), self.core.may_have_locks(ctx, self.engine)?);
         let locks = self.caches.txns.locks(&engine, may_have_locks);
         let evaluated = one_phase::evaluate(&self.record_context(txn), locks, header, commit, floor)?;

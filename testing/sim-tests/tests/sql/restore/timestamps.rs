@@ -166,3 +166,20 @@ fn a_restore_to_five_seconds_before_a_statement_lacks_its_transaction() {
         }
     });
 }
+
+#[test]
+fn a_value_of_a_quiet_sequence_does_not_fail_a_transaction_whose_read_has_changed() {
+    with_stack(|| {
+        let mut sim = with_tables(RestoreCluster::new());
+        sim.run("CREATE TABLE prices (k int PRIMARY KEY, v int); INSERT INTO prices VALUES (1, 0)");
+        sim.run("SELECT nextval('s')");
+        let other = sim.sql.connect(2);
+        for idle_seconds in [10, 0, 0, 1, 60] {
+            sim.run(&format!("SELECT pg_sleep({idle_seconds})"));
+            sim.run(&format!("{BEGIN}; TABLE prices"));
+            sim.sql.run(&other, "UPDATE prices SET v = nextval('s')");
+            sim.run("INSERT INTO t VALUES (nextval('s')); COMMIT");
+            assert_covered(&mut sim, "t", "s", &format!("after {idle_seconds} s"));
+        }
+    });
+}
