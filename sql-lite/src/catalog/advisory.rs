@@ -192,7 +192,8 @@ impl AdvisoryLocks {
         if !wait && may_overtake && Box::pin(txn.is_awaited(self.stored_key(key), strength)).await? {
             return Ok(false);
         }
-        if !self.held.get(&key).is_some_and(|held| held.is_exclusive || shared) {
+        let is_new = !self.held.get(&key).is_some_and(|held| held.is_exclusive || shared);
+        if is_new {
             let policy = if wait { Wait::Block } else { Wait::Error };
             if let Some(held) = self.held.get_mut(&key) {
                 held.undo_upgrade().await;
@@ -223,7 +224,7 @@ impl AdvisoryLocks {
         }
         let grant = txn.await_grant(self.stored_key(key)).await?;
         // An older snapshot would otherwise let the caller commit below the previous holder.
-        if caller.isolation() != Isolation::ReadCommitted {
+        if is_new && caller.isolation() != Isolation::ReadCommitted {
             caller.commit_at_or_above(window::now(&self.router)?).await?;
         }
         let held = self.held.entry(key).or_insert_with(|| Held {

@@ -563,9 +563,9 @@ impl TxnCatalog {
         let Shared { catalog, txn, locks, view, .. } = &*self.0;
         let Some(descriptor) = self.lockable(id) else { return Ok(()) };
         locks.reserve_memory()?;
-        locks.acquire(mode.locks(id).collect(), timeout).await?;
+        let has_waited = locks.acquire(mode.locks(id).collect(), timeout).await?;
         locks.mark_explicit(id);
-        let current = catalog.current(txn.deadline()).await?;
+        let Version { snapshot: current, read_at, window_end, .. } = catalog.current_version(txn.deadline()).await?;
         let (keeps_snapshot, old) = (view.lock().keeps_snapshot, descriptor.header().epochs);
         // A new index or comment must not fail a dump that has read the catalog and now locks its tables.
         let only_reads = keeps_snapshot && mode == LockMode::AccessShare;
@@ -576,12 +576,12 @@ impl TxnCatalog {
         }
         // As in PostgreSQL, a transaction that locks its tables before it reads sees all that was written to them.
         let has_read = keeps_snapshot || !view.lock().used.is_empty();
-        // Any other still commits above the previous holder.
+        // Any other still commits above the previous holder. Without a wait, that has committed in a window.
         let now = window::now(self.router())?;
         if self.is_read_committed() || !has_read {
             txn.forward_to(now).await
         } else {
-            txn.commit_at_or_above(now).await
+            txn.commit_at_or_above(if has_waited { now } else { read_at.min(window_end).min(now) }).await
         }
     }
 

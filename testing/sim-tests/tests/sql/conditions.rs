@@ -150,6 +150,20 @@ fn a_transaction_with_an_older_snapshot_commits_above_the_previous_holder_of_its
 }
 
 #[test]
+fn a_lock_without_a_recent_other_holder_does_not_fail_a_transaction_whose_read_has_changed() {
+    with_stack(|| {
+        let (mut sql, a, b) = with_table();
+        sql.run(&a, "SELECT pg_advisory_lock(1)");
+        let locks = ["SELECT pg_advisory_lock(1)", "LOCK t IN ACCESS SHARE MODE", "LOCK t IN ROW EXCLUSIVE MODE"];
+        for (k, lock) in (3..).zip(locks) {
+            sql.run(&a, "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT v FROM t WHERE k = 1; SELECT pg_sleep(0.3)");
+            sql.run(&b, "UPDATE t SET v = v + 1 WHERE k = 1");
+            sql.run(&a, &format!("{lock}; INSERT INTO t VALUES ({k}, 0); COMMIT"));
+        }
+    });
+}
+
+#[test]
 fn a_write_takes_its_table_lock_again_after_a_rollback_has_released_a_stronger_one() {
     with_stack(|| {
         let (mut sql, a, b) = with_table();
