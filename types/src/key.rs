@@ -125,7 +125,7 @@ impl Key {
 
 /// Returns the position after the ids of the table and the index, if `key` is in a SQL table. It may be past the end.
 fn index_prefix_len(key: &[u8]) -> Option<usize> {
-    // An id is a tag, followed by as many bytes as the tag is above that of zero (sql-lite/src/codec/key.rs).
+    // An id is a tag, followed by as many bytes as the tag is above that of zero (sql-lite/types/src/codec/key.rs).
     const ZERO: u8 = 0x28;
     let after_id = |at: usize| at + 1 + usize::from(key.get(at).map_or(0, |tag| tag.saturating_sub(ZERO)));
     // Table 0 is the catalog.

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use flotilla_sql_lite::Splitter;
+use flotilla_sql_functions::parse::Splitter;
 
 pub use self::args::SqlArgs;
 use self::args::SqlCommand;

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_system::auth::audit::{Action, Auditor};
-
-use crate::catalog::TxnCatalog;
-use crate::schema::{
+use flotilla_sql_exec::catalog::TxnCatalog;
+use flotilla_sql_types::schema::{
     AclKind, ColumnId, DefaultsKind, Descriptor, Header, Privilege, Privileges, Regions, quote_identifier,
 };
+use flotilla_system::auth::audit::{Action, Auditor};
 
 /// Starts the records of a transaction that is about to commit. The caller finishes them with the result.
 pub(crate) fn audit_commit(auditor: &Auditor, catalog: &TxnCatalog) -> Vec<Action> {

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Descriptor, Relation, View};
 use pg_query::protobuf::{CommentStmt, ObjectType};
 
 use super::editor::Editor;
 use super::{install, names, table, tree, types};
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Relation, View};
 
 pub(super) fn set(editor: &mut Editor<'_>, statement: &CommentStmt) -> Result<()> {
     use ObjectType as Kind;

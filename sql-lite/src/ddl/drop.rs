@@ -5,17 +5,17 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_sql_planner::introspection::find_relation;
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{
+    ColumnDefault, ColumnId, Descriptor, Oid, Relation, Snapshot, StoredExpr, Table, UserType, View, quote_identifier,
+};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{DropStmt, ObjectType};
 
 use super::editor::Editor;
 use super::tree::{self, required};
 use super::{install, lock, names, sequence, table, types};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::introspection::find_relation;
-use crate::schema::{
-    ColumnDefault, ColumnId, Descriptor, Oid, Relation, Snapshot, StoredExpr, Table, UserType, View, quote_identifier,
-};
 
 /// Something that can be dropped. The first `Oid` of a part is its table. Objects are removed in the order of the
 /// variants, so that the descriptors are valid when the loss of a primary key rewrites a table.

@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_planner::introspection::{find_relation, resolve_relation};
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{Descriptor, Header, Index, Oid, Privilege, Relation, Snapshot, StorageId, Table};
 use flotilla_system::auth::ADMIN;
 use flotilla_system::auth::audit::Details;
 use pg_query::protobuf::{ObjectType, RangeVar};
 
 use super::jobs::Allocations;
 use super::{DdlResult, DdlServices, TxnPosition, names, temporary, tree};
-use crate::catalog::LockMode;
-use crate::context::{Environment, Transaction};
-use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
-use crate::exec::ExecContext;
-use crate::introspection::{find_relation, resolve_relation};
-use crate::schema::{Descriptor, Header, Index, Oid, Privilege, Relation, Snapshot, StorageId, Table};
 
 /// Maximum memory of a table's descriptor, in bytes. It is checked after each edit, of which a statement can have many.
 const TABLE_BYTES_MAX: usize = 8 << 20;
@@ -169,7 +170,9 @@ impl<'a> Editor<'a> {
     /// Removes a descriptor, with the stored defaults that apply in it.
     pub(super) fn remove(&mut self, id: Oid) {
         if matches!(self.snapshot().get(id), Some(Descriptor::Database(_) | Descriptor::Schema(_))) {
-            crate::schema::Defaults::ids_in(self.snapshot(), id).into_iter().for_each(|row| self.remove(row));
+            flotilla_sql_types::schema::Defaults::ids_in(self.snapshot(), id)
+                .into_iter()
+                .for_each(|row| self.remove(row));
         }
         self.touch_dependencies(id, None);
         self.context.catalog.remove(id);

@@ -6,6 +6,14 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Policy;
+use flotilla_sql_exec::catalog::{LockMode, RowUse};
+use flotilla_sql_exec::exec::Execution;
+use flotilla_sql_functions::parse::{Ast, Extension};
+use flotilla_sql_planner::bind::{bind_standalone, bind_table};
+use flotilla_sql_types::codec::{IndexCodec, display_key, in_region, relation_span, storage_span};
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
+use flotilla_sql_types::schema::{IndexState, Privilege, Relation, Table};
+use flotilla_sql_types::value::{Datum, Type, cast, from_text};
 use flotilla_system::auth::{ADMIN, MONITOR};
 use flotilla_system::policies::{self, SetError};
 use flotilla_types::{Key, KeySpan, RangeDescriptor, SplitExpiry, StoreId};
@@ -17,14 +25,6 @@ use serde_json::{Map, Value};
 use super::editor::Editor;
 use super::jobs::garbage;
 use super::{analyze, database, scan, table, tree};
-use crate::bind::{bind_standalone, bind_table};
-use crate::catalog::{LockMode, RowUse};
-use crate::codec::{IndexCodec, display_key, in_region, relation_span, storage_span};
-use crate::error::{Notice, Result, Severity, SqlError, error};
-use crate::exec::Execution;
-use crate::parse::{Ast, Extension};
-use crate::schema::{IndexState, Privilege, Relation, Table};
-use crate::value::{Datum, Type, cast, from_text};
 
 /// Maximum number of ranges whose leaseholders `SHOW RANGES` looks up at a time, and the time limit for each.
 const LOOKUPS_MAX: usize = 64;

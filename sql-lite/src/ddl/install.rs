@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::functions::{AVAILABLE_EXTENSIONS, AvailableExtension, PLPGSQL};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Descriptor, Extension, Oid, Privilege};
 use pg_query::protobuf::{AlterExtensionStmt, CreateExtensionStmt, DefElem};
 
 use super::editor::Editor;
 use super::tree;
-use crate::error::{Result, SqlError, error};
-use crate::functions::{AVAILABLE_EXTENSIONS, AvailableExtension, PLPGSQL};
-use crate::schema::{Descriptor, Extension, Oid, Privilege};
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateExtensionStmt) -> Result<()> {
     let (name, options) = (statement.extname.as_str(), tree::options(&statement.options)?);

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_planner::introspection::{VirtualTable, resolve_relation};
+use flotilla_sql_types::error::{Result, SqlState, error};
+use flotilla_sql_types::schema::{Oid, Privilege, Relation};
 use pg_query::protobuf::LockStmt;
 
 use super::TxnPosition;
 use super::editor::Editor;
 use super::tree::{self, nodes};
-use crate::catalog::LockMode;
-use crate::error::{Result, SqlState, error};
-use crate::introspection::{VirtualTable, resolve_relation};
-use crate::schema::{Oid, Privilege, Relation};
 
 /// The time for which `NOWAIT` waits after all. A transaction releases its locks only after its end has been reported.
 const NOWAIT_TIMEOUT: Duration = Duration::from_millis(100);

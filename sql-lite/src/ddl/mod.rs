@@ -35,6 +35,13 @@ mod view;
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_exec::exec::write::publish_staged_loads;
+use flotilla_sql_functions::context::Login;
+use flotilla_sql_functions::parse::{Ast, Extension};
+use flotilla_sql_types::error::{Notice, Result, SqlError, SqlState};
+use flotilla_sql_types::schema::Descriptor;
+use flotilla_sql_types::value::Datum;
 use flotilla_system::RangeIds;
 use flotilla_system::events::{Event, EventLog};
 use flotilla_system::jobs::Jobs;
@@ -52,13 +59,6 @@ use self::jobs::{Allocations, garbage, index_build, placement};
 pub(crate) use self::jobs::{job_environment, register_jobs, storage_of_jobs};
 pub(crate) use self::scan::decode_rows;
 pub(crate) use self::scatter::split_and_scatter;
-use crate::context::Login;
-use crate::error::{Notice, Result, SqlError, SqlState};
-use crate::exec::ExecContext;
-use crate::exec::write::publish_staged_loads;
-use crate::parse::{Ast, Extension};
-use crate::schema::Descriptor;
-use crate::value::Datum;
 
 /// Counts a user's change to their own account, and fails if there were too many.
 pub(crate) type AdmitOwnChange = dyn Fn(&str) -> Result<()> + Send + Sync;

@@ -1,8 +1,8 @@
 //! The names that PostgreSQL generates for indexes, constraints and sequences. Migration tools rely on them.
 
-use crate::error::{Result, error};
-use crate::schema::{Oid, Snapshot, Table};
-use crate::value::{NAME_BYTES_MAX, truncate};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Oid, Snapshot, Table};
+use flotilla_sql_types::value::{NAME_BYTES_MAX, truncate};
 
 /// Returns an unused name for an index or a sequence of `table`, such as `orders_customer_idx`.
 pub(super) fn for_relation(snapshot: &Snapshot, table: &Table, columns: &[&str], label: &str) -> String {

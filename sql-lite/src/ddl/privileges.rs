@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
+use flotilla_sql_types::schema::{DATABASE_OWNER_ROLE, Defaults, DefaultsKind, Descriptor, Oid, Privilege, Relation};
 use flotilla_system::auth::ADMIN;
 use pg_query::protobuf::{AlterOwnerStmt, DropOwnedStmt, Node, ObjectType, ReassignOwnedStmt, RoleSpec};
 
@@ -11,8 +13,6 @@ use super::drop::{self, Object};
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
 use super::{roles, sequence, types};
-use crate::error::{Notice, Result, Severity, SqlError, error};
-use crate::schema::{DATABASE_OWNER_ROLE, Defaults, DefaultsKind, Descriptor, Oid, Privilege, Relation};
 
 /// Runs `OWNER TO` for a database, a schema or a type.
 pub(super) async fn alter_owner(editor: &mut Editor<'_>, statement: &AlterOwnerStmt) -> Result<String> {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Descriptor, Oid, Privilege, Relation};
 use pg_query::protobuf::{AlterObjectSchemaStmt, ObjectType, RenameStmt};
 
 use super::editor::Editor;
 use super::tree::{self, required};
 use super::{database, install, names, sequence, table, temporary, types};
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Privilege, Relation};
 
 pub(super) fn rename(editor: &mut Editor<'_>, statement: &RenameStmt) -> Result<String> {
     use ObjectType as Kind;

@@ -7,6 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_security::password::{Password, Verifier};
+use flotilla_sql_exec::catalog::{Author, describe_role_dependents, role_dependents};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{DATABASE_OWNER_ROLE, PUBLIC_ROLE};
+use flotilla_sql_types::value::{Type, from_text, parse_bool};
 use flotilla_system::SystemError;
 use flotilla_system::auth::{self, ADMIN, Actor, Attribute, Change, Membership};
 use pg_query::NodeEnum;
@@ -17,10 +21,6 @@ use pg_query::protobuf::{
 use super::access::settings;
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
-use crate::catalog::{Author, describe_role_dependents, role_dependents};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::{DATABASE_OWNER_ROLE, PUBLIC_ROLE};
-use crate::value::{Type, from_text, parse_bool};
 
 /// Replaces the statement's roles with the current ones, because the node's cache may be outdated. They include the
 /// transaction's own changes.

@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use flotilla_kv::{ChunkLimits, SpanScan};
+use flotilla_sql_exec::exec::write::{EntryBuffer, needs_claim};
+use flotilla_sql_exec::spill::Sorter;
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::{Environment, Phase, Progress, Reservation};
+use flotilla_sql_planner::plan::BoundTable;
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, storage_span, without_region};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Column, Index, Table};
+use flotilla_sql_types::value::Datum;
 use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
-
-use crate::codec::{IndexCodec, RowDecoder, storage_span, without_region};
-use crate::context::{Environment, Phase, Progress, Reservation, Transaction};
-use crate::error::Result;
-use crate::exec::write::{EntryBuffer, needs_claim};
-use crate::plan::BoundTable;
-use crate::schema::{Column, Index, Table};
-use crate::spill::Sorter;
-use crate::value::Datum;
 
 /// Bounds of the size of a chunk of entries, in bytes.
 const CHUNK_BYTES_MIN: u64 = 64 << 10;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
+use flotilla_sql_types::error::Result;
 use flotilla_types::{Key, SplitExpiry};
 
 use super::DdlServices;
-use crate::error::Result;
 
 /// Time limit for creating one range and moving its leader.
 const TIMEOUT: Duration = Duration::from_secs(3);

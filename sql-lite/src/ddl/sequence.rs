@@ -6,17 +6,19 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::{LockMode, sequence_state};
+use flotilla_sql_planner::introspection::resolve_type;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{
+    ColumnId, Descriptor, Header, Oid, Privilege, Sequence, SequenceOwner, Snapshot, Table,
+};
+use flotilla_sql_types::value::{DefaultFormat, Type, from_text};
 use pg_query::protobuf::{AlterSeqStmt, CreateSeqStmt, DefElem, ObjectType};
 use pg_query::{Node, NodeEnum};
 
 use super::editor::Editor;
 use super::tree::{self, required};
 use super::{names, table};
-use crate::catalog::{LockMode, sequence_state};
-use crate::error::{Result, SqlError, error};
-use crate::introspection::resolve_type;
-use crate::schema::{ColumnId, Descriptor, Header, Oid, Privilege, Sequence, SequenceOwner, Snapshot, Table};
-use crate::value::{DefaultFormat, Type, from_text};
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreateSeqStmt) -> Result<()> {
     let name = required(&statement.sequence)?;

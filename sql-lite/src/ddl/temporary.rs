@@ -5,15 +5,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::{OnCommit, depends_on_temporary};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Acl, AclItem, AclKind, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
 use flotilla_system::auth::ADMIN;
 use pg_query::protobuf::{OnCommitAction, RangeVar};
 
 use super::drop::{self, Object};
 use super::editor::Editor;
 use super::table::replace_storage;
-use crate::catalog::{OnCommit, depends_on_temporary};
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Acl, AclItem, AclKind, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Schema};
 
 /// Returns whether the relation `name` is to be created in the session's temporary schema, and checks that the user may
 /// do that.

@@ -2,11 +2,10 @@
 
 use std::fmt::Debug;
 
+pub(super) use flotilla_sql_functions::parse::{child, malformed, required, strings};
+use flotilla_sql_types::error::{Result, SqlError, error};
 use pg_query::protobuf::{DefElem, DropBehavior, ObjectType, RangeVar};
 use pg_query::{Node, NodeEnum};
-
-use crate::error::{Result, SqlError, error};
-pub(super) use crate::parse::{child, malformed, required, strings};
 
 /// Returns a `Result<Vec<_>>` with the contents of a list of nodes, which must all be of one variant.
 macro_rules! nodes {
@@ -17,7 +16,7 @@ macro_rules! nodes {
                 Some(pg_query::NodeEnum::$variant(inner)) => Ok(inner),
                 _ => Err($crate::ddl::tree::malformed()),
             })
-            .collect::<$crate::error::Result<Vec<_>>>()
+            .collect::<flotilla_sql_types::error::Result<Vec<_>>>()
     };
 }
 pub(super) use nodes;

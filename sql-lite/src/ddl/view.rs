@@ -3,16 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_planner::bind::{BoundView, bind_view, view_definition};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Descriptor, Oid, Snapshot, StorageParameters, View, ViewColumn, ViewSource};
+use flotilla_sql_types::value::parse_bool;
 use pg_query::protobuf::{ViewCheckOption, ViewStmt};
 use pg_query::{DeparseOptions, Node};
 
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
-use crate::bind::{BoundView, bind_view, view_definition};
-use crate::context::Environment;
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot, StorageParameters, View, ViewColumn, ViewSource};
-use crate::value::parse_bool;
 
 pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Result<()> {
     tree::reject(&[(statement.with_check_option() != ViewCheckOption::NoCheckOption, "WITH CHECK OPTION")])?;

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router, ScanRequest};
+use flotilla_sql_types::schema::Oid;
 use flotilla_types::{BatchOp, KeySpan, Timestamp, Write};
 use parking_lot::Mutex;
 
 use super::record;
-use crate::schema::Oid;
 
 /// The duration of a round. A record is deleted at the end of the round after the one in which it was written.
 const INTERVAL: Duration = Duration::from_secs(10);

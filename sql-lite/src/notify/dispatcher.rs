@@ -10,6 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{Router, Watch, WatchRequest};
+use flotilla_sql_exec::transaction::OwnTask;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::Oid;
 use flotilla_types::Timestamp;
 use flotilla_types::budget::{Budget, Consumer};
 use futures::channel::oneshot;
@@ -18,9 +21,6 @@ use parking_lot::Mutex;
 use super::cleanup::Cleanup;
 use super::queue::{Delivery, QUEUE_BYTES_MAX, Queue};
 use super::record::{self, Record};
-use crate::context::OwnTask;
-use crate::error::{Result, SqlError, error};
-use crate::schema::Oid;
 
 /// The dispatchers and the cleanup task of a node, which all its sessions share.
 pub(crate) struct Notifier {

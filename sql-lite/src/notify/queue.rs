@@ -7,13 +7,13 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use flotilla_sql_functions::context::MemoryBudget;
+use flotilla_sql_types::error::{SqlError, error};
 use flotilla_types::budget::{Consumer, Reservation};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
 use super::record::Record;
-use crate::context::MemoryBudget;
-use crate::error::{SqlError, error};
 
 /// Maximum size of a queue, in bytes.
 pub(super) const QUEUE_BYTES_MAX: usize = 32 << 20;

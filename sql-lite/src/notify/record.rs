@@ -10,10 +10,9 @@
 //! in the order of their commit timestamps.
 
 use bytes::Bytes;
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::Oid;
 use flotilla_types::{Key, KeySpan, RequestId, Timestamp, keys};
-
-use crate::error::{Result, error};
-use crate::schema::Oid;
 
 const PREFIX: &[u8] = b"notify/";
 /// The target size of a record, in bytes. A record can exceed it by one notification.

@@ -9,16 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::KvError;
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::{MemoryBudget, Reservation};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::Oid;
+use flotilla_sql_types::value::NAME_BYTES_MAX;
 use flotilla_types::Timestamp;
 use parking_lot::Mutex;
 
 use super::dispatcher::Notifier;
 use super::queue::{QUEUE_BYTES_MAX, Queue};
 use super::record::{self, Notification};
-use crate::context::{MemoryBudget, Reservation, Transaction};
-use crate::error::{Result, SqlError, error};
-use crate::schema::Oid;
-use crate::value::NAME_BYTES_MAX;
 
 /// Maximum size of a payload, in bytes, as in PostgreSQL.
 const PAYLOAD_BYTES_MAX: usize = 7999;

@@ -14,18 +14,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
+use flotilla_sql_functions::context::Subject;
+use flotilla_sql_types::codec::{IndexCodec, span_in_region, storage_span};
+use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::schema::{
+    Column, ColumnDefault, Descriptor, Fragment, Index, KeyPart, Oid, Privilege, Sequence, Table, quote_identifier,
+};
+use flotilla_sql_types::value::{Datum, Type};
 use flotilla_system::auth;
 use flotilla_system::jobs::JobId;
 use flotilla_types::{KeySpan, Row, counter};
 use futures::future::try_join_all;
-
-use crate::codec::{IndexCodec, span_in_region, storage_span};
-use crate::context::Subject;
-use crate::error::{Result, SqlError};
-use crate::schema::{
-    Column, ColumnDefault, Descriptor, Fragment, Index, KeyPart, Oid, Privilege, Sequence, Table, quote_identifier,
-};
-use crate::value::{Datum, Type};
 
 /// Maximum number of descriptors whose data is read at the same time.
 const CONCURRENT_READS: usize = 32;

@@ -9,15 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_backup::{PrefixRewrite, SqlPlan};
-use flotilla_types::KeySpan;
-
-use crate::codec::data_span;
-use crate::schema::{
+use flotilla_sql_types::codec::data_span;
+use flotilla_sql_types::schema::{
     Check, Column, ColumnDefault, Database, Defaults, Descriptor, Domain, DomainUse, Extension, ForeignKey, Fragment,
     Header, Index, IndexKey, KeyPart, Label, Oid, Schema, Sequence, SequenceOwner, StoredExpr, Table, TypeDefinition,
     UserType, View, ViewColumn, ViewSource, ViewType,
 };
-use crate::value::{BaseType, Type};
+use flotilla_sql_types::value::{BaseType, Type};
+use flotilla_types::KeySpan;
 
 /// The new id for each id in the backup.
 pub(super) struct IdMap(BTreeMap<u32, u32>);

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use flotilla_placement::Member;
+use flotilla_sql_exec::catalog::placement::{Records, home_of_table, records_of};
+use flotilla_sql_types::codec::relation_span;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Descriptor, Oid, Snapshot, Table, TableLocality, quote_identifier};
 
-use crate::catalog::placement::{Records, home_of_table, records_of};
-use crate::codec::relation_span;
 use crate::ddl::check_possible;
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Descriptor, Oid, Snapshot, Table, TableLocality, quote_identifier};
 
 const ADVICE: &str = "or use --without-localities";
 

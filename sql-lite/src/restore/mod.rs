@@ -35,6 +35,12 @@ use std::time::Duration;
 
 use flotilla_backup::{SqlCatalog, SqlPlan, SqlSource};
 use flotilla_kv::{KeyWrite, KvError, TxnOptions};
+use flotilla_sql_exec::catalog::placement::relation_of_record;
+use flotilla_sql_exec::catalog::{Catalog, TxnCatalog, keys};
+use flotilla_sql_exec::transaction::{TimeLimits, Transaction};
+use flotilla_sql_types::codec::relation_span;
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{Descriptor, Snapshot};
 use flotilla_system::jobs::{JobId, Jobs};
 use flotilla_system::policies::derived;
 use flotilla_system::repair::{Repair, Step};
@@ -50,13 +56,7 @@ pub(crate) use self::repair::RepairJob;
 use self::repair::{Scope, SqlRepair};
 use self::selection::Selection;
 use self::types::TableTypes;
-use crate::catalog::placement::relation_of_record;
-use crate::catalog::{Catalog, TxnCatalog, keys};
-use crate::codec::relation_span;
-use crate::context::{TimeLimits, Transaction};
 use crate::ddl::{self, DdlServices};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::{Descriptor, Snapshot};
 
 /// Maximum number of stored warnings about objects that a restore skipped or changed. Further ones are only logged.
 const NOTES_MAX: usize = 100;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::error::{Result, error};
-use crate::schema::{DEFAULT_DATABASE, Oid, Snapshot, quote_identifier, split_qualified_name};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{DEFAULT_DATABASE, Oid, Snapshot, quote_identifier, split_qualified_name};
 
 /// The name of a table, with its database and schema.
 pub(super) struct FullName {

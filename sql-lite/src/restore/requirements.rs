@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{CaseRules, ColumnDefault, Descriptor, Oid, Snapshot, Table};
+
 use super::name::FullName;
-use crate::error::{Result, error};
-use crate::schema::{CaseRules, ColumnDefault, Descriptor, Oid, Snapshot, Table};
 
 /// What a table needs from its database.
 #[derive(Default)]

@@ -10,18 +10,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_backup::{SqlSource, TableName};
+use flotilla_sql_exec::catalog::keys;
+use flotilla_sql_functions::functions::definitions::foreign_key_clause;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{
+    ColumnDefault, Descriptor, IndexState, Oid, Snapshot, StoredExpr, Table, TypeDefinition, UserType, quote_identifier,
+};
+use flotilla_sql_types::value::BaseType;
 use flotilla_types::Row;
 
 use super::localities;
 use super::name::FullName;
 use super::requirements::Requirements;
-use crate::catalog::keys;
-use crate::error::{Result, SqlError, error};
-use crate::functions::definitions::foreign_key_clause;
-use crate::schema::{
-    ColumnDefault, Descriptor, IndexState, Oid, Snapshot, StoredExpr, Table, TypeDefinition, UserType, quote_identifier,
-};
-use crate::value::BaseType;
 
 /// Maximum number of tables that the error for an unknown table lists.
 const LISTED_TABLES_MAX: usize = 10;

@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{ColumnId, Descriptor, Oid, Snapshot, Table, is_pseudo_role, quote_identifier};
 use flotilla_system::auth::{self, ADMIN};
 use flotilla_types::Timestamp;
 
 use super::name::FullName;
 use crate::ddl::names;
-use crate::error::{Result, SqlError, error};
-use crate::schema::{ColumnId, Descriptor, Oid, Snapshot, Table, is_pseudo_role, quote_identifier};
 
 /// Fails if the cluster has any object besides the initial databases and schemas.
 pub(super) fn check_empty(cluster: &Snapshot) -> Result<()> {

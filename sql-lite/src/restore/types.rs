@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Check, Descriptor, Label, Oid, Snapshot, TypeDefinition, UserType, quote_identifier};
+use flotilla_sql_types::value::{NAME_BYTES_MAX, truncate};
+
 use super::ids::replace_ids;
 use super::name::FullName;
-use crate::error::Result;
-use crate::schema::{Check, Descriptor, Label, Oid, Snapshot, TypeDefinition, UserType, quote_identifier};
-use crate::value::{NAME_BYTES_MAX, truncate};
 
 /// The types of a table in the backup, and what becomes of them.
 pub(super) struct TableTypes {

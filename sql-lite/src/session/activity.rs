@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use flotilla_sql_exec::catalog::{AdvisoryKey, LockStatus, LockTarget};
+use flotilla_sql_functions::context::SessionState;
+use flotilla_sql_functions::functions::definitions::{PG_DATABASE, PG_NAMESPACE};
+use flotilla_sql_types::schema::{Descriptor, Oid, Snapshot, role_oid};
+use flotilla_sql_types::value::{Datum, Inet, NAME_BYTES_MAX, truncate};
 use flotilla_system::auth::READ_ALL_STATS;
 use parking_lot::Mutex;
 
 use super::shared::Shared;
-use crate::catalog::{AdvisoryKey, LockStatus, LockTarget};
-use crate::context::SessionState;
-use crate::functions::definitions::{PG_DATABASE, PG_NAMESPACE};
-use crate::schema::{Descriptor, Oid, Snapshot, role_oid};
-use crate::value::{Datum, Inet, NAME_BYTES_MAX, truncate};
 
 /// What the sessions of one database have done on this node since it started.
 #[derive(Default)]

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_kv::KvError;
+use flotilla_sql_exec::catalog::TxnCatalog;
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::{Environment, Identity, LaterCatalog, SessionState};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_system::auth::audit::SQL_ACTION;
 use flotilla_system::auth::{self, is_builtin};
 
 use super::shared::Shared;
-use crate::catalog::TxnCatalog;
-use crate::context::{Environment, Identity, LaterCatalog, SessionState, Transaction};
-use crate::error::{Result, SqlError, SqlState, error};
 
 impl Shared {
     /// Returns the node's roles with the changes of the open transaction. If a concurrent change conflicts with those,

@@ -6,10 +6,11 @@
 //! A silent rollback would not be safe instead. The failed message may only have prepared the statement, or have asked
 //! for `AND CHAIN`, and the client's next statements would then commit one by one.
 
+use flotilla_sql_functions::parse::may_end_transaction;
+use flotilla_sql_types::error::{SqlError, SqlState};
+
 use super::prepared::Prepared;
 use super::{Session, TransactionStatus};
-use crate::error::{SqlError, SqlState};
-use crate::parse::may_end_transaction;
 
 /// How a message names the statement that it prepares, describes or runs.
 #[derive(Debug, Clone, Copy)]

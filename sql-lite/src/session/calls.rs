@@ -6,11 +6,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use flotilla_sql_functions::parse;
+use flotilla_sql_types::error::{Result, SqlError};
+
 use super::command::Call;
 use super::query::{Query, parse_queries};
 use super::shared::Shared;
-use crate::error::{Result, SqlError};
-use crate::parse;
 
 /// The length from which parsing a query string can take longer than a time slice, in bytes.
 const LONG_QUERY_BYTES: usize = 64 << 10;

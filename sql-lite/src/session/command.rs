@@ -2,6 +2,15 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::Sequences;
+use flotilla_sql_exec::exec::write::{TableUse, publish_staged_loads, write_staged_loads};
+use flotilla_sql_exec::exec::{self, ExecContext, Execution};
+use flotilla_sql_planner::bind;
+use flotilla_sql_planner::introspection;
+use flotilla_sql_planner::plan::{Command, Statement};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Privilege, Snapshot, Table};
+use flotilla_sql_types::value::{Datum, Type};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{ConstraintsSetStmt, DiscardMode, ExecuteStmt, ExplainStmt, PrepareStmt};
 
@@ -15,16 +24,9 @@ use super::rows::{self, Columns, Rows, Tag, named_columns};
 use super::shared::Shared;
 use super::transaction::{Block, SqlTransaction, Work, check_writable, needs_block, resolve_as_of};
 use super::{Format, Output, copy, cursor, starvation, utility};
-use crate::catalog::Sequences;
+use crate::ddl;
 use crate::ddl::TxnPosition;
-use crate::error::{Result, SqlError, error};
-use crate::exec::write::{TableUse, publish_staged_loads, write_staged_loads};
-use crate::exec::{self, ExecContext, Execution};
 use crate::notify::ChannelChange;
-use crate::plan::{Command, Statement};
-use crate::schema::{Privilege, Snapshot, Table};
-use crate::value::{Datum, Type};
-use crate::{bind, ddl, introspection};
 
 /// A statement as a message invokes it.
 pub(super) struct Call<'a> {

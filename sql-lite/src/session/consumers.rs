@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::JobMemory;
+
 use super::engine::NodeState;
 use super::shared::Shared;
-use crate::context::JobMemory;
 
 /// A session, or a running step of a job.
 pub struct SqlConsumer {

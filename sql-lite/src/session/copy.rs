@@ -2,6 +2,14 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_exec::exec::copy::{CopyDecoder, CopyEncoder, CopyOptions};
+use flotilla_sql_exec::exec::write::{RowInserter, TableUse, write_staged_loads};
+use flotilla_sql_functions::context::{Environment, Progress};
+use flotilla_sql_functions::parse::parse_one;
+use flotilla_sql_planner::introspection::{self, VirtualTable};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{ColumnDefault, Descriptor, Oid, Privilege, Relation, Table, quote_identifier};
 use pg_query::protobuf::{CopyStmt, RangeVar};
 
 use super::command::{Executor, Outcome};
@@ -9,14 +17,6 @@ use super::query::Invocation;
 use super::rows::{Rows, column_count};
 use super::settings::constant_text;
 use super::{Format, Output, query};
-use crate::context::{Environment, Progress};
-use crate::error::{Result, SqlError, error};
-use crate::exec::ExecContext;
-use crate::exec::copy::{CopyDecoder, CopyEncoder, CopyOptions};
-use crate::exec::write::{RowInserter, TableUse, write_staged_loads};
-use crate::introspection::{self, VirtualTable};
-use crate::parse::parse_one;
-use crate::schema::{ColumnDefault, Descriptor, Oid, Privilege, Relation, Table, quote_identifier};
 
 /// The number of rows that are decoded between two chances to cancel.
 const ROWS_PER_YIELD: u64 = 1024;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, SqlError, error};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{DeclareCursorStmt, FetchDirection, FetchStmt};
 
@@ -13,7 +14,6 @@ use super::rows::{Rows, Tag, describe};
 use super::transaction::needs_block;
 use super::{Format, Output};
 use crate::ddl::TxnPosition;
-use crate::error::{Result, SqlError, error};
 
 // The bits of `DeclareCursorStmt::options`.
 const BINARY: i32 = 0x01;

@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::exec::ExplainOptions;
+use flotilla_sql_exec::transaction::TimeLimits;
+use flotilla_sql_planner::introspection::NamedType;
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{DeclaredType, Oid};
+use flotilla_sql_types::value::{Type, parse_bool};
 use pg_query::NodeEnum;
 use pg_query::protobuf::ExplainStmt;
 
@@ -15,13 +21,7 @@ use super::settings::constant_text;
 use super::shared::Shared;
 use super::transaction::{Work, resolve_as_of};
 use super::utility::{definitions, show_columns};
-use crate::context::TimeLimits;
 use crate::ddl;
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::exec::ExplainOptions;
-use crate::introspection::NamedType;
-use crate::schema::{DeclaredType, Oid};
-use crate::value::{Type, parse_bool};
 
 /// Prepares `query`. `declared` has the parameter types that the client gave, which may be too few or unknown.
 pub(super) async fn prepare(

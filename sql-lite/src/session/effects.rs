@@ -2,6 +2,15 @@
 
 use std::time::Duration;
 
+use flotilla_sql_exec::catalog::AdvisoryKey;
+use flotilla_sql_exec::exec::catalog_reads::{database_size, last_value, relation_size, tablespace_size};
+use flotilla_sql_exec::exec::{Effects, ExecContext};
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::functions::Effect;
+use flotilla_sql_planner::introspection::VirtualTable;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Oid, Privilege, Relation, Sequence, Table};
+use flotilla_sql_types::value::{BaseType, Datum, system};
 use flotilla_system::auth::SIGNAL_BACKEND;
 use flotilla_types::Key;
 use futures::future::BoxFuture;
@@ -9,15 +18,7 @@ use futures::future::BoxFuture;
 use super::shared::Shared;
 use super::signal::{Signal, SignalOutcome};
 use super::transaction::check_writable;
-use crate::catalog::AdvisoryKey;
-use crate::context::Environment;
 use crate::ddl::{reserve_storage, split_and_scatter};
-use crate::error::{Result, SqlError, error};
-use crate::exec::{Effects, ExecContext};
-use crate::functions::Effect;
-use crate::introspection::{VirtualTable, database_size, last_value, relation_size, tablespace_size};
-use crate::schema::{Oid, Privilege, Relation, Sequence, Table};
-use crate::value::{BaseType, Datum, system};
 
 /// Maximum duration of `pg_sleep`, which keeps the arithmetic on deadlines from overflowing.
 const SLEEP_SECONDS_MAX: f64 = 365.0 * 86_400.0;

@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use flotilla_backup::SqlCatalog;
 use flotilla_kv::Router;
+use flotilla_sql_exec::catalog::Catalog;
+use flotilla_sql_exec::spill::BacklogSorter;
+use flotilla_sql_functions::context::Login;
+use flotilla_sql_functions::context::{NodeMemory, ReleaseThread, Scheduler, SpillDisk, SpillSpace};
+use flotilla_sql_types::error::{SqlError, SqlState, error};
+use flotilla_sql_types::schema::{Oid, Privilege, Snapshot};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
@@ -26,15 +32,9 @@ use super::settings::SessionSettings;
 use super::shared::Shared;
 use super::signal::{RemoteSessions, Signal, SignalOutcome};
 use super::statistics::{StatementTotals, Statistics};
-use crate::catalog::Catalog;
-use crate::context::Login;
-use crate::context::{NodeMemory, ReleaseThread, Scheduler, SpillDisk, SpillSpace};
 use crate::ddl::{self, DdlServices};
-use crate::error::{SqlError, SqlState, error};
 use crate::notify::Notifier;
 use crate::restore::{RepairJob, RestoreCatalog};
-use crate::schema::{Oid, Privilege, Snapshot};
-use crate::spill::BacklogSorter;
 
 /// Time after which a request outside a transaction fails, such as a read of the catalog.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -270,7 +270,7 @@ impl Engine {
 
     /// Returns how much the node has read from the catalog, and how many rows it has built for catalog queries.
     #[must_use]
-    pub fn catalog_totals(&self) -> crate::catalog::CatalogTotals {
+    pub fn catalog_totals(&self) -> flotilla_sql_exec::catalog::CatalogTotals {
         self.0.catalog.totals()
     }
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_types::error::{Result, error};
 use flotilla_types::{Fence, keys};
 
 use super::shared::Shared;
-use crate::context::Transaction;
-use crate::error::{Result, error};
 
 /// The fences that a KV transaction has been given.
 #[derive(Default)]

@@ -11,14 +11,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_kv::Clock;
+use flotilla_sql_exec::transaction::statement_timeout;
+use flotilla_sql_functions::context::{TIME_SLICE, Turns, evicted};
+use flotilla_sql_types::error::{Result, SqlError, error};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::Shared;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-
-use crate::context::{TIME_SLICE, Turns, evicted, statement_timeout};
-use crate::error::{Result, SqlError, error};
 
 /// Interrupts a session from another task.
 #[derive(Clone)]
@@ -185,8 +185,9 @@ pub(super) async fn catch_panic<T>(work: impl Future<Output = Result<T>> + Unpin
 
 #[cfg(test)]
 mod tests {
+    use flotilla_sql_functions::context::Environment;
+
     use super::*;
-    use crate::context::Environment;
 
     #[test]
     fn work_that_never_yields_sees_a_cancel_request_and_its_deadline() {

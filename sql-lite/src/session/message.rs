@@ -1,9 +1,9 @@
 //! The contents of the protocol's messages, and the connection that carries them.
 
 use bytes::Bytes;
+use flotilla_sql_types::error::{Notice, SqlError};
 use futures::future::BoxFuture;
 
-use crate::error::{Notice, SqlError};
 use crate::notify::Notification;
 
 /// The encoding of a parameter or a result column.

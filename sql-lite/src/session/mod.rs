@@ -59,6 +59,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::in_span;
+use flotilla_sql_functions::context::Settings;
+use flotilla_sql_functions::parse::{find_traceparent, split_statements};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::Snapshot;
+use flotilla_sql_types::value::{Datum, Type};
 use flotilla_types::TraceParent;
 use futures::future::{Either, select};
 
@@ -82,11 +87,6 @@ use self::shared::Shared;
 pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
 pub use self::statistics::StatementTotals;
 use self::trace::finish_span;
-use crate::context::Settings;
-use crate::error::{Result, SqlError, error};
-use crate::parse::{find_traceparent, split_statements};
-use crate::schema::Snapshot;
-use crate::value::{Datum, Type};
 
 /// The state of one connection. The methods correspond to the messages of the PostgreSQL protocol. An error fails the
 /// transaction, and the caller sends it to the client. Dropping the session rolls back and releases its locks.
@@ -391,7 +391,7 @@ impl Session {
     async fn end_message<T>(&mut self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
             statistics::count_error(error);
-            if error.state == crate::error::SqlState::DEADLOCK_DETECTED {
+            if error.state == flotilla_sql_types::error::SqlState::DEADLOCK_DETECTED {
                 self.shared.counters.count_deadlock();
             }
             self.shared.audit_denial(error);

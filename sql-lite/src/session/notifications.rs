@@ -3,14 +3,14 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use flotilla_sql_exec::transaction::TimeLimits;
+use flotilla_sql_types::error::{Result, SqlError};
 use futures::FutureExt;
 use futures::future::{Either, select};
 
 use super::shared::Shared;
 use super::transaction::SqlTransaction;
 use super::{Client, Output, Session};
-use crate::context::TimeLimits;
-use crate::error::{Result, SqlError};
 
 impl Session {
     /// Waits until notifications have arrived for [`Self::send_notifications`].

@@ -15,15 +15,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use flotilla_sql_functions::context::{Environment, LaterCatalog, MemoryBudget, Pushdown, Reservation};
+use flotilla_sql_functions::parse::{Ast, Shape};
+use flotilla_sql_planner::optimize::{Arguments, Assumptions};
+use flotilla_sql_planner::plan::{LiteralUses, Statement};
+use flotilla_sql_types::schema::{DescriptorCharge, Oid, Reads, SnapshotIdentity, StatisticsVersion};
+use flotilla_sql_types::value::{Datum, TextStyle, Type};
 use flotilla_types::budget::{Budget, Consumer};
 use parking_lot::Mutex;
-
-use crate::context::{Environment, LaterCatalog, MemoryBudget, Pushdown, Reservation};
-use crate::optimize::{Arguments, Assumptions};
-use crate::parse::{Ast, Shape};
-use crate::plan::{LiteralUses, Statement};
-use crate::schema::{DescriptorCharge, Oid, Reads, SnapshotIdentity, StatisticsVersion};
-use crate::value::{Datum, TextStyle, Type};
 
 /// The node's SQL memory divided by this is the size of the cache.
 const CACHE_DIVISOR: usize = 16;

@@ -7,6 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use flotilla_sql_exec::transaction::TimeLimits;
+use flotilla_sql_functions::context::Reservation;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::value::Datum;
 use parking_lot::Mutex;
 use pg_query::NodeEnum;
 
@@ -14,9 +18,6 @@ use super::Format;
 use super::prepared::Prepared;
 use super::rows::{Columns, Rows};
 use super::shared::Shared;
-use crate::context::{Reservation, TimeLimits};
-use crate::error::{Result, SqlError, error};
-use crate::value::Datum;
 
 /// Maximum number of portals in a session.
 const PORTALS_MAX: usize = 1000;

@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_planner::bind::bind_domain;
+use flotilla_sql_planner::plan::Statement;
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{DeclaredType, DomainUse};
+use flotilla_sql_types::value::{Datum, Type, cast, collect_row, decode_utf8, from_binary, from_text};
 use flotilla_types::TraceParent;
 use parking_lot::Mutex;
 
@@ -11,12 +17,6 @@ use super::Format;
 use super::plan_cache::Scope;
 use super::query::{Invocation, Query};
 use super::rows::{Columns, format_at, output_columns};
-use crate::bind::bind_domain;
-use crate::context::{Environment, Reservation};
-use crate::error::{Result, error};
-use crate::plan::Statement;
-use crate::schema::{DeclaredType, DomainUse};
-use crate::value::{Datum, Type, cast, collect_row, decode_utf8, from_binary, from_text};
 
 /// Maximum number of prepared statements in a session.
 const STATEMENTS_MAX: usize = 10_000;

@@ -9,6 +9,11 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 
 use flotilla_kv::{Clock, LocalScan};
+use flotilla_sql_exec::exec::{ProgramHeader, run_program};
+use flotilla_sql_functions::context::{Environment, JobMemory, SessionState, SessionTable, Settings, WorkMeter};
+use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::schema::{Oid, Snapshot, Statistics};
+use flotilla_sql_types::value::{BaseType, Datum};
 use flotilla_types::{RangeError, RangeReply};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -20,11 +25,6 @@ use super::CancelHandle;
 use super::engine::NodeState;
 use super::interrupt::catch_panic;
 use super::temporaries::Temporaries;
-use crate::context::{Environment, JobMemory, SessionState, SessionTable, Settings, WorkMeter};
-use crate::error::{Result, SqlError};
-use crate::exec::{ProgramHeader, run_program};
-use crate::schema::{Oid, Snapshot, Statistics};
-use crate::value::{BaseType, Datum};
 
 /// Runs programs for an [`Engine`](super::Engine), which it does not keep alive.
 #[derive(Clone)]

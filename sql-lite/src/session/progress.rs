@@ -7,15 +7,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router, ScanRequest};
+use flotilla_sql_exec::catalog::keys;
+use flotilla_sql_functions::context::Progress;
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Oid, Snapshot};
+use flotilla_sql_types::value::Datum;
 use flotilla_types::Write;
 use serde::{Deserialize, Serialize};
 
 use super::shared::Shared;
-use crate::catalog::keys;
-use crate::context::Progress;
-use crate::error::Result;
-use crate::schema::{Oid, Snapshot};
-use crate::value::Datum;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for writing a record or reading all. A view then lacks the statements of other nodes.

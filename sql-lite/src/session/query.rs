@@ -8,6 +8,13 @@
 
 use std::sync::{Arc, OnceLock};
 
+use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_functions::parse::{self, Ast, LongLists, Parsed, Shape};
+use flotilla_sql_planner::bind::{self, Literals};
+use flotilla_sql_planner::optimize::{self, Arguments, Assumptions};
+use flotilla_sql_planner::plan::{Literal, Statement};
+use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::value::{Datum, Type, collect_row, from_text};
 use parking_lot::Mutex;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
@@ -15,13 +22,6 @@ use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 use super::plan_cache::{CacheKey, CachedPlan, Scope, Syntax, Variant};
 use super::shared::Shared;
 use super::statistics::StatementMetrics;
-use crate::bind::{self, Literals};
-use crate::context::{Environment, Reservation};
-use crate::error::{Result, SqlError};
-use crate::optimize::{self, Arguments, Assumptions};
-use crate::parse::{self, Ast, LongLists, Parsed, Shape};
-use crate::plan::{Literal, Statement};
-use crate::value::{Datum, Type, collect_row, from_text};
 
 /// Maximum length of a text whose syntax tree is certainly small, in bytes.
 const SHORT_TEXT_BYTES_MAX: usize = 128;

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use flotilla_sql_types::error::{Result, SqlError, SqlState};
 use flotilla_types::Isolation;
 use parking_lot::Mutex;
 
@@ -22,7 +23,6 @@ use super::query::has_plan;
 use super::shared::Shared;
 use super::transaction::SqlTransaction;
 use crate::ddl::TxnPosition;
-use crate::error::{Result, SqlError, SqlState};
 
 /// Maximum number of [`FirstQueries`]. A full set starts again, which costs each query one more failure.
 const QUERIES_MAX: usize = 256;

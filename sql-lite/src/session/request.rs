@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::Backoff;
+use flotilla_sql_exec::transaction::TimeLimits;
+use flotilla_sql_functions::context::MemoryBudget;
+use flotilla_sql_types::error::{ErrorFields, Notice, Result, Severity, SqlError, SqlState};
 
 use super::shared::Shared;
 use super::statistics::Usage;
 use super::transaction::Work;
 use super::{Client, Output};
-use crate::context::{MemoryBudget, TimeLimits};
-use crate::error::{ErrorFields, Notice, Result, Severity, SqlError, SqlState};
 
 /// Maximum size of the output that is held back, in bytes.
 const HELD_BYTES_MAX: usize = 64 << 10;

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
+use flotilla_sql_exec::exec::{ExecContext, Execution};
+use flotilla_sql_exec::spill::{RowReader, RowStore};
+use flotilla_sql_exec::transaction::{TimeLimits, Transaction};
+use flotilla_sql_functions::context::{Environment, MemoryBudget, Reservation, Settings};
+use flotilla_sql_planner::plan::{Command, Statement};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{DomainUse, Oid};
+use flotilla_sql_types::value::{Datum, Type, row_bytes, set_binary_element_type, write_binary, write_text};
 
 use super::request::Request;
 use super::shared::Shared;
 use super::{Column, Format, Output};
-use crate::context::{Environment, MemoryBudget, Reservation, Settings, TimeLimits, Transaction};
-use crate::error::{Result, error};
-use crate::exec::{ExecContext, Execution};
-use crate::plan::{Command, Statement};
-use crate::schema::{DomainUse, Oid};
-use crate::spill::{RowReader, RowStore};
-use crate::value::{Datum, Type, row_bytes, set_binary_element_type, write_binary, write_text};
 
 /// Maximum number of rows that are computed before they are encoded.
 const BATCH_ROWS: usize = 256;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use flotilla_kv::current_span;
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_types::Isolation;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -35,7 +36,6 @@ use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus, notifications};
 use crate::ddl::{TxnPosition, audit_commit};
-use crate::error::{Result, SqlError, SqlState, error};
 use crate::notify::NotifySavepoint;
 
 /// Runs the statements of a session, and owns its current transaction and its portals.

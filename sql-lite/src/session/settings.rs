@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::{MemoryBudget, Settings, Source, TransactionModes};
+pub(super) use flotilla_sql_functions::context::{constant_text, value_text};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Defaults, DefaultsKind, Oid, Snapshot};
+use flotilla_sql_types::value::{Datum, parse_bool};
 use flotilla_system::auth;
 
 use super::ConnectOptions;
-use crate::context::{MemoryBudget, Settings, Source, TransactionModes};
-pub(super) use crate::context::{constant_text, value_text};
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Defaults, DefaultsKind, Oid, Snapshot};
-use crate::value::{Datum, parse_bool};
 
 /// The settings of a session at one point. Cloning is cheap, so a rollback simply restores an earlier clone.
 #[derive(Clone)]

@@ -7,6 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_sql_exec::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
+use flotilla_sql_functions::context::{
+    CatalogRow, Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount,
+    WorkMeter,
+};
+use flotilla_sql_planner::introspection;
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Oid, Snapshot};
+use flotilla_sql_types::value::{BaseType, Datum};
 use flotilla_system::auth::READ_ALL_STATS;
 use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
@@ -26,16 +35,7 @@ use super::query::Summary;
 use super::settings::SessionSettings;
 use super::temporaries::Temporaries;
 use super::{CancelHandle, ConnectOptions};
-use crate::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
-use crate::context::{
-    CatalogRow, Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount,
-    WorkMeter,
-};
-use crate::error::Result;
-use crate::introspection;
 use crate::notify::Notifications;
-use crate::schema::{Oid, Snapshot};
-use crate::value::{BaseType, Datum};
 
 /// Maximum memory of a session's syntax trees, plans, parameters, settings, savepoints and schema changes, in bytes.
 const SESSION_BYTES_MAX: usize = 128 << 20;
@@ -429,8 +429,8 @@ impl SessionState for Shared {
         introspection::object_oid(kind, name, env)
     }
 
-    fn view_definition(&self, view: &Arc<crate::schema::View>, env: &Environment) -> Result<String> {
-        crate::bind::view_definition(view, env)
+    fn view_definition(&self, view: &Arc<flotilla_sql_types::schema::View>, env: &Environment) -> Result<String> {
+        flotilla_sql_planner::bind::view_definition(view, env)
     }
 
     fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {

@@ -1,10 +1,10 @@
 //! Signals, which cancel the statement of another session or end that session, anywhere in the cluster.
 
+use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_system::auth::{ADMIN, SIGNAL_BACKEND};
 use futures::future::BoxFuture;
 
 use super::engine::NodeState;
-use crate::error::{Result, SqlError, error};
 
 /// A request to interrupt a session, with the credential of its sender.
 #[derive(Clone)]

@@ -5,13 +5,13 @@
 //! versions in advance. Its timestamp then identifies it on every node, so exporting it stores nothing, and importing
 //! it is a historical read.
 
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_functions::context::TransactionModes;
+use flotilla_sql_types::error::{Result, error};
 use flotilla_types::{Isolation, Timestamp};
 
 use super::shared::Shared;
 use super::transaction::SqlTransaction;
-use crate::context::TransactionModes;
-use crate::error::{Result, error};
-use crate::exec::ExecContext;
 
 /// Returns whether a transaction fixes its snapshot when it begins. These are the modes in which PostgreSQL promises
 /// that no statement has a serialization failure.

@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 
 use flotilla_kv::KvError;
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_planner::plan::{Access, Statement};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Oid, Privilege};
 use flotilla_types::Isolation;
 
 use super::command::Executor;
 use super::transaction::Block;
-use crate::catalog::LockMode;
-use crate::error::Result;
-use crate::exec::ExecContext;
-use crate::plan::{Access, Statement};
-use crate::schema::{Oid, Privilege};
 
 /// Locks the tables that `statement` reads or changes, as `LOCK TABLE ... IN SHARE ROW EXCLUSIVE MODE` does. Leaves out
 /// those on which the session's user lacks the privileges for that statement, and those that it only inserts into.

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_sql_types::error::SqlError;
+use flotilla_sql_types::schema::{Oid, role_oid};
+use flotilla_sql_types::value::Datum;
 use flotilla_types::Timestamp;
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
-
-use crate::error::SqlError;
-use crate::schema::{Oid, role_oid};
-use crate::value::Datum;
 
 /// Maximum number of entries. When it is reached, the half with the fewest calls is dropped.
 const ENTRIES_MAX: usize = 2048;

@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::MemoryBudget;
 use flotilla_types::budget::{Exhausted, Reservation};
 use parking_lot::Mutex;
 
 use super::engine::NodeState;
-use crate::context::MemoryBudget;
 
 /// The temporary memory that each poll may hold without being charged, in bytes. Ordinary statements need less, so they
 /// do not fail when the budget for temporary memory is exhausted.

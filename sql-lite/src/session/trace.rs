@@ -4,10 +4,10 @@
 //! writes. A statement without a `traceparent` therefore inherits the last one of its transaction.
 
 use flotilla_kv::SharedSpan;
+use flotilla_sql_types::error::Result;
 use flotilla_types::TraceParent;
 
 use super::Session;
-use crate::error::Result;
 
 impl Session {
     /// Starts the span of a message if it is sampled. `find_parent` returns the `traceparent` of its statement.

@@ -6,6 +6,14 @@
 use std::sync::Arc;
 
 use flotilla_kv::{AsOf, Savepoint, TxnOptions};
+use flotilla_sql_exec::catalog::{AdvisorySavepoint, CatalogSavepoint, LockScope, TxnCatalog};
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_exec::exec::write::{DeferredChecks, DeferredSavepoint};
+use flotilla_sql_exec::transaction::{TimeLimits, Transaction};
+use flotilla_sql_functions::context::{Environment, LaterCatalog, Reservation, TransactionModes};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::Snapshot;
+use flotilla_sql_types::value::{Type, from_text};
 use flotilla_types::{Isolation, Timestamp};
 
 use super::authorization::WriterRoles;
@@ -13,15 +21,8 @@ use super::fences::Fences;
 use super::read_only::Reader;
 use super::settings::SessionSettings;
 use super::shared::Shared;
-use crate::catalog::{AdvisorySavepoint, CatalogSavepoint, LockScope, TxnCatalog};
-use crate::context::{Environment, LaterCatalog, Reservation, TimeLimits, Transaction, TransactionModes};
 use crate::ddl::SchemaChanges;
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::exec::ExecContext;
-use crate::exec::write::{DeferredChecks, DeferredSavepoint};
 use crate::notify::NotifySavepoint;
-use crate::schema::Snapshot;
-use crate::value::{Type, from_text};
 
 /// Maximum number of savepoints that exist at a time.
 const SAVEPOINTS_MAX: usize = 10_000;

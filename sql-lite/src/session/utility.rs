@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::{Environment, Settings, unknown_setting};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Deferral, Oid, Privilege};
+use flotilla_sql_types::value::Type;
 use pg_query::protobuf::{ConstraintsSetStmt, DefElem, RangeVar, VariableSetKind, VariableSetStmt};
 use pg_query::{Node, NodeEnum};
 
@@ -10,11 +14,7 @@ use super::rows::{Columns, Tag, named_columns};
 use super::settings::{constant_text, value_text};
 use super::shared::Shared;
 use super::transaction::{SqlTransaction, needs_block, resolve_as_of};
-use crate::context::{Environment, Settings, unknown_setting};
 use crate::ddl::TxnPosition;
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Deferral, Oid, Privilege};
-use crate::value::Type;
 
 /// Returns the options in a list.
 pub(super) fn definitions(options: &[Node]) -> impl Iterator<Item = &DefElem> {

@@ -1,14 +1,14 @@
 //! Converts a change of a primary index entry to a line of JSON.
 
 use flotilla_kv::WatchEvent;
+use flotilla_sql_functions::functions::{write_json, write_json_string};
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, region_of};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Column, ColumnId, Oid, Table};
+use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, Type};
 use flotilla_types::Key;
 
 use super::target::Enums;
-use crate::codec::{IndexCodec, RowDecoder, region_of};
-use crate::error::{Result, error};
-use crate::functions::{write_json, write_json_string};
-use crate::schema::{Column, ColumnId, Oid, Table};
-use crate::value::{BaseType, Datum, DefaultFormat, Type};
 
 /// Maximum size of the text in one batch, in bytes. A longer line is divided into parts.
 pub(super) const PART_BYTES: usize = 16 << 20;

@@ -26,6 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Watch, WatchCursor, WatchEvent, WatchRequest};
+use flotilla_sql_exec::catalog::{Catalog, DescriptorHistory};
+use flotilla_sql_types::codec::storage_span;
+use flotilla_sql_types::error::{SqlError, error};
 use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, Timestamp};
 use futures::future::BoxFuture;
@@ -34,9 +37,6 @@ use thiserror::Error;
 use self::format::{LineFormat, PART_BYTES};
 use self::load::LoadedRows;
 use self::target::{End, Target};
-use crate::catalog::{Catalog, DescriptorHistory};
-use crate::codec::storage_span;
-use crate::error::{SqlError, error};
 use crate::session::{Engine, Roles};
 
 /// The size of the lines at which a batch ends, in bytes. JSON can be far larger than the stored rows.

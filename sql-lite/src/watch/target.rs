@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use flotilla_kv::WatchCursor;
+use flotilla_sql_functions::context::Subject;
+use flotilla_sql_types::codec::storage_span;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{
+    DEFAULT_DATABASE, Descriptor, Oid, Privilege, Snapshot, Table, UserType, quote_identifier, split_qualified_name,
+};
 use flotilla_system::auth;
 use flotilla_types::{KeySpan, Timestamp};
 
 use super::TableWatchRequest;
-use crate::codec::storage_span;
-use crate::context::Subject;
-use crate::error::{Result, SqlError, error};
-use crate::schema::{
-    DEFAULT_DATABASE, Descriptor, Oid, Privilege, Snapshot, Table, UserType, quote_identifier, split_qualified_name,
-};
 
 pub(super) type Enums = BTreeMap<Oid, Arc<UserType>>;
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
-use flotilla_sql_lite::Splitter;
+use flotilla_sql_functions::parse::Splitter;
 
 use crate::shell::command::database_name;
 

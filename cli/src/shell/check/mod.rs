@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use flotilla_sql_lite::{STACK_BYTES, created_names, stand_in};
+use flotilla_sql_functions::parse::{STACK_BYTES, created_names, stand_in};
 use tokio::sync::mpsc;
 use tokio_postgres::Config;
 use tokio_postgres::config::SslMode;

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Acl, AclKind, Defaults, DefaultsKind, Descriptor, Oid};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterDefaultPrivilegesStmt, ObjectType};
 
@@ -12,8 +14,6 @@ use super::grant::Request;
 use crate::ddl::editor::Editor;
 use crate::ddl::roles;
 use crate::ddl::tree::{self, nodes};
-use crate::error::{Result, error};
-use crate::schema::{Acl, AclKind, Defaults, DefaultsKind, Descriptor, Oid};
 
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterDefaultPrivilegesStmt) -> Result<()> {
     let (action, database) = (tree::required(&statement.action)?, editor.env().database);

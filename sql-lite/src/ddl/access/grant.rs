@@ -3,15 +3,15 @@
 //! A statement acts in the name of one *grantor*: the object's owner if the user has the owner's rights, and otherwise
 //! the user's role that has the most of the needed grant options. `REVOKE` removes only what that grantor has given.
 
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
+use flotilla_sql_types::schema::{
+    Acl, AclItem, AclKind, ColumnId, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Privileges, Relation,
+};
 use pg_query::protobuf::{GrantStmt, GrantTargetType, ObjectType, RoleSpecType};
 
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes};
 use crate::ddl::{roles, types};
-use crate::error::{Notice, Result, Severity, SqlError, error};
-use crate::schema::{
-    Acl, AclItem, AclKind, ColumnId, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Privileges, Relation,
-};
 
 /// What a `GRANT` or `REVOKE` does to each list that it applies to.
 pub(super) struct Request<'a> {

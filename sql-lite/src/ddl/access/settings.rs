@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::{Settings, Source, unknown_setting, value_text};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Defaults, DefaultsKind, Descriptor, Oid};
 use flotilla_system::auth::ADMIN;
 use pg_query::protobuf::{AlterDatabaseSetStmt, AlterRoleSetStmt, VariableSetKind, VariableSetStmt};
 
-use crate::context::{Settings, Source, unknown_setting, value_text};
 use crate::ddl::editor::Editor;
 use crate::ddl::{roles, tree};
-use crate::error::{Result, SqlError, error};
-use crate::schema::{Defaults, DefaultsKind, Descriptor, Oid};
 
 /// Maximum number of settings in one row. A session starts with at most four rows.
 const SETTINGS_MAX: usize = 128;

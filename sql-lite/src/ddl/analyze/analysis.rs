@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router, ScanChunk, ScanMeter, ScanRequest};
+use flotilla_sql_exec::catalog::placement::home_of_table;
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::{Environment, NodeMemory, Reservation};
+use flotilla_sql_planner::bind::bind_table;
+use flotilla_sql_planner::plan::BoundTable;
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, storage_span};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{IndexState, IndexStatistics, KeyPart, Origin, Table, TableStatistics};
+use flotilla_sql_types::value::Datum;
 use flotilla_types::{KeySpan, Row, Timestamp, Wait, WorkClass};
 
 use super::distribution::{Distribution, Sketch, mix};
-use crate::bind::bind_table;
-use crate::catalog::placement::home_of_table;
-use crate::codec::{IndexCodec, RowDecoder, storage_span};
-use crate::context::{Environment, NodeMemory, Reservation, Transaction};
-use crate::error::Result;
-use crate::plan::BoundTable;
-use crate::schema::{IndexState, IndexStatistics, KeyPart, Origin, Table, TableStatistics};
-use crate::value::Datum;
 
 /// Maximum memory of the samples of all columns and expressions, in bytes. They also stay within half of the setting
 /// `statement_memory`, and within the node's SQL memory divided by [`MEMORY_DIVISOR`].

@@ -8,18 +8,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_kv::{ScanRequest, TxnOptions};
+use flotilla_sql_exec::catalog::{Catalog, Claim, ClaimOutcome, TableChanges};
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_types::codec::storage_span;
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Oid, Origin, Table, TableStatistics};
 use flotilla_types::WorkClass;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 
 use super::analysis::{Analysis, Source};
-use crate::catalog::{Catalog, Claim, ClaimOutcome, TableChanges};
-use crate::codec::storage_span;
-use crate::context::Transaction;
 use crate::ddl::jobs::job_environment;
-use crate::error::Result;
-use crate::schema::{Oid, Origin, Table, TableStatistics};
 
 /// A table is due when this many rows, plus those that it had divided by [`THRESHOLD_DIVISOR`], have changed.
 const THRESHOLD_ROWS: u64 = 50;

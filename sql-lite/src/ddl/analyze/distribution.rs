@@ -6,10 +6,9 @@
 use std::cmp::Reverse;
 use std::hash::BuildHasher;
 
+use flotilla_sql_types::schema::ColumnStatistics;
+use flotilla_sql_types::value::{BaseType, Datum, Type};
 use rustc_hash::FxBuildHasher;
-
-use crate::schema::ColumnStatistics;
-use crate::value::{BaseType, Datum, Type};
 
 /// Maximum number of values in a sample. This is PostgreSQL's default.
 const SAMPLE_VALUES_MAX: usize = 30_000;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use flotilla_kv::KvError;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{ColumnStatistics, IndexStatistics, TableStatistics};
+use flotilla_sql_types::value::{Datum, Type, from_text};
 use pg_query::protobuf::RangeVar;
 use serde::Deserialize;
 
 use crate::ddl::editor::Editor;
 use crate::ddl::table::position;
-use crate::error::{Result, SqlError, error};
-use crate::schema::{ColumnStatistics, IndexStatistics, TableStatistics};
-use crate::value::{Datum, Type, from_text};
 
 /// Maximum length of the JSON text, and maximum size of the values in it, in bytes.
 const BYTES_MAX: usize = 1 << 20;

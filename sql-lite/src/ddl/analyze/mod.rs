@@ -10,6 +10,11 @@ mod inject;
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_planner::introspection::resolve_relation;
+use flotilla_sql_types::error::{Notice, Result, Severity, error};
+use flotilla_sql_types::schema::{ColumnId, Oid, Origin, Privilege, Relation, Table, TableStatistics};
+use flotilla_sql_types::value::parse_bool;
 use flotilla_types::WorkClass;
 use pg_query::protobuf::{VacuumRelation, VacuumStmt};
 
@@ -20,11 +25,6 @@ use super::TxnPosition;
 use super::editor::Editor;
 use super::table::position;
 use super::tree::{self, nodes, required};
-use crate::error::{Notice, Result, Severity, error};
-use crate::exec::ExecContext;
-use crate::introspection::resolve_relation;
-use crate::schema::{ColumnId, Oid, Origin, Privilege, Relation, Table, TableStatistics};
-use crate::value::parse_bool;
 
 /// The options of `VACUUM` that only concern PostgreSQL's storage.
 const VACUUM_OPTIONS: [&str; 7] =
@@ -47,7 +47,7 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &VacuumStmt) -> 
         let columns = listed_columns(&table, &names)?;
         if analyzes {
             let may_read = editor.env().has_privilege(&editor.env().user, &table.header, Privilege::Select);
-            editor.env().begin_progress(crate::context::Progress::new("ANALYZE", id));
+            editor.env().begin_progress(flotilla_sql_functions::context::Progress::new("ANALYZE", id));
             let result = Box::pin(analyze(editor, &table, &columns)).await;
             result.map_err(|error| if may_read || error.is_retryable() { error } else { error.without_values() })?;
         }

@@ -6,15 +6,15 @@ pub(super) mod show;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{
+    CaseRules, DEFAULT_LOCALE, Database, Descriptor, Header, Locale, Oid, Privilege, Schema, TEMPLATE_DATABASE,
+    language_of,
+};
 use pg_query::protobuf::{CreateSchemaStmt, CreatedbStmt, DefElem, DropdbStmt};
 
 use super::editor::Editor;
 use super::{roles, tree};
-use crate::error::{Notice, Result, Severity, SqlError, SqlState, error};
-use crate::schema::{
-    CaseRules, DEFAULT_LOCALE, Database, Descriptor, Header, Locale, Oid, Privilege, Schema, TEMPLATE_DATABASE,
-    language_of,
-};
 
 /// The time for which `DROP DATABASE` waits for the users of the database, as in PostgreSQL.
 const DROP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{Home, Member, Policy};
+use flotilla_sql_exec::catalog::placement::{home_in, home_of_table};
+use flotilla_sql_types::codec::{relation_of, relation_span};
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
+use flotilla_sql_types::schema::{Database, Descriptor, Oid, Regions, SurvivalGoal, Table, quote_identifier};
+use flotilla_sql_types::value::parse_bool;
 use flotilla_system::nodes::Memberships;
 use flotilla_system::policies;
 use flotilla_types::RangeDescriptor;
 use pg_query::protobuf::{AlterDatabaseStmt, DefElem};
 
-use crate::catalog::placement::{home_in, home_of_table};
-use crate::codec::{relation_of, relation_span};
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::placement::place_new_regions;
 use crate::ddl::table::homing;
 use crate::ddl::{DdlServices, tree};
-use crate::error::{Notice, Result, Severity, SqlError, error};
-use crate::schema::{Database, Descriptor, Oid, Regions, SurvivalGoal, Table, quote_identifier};
-use crate::value::parse_bool;
 
 /// The options that [`parse`] takes.
 pub(super) const OPTIONS: [&str; 3] = ["regions", "survive", "confined"];

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_sql_exec::catalog::placement::homes_of_storage;
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::Privilege;
 use flotilla_system::auth::{ADMIN, MONITOR};
 
 use super::regions::members;
-use crate::catalog::placement::homes_of_storage;
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::placement::Layout;
-use crate::error::Result;
-use crate::schema::Privilege;
 
 /// Lists the regions of the cluster's nodes, and those of the current database.
 pub(in crate::ddl) async fn regions(editor: &mut Editor<'_>) -> Result<()> {

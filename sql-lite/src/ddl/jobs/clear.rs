@@ -9,6 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router, ScanRequest};
+use flotilla_sql_exec::catalog::placement::record_id;
+use flotilla_sql_exec::catalog::{Catalog, keys};
+use flotilla_sql_types::codec::{relation_span, storage_span};
+use flotilla_sql_types::schema::{Oid, StorageId};
 use flotilla_system::jobs::{JobContext, JobKind, JobState, JobUpdate, NewJob, counted};
 use flotilla_system::policies::derived;
 use flotilla_system::{SystemError, policies, records};
@@ -17,10 +21,6 @@ use futures::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
 
 use super::{deadline, is_used, unavailable};
-use crate::catalog::placement::record_id;
-use crate::catalog::{Catalog, keys};
-use crate::codec::{relation_span, storage_span};
-use crate::schema::{Oid, StorageId};
 
 pub(super) const KIND: &str = "sql_clear_storage";
 /// Maximum number of ranges that are cleared at a time.

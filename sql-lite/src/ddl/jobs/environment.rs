@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Clock;
+use flotilla_sql_exec::catalog::TxnCatalog;
+use flotilla_sql_functions::context::{
+    Environment, JobMemory, SessionState, SessionTable, Settings, TIME_SLICE, Turns, WorkMeter,
+};
+use flotilla_sql_planner::introspection;
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Header, Oid, Statistics};
+use flotilla_sql_types::value::{BaseType, Datum};
 use flotilla_system::auth;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
-
-use crate::catalog::TxnCatalog;
-use crate::context::{Environment, JobMemory, SessionState, SessionTable, Settings, TIME_SLICE, Turns, WorkMeter};
-use crate::error::Result;
-use crate::introspection;
-use crate::schema::{Header, Oid, Statistics};
-use crate::value::{BaseType, Datum};
 
 /// Returns the environment for one step of a job on the table with the header `table`. The step has the memory of a
 /// statement with the default settings, from the share of the table's owner, and fails with SQLSTATE 53200 if the node

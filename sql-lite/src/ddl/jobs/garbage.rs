@@ -5,6 +5,12 @@
 //! The storage of a load is always discarded, because that also fences the batches that are still on their way.
 
 use flotilla_kv::ScanRequest;
+use flotilla_sql_exec::catalog::Catalog;
+use flotilla_sql_exec::catalog::placement::record_id;
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_types::codec::storage_span;
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Descriptor, Oid, StorageId, Table};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Job, JobContext, JobKind};
 use flotilla_system::policies::derived;
@@ -13,14 +19,8 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::{Allocations, Payload, begin, clear, create, deadline, is_used, placement, unavailable};
-use crate::catalog::Catalog;
-use crate::catalog::placement::record_id;
-use crate::codec::storage_span;
 use crate::ddl::DdlServices;
 use crate::ddl::scatter::split_until_and_scatter;
-use crate::error::Result;
-use crate::exec::ExecContext;
-use crate::schema::{Descriptor, Oid, StorageId, Table};
 
 pub(super) const KIND: &str = "sql_delete_storage";
 /// The job of a bulk load waits for as long as the load's transaction is open. It has a kind of its own, because a node

@@ -21,6 +21,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
+use flotilla_sql_exec::catalog::{Catalog, DeleteTemporaryStorage};
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_types::codec::relation_span;
+use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::schema::{Oid, StorageId};
 use flotilla_system::jobs::{Job, JobContext, JobId, JobRunner, JobUpdate, NewJob};
 use flotilla_system::{SystemError, records};
 use flotilla_types::{Key, Strength, Wait, Write};
@@ -29,11 +34,6 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::environment::job_environment;
 use super::DdlServices;
-use crate::catalog::{Catalog, DeleteTemporaryStorage};
-use crate::codec::relation_span;
-use crate::error::{Result, SqlError};
-use crate::exec::ExecContext;
-use crate::schema::{Oid, StorageId};
 
 /// Time limit for one request of a job. The job runner repeats what fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

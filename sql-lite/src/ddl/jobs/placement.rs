@@ -10,17 +10,19 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::Home;
+use flotilla_sql_exec::catalog::placement::{
+    Homes, Records, home_in, home_of_table, homes_of_storage, record_id, to_policies,
+};
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_types::codec::{MOVE_MARKERS, region_span};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Oid, Regions, StorageId, Table};
 use flotilla_system::policies::derived;
 use flotilla_types::{KeySpan, Locality, RangeDescriptor, StoreId};
 
 use super::{deadline, garbage};
-use crate::catalog::placement::{Homes, Records, home_in, home_of_table, homes_of_storage, record_id, to_policies};
-use crate::codec::{MOVE_MARKERS, region_span};
 use crate::ddl::DdlServices;
 use crate::ddl::editor::Editor;
-use crate::error::{Result, SqlError, error};
-use crate::exec::ExecContext;
-use crate::schema::{Oid, Regions, StorageId, Table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time without progress after which a statement stops waiting for its ranges.

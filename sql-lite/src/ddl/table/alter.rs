@@ -5,28 +5,28 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_functions::functions::Volatility;
+use flotilla_sql_functions::parse::parse_expr;
+use flotilla_sql_planner::bind::{bind_domain, bind_standalone, bind_table, parse_stored, to_stored};
+use flotilla_sql_planner::introspection::resolve_type;
+use flotilla_sql_planner::plan::{Expr, ExprKind, Var};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{
+    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Index, KeyPart, Oid, Relation,
+    StoredExpr, Table, quote_identifier,
+};
+use flotilla_sql_types::value::{DefaultFormat, Type, is_noop_cast, to_text};
 use flotilla_types::Isolation;
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
 use pg_query::{Node, NodeEnum};
 
 use super::parameters::{self, Owner};
 use super::{annotations, column, constraint, homing, index, locality, rewrite};
-use crate::bind::{bind_domain, bind_standalone, bind_table, parse_stored, to_stored};
-use crate::catalog::LockMode;
 use crate::ddl::drop::{self, Object};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{names, privileges, sequence, view};
-use crate::error::{Result, SqlError, error};
-use crate::functions::Volatility;
-use crate::introspection::resolve_type;
-use crate::parse::parse_expr;
-use crate::plan::{Expr, ExprKind, Var};
-use crate::schema::{
-    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Index, KeyPart, Oid, Relation,
-    StoredExpr, Table, quote_identifier,
-};
-use crate::value::{DefaultFormat, Type, is_noop_cast, to_text};
 
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterTableStmt) -> Result<String> {
     let (name, tag) = (required(&statement.relation)?, format!("ALTER {}", tree::object_keyword(statement.objtype())));

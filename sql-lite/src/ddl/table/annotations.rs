@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_planner::introspection::check_collation;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{Descriptor, Index, KeyPart, Oid, Relation, ReplicaIdentity, Sequence, Table};
+use flotilla_sql_types::value::{Category, Type};
 use pg_query::protobuf::{AlterTableCmd, AlterTableType, ReplicaIdentityStmt};
 use pg_query::{Node, NodeEnum};
 
 use super::column;
 use super::parameters::{self, Owner};
-use crate::context::Environment;
 use crate::ddl::editor::Editor;
 use crate::ddl::sequence;
 use crate::ddl::tree;
-use crate::error::{Result, SqlError, error};
-use crate::introspection::check_collation;
-use crate::schema::{Descriptor, Index, KeyPart, Oid, Relation, ReplicaIdentity, Sequence, Table};
-use crate::value::{Category, Type};
 
 /// The highest statistics target, to which PostgreSQL lowers higher ones.
 const STATISTICS_TARGET_MAX: u16 = 10_000;

@@ -1,21 +1,21 @@
 //! The definition of columns: their types, defaults, identities and generation expressions.
 
+use flotilla_sql_functions::functions::Volatility;
+use flotilla_sql_planner::bind::{bind_standalone, to_stored};
+use flotilla_sql_planner::introspection::resolve_type;
+use flotilla_sql_planner::plan::{self, Expr, ExprKind};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{
+    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Fragment, Oid, StoredExpr, Table,
+};
+use flotilla_sql_types::value::{BaseType, Datum, Type};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{ColumnDef, ConstrType, Constraint, TypeName};
 
 use super::annotations;
-use crate::bind::{bind_standalone, to_stored};
 use crate::ddl::editor::Editor;
 use crate::ddl::sequence;
 use crate::ddl::tree::{self, nodes, required};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::functions::Volatility;
-use crate::introspection::resolve_type;
-use crate::plan::{self, Expr, ExprKind};
-use crate::schema::{
-    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Fragment, Oid, StoredExpr, Table,
-};
-use crate::value::{BaseType, Datum, Type};
 
 /// Maximum number of columns that a table has ever had, as in PostgreSQL.
 const COLUMNS_MAX: u16 = 1600;

@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_planner::bind::{bind_standalone, to_stored};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{
+    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexAnnotations, IndexState, Oid, Privilege,
+    ReferentialAction, Relation, Table,
+};
+use flotilla_sql_types::value::{CastContext, Type, cast_context};
 use flotilla_types::Isolation;
 use pg_query::protobuf::{self, AtAlterConstraint, ColumnDef, ConstrType, Constraint};
 use pg_query::{Node, NodeEnum};
 
 use super::parameters::{self, Owner};
 use super::{column, index, rewrite};
-use crate::bind::{bind_standalone, to_stored};
-use crate::context::Environment;
 use crate::ddl::editor::Editor;
 use crate::ddl::names;
 use crate::ddl::tree::{self, nodes, required};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::schema::{
-    Check, ColumnDefault, ColumnId, Deferral, ForeignKey, Index, IndexAnnotations, IndexState, Oid, Privilege,
-    ReferentialAction, Relation, Table,
-};
-use crate::value::{CastContext, Type, cast_context};
 
 /// Returns the table constraints that are written as part of a column's definition.
 pub(super) fn of_column(definition: &ColumnDef) -> Result<Vec<Constraint>> {

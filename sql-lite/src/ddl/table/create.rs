@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_exec::exec::Execution;
+use flotilla_sql_exec::exec::write::RowInserter;
+use flotilla_sql_functions::context::{Environment, Progress};
+use flotilla_sql_planner::bind::bind_statement;
+use flotilla_sql_planner::optimize::optimize;
+use flotilla_sql_planner::plan::{OutputColumn, Statement};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{ColumnId, DeclaredType, Header, Oid, Table, TableAnnotations, TableLocality};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{CreateStmt, CreateTableAsStmt, IntoClause, Node, ObjectType, RangeVar, SelectStmt};
 
 use super::like::Like;
 use super::parameters::{self, Owner};
 use super::{column, constraint, index, locality};
-use crate::bind::bind_statement;
-use crate::context::{Environment, Progress};
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::placement::place_new_storage;
 use crate::ddl::temporary;
 use crate::ddl::tree::{self, required};
-use crate::error::{Result, error};
-use crate::exec::Execution;
-use crate::exec::write::RowInserter;
-use crate::optimize::optimize;
-use crate::plan::{OutputColumn, Statement};
-use crate::schema::{ColumnId, DeclaredType, Header, Oid, Table, TableAnnotations, TableLocality};
 
 /// Number of rows that are taken from a query at a time.
 const BATCH_ROWS: usize = 1024;

@@ -1,14 +1,14 @@
 //! The region column of a table that is homed by row.
 
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_types::codec::region_span;
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{ColumnId, Oid, RowHoming, Table, quote_identifier};
+use flotilla_sql_types::value::{BaseType, Type};
 use flotilla_types::Wait;
 
 use super::{column, rewrite};
-use crate::catalog::LockMode;
-use crate::codec::region_span;
 use crate::ddl::editor::Editor;
-use crate::error::{Result, error};
-use crate::schema::{ColumnId, Oid, RowHoming, Table, quote_identifier};
-use crate::value::{BaseType, Type};
 
 /// Homes the rows of table `id` by the column `name` in `regions`, or with `None` makes it an ordinary table. The
 /// column becomes `NOT NULL`, as that of a primary key does. Rewrites the table, unless it is homed by that column

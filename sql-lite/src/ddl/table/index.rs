@@ -1,28 +1,29 @@
 //! The definition of indexes, and `CREATE INDEX`.
 
 use flotilla_kv::TxnOptions;
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_exec::exec::write::is_empty;
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::functions::Volatility;
+use flotilla_sql_planner::bind::{bind_standalone, column_name, to_stored};
+use flotilla_sql_planner::introspection::operator_class;
+use flotilla_sql_planner::plan::{Expr, ExprKind};
+use flotilla_sql_types::codec::check_key_type;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{
+    Column, ColumnAnnotations, ColumnId, Index, IndexAnnotations, IndexKey, IndexState, KeyPart, Oid, Privilege,
+    StorageId, StoredExpr, Table,
+};
+use flotilla_sql_types::value::{Category, Type};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{IndexElem, IndexStmt, SortByDir, SortByNulls};
 
 use super::parameters::{self, Owner};
 use super::{annotations, column, rewrite};
-use crate::bind::{bind_standalone, column_name, to_stored};
-use crate::catalog::LockMode;
-use crate::codec::check_key_type;
-use crate::context::{Environment, Transaction};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{TxnPosition, names};
-use crate::error::{Result, SqlError, error};
-use crate::exec::write::is_empty;
-use crate::functions::Volatility;
-use crate::introspection::operator_class;
-use crate::plan::{Expr, ExprKind};
-use crate::schema::{
-    Column, ColumnAnnotations, ColumnId, Index, IndexAnnotations, IndexKey, IndexState, KeyPart, Oid, Privilege,
-    StorageId, StoredExpr, Table,
-};
-use crate::value::{Category, Type};
 
 /// Maximum number of columns of an index, as in PostgreSQL.
 const INDEX_COLUMNS_MAX: usize = 32;

@@ -6,20 +6,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use pg_query::protobuf::TableLikeClause;
-
-use super::{column, constraint, index, rewrite};
-use crate::bind::parse_stored;
-use crate::catalog::LockMode;
-use crate::ddl::editor::Editor;
-use crate::ddl::tree::required;
-use crate::ddl::{names, sequence};
-use crate::error::{Result, error};
-use crate::introspection::{VirtualTable, resolve_relation};
-use crate::schema::{
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_planner::bind::parse_stored;
+use flotilla_sql_planner::introspection::{VirtualTable, resolve_relation};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{
     Check, Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Fragment, Index,
     IndexAnnotations, IndexState, KeyPart, Oid, Privilege, Relation, Sequence, StoredExpr, Table,
 };
+use pg_query::protobuf::TableLikeClause;
+
+use super::{column, constraint, index, rewrite};
+use crate::ddl::editor::Editor;
+use crate::ddl::tree::required;
+use crate::ddl::{names, sequence};
 
 /// What `INCLUDING` can name, as the bits of the parser. `STATISTICS` means extended statistics, which no table has.
 #[derive(Clone, Copy)]

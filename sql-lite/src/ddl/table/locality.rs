@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{ColumnId, Oid, Regions, RowHoming, Table, TableLocality, quote_identifier};
 use pg_query::protobuf::DefElem;
 use pg_query::{Node, NodeEnum};
 
@@ -9,8 +11,6 @@ use super::homing;
 use crate::ddl::database::regions;
 use crate::ddl::editor::Editor;
 use crate::ddl::tree;
-use crate::error::{Result, error};
-use crate::schema::{ColumnId, Oid, Regions, RowHoming, Table, TableLocality, quote_identifier};
 
 pub(super) const NAMES: [&str; 3] = ["locality", "home_region", "region_column"];
 

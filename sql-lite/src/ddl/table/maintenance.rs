@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Oid, Privilege};
 use pg_query::protobuf::TruncateStmt;
 
 use super::rewrite;
 use crate::ddl::editor::Editor;
 use crate::ddl::sequence;
 use crate::ddl::tree::{self, nodes};
-use crate::error::{Result, error};
-use crate::schema::{Oid, Privilege};
 
 /// Gives the tables new storage, which takes the same time for any number of rows.
 pub(in crate::ddl) async fn truncate(editor: &mut Editor<'_>, statement: &TruncateStmt) -> Result<()> {

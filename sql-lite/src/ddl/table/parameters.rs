@@ -4,14 +4,14 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::StorageParameters;
+use flotilla_sql_types::value::parse_bool;
 use pg_query::Node;
 use pg_query::protobuf::DefElem;
 
 use super::locality;
 use crate::ddl::tree::{self, nodes};
-use crate::error::{Result, SqlError, error};
-use crate::schema::StorageParameters;
-use crate::value::parse_bool;
 
 /// The kind of object that has parameters.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -9,19 +9,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::bind::bind_table;
-use crate::catalog::LockMode;
-use crate::context::Progress;
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_exec::exec::write::{BulkLoader, ParentCheck, check_region};
+use flotilla_sql_functions::context::Progress;
+use flotilla_sql_planner::bind::bind_table;
+use flotilla_sql_planner::plan::{BoundTable, Expr};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Column, ColumnId, ForeignKey, Index, IndexState, Oid, Table};
+use flotilla_sql_types::value::Datum;
+
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::index_build::as_build_error;
 use crate::ddl::jobs::placement::place_new_storage;
 use crate::ddl::scan::{RowBuffer, Scan};
-use crate::error::{Result, error};
-use crate::exec::ExecContext;
-use crate::exec::write::{BulkLoader, ParentCheck, check_region};
-use crate::plan::{BoundTable, Expr};
-use crate::schema::{Column, ColumnId, ForeignKey, Index, IndexState, Oid, Table};
-use crate::value::Datum;
 
 /// Maximum number of row ids that a rewrite allocates at once.
 const ROW_IDS_MAX: u64 = 16_384;

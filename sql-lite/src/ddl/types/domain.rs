@@ -7,22 +7,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_planner::bind::{bind_standalone, parse_stored, to_stored};
+use flotilla_sql_planner::introspection::{check_collation, resolve_type};
+use flotilla_sql_planner::plan::{Expr, ExprKind};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{
+    Check, Column, Descriptor, Domain, Fragment, Header, Oid, Privilege, StoredExpr, Table, TypeDefinition, UserType,
+};
+use flotilla_sql_types::value::{Category, Datum, Type};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterDomainStmt, ConstrType, Constraint, CreateDomainStmt, ObjectType};
 
 use super::{name_parts, new_header, put_type, resolve_owned};
-use crate::bind::{bind_standalone, parse_stored, to_stored};
-use crate::catalog::LockMode;
 use crate::ddl::editor::Editor;
 use crate::ddl::tree::{self, nodes, required};
 use crate::ddl::{names, table};
-use crate::error::{Result, SqlError, error};
-use crate::introspection::{check_collation, resolve_type};
-use crate::plan::{Expr, ExprKind};
-use crate::schema::{
-    Check, Column, Descriptor, Domain, Fragment, Header, Oid, Privilege, StoredExpr, Table, TypeDefinition, UserType,
-};
-use crate::value::{Category, Datum, Type};
 
 /// Maximum number of domains that are based on each other.
 const NESTING_MAX: usize = 100;

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_sql_functions::parse::EMPTY_LABEL;
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Label, Oid, TypeDefinition, UserType};
+use flotilla_sql_types::value::{NAME_BYTES_MAX, enum_key_between, initial_enum_keys};
 use pg_query::protobuf::{AlterEnumStmt, CreateEnumStmt, ObjectType};
 
 use super::{new_header, put_type, resolve_owned};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree;
-use crate::error::{Result, error};
-use crate::parse::EMPTY_LABEL;
-use crate::schema::{Label, Oid, TypeDefinition, UserType};
-use crate::value::{NAME_BYTES_MAX, enum_key_between, initial_enum_keys};
 
 pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateEnumStmt) -> Result<()> {
     let (names, mut seen) = (tree::strings(&statement.vals), BTreeSet::new());

@@ -5,6 +5,12 @@ mod enums;
 
 use std::sync::Arc;
 
+use flotilla_sql_planner::introspection::{NamedType, find_relation};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{
+    Column, Descriptor, Header, Oid, Privilege, Snapshot, TypeDefinition, UserType, ViewColumn,
+};
+use flotilla_sql_types::value::Type;
 use pg_query::protobuf::ObjectType;
 use pg_query::{Node, NodeEnum};
 
@@ -14,10 +20,6 @@ pub(super) use self::domain::{
 pub(super) use self::enums::{alter as alter_enum, create as create_enum};
 use super::editor::Editor;
 use super::tree;
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::introspection::{NamedType, find_relation};
-use crate::schema::{Column, Descriptor, Header, Oid, Privilege, Snapshot, TypeDefinition, UserType, ViewColumn};
-use crate::value::Type;
 
 /// Maximum memory of a type's descriptor, in bytes.
 const TYPE_BYTES_MAX: usize = 8 << 20;

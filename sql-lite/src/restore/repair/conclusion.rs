@@ -6,13 +6,15 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::TxnCatalog;
+use flotilla_sql_types::error::{Result, SqlState};
+use flotilla_sql_types::schema::{
+    ColumnId, Descriptor, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table, quote_identifier,
+};
 use flotilla_system::jobs::counted;
 use flotilla_system::repair::Finding;
 
 use super::pass::{Check, Pass, Tally};
-use crate::catalog::TxnCatalog;
-use crate::error::{Result, SqlState};
-use crate::schema::{ColumnId, Descriptor, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table, quote_identifier};
 
 /// Describes the result of a pass. [`apply`] changes nothing if this is empty.
 pub(super) fn findings(snapshot: &Snapshot, pass: Pass, tally: &Tally) -> Result<Vec<Finding>> {

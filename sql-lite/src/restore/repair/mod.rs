@@ -19,6 +19,9 @@ mod pass;
 use std::time::Duration;
 
 use flotilla_kv::TxnOptions;
+use flotilla_sql_exec::catalog::{Catalog, TxnCatalog};
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_types::error::{Result, SqlState};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{JobContext, JobKind, Jobs};
 use flotilla_system::repair::{self, Finding, Loss, Repair, Step};
@@ -28,9 +31,6 @@ use serde::{Deserialize, Serialize};
 
 use self::pass::{Pass, Tally};
 use super::system_error;
-use crate::catalog::{Catalog, TxnCatalog};
-use crate::context::Transaction;
-use crate::error::{Result, SqlState};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of rows in the successive attempts at a batch. Fewer rows conflict less often, and need less memory.

@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 
 use flotilla_kv::ScanRequest;
+use flotilla_sql_exec::catalog::keys::discarded;
+use flotilla_sql_exec::catalog::placement::{Records, record_id, records_of, to_policies};
+use flotilla_sql_types::codec::{relation_span, storage_of, storage_span};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{Oid, Snapshot};
 use flotilla_system::policies::derived;
 use flotilla_system::repair::Finding;
 use flotilla_types::{Key, KeySpan, keys};
 
 use super::SqlRepair;
-use crate::catalog::keys::discarded;
-use crate::catalog::placement::{Records, record_id, records_of, to_policies};
-use crate::codec::{relation_span, storage_of, storage_span};
 use crate::ddl::storage_of_jobs;
-use crate::error::Result;
 use crate::restore::read_roles;
 use crate::restore::target::remove_missing_roles;
-use crate::schema::{Oid, Snapshot};
 
 /// The number of changes after which a transaction changes no further descriptor.
 const CHANGES_MAX: usize = 64;

@@ -5,23 +5,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_kv::KeyWrite;
+use flotilla_sql_exec::catalog::{TxnCatalog, advance_sequence};
+use flotilla_sql_exec::exec::regions::get_some_anywhere;
+use flotilla_sql_exec::exec::write::{in_all_regions, index_entry, needs_claim, parent_keys};
+use flotilla_sql_exec::transaction::Transaction;
+use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_planner::bind::bind_table;
+use flotilla_sql_planner::plan::BoundTable;
+use flotilla_sql_types::codec::{IndexCodec, last_column_id, relation_span, storage_span};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::{ColumnId, Descriptor, IndexState, Oid, Sequence, Snapshot, Table};
+use flotilla_sql_types::value::Datum;
 use flotilla_types::{Key, Row, Wait};
 use serde::{Deserialize, Serialize};
 
 use super::{Scanned, Scope, SqlRepair};
-use crate::bind::bind_table;
-use crate::catalog::{TxnCatalog, advance_sequence};
-use crate::codec::{IndexCodec, last_column_id, relation_span, storage_span};
-use crate::context::{Environment, Reservation, Transaction};
 use crate::ddl::{decode_rows, job_environment, storage_of_jobs};
-use crate::error::Result;
-use crate::exec::regions::get_some_anywhere;
-use crate::exec::write::{in_all_regions, index_entry, needs_claim, parent_keys};
-use crate::plan::BoundTable;
 use crate::restore::counters::{may_call, searchable_index, sequence_of};
 use crate::restore::read_roles;
-use crate::schema::{ColumnId, Descriptor, IndexState, Oid, Sequence, Snapshot, Table};
-use crate::value::Datum;
 
 /// What a pass checks. The passes of one table and phase run in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -28,6 +28,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions, WaitHandle};
+use flotilla_sql_exec::catalog::{Catalog, TxnCatalog};
+use flotilla_sql_exec::exec::ExecContext;
+use flotilla_sql_exec::exec::write::{
+    check_regions_are_disjoint, index_entry, needs_claim, split_bytes, unique_violation,
+};
+use flotilla_sql_exec::transaction::{OwnTask, TimeLimits, Transaction};
+use flotilla_sql_functions::context::{self, Environment, Phase, SessionState};
+use flotilla_sql_planner::bind::bind_table;
+use flotilla_sql_planner::plan::BoundTable;
+use flotilla_sql_types::codec::{IndexCodec, storage_span};
+use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
+use flotilla_sql_types::schema::{Descriptor, IndexState, Oid, StorageId, Table};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{Control, Job, JobContext, JobId, JobKind, JobState, Jobs};
 use flotilla_types::{Key, KeySpan, Priority, Strength, Wait};
@@ -37,16 +49,7 @@ use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 
 use super::{Checkpoint, Payload, begin, create, deadline, garbage, job_environment};
-use crate::bind::bind_table;
-use crate::catalog::{Catalog, TxnCatalog};
-use crate::codec::{IndexCodec, storage_span};
-use crate::context::{self, Environment, OwnTask, Phase, SessionState, TimeLimits, Transaction};
 use crate::ddl::{DdlServices, scan};
-use crate::error::{Result, SqlError, SqlState, error};
-use crate::exec::ExecContext;
-use crate::exec::write::{check_regions_are_disjoint, index_entry, needs_claim, split_bytes, unique_violation};
-use crate::plan::BoundTable;
-use crate::schema::{Descriptor, IndexState, Oid, StorageId, Table};
 
 pub(super) const KIND: &str = "sql_build_index";
 /// Maximum number of rows that one transaction indexes.

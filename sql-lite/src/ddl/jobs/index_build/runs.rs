@@ -15,6 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{ScanChunk, ScanRequest};
+use flotilla_sql_exec::exec::write::{EntryBuffer, Rejected, Run, RunWriter, request_error};
+use flotilla_sql_exec::spill::Sorter;
+use flotilla_sql_types::codec::IndexCodec;
+use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{JobContext, JobUpdate};
 use flotilla_types::{KeySpan, SkipReason, Timestamp};
@@ -23,13 +27,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{Build, FRACTION_BACKFILLED, Progress, Step, Work};
-use crate::codec::IndexCodec;
 use crate::ddl::jobs::{Checkpoint, deadline};
 use crate::ddl::scan::RowBuffer;
 use crate::ddl::{DdlServices, split_and_scatter};
-use crate::error::{Result, SqlError};
-use crate::exec::write::{EntryBuffer, Rejected, Run, RunWriter, request_error};
-use crate::spill::Sorter;
 
 /// Maximum number of parts of the table that are read at a time.
 const PARTITIONS_MAX: usize = 4;

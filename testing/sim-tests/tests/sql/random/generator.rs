@@ -35,7 +35,7 @@ pub(crate) struct Generator {
 impl Generator {
     pub(crate) fn new(seed: u64) -> Self {
         let mut values = BTreeMap::<_, Vec<_>>::new();
-        let lines = include_str!("../../../../../sql-lite/src/value/boundary_values.txt").lines();
+        let lines = include_str!("../../../../../sql-lite/types/src/value/boundary_values.txt").lines();
         for (names, list) in lines.filter_map(|line| line.split_once(": ")) {
             names.split(' ').for_each(|name| values.entry(name).or_default().extend(list.split(" ; ")));
         }

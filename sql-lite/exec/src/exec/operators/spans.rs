@@ -1,0 +1,254 @@
+//! Evaluates the ranges of a scan to spans of keys.
+
+use std::ops::Bound;
+
+use flotilla_sql_functions::functions::{Body, Volatility};
+use flotilla_sql_planner::plan::{Action, Expr, ExprKind, KeyRange, KeyValues, Modify, Node, Plan, Scan};
+use flotilla_sql_types::codec::{IndexCodec, display_key, region_of, relation_span, span_in_region};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::value::Datum;
+use flotilla_types::KeySpan;
+use futures::future::BoxFuture;
+
+use super::Runtime;
+use crate::exec::regions::regions;
+
+/// Maximum size of the cross product of several lists of key values. Beyond it, the later keys are left to the filter.
+const COMBINATIONS_MAX: usize = 1 << 16;
+/// Maximum number of spans that `EXPLAIN` lists for one scan.
+const DESCRIBED_SPANS_MAX: usize = 8;
+
+/// Returns disjoint spans in the order in which the scan reads them. A lookup of a unique key is a point span.
+///
+/// In a table that is homed by row, the lookups of [`Scan::is_local_first`] are regionless keys. Any other span is
+/// repeated for each region: next to each other if the scan [is merged](Scan::is_merged), and otherwise in the order of
+/// the keys.
+pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
+    let codec = IndexCodec::new(&scan.table, &scan.table.indexes[scan.index]);
+    let mut memory = runtime.memory().reserve();
+    let mut spans = Vec::new();
+    for range in &scan.ranges {
+        let Some(values) = RangeValues::evaluate(range, runtime).await? else { continue };
+        for number in 0..values.combinations {
+            if let Some(span) = values.span(number, &codec)? {
+                // A single span is too small to matter, and is the common case.
+                memory.grow(if spans.is_empty() { 0 } else { span_bytes(&span) })?;
+                spans.push(span);
+            }
+            runtime.tick().await;
+        }
+    }
+    merge(&mut spans);
+    if scan.table.homing.is_some() && !(scan.is_local_first() && spans.iter().all(KeySpan::is_point)) {
+        let regions = Box::pin(evaluate_regions(scan, runtime)).await?;
+        memory.grow(regions.len() * spans.iter().map(span_bytes).sum::<usize>())?;
+        spans = spans.iter().flat_map(|span| regions.iter().map(move |region| span_in_region(span, region))).collect();
+        if !scan.is_merged() {
+            spans.sort_unstable();
+        }
+    }
+    if scan.reverse {
+        spans.reverse();
+    }
+    Ok(spans)
+}
+
+/// Returns the regions that a scan of a table that is homed by row has to read.
+async fn evaluate_regions<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<&'p str>> {
+    let mut regions: Vec<&str> = regions(&scan.table).collect();
+    if let Some(values) = &scan.regions {
+        let values = alternatives(values, runtime).await?;
+        regions.retain(|region| values.iter().any(|value| matches!(value, Datum::Text(text) if **text == **region)));
+    }
+    Ok(regions)
+}
+
+/// Returns spans that contain all keys that the statement may read at its snapshot, in any order.
+pub(super) fn statement_spans<'a>(runtime: &'a mut Runtime<'_>) -> BoxFuture<'a, Vec<KeySpan>> {
+    Box::pin(async move {
+        let nodes: Vec<_> = Node::Plan(runtime.root).descendants().collect();
+        let mut spans = Vec::new();
+        for node in nodes {
+            match node {
+                Node::Plan(plan @ Plan::Scan(scan)) => {
+                    spans.extend(possible_spans(plan, scan, runtime).await.unwrap_or_else(|_| vec![KeySpan::ALL]));
+                }
+                Node::Plan(Plan::Modify(modify)) => spans.extend(checked_spans(modify, runtime)),
+                _ => {}
+            }
+        }
+        spans
+    })
+}
+
+/// Returns spans that contain all keys that any start of the scan node `plan` may read.
+async fn possible_spans<'p>(plan: &'p Plan, scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
+    let (table, unbounded) = (&*scan.table, Bound::Unbounded);
+    let whole = |index: usize| IndexCodec::new(table, &table.indexes[index]).span(&[], unbounded, unbounded);
+    let are_ranges_fixed = plan.exprs().into_iter().all(is_fixed);
+    let mut spans =
+        if are_ranges_fixed { evaluate_spans(scan, runtime).await? } else { Vec::from_iter(whole(scan.index)?) };
+    if !scan.is_covering() {
+        spans.extend(whole(0)?);
+    }
+    if table.homing.is_none() {
+        return Ok(spans);
+    }
+    let regions = match &scan.regions {
+        Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) if !is_fixed(value) => regions(table).collect(),
+        _ => evaluate_regions(scan, runtime).await?,
+    };
+    let (mut stored, regionless): (Vec<_>, Vec<_>) =
+        spans.into_iter().partition(|span| region_of(&span.start).is_some());
+    for span in &regionless {
+        stored.extend(regions.iter().map(|region| span_in_region(span, region)));
+    }
+    Ok(stored)
+}
+
+/// Returns whether `expr` has one value throughout its statement, and may be evaluated at any time.
+fn is_fixed(expr: &Expr) -> bool {
+    let varies = |node: Node<'_>| match node {
+        Node::Expr(Expr { kind: ExprKind::Var(_) | ExprKind::Subquery(_), .. }) => true,
+        Node::Expr(Expr { kind: ExprKind::Call(call), .. }) if matches!(call.function.body, Body::Effect(_)) => true,
+        node => node.own_volatility() == Volatility::Volatile,
+    };
+    !Node::Expr(expr).descendants().any(varies)
+}
+
+/// Returns the spans that the foreign key checks of `modify` may read. Referential actions can reach any table.
+fn checked_spans(modify: &Modify, runtime: &Runtime<'_>) -> Vec<KeySpan> {
+    let table = &modify.target.table;
+    let only_inserts = matches!(modify.action, Action::Insert { on_conflict: None, .. });
+    if !only_inserts && runtime.env().snapshot.foreign_keys_to(table.header.id).next().is_some() {
+        return vec![KeySpan::ALL];
+    }
+    table.foreign_keys.iter().map(|key| relation_span(key.referenced_table)).collect()
+}
+
+pub(super) fn span_bytes(span: &KeySpan) -> usize {
+    size_of::<KeySpan>() + span.start.as_bytes().len() + span.end.as_bytes().len()
+}
+
+/// A [`KeyRange`] whose expressions have been evaluated.
+struct RangeValues {
+    /// The alternatives for each of the first keys.
+    prefix: Vec<Vec<Datum>>,
+    /// The size of the cross product of `prefix`.
+    combinations: usize,
+    lower: Bound<Datum>,
+    upper: Bound<Datum>,
+}
+
+impl RangeValues {
+    /// Returns `None` if no key can be in the range.
+    async fn evaluate<'p>(range: &'p KeyRange, runtime: &mut Runtime<'p>) -> Result<Option<Self>> {
+        let mut result = Self { prefix: Vec::new(), combinations: 1, lower: Bound::Unbounded, upper: Bound::Unbounded };
+        for key in &range.prefix {
+            let values = alternatives(key, runtime).await?;
+            if values.is_empty() {
+                return Ok(None);
+            }
+            let combinations = result.combinations.saturating_mul(values.len());
+            if combinations > COMBINATIONS_MAX.max(values.len()).max(result.combinations) {
+                return Ok(Some(result));
+            }
+            result.combinations = combinations;
+            result.prefix.push(values);
+        }
+        result.lower = bound(&range.lower, runtime).await?;
+        result.upper = bound(&range.upper, runtime).await?;
+        let is_null = |bound: &_| matches!(bound, Bound::Included(Datum::Null) | Bound::Excluded(Datum::Null));
+        Ok(Some(result).filter(|result| !is_null(&result.lower) && !is_null(&result.upper)))
+    }
+
+    /// Returns the span for one element of the cross product.
+    fn span(&self, mut number: usize, codec: &IndexCodec<'_>) -> Result<Option<KeySpan>> {
+        let mut prefix = Vec::with_capacity(self.prefix.len());
+        for values in &self.prefix {
+            prefix.push(values[number % values.len()].clone());
+            number /= values.len();
+        }
+        match codec.unique_key(&prefix)? {
+            Some(key) => Ok(Some(KeySpan::point(key))),
+            None => codec.span(&prefix, self.lower.as_ref(), self.upper.as_ref()),
+        }
+    }
+}
+
+async fn alternatives<'p>(key: &'p KeyValues, runtime: &mut Runtime<'p>) -> Result<Vec<Datum>> {
+    let mut values = match key {
+        KeyValues::Null => return Ok(vec![Datum::Null]),
+        KeyValues::Equal(value) => vec![runtime.eval(value).await?],
+        KeyValues::AnyOf(array) => match runtime.eval(array).await? {
+            Datum::Null => Vec::new(),
+            array => array.as_array()?.elements.clone(),
+        },
+    };
+    values.retain(|value| !value.is_null());
+    Ok(values)
+}
+
+async fn bound<'p>(bound: &'p Bound<Expr>, runtime: &mut Runtime<'p>) -> Result<Bound<Datum>> {
+    Ok(match bound {
+        Bound::Included(expr) => Bound::Included(runtime.eval(expr).await?),
+        Bound::Excluded(expr) => Bound::Excluded(runtime.eval(expr).await?),
+        Bound::Unbounded => Bound::Unbounded,
+    })
+}
+
+/// Sorts spans, and replaces those that overlap with their union.
+pub(super) fn merge(spans: &mut Vec<KeySpan>) {
+    spans.sort_unstable();
+    spans.dedup_by(|next, kept| {
+        let overlaps = next.start < kept.end;
+        if overlaps && next.end > kept.end {
+            kept.end = next.end.clone();
+        }
+        overlaps
+    });
+}
+
+/// Formats the spans of a scan for `EXPLAIN`.
+pub(in crate::exec) fn describe_spans(scan: &Scan, spans: &[KeySpan]) -> String {
+    let index = &scan.table.indexes[scan.index];
+    let whole = IndexCodec::new(&scan.table, index).span(&[], Bound::Unbounded, Bound::Unbounded).ok().flatten();
+    let key = |key| display_key(&scan.table, index, key);
+    let mut parts = Vec::new();
+    for span in spans.iter().take(DESCRIBED_SPANS_MAX) {
+        parts.push(match span {
+            span if whole.as_ref() == Some(span) => "all".to_owned(),
+            span if span.is_point() => key(&span.start),
+            span if span.end == span.start.prefix_end() => format!("{}/*", key(&span.start)),
+            span => format!("[{}, {})", key(&span.start), key(&span.end)),
+        });
+    }
+    if spans.len() > parts.len() {
+        parts.push(format!("and {} more", spans.len() - parts.len()));
+    }
+    if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::Key;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn merged_spans_contain_each_key_once(bounds in prop::collection::vec((0..20_u8, 1..6_u8), 0..8)) {
+            let key = |byte| Key::new(vec![byte]);
+            let span = |(start, length): &(u8, u8)| KeySpan { start: key(*start), end: key(start + length) };
+            let spans: Vec<_> = bounds.iter().map(span).collect();
+            let mut merged = spans.clone();
+            merge(&mut merged);
+            prop_assert!(merged.is_sorted());
+            for key in (0..26).map(key) {
+                let expected = usize::from(spans.iter().any(|span| span.contains(&key)));
+                prop_assert_eq!(merged.iter().filter(|span| span.contains(&key)).count(), expected);
+            }
+        }
+    }
+}

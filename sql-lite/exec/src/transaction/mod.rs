@@ -1,0 +1,13 @@
+//! The KV transaction of a session, through which all statements read, lock and write.
+
+mod handle;
+mod locks;
+pub(crate) mod owners;
+mod reads;
+mod task;
+
+pub use self::handle::{TimeLimits, Transaction, statement_timeout};
+pub(crate) use self::handle::{check_entry_size, lock_timed_out};
+pub(crate) use self::locks::{InOrder, KeyLock};
+pub(crate) use self::reads::span_scan;
+pub use self::task::OwnTask;

@@ -1,0 +1,39 @@
+//! What a statement runs in: its view of the catalog and the session, and its memory budget.
+
+mod environment;
+mod large_values;
+mod memory;
+mod privileges;
+mod progress;
+mod settings;
+mod spill;
+mod work;
+
+use std::task::Poll;
+
+pub use self::environment::{CatalogRow, Environment, SessionState, SessionTable};
+pub use self::memory::{
+    JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, STORED_ROW_BYTES_MAX, evicted, owner_consumer,
+};
+pub use self::privileges::Login;
+pub use self::privileges::{LaterCatalog, Subject};
+pub use self::progress::{Phase, Progress};
+pub use self::settings::*;
+pub use self::spill::SpillDisk;
+pub use self::spill::{SpillAccount, SpillSpace, io_failed};
+pub use self::work::ReleaseThread;
+pub use self::work::{Scheduler, TIME_SLICE, Turns, WorkMeter};
+
+/// Lets other tasks run, and lets the session notice a cancellation or a timeout. This bypasses the user's [`Turns`],
+/// so a loop that may not wait for anything else uses its [`WorkMeter`] instead.
+pub async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}

@@ -1,0 +1,302 @@
+//! Relations that `FROM` names: tables, views, sequences and virtual tables.
+//!
+//! A view is expanded by binding its query in place. That query sees none of the enclosing names, finds its relations
+//! through `View::sources` instead of the search path, and needs the privileges of the view's owner,
+//! unless it has the option `security_invoker`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flotilla_sql_functions::parse::{Ast, Parsed, parse, reserve_memory};
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{ColumnId, Index, Oid, Privilege, Relation, Table, View, ViewSource};
+use flotilla_sql_types::value::{Type, from_text};
+use pg_query::protobuf::RangeVar;
+
+use super::Lockable;
+use super::locking::LockableTable;
+use crate::bind::Binder;
+use crate::bind::columns::Column;
+use crate::bind::scope::{Item, Scope};
+use crate::introspection::{VirtualTable, resolve_relation};
+use crate::plan::{Access, Plan, Scan, Var};
+
+const SEQUENCE_COLUMNS: &[(&str, Type)] =
+    &[("last_value", Type::INT8), ("log_cnt", Type::INT8), ("is_called", Type::BOOL)];
+
+/// The relations that a statement uses.
+#[derive(Default)]
+pub(crate) struct Relations {
+    accesses: Vec<Access>,
+    /// The relations in `FROM` clauses with their columns, until it is known which of those the statement reads.
+    reads: Vec<(Access, Vec<(ColumnId, Var)>)>,
+    /// The relations that the statement's own text names.
+    named: Vec<Named>,
+    /// The views that are being expanded. The innermost comes last.
+    views: Vec<Arc<View>>,
+    /// The columns that a grouped query uses only because it groups by their table's primary key.
+    pub(super) functionally_dependent: BTreeSet<Var>,
+}
+
+struct Named {
+    name: Vec<String>,
+    relation: Oid,
+    columns: Vec<(ColumnId, Column)>,
+}
+
+impl Relations {
+    /// Returns the access to a relation by the query that is being bound.
+    fn access(&self, relation: Oid, privilege: Privilege) -> Access {
+        let view = self.views.last().filter(|view| !view.is_security_invoker());
+        Access { relation, privilege, role: view.map(|view| view.header.owner.clone()), columns: BTreeSet::new() }
+    }
+
+    /// Returns the view whose query is being bound, or `None` within the statement's own text.
+    pub(crate) fn current_view(&self) -> Option<&Arc<View>> {
+        self.views.last()
+    }
+
+    /// Makes the statement that is bound next the query of `view`.
+    pub(crate) fn enter_view(&mut self, view: &Arc<View>) {
+        self.views.push(Arc::clone(view));
+    }
+
+    pub(crate) fn require(&mut self, relation: Oid, privilege: Privilege) {
+        self.add(self.access(relation, privilege));
+    }
+
+    /// Like [`Self::require`], but privileges on `columns` suffice.
+    pub(crate) fn require_on(&mut self, relation: Oid, privilege: Privilege, columns: BTreeSet<ColumnId>) {
+        self.add(Access { columns, ..self.access(relation, privilege) });
+    }
+
+    pub(super) fn add(&mut self, mut access: Access) {
+        let is_same = |known: &&mut Access| {
+            (known.relation, known.privilege, &known.role) == (access.relation, access.privilege, &access.role)
+        };
+        match self.accesses.iter_mut().find(is_same) {
+            Some(known) => known.columns.append(&mut access.columns),
+            None => self.accesses.push(access),
+        }
+    }
+
+    /// Adds the columns that the text has referred to, for the entries of `reads` from the position `first` on.
+    fn settle_reads(&mut self, first: usize, scope: &Scope) {
+        for (access, columns) in self.reads.split_off(first) {
+            let columns = columns.into_iter().filter(|(_, var)| scope.is_referenced(*var)).map(|(id, _)| id).collect();
+            self.add(Access { columns, ..access });
+        }
+    }
+
+    /// Returns the OIDs of the relations that have been found so far.
+    pub(crate) fn ids(&self) -> Vec<u32> {
+        self.accesses.iter().map(|access| access.relation.0).collect()
+    }
+
+    pub(crate) fn into_accesses(mut self, scope: &Scope) -> Vec<Access> {
+        self.settle_reads(0, scope);
+        self.accesses
+    }
+
+    /// Returns the sources of a view whose query is this statement, given the variables that it refers to.
+    pub(crate) fn view_sources(&self, used: &BTreeSet<Var>) -> Vec<ViewSource> {
+        let mut sources: Vec<ViewSource> = Vec::new();
+        for Named { name, relation, columns } in &self.named {
+            let used = columns.iter().filter(|(_, column)| used.contains(&column.var)).map(|(id, _)| *id);
+            let needs_primary_key = columns.iter().any(|(_, it)| self.functionally_dependent.contains(&it.var));
+            match sources.iter_mut().find(|source| source.name == *name) {
+                Some(source) => {
+                    source.used.extend(used);
+                    source.needs_primary_key |= needs_primary_key;
+                }
+                None => sources.push(ViewSource {
+                    name: name.clone(),
+                    relation: *relation,
+                    columns: columns.iter().map(|(id, column)| (*id, column.name.clone())).collect(),
+                    used: used.collect(),
+                    needs_primary_key,
+                }),
+            }
+        }
+        sources
+    }
+}
+
+impl Binder<'_> {
+    /// Binds the name of a CTE or a relation.
+    pub(super) fn named_item(&mut self, node: &RangeVar) -> Result<(Plan, Item)> {
+        if node.schemaname.is_empty()
+            && let Some(cte) = self.cte_item(&node.relname)?
+        {
+            return Ok(cte);
+        }
+        let name: Vec<_> = [&node.schemaname, &node.relname].into_iter().filter(|s| !s.is_empty()).cloned().collect();
+        let view = self.relations.views.last().cloned();
+        let source = view.as_ref().and_then(|view| view.sources.iter().find(|source| source.name == name));
+        let id = source.map_or_else(|| resolve_relation(node, self.env), |source| Ok(source.relation))?;
+        let (plan, mut item) = self.relation_item(id, node)?;
+        self.trace_relation(node, id);
+        (item.name, item.relation) = (Some(node.relname.clone()), Some(id));
+        let number = |column: &Column| ColumnId(self.vars.source(column.var).map_or(0, |(_, number)| number));
+        let columns: Vec<_> = item.columns.iter().map(|column| (number(column), column.clone())).collect();
+        let vars = columns.iter().map(|(id, column)| (*id, column.var)).collect();
+        if self.env.snapshot.relation(id).is_some() {
+            self.relations.reads.push((self.relations.access(id, Privilege::Select), vars));
+        }
+        let is_renamed = source.is_some() || node.alias.as_ref().is_some_and(|alias| !alias.colnames.is_empty());
+        item.whole_row = is_renamed.then(|| item.columns.clone());
+        match source {
+            Some(source) => {
+                item.columns = self.columns_at_creation(source, &columns);
+                // The schema may have been renamed, too.
+                item.schema = self.env.schema_id(&node.schemaname).or(item.schema);
+            }
+            None => self.relations.named.push(Named { name, relation: id, columns }),
+        }
+        Ok((plan, item))
+    }
+
+    /// Resolves a `regclass` constant in the query of a view, which keeps referring to the relation that it named when
+    /// the view was created. Returns `None` outside a view, and for a constant that names no descriptor.
+    pub(crate) fn relation_constant(&mut self, text: &str) -> Result<Option<Oid>> {
+        let name = vec![String::new(), text.to_owned()];
+        if let Some(view) = self.relations.current_view() {
+            return Ok(view.sources.iter().find(|source| source.name == name).map(|source| source.relation));
+        }
+        if self.view_literals.is_none() {
+            return Ok(None);
+        }
+        let id = u32::try_from(from_text(text, Type::REGCLASS, self.env)?.as_int()?).ok().map(Oid);
+        let id = id.filter(|id| self.env.relation(*id).is_some_and(|relation| relation.header().id == *id));
+        self.relations.named.extend(id.map(|relation| Named { name, relation, columns: Vec::new() }));
+        Ok(id)
+    }
+
+    /// Returns the columns of a relation as a view saw them. The view does not use those that have been dropped since,
+    /// but they keep their positions for the sake of alias lists.
+    fn columns_at_creation(&mut self, source: &ViewSource, current: &[(ColumnId, Column)]) -> Vec<Column> {
+        let column = |(id, name): &(ColumnId, String)| match current.binary_search_by_key(id, |(id, _)| *id) {
+            Ok(position) => Column { name: name.clone(), var: current[position].1.var },
+            Err(_) => self.vars.add_column(name, Type::TEXT),
+        };
+        source.columns.iter().map(column).collect()
+    }
+
+    fn relation_item(&mut self, id: Oid, node: &RangeVar) -> Result<(Plan, Item)> {
+        let alias = node.alias.as_ref().map_or(&node.relname, |alias| &alias.aliasname);
+        let Some(relation) = self.env.snapshot.relation(id) else {
+            let missing = || error!(UNDEFINED_TABLE, "relation \"{}\" does not exist", node.relname);
+            let table = VirtualTable::by_id(id).ok_or_else(missing)?;
+            let columns = [table.columns, table.system_columns()].concat();
+            let (plan, mut item) = self.virtual_item(id, table.schema, alias, &columns);
+            item.system_columns = item.columns.split_off(table.columns.len());
+            return Ok((plan, item));
+        };
+        self.relations.require(id, Privilege::Select);
+        let update = self.relations.access(id, Privilege::Update);
+        match relation {
+            Relation::Table(table) => {
+                let row = self.row_vars(table);
+                let mut item = table_item(table, None, &row)?;
+                let key = item.key.iter().copied().chain(table.region_position().map(|at| row[at])).collect();
+                item.lockable =
+                    Lockable::Tables(vec![LockableTable { table: Arc::clone(table), key, needs: vec![update] }]);
+                Ok((full_scan(table, alias, &row), item))
+            }
+            Relation::View(view) => {
+                let (plan, mut item) = self.view_item(view).map_err(|e| e.with(|fields| fields.offset = None))?;
+                item.lockable.also_needs(&update);
+                Ok((plan, item))
+            }
+            Relation::Sequence(sequence) => Ok(self.virtual_item(id, sequence.header.parent, alias, SEQUENCE_COLUMNS)),
+            Relation::Index(_, index) => Err(error!(WRONG_OBJECT_TYPE, "\"{}\" is an index", index.name)),
+        }
+    }
+
+    /// Returns a new variable for each position of a table.
+    pub(crate) fn row_vars(&mut self, table: &Table) -> Vec<Var> {
+        let add = |column: &flotilla_sql_types::schema::Column| {
+            let var = self.vars.add(&column.name, column.ty);
+            if column.annotations.collation.is_some() || column.domain.is_some() {
+                let rules = self.declared_case_rules(column.annotations.collation.as_deref(), column.domain);
+                self.vars.set_case_rules(var, rules);
+            }
+            self.vars.set_source(var, (table.header.id, column.id.0));
+            self.vars.set_domain(var, column.domain);
+            var
+        };
+        table.columns.iter().map(add).collect()
+    }
+
+    fn virtual_item(&mut self, id: Oid, schema: Oid, alias: &str, columns: &[(&str, Type)]) -> (Plan, Item) {
+        let columns: Vec<_> = columns.iter().map(|(name, ty)| self.vars.add_column(name, *ty)).collect();
+        self.number_columns(id, &columns);
+        let positions = columns.iter().map(|column| column.var).enumerate().collect();
+        let plan = Plan::VirtualScan {
+            table: id,
+            alias: alias.to_owned(),
+            columns: positions,
+            keys: Vec::new(),
+            relation_filter: None,
+        };
+        let lockable = Lockable::Blocked("is not supported for sequences and system catalogs".to_owned());
+        (plan, Item { schema: Some(schema), columns, lockable, ..Item::default() })
+    }
+
+    fn number_columns(&mut self, relation: Oid, columns: &[Column]) {
+        for (column, number) in columns.iter().zip(1..=u16::MAX) {
+            self.vars.set_source(column.var, (relation, number));
+        }
+    }
+
+    fn view_item(&mut self, view: &Arc<View>) -> Result<(Plan, Item)> {
+        let name = &view.header.name;
+        if self.relations.views.iter().any(|outer| outer.header.id == view.header.id) {
+            let message = format!("infinite recursion detected in rules for relation \"{name}\"");
+            return Err(error!(INVALID_OBJECT_DEFINITION, "{message}"));
+        }
+        self.limits.add_view(view.query.len())?;
+        let _memory = reserve_memory(&view.query, &self.env.memory)?;
+        let Some(Parsed { ast: Ast::Postgres(node), .. }) = parse(&view.query)?.pop() else {
+            return Err(SqlError::internal(format!("view {name} has no query")));
+        };
+        let (levels, ctes) = (std::mem::take(&mut self.scope.levels), self.ctes.hide());
+        let first_read = self.relations.reads.len();
+        self.relations.enter_view(view);
+        let mut query = self.statement(&node)?;
+        self.relations.views.pop();
+        self.scope.levels = levels;
+        self.ctes.restore(ctes);
+
+        let lockable = std::mem::take(&mut query.lockable);
+        let (mut plan, mut columns) = self.finish(query)?;
+        if view.is_security_barrier() {
+            plan = Plan::Barrier { input: Box::new(plan), view: view.header.id };
+        }
+        for (column, declared) in columns.iter_mut().zip(&view.columns) {
+            column.name.clone_from(&declared.name);
+        }
+        self.number_columns(view.header.id, &columns);
+        // A column of the view can have the variable of a table's column. From here on, a reference means the former.
+        self.relations.settle_reads(first_read, &self.scope);
+        columns.iter().for_each(|column| self.scope.forget_reference(column.var));
+        Ok((plan, Item { schema: Some(view.header.parent), columns, lockable, ..Item::default() }))
+    }
+}
+
+/// Returns the item for a table whose rows are in the variables `row`.
+pub(crate) fn table_item(table: &Table, alias: Option<&str>, row: &[Var]) -> Result<Item> {
+    let columns =
+        table.visible_columns().map(|(position, column)| Column { name: column.name.clone(), var: row[position] });
+    // The table of a `CREATE TABLE` in progress may have no index yet.
+    let key = table.indexes.iter().take(1).flat_map(Index::key_columns).map(|id| Ok(row[table.position(id)?]));
+    Ok(Item {
+        schema: alias.is_none().then_some(table.header.parent),
+        key: key.collect::<Result<_>>()?,
+        ..Item::new(alias.unwrap_or(&table.header.name), columns.collect())
+    })
+}
+
+pub(crate) fn full_scan(table: &Arc<Table>, alias: &str, row: &[Var]) -> Plan {
+    Plan::Scan(Box::new(Scan::full(Arc::clone(table), alias.to_owned(), row.iter().copied().enumerate().collect())))
+}
