@@ -45,7 +45,7 @@ mod watch;
 pub use flotilla_sql_exec::catalog::{CatalogTotals, role_dependents};
 pub use flotilla_sql_functions::context::{Login, ReleaseThread, SpillDisk};
 pub use flotilla_sql_functions::functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
-pub use flotilla_sql_functions::parse::{STACK_BYTES, Splitter, created_names, stand_in};
+pub use flotilla_sql_functions::parse::STACK_BYTES;
 pub use flotilla_sql_types::codec::data_span;
 pub use flotilla_sql_types::error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use notify::Notification;

@@ -290,7 +290,7 @@ impl<'a> Editor<'a> {
     pub(super) async fn new_relation(&mut self, name: &RangeVar, if_not_exists: bool) -> Result<Option<Header>> {
         let schema = self.creation_schema(name)?;
         if schema.is_temporary() {
-            temporary::create_schema(self);
+            temporary::create_schema(self)?;
         }
         match names::check_relation_unused(self.snapshot(), schema, &name.relname) {
             Ok(()) => self.new_header(schema, &name.relname).await.map(Some),

@@ -48,17 +48,18 @@ pub(super) fn is_requested(editor: &Editor<'_>, name: &RangeVar) -> Result<bool>
 
 /// Creates the session's temporary schema, unless it exists. Its ACL allows everything, because the database's
 /// `TEMPORARY` privilege controls who may create temporary relations.
-pub(super) fn create_schema(editor: &mut Editor<'_>) {
+pub(super) fn create_schema(editor: &mut Editor<'_>) -> Result<()> {
     if editor.snapshot().has_temporary_schema() {
-        return;
+        return Ok(());
     }
-    let name = format!("pg_temp_{}", editor.env().session.process_id());
+    let name = format!("pg_temp_{}", editor.env().session()?.process_id());
     let (mut header, mut acl) =
         (Header::new(Oid::TEMPORARY_SCHEMA, editor.env().database, name, ADMIN), Acl::initial(AclKind::Schema, ADMIN));
     acl.grant(&AclItem::new(PUBLIC_ROLE, ADMIN, AclKind::Schema.all()));
     header.grants.acl = Some(acl);
     editor.context.catalog.put(Descriptor::Schema(Arc::new(Schema { header })));
     editor.context.env.snapshot = editor.context.catalog.snapshot();
+    Ok(())
 }
 
 /// Applies the clause `ON COMMIT` of a new table.

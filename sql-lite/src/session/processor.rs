@@ -10,10 +10,10 @@ use std::sync::{Arc, Weak};
 
 use flotilla_kv::{Clock, LocalScan};
 use flotilla_sql_exec::exec::{ProgramHeader, run_program};
-use flotilla_sql_functions::context::{Environment, JobMemory, SessionState, SessionTable, Settings, WorkMeter};
+use flotilla_sql_functions::context::{Caller, Environment, JobMemory, SessionState, Settings, WorkMeter};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{Oid, Snapshot, Statistics};
-use flotilla_sql_types::value::{BaseType, Datum};
+use flotilla_sql_types::value::BaseType;
 use flotilla_types::{RangeError, RangeReply};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -77,7 +77,7 @@ async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply,
         statement_time: 0,
         clock: Arc::clone(&clock),
         rng: Arc::new(Mutex::new(ChaCha12Rng::seed_from_u64(0))),
-        session: Arc::<Task>::clone(&task),
+        caller: Arc::<Task>::clone(&task),
         statement_memory: budget.for_statement(statement_memory),
         spill: node.memory.spill.account(&budget.consumer()),
         memory: budget,
@@ -100,9 +100,9 @@ struct Task {
     clock: Arc<dyn Clock>,
 }
 
-impl SessionState for Task {
-    fn process_id(&self) -> i32 {
-        0
+impl Caller for Task {
+    fn session(&self) -> Option<&dyn SessionState> {
+        None
     }
 
     fn check_canceled(&self) -> Result<()> {
@@ -110,10 +110,6 @@ impl SessionState for Task {
             self.cancel.evict_statement();
         }
         self.cancel.check_running(&*self.clock)
-    }
-
-    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
-        Vec::new()
     }
 
     fn object_oid(&self, _: BaseType, _: &str, _: &Environment) -> Result<u32> {

@@ -300,7 +300,7 @@ impl Rows {
             batch = source.0.next_of(wanted, BATCH_ROWS).await?;
             self.source = batch.is_some().then_some(source);
             // The rows are formatted with the settings that their own calls of `set_config` have made.
-            if let Some((settings, _)) = self.env.session.changed_settings() {
+            if let Some((settings, _)) = self.env.caller.session().map(|session| session.changed_settings()) {
                 self.env.settings = settings;
             }
         }

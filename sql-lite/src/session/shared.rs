@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_sql_exec::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
 use flotilla_sql_functions::context::{
-    CatalogRow, Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount,
+    Caller, CatalogRow, Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount,
     WorkMeter,
 };
 use flotilla_sql_planner::introspection;
@@ -239,7 +239,7 @@ impl Shared {
             statement_time,
             clock: Arc::clone(self.node.router.clock()),
             rng: Arc::clone(&self.rng),
-            session: Arc::<Self>::clone(self),
+            caller: Arc::<Self>::clone(self),
             memory: self.memory.clone(),
             statement_memory: self.statement_budget(),
             spill: self.spill.clone(),
@@ -306,19 +306,40 @@ impl Shared {
     }
 }
 
+impl Caller for Shared {
+    fn session(&self) -> Option<&dyn SessionState> {
+        Some(self)
+    }
+
+    fn check_canceled(&self) -> Result<()> {
+        if self.temporaries.charge().is_err() {
+            self.cancel.evict_statement();
+        }
+        self.cancel.check_running(&**self.node.router.clock())
+    }
+
+    fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
+        introspection::object_oid(kind, name, env)
+    }
+
+    fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
+        introspection::object_name(kind, oid, env)
+    }
+}
+
 impl SessionState for Shared {
     fn process_id(&self) -> i32 {
         self.process_id
     }
 
-    fn changed_settings(&self) -> Option<(Arc<Settings>, Arc<str>)> {
+    fn changed_settings(&self) -> (Arc<Settings>, Arc<str>) {
         let settings = self.current_settings();
         let user = Arc::clone(settings.identity.current_user().unwrap_or(&self.user));
-        Some((settings, user))
+        (settings, user)
     }
 
-    fn seeded_rng(&self) -> Option<&Mutex<Option<Xoroshiro128StarStar>>> {
-        Some(&self.seeded_rng)
+    fn seeded_rng(&self) -> &Mutex<Option<Xoroshiro128StarStar>> {
+        &self.seeded_rng
     }
 
     fn reset_statement_statistics(&self, matches: &dyn Fn([i64; 3]) -> bool) {
@@ -335,13 +356,6 @@ impl SessionState for Shared {
 
     fn region(&self) -> Option<&str> {
         self.node.locality.region_name()
-    }
-
-    fn check_canceled(&self) -> Result<()> {
-        if self.temporaries.charge().is_err() {
-            self.cancel.evict_statement();
-        }
-        self.cancel.check_running(&**self.node.router.clock())
     }
 
     fn node_start_time(&self) -> i64 {
@@ -425,15 +439,7 @@ impl SessionState for Shared {
         self.system_identifier
     }
 
-    fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
-        introspection::object_oid(kind, name, env)
-    }
-
     fn view_definition(&self, view: &Arc<flotilla_sql_types::schema::View>, env: &Environment) -> Result<String> {
         flotilla_sql_planner::bind::view_definition(view, env)
-    }
-
-    fn object_name(&self, kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
-        introspection::object_name(kind, oid, env)
     }
 }

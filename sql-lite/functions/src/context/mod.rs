@@ -1,6 +1,9 @@
 //! What a statement runs in: its view of the catalog and the session, and its memory budget.
 
+mod caller;
 mod environment;
+#[cfg(any(test, feature = "testing"))]
+mod fixture;
 mod large_values;
 mod memory;
 mod privileges;
@@ -11,7 +14,8 @@ mod work;
 
 use std::task::Poll;
 
-pub use self::environment::{CatalogRow, Environment, SessionState, SessionTable};
+pub use self::caller::{Caller, CatalogRow, SessionState, SessionTable};
+pub use self::environment::Environment;
 pub use self::memory::{
     JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, STORED_ROW_BYTES_MAX, evicted, owner_consumer,
 };

@@ -37,10 +37,10 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("set_masklen", &[CIDR, INT4], CIDR, |args| Ok(set_masklen(args)?.network().into())),
     Function::scalar("inet_merge", &[INET, INET], CIDR, merge),
     Function::scalar("inet_same_family", &[INET, INET], BOOL, |args| test(args, |a, b| a.width() == b.width())),
-    Function::scalar("inet_client_addr", &[], INET, |args| Ok(address(args.env.session.client_address()))).stable(),
-    Function::scalar("inet_client_port", &[], INT4, |args| Ok(port(args.env.session.client_address()))).stable(),
-    Function::scalar("inet_server_addr", &[], INET, |args| Ok(address(args.env.session.server_address()))).stable(),
-    Function::scalar("inet_server_port", &[], INT4, |args| Ok(port(args.env.session.server_address()))).stable(),
+    Function::scalar("inet_client_addr", &[], INET, |args| Ok(address(args.env.session()?.client_address()))).stable(),
+    Function::scalar("inet_client_port", &[], INT4, |args| Ok(port(args.env.session()?.client_address()))).stable(),
+    Function::scalar("inet_server_addr", &[], INET, |args| Ok(address(args.env.session()?.server_address()))).stable(),
+    Function::scalar("inet_server_port", &[], INT4, |args| Ok(port(args.env.session()?.server_address()))).stable(),
 ];
 
 fn address(socket: Option<SocketAddr>) -> Datum {

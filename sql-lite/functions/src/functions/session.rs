@@ -39,7 +39,7 @@ pub(super) const FUNCTIONS: &[Function] = &[
     Function::scalar("session_user", &[], NAME, |args| Ok(Datum::Text(args.env.session_user.clone()))).stable(),
     Function::scalar("current_setting", &[TEXT], TEXT, current_setting).stable(),
     Function::scalar("current_setting", &[TEXT, BOOL], TEXT, current_setting).stable(),
-    Function::scalar("pg_backend_pid", &[], INT4, |args| Ok(args.env.session.process_id().into())).stable(),
+    Function::scalar("pg_backend_pid", &[], INT4, |args| Ok(args.env.session()?.process_id().into())).stable(),
     Function::scalar("gateway_region", &[], TEXT, gateway_region).stable(),
     Function::scalar("default_region", &[], TEXT, default_region).stable(),
     Function::scalar("pg_is_in_recovery", &[], BOOL, |_| Ok(false.into())).stable(),
@@ -95,11 +95,11 @@ fn user(args: Args<'_>) -> Result<Datum> {
 }
 
 fn listening_channels(args: Args<'_>) -> Result<super::RowSet> {
-    Ok(Box::new(args.env.session.listening_channels().into_iter().map(|name| Ok(Datum::Text(name)))))
+    Ok(Box::new(args.env.session()?.listening_channels().into_iter().map(|name| Ok(Datum::Text(name)))))
 }
 
 fn notification_queue_usage(args: Args<'_>) -> Result<Datum> {
-    Ok(args.env.session.notification_queue_usage().into())
+    Ok(args.env.session()?.notification_queue_usage().into())
 }
 
 fn gateway_region(args: Args<'_>) -> Result<Datum> {

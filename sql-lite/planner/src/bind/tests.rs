@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use flotilla_sql_functions::context::{Environment, SessionState, SessionTable};
+use flotilla_sql_functions::context::{Caller, Environment, SessionState};
 use flotilla_sql_functions::parse::{Ast, DEPTH_MAX, parse, parse_expr};
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
-use flotilla_sql_types::value::{BaseType, Datum, Type};
+use flotilla_sql_types::value::{BaseType, Type};
 
 use super::{bind_standalone, bind_statement};
 use crate::optimize::optimize;
@@ -70,18 +70,14 @@ struct CountingSession {
     failing: Option<usize>,
 }
 
-impl SessionState for CountingSession {
-    fn process_id(&self) -> i32 {
-        1
+impl Caller for CountingSession {
+    fn session(&self) -> Option<&dyn SessionState> {
+        None
     }
 
     fn check_canceled(&self) -> Result<()> {
         let number = self.checks.fetch_add(1, Ordering::Relaxed);
         if self.failing == Some(number) { Err(statement_timeout()) } else { Ok(()) }
-    }
-
-    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
-        Vec::new()
     }
 
     fn object_oid(&self, _: BaseType, _: &str, _: &Environment) -> Result<u32> {
@@ -97,7 +93,7 @@ impl SessionState for CountingSession {
 fn plan_counting(sql: &str, failing: Option<usize>) -> (Result<()>, usize) {
     let Ast::Postgres(ast) = parse(sql).unwrap().remove(0).ast else { panic!("{sql} is an extension") };
     let session = Arc::new(CountingSession { checks: AtomicUsize::new(0), failing });
-    let env = Environment { session: Arc::<CountingSession>::clone(&session), ..Environment::for_test() };
+    let env = Environment { caller: Arc::<CountingSession>::clone(&session), ..Environment::for_test() };
     let result = bind_statement(&ast, None, &env).and_then(|statement| optimize(statement, &env));
     (result.map(drop), session.checks.load(Ordering::Relaxed))
 }
@@ -141,7 +137,7 @@ fn one_long_expression_or_function_call_stops_at_a_cancellation() {
     ] {
         let expr = bind_standalone(&parse_expr(sql).unwrap(), None, None, "a test", &Environment::for_test()).unwrap();
         let session = Arc::new(CountingSession { checks: AtomicUsize::new(0), failing: Some(0) });
-        let env = Environment { session, ..Environment::for_test() };
+        let env = Environment { caller: session, ..Environment::for_test() };
         assert_eq!(expr.evaluate_on_row(&[], &env).err(), Some(statement_timeout()), "{sql}");
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn pg_locks(env: &Environment) -> Result<Vec<Row>> {
     let columns = "locktype database relation classid objid objsubid virtualtransaction pid mode granted waitstart";
     let mut rows = session_rows(SessionTable::Locks, columns, env)?;
     rows.push(row! {
-        locktype: "relation", database: env.database, pid: env.session.process_id(), mode: "AccessShareLock",
+        locktype: "relation", database: env.database, pid: env.session()?.process_id(), mode: "AccessShareLock",
         relation: VirtualTable::by_name(Oid::PG_CATALOG, "pg_locks").map(|view| view.id), granted: true, fastpath: true,
     });
     Ok(rows)
@@ -61,7 +61,7 @@ fn initial_row(name: &str, env: &Environment) -> Row {
             Type::INT4 | Type::INT8 => 0.into(),
             Type::FLOAT8 => 0.0.into(),
             Type::NUMERIC => Numeric::from(0_i128).into(),
-            _ if column == "stats_reset" => Datum::Timestamp(env.session.node_start_time()),
+            _ if column == "stats_reset" => Datum::Timestamp(env.caller.session()?.node_start_time()),
             _ => return None,
         };
         Some((column, value))

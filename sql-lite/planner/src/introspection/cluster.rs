@@ -94,7 +94,7 @@ pub(super) fn pg_shdescription(env: &Environment) -> Result<Vec<Row>> {
 
 /// Returns the session's rows of `table`, whose values belong to `columns`, a list separated by spaces.
 pub(super) fn session_rows(table: SessionTable, columns: &'static str, env: &Environment) -> Result<Vec<Row>> {
-    Ok(env.session.rows(table, env).into_iter().map(|values| columns.split(' ').zip(values).collect()).collect())
+    Ok(env.session()?.rows(table, env).into_iter().map(|values| columns.split(' ').zip(values).collect()).collect())
 }
 
 pub(super) fn pg_settings(env: &Environment) -> Result<Vec<Row>> {

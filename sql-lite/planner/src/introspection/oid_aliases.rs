@@ -20,7 +20,7 @@ use super::{VirtualTable, find_relation, resolve_relation, resolve_type};
 /// The schema of PostgreSQL's tables for large values. It does not exist here, but queries exclude it by its name.
 const TOAST_SCHEMA: (u32, &str) = (99, "pg_toast");
 
-/// Implements `SessionState::object_oid`.
+/// Implements `Caller::object_oid`.
 pub fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Result<u32> {
     match kind {
         BaseType::Regclass => relation_oid(name, env),
@@ -43,7 +43,7 @@ pub fn object_oid(kind: BaseType, name: &str, env: &Environment) -> Result<u32> 
     }
 }
 
-/// Implements `SessionState::object_name`.
+/// Implements `Caller::object_name`.
 pub fn object_name(kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
     let name = match kind {
         BaseType::Regclass => return relation_name(Oid(oid), env),

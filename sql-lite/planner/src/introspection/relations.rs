@@ -340,7 +340,7 @@ pub(super) fn pg_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<
 /// The system views are not defined in SQL, so their definitions are NULL.
 pub(super) fn pg_views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let rows = classes.iter().filter(|class| class.kind() == "v").map(|class| {
-        let definition = views(&[*class]).next().map(|view| env.session.view_definition(view, env)).transpose()?;
+        let definition = views(&[*class]).next().map(|view| env.session()?.view_definition(view, env)).transpose()?;
         Ok(row! {
             schemaname: env.schema_name(class.schema()), viewname: class.name(), viewowner: class.owner(),
             definition: definition,

@@ -93,6 +93,7 @@ fn distribution(column: &ColumnStatistics, rows: f64, env: &Environment) -> Resu
 }
 
 pub(super) fn pg_stat_user_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let session = env.session()?;
     let rows = user_tables(classes).map(|table| {
         let last = env.statistics.get(table.header.id);
         let (manual, automatic) = last.map(|last| (last.manual_runs, last.automatic_runs)).unwrap_or_default();
@@ -101,7 +102,7 @@ pub(super) fn pg_stat_user_tables(classes: &[Class<'_>], env: &Environment) -> R
             relname: table.header.name.as_str(), n_live_tup: env.statistics.of(table).map_or(0, |it| it.rows as i64),
             last_analyze: manual.last_time(), last_autoanalyze: automatic.last_time(), analyze_count: manual.count,
             autoanalyze_count: automatic.count,
-            n_mod_since_analyze: env.session.changed_rows(table.header.id).cast_signed(),
+            n_mod_since_analyze: session.changed_rows(table.header.id).cast_signed(),
         }
     });
     Ok(rows.collect())

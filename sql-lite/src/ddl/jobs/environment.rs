@@ -6,12 +6,12 @@ use std::time::Duration;
 use flotilla_kv::Clock;
 use flotilla_sql_exec::catalog::TxnCatalog;
 use flotilla_sql_functions::context::{
-    Environment, JobMemory, SessionState, SessionTable, Settings, TIME_SLICE, Turns, WorkMeter,
+    Caller, Environment, JobMemory, SessionState, Settings, TIME_SLICE, Turns, WorkMeter,
 };
 use flotilla_sql_planner::introspection;
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{Header, Oid, Statistics};
-use flotilla_sql_types::value::{BaseType, Datum};
+use flotilla_sql_types::value::BaseType;
 use flotilla_system::auth;
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -45,13 +45,13 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
         memory: job.budget.clone(),
         statement_memory: memory,
         spill: catalog.catalog().memory().spill.account(&job.budget.consumer()),
-        session: Arc::new(JobSession { memory: job, clock: Arc::clone(clock), turns, slice_start }),
+        caller: Arc::new(JobCaller { memory: job, clock: Arc::clone(clock), turns, slice_start }),
         work,
     }
 }
 
-/// The session of a job, which only accounts for memory and CPU time.
-struct JobSession {
+/// Accounts for the memory and the CPU time of a job.
+struct JobCaller {
     memory: Arc<JobMemory>,
     clock: Arc<dyn Clock>,
     turns: Arc<Turns>,
@@ -59,9 +59,9 @@ struct JobSession {
     slice_start: Mutex<Duration>,
 }
 
-impl SessionState for JobSession {
-    fn process_id(&self) -> i32 {
-        0
+impl Caller for JobCaller {
+    fn session(&self) -> Option<&dyn SessionState> {
+        None
     }
 
     fn check_canceled(&self) -> Result<()> {
@@ -71,10 +71,6 @@ impl SessionState for JobSession {
             *self.slice_start.lock() = self.clock.mono();
         }
         self.memory.check()
-    }
-
-    fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {
-        Vec::new()
     }
 
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {

@@ -21,7 +21,7 @@ pub(super) async fn read_table(
     txn: &Transaction,
 ) -> Result<Vec<Vec<Datum>>> {
     if table.name.starts_with("pg_stat_progress_") {
-        env.session.fetch_progress().await;
+        env.session()?.fetch_progress().await;
     }
     let mut rows = table.read(relations, env)?;
     if table.name == "pg_sequences" {

@@ -99,7 +99,7 @@ fn padded(columns: Columns, values: impl IntoIterator<Item = Datum>) -> Datum {
 
 /// The versions are those of PostgreSQL 15, whose catalogs Flotilla has.
 fn control_system(args: Args<'_>) -> Result<Datum> {
-    let values = [Datum::Int(1300), Datum::Int(202_209_061), Datum::Int(args.env.session.system_identifier())];
+    let values = [Datum::Int(1300), Datum::Int(202_209_061), Datum::Int(args.env.session()?.system_identifier())];
     Ok(padded(SYSTEM_COLUMNS, values))
 }
 

@@ -276,7 +276,7 @@ pub(super) fn rule(view: &Arc<View>, env: &Environment) -> Result<String> {
     Ok(format!(
         "CREATE RULE \"_RETURN\" AS
     ON SELECT TO {name} DO INSTEAD {}",
-        env.session.view_definition(view, env)?
+        env.session()?.view_definition(view, env)?
     ))
 }
 

@@ -127,7 +127,7 @@ fn find_column(relation: Oid, wanted: &Datum, env: &Environment) -> Result<Optio
         return Ok(Some((id.0.into(), name.to_owned())));
     }
     // The system columns, and those of catalogs, indexes and sequences, have no descriptors.
-    for row in env.session.catalog_rows("pg_attribute", &[relation], env)? {
+    for row in env.session()?.catalog_rows("pg_attribute", &[relation], env)? {
         env.add_work(1 << 10)?;
         let (number, name) = (views::value_of(&row, "attnum").as_int()?, views::value_of(&row, "attname"));
         if is_wanted(number, name.as_str()?) && !views::value_of(&row, "attisdropped").is_true() {
@@ -205,7 +205,7 @@ fn rule_definition(args: Args<'_>) -> Result<Datum> {
 fn view_definition(args: Args<'_>) -> Result<Datum> {
     match args.env.relation(relation_oid(&args[0], args.env)?) {
         Some(Relation::View(view)) => {
-            let sql = args.env.session.view_definition(view, args.env)?;
+            let sql = args.env.session()?.view_definition(view, args.env)?;
             // A column at which to wrap the lines implies `pretty`.
             let is_pretty = args.values.len() > 1 && args[1] != Datum::Bool(false);
             Ok(if is_pretty { pretty::simplify(&sql) } else { sql }.into())

@@ -99,12 +99,12 @@ pub(in crate::functions) const MISSING_COUNTERS: &[Function] = missing_counters!
 };
 
 fn start_time(args: Args<'_>) -> Result<Datum> {
-    Ok(Datum::Timestamp(args.env.session.node_start_time()))
+    Ok(Datum::Timestamp(args.env.session()?.node_start_time()))
 }
 
 fn blocking_sessions(args: Args<'_>) -> Result<Datum> {
     args.env.add_work(SESSION_LIST_STEPS)?;
-    let blockers = args.env.session.blocking_sessions(args[0].as_int()? as i32);
+    let blockers = args.env.session()?.blocking_sessions(args[0].as_int()? as i32);
     Ok(Datum::array(blockers.into_iter().map(Datum::from).collect()))
 }
 
@@ -174,7 +174,8 @@ fn live_rows(args: Args<'_>) -> Result<Datum> {
 
 fn changed_rows(args: Args<'_>) -> Result<Datum> {
     let relation = args.env.relation(oid(&args[0])?);
-    Ok(relation.map_or(0, |relation| args.env.session.changed_rows(relation.id()).cast_signed()).into())
+    let session = args.env.session()?;
+    Ok(relation.map_or(0, |relation| session.changed_rows(relation.id()).cast_signed()).into())
 }
 
 /// Returns the manual and the automatic runs of `ANALYZE` on a table.

@@ -243,7 +243,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
 /// Returns the rows of a view that is not about relations.
 fn read(view: &str, args: Args<'_>) -> Result<Vec<CatalogRow>> {
     args.env.add_work(VIEW_STEPS)?;
-    args.env.session.catalog_rows(view, &[], args.env)
+    args.env.session()?.catalog_rows(view, &[], args.env)
 }
 
 /// Returns NULL if the row has no such column.
@@ -266,7 +266,7 @@ fn field(view: &str, key: &str, column: &str, args: Args<'_>) -> Result<Datum> {
 }
 
 fn current_query(args: Args<'_>) -> Result<Datum> {
-    let own = Args { values: &[args.env.session.process_id().into()], ..args };
+    let own = Args { values: &[args.env.session()?.process_id().into()], ..args };
     field("pg_stat_activity", "pid", "query", own)
 }
 

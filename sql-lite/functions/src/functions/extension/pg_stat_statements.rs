@@ -21,6 +21,6 @@ fn reset(args: Args<'_>) -> Result<Datum> {
     }
     let wanted = args.values.iter().map(Datum::as_int).collect::<Result<Vec<_>>>()?;
     let matches = |ids: [i64; 3]| wanted.iter().zip(ids).all(|(wanted, id)| [0, id].contains(wanted));
-    args.env.session.reset_statement_statistics(&matches);
+    args.env.session()?.reset_statement_statistics(&matches);
     Ok("".into())
 }

@@ -114,13 +114,13 @@ const RANDOM_BITS: u32 = 52;
 
 /// Returns a uniformly distributed number from 0 up to but excluding 1.
 pub(super) fn random(args: Args<'_>) -> Result<Datum> {
-    let seeded = args.env.session.seeded_rng().and_then(|rng| rng.lock().as_mut().map(RngCore::next_u64));
+    let seeded = args.env.session()?.seeded_rng().lock().as_mut().map(RngCore::next_u64);
     let bits = seeded.unwrap_or_else(|| args.env.rng.lock().next_u64()) >> (u64::BITS - RANDOM_BITS);
     Ok((bits as f64 / (1_u64 << RANDOM_BITS) as f64).into())
 }
 
 /// Makes the session's later calls of [`random`] return the numbers that PostgreSQL returns for this seed.
 pub(super) fn set_seed(args: Args<'_>) -> Result<Datum> {
-    args.env.session.set_seed(args[0].as_float()?)?;
+    args.env.session()?.set_seed(args[0].as_float()?)?;
     Ok("".into())
 }

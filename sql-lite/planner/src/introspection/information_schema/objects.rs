@@ -131,7 +131,7 @@ fn identity_properties(sequence: &Sequence, always: bool) -> Row {
 pub(in crate::introspection) fn views(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let rows = tables_and_views(classes, env).filter(|class| class.kind() == "v").map(|class| {
         let own = objects::views(&[class]).next().filter(|view| env.is_member(&env.user, &view.header.owner));
-        let definition = own.map(|view| env.session.view_definition(view, env));
+        let definition = own.map(|view| env.session()?.view_definition(view, env));
         let properties = row! {
             view_definition: definition.transpose()?,
             check_option: "NONE", is_updatable: "NO", is_insertable_into: "NO", is_trigger_updatable: "NO",

@@ -34,7 +34,7 @@ use flotilla_sql_exec::exec::write::{
     check_regions_are_disjoint, index_entry, needs_claim, split_bytes, unique_violation,
 };
 use flotilla_sql_exec::transaction::{OwnTask, TimeLimits, Transaction};
-use flotilla_sql_functions::context::{self, Environment, Phase, SessionState};
+use flotilla_sql_functions::context::{self, Caller, Environment, Phase};
 use flotilla_sql_planner::bind::bind_table;
 use flotilla_sql_planner::plan::BoundTable;
 use flotilla_sql_types::codec::{IndexCodec, storage_span};
@@ -133,7 +133,7 @@ pub(in crate::ddl) struct StartedBuild {
     /// The holders of the session's advisory locks, which cannot end while the statement waits.
     dependents: Vec<WaitHandle>,
     /// The session that shows the progress.
-    session: Arc<dyn SessionState>,
+    caller: Arc<dyn Caller>,
     /// Whether the statement has the keyword `CONCURRENTLY`.
     is_concurrent: bool,
 }
@@ -170,7 +170,9 @@ impl StartedBuild {
             entries_total: rows + run.sorted,
             ..context::Progress::new(command, self.work.table)
         };
-        self.session.update_progress(&|shown| *shown = Some(progress));
+        if let Some(session) = self.caller.session() {
+            session.update_progress(&|shown| *shown = Some(progress));
+        }
     }
 
     /// Returns when a transaction for which the job waits is itself waiting for the session. The job may run on another
@@ -237,8 +239,8 @@ pub(in crate::ddl) async fn start(
                 estimated_rows: scan::estimated_rows(after, &context.env),
             };
             let job = create(services, context, KIND, description, work).await?;
-            let (catalog, session) = (context.catalog.catalog().clone(), Arc::clone(&context.env.session));
-            builds.push(StartedBuild { job, catalog, work, dependents, session, is_concurrent });
+            let (catalog, caller) = (context.catalog.catalog().clone(), Arc::clone(&context.env.caller));
+            builds.push(StartedBuild { job, catalog, work, dependents, caller, is_concurrent });
         }
     }
     Ok(builds)

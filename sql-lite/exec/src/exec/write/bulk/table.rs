@@ -64,7 +64,7 @@ impl TableLoad {
                 // The transaction must move above the entries. Later statements at REPEATABLE READ would lose their
                 // snapshot. The move fails if the source of the rows has changed, which may be why the statement is
                 // being repeated.
-                let session = &context.env.session;
+                let session = context.env.session()?;
                 let may_move = match txn.isolation() {
                     Isolation::ReadCommitted => true,
                     Isolation::Snapshot => session.is_only_statement() && !session.is_repeating(),
@@ -77,7 +77,7 @@ impl TableLoad {
             }
             // `COPY` and `CREATE TABLE AS` show their progress already.
             let progress = Progress::new("INSERT", original.header.id);
-            context.env.session.update_progress(&|shown| *shown = shown.or(Some(progress)));
+            context.env.session()?.update_progress(&|shown| *shown = shown.or(Some(progress)));
             let mut table = Table::clone(original);
             for index in &mut table.indexes {
                 index.storage = StorageId(catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?);
