@@ -31,7 +31,7 @@ WORKFLOW_LINTERS := actionlint=1.7 shellcheck=0.11
 # Puts the conda-forge packages $(1) on the PATH of the command that follows.
 with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$PATH"
 
-.PHONY: help demo dev test test-scenarios libraries shell
+.PHONY: help demo dev test test-quick test-scenarios libraries shell
 .PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
@@ -45,6 +45,7 @@ Usage: make TARGET [VARIABLE=value ...]
   demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
   dev                Build the unoptimised bin/dev/flotilla, which the demo and the tests run.
   test               Run the tests, the getting-started guide and a short end-to-end run.
+  test-quick         Run only the unit tests and the SQL case files, for use while editing.
   test-scenarios     Run most benchmark scenarios briefly and check their reports. `make test` runs only versus-etcd.
   lint               Check formatting, clippy, the dependency rules and the compatibility of the gRPC API.
   lint-workflows     Check the GitHub workflows with actionlint.
@@ -153,16 +154,19 @@ dev: libraries
 	@$(call link,debug,flotilla,bin/dev)
 
 # Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
-test test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
+test test-quick test-scenarios: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
 
 # `cargo test` also builds the programs.
 test: libraries
-	scripts/run-tests --workspace
+	scripts/run-tests
 	@$(call link,debug,flotilla flotilla-bench,bin/dev)
 	@$(foreach tests,isolation/test_known differential/test_known soak/test_checks,testing/e2e/run $(tests) &&) true
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run getting_started
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run upgrade/fixtures
 	@FLOTILLA_BIN_DIR=bin/dev testing/e2e/run load --kills 3 --records 6000 --acknowledged 6000
+
+test-quick: libraries
+	scripts/run-tests --quick
 
 test-scenarios: libraries
 	cargo test --workspace --no-run

@@ -55,17 +55,22 @@ fn failures_of(file: &Path, settings: &'static [(&str, &str)]) -> Vec<String> {
     records.into_iter().filter_map(|record| Some(runner.run(record).err()?.display(false).to_string())).collect()
 }
 
-#[test]
-fn statements_have_the_results_that_the_case_files_expect() {
-    run_files(&[]);
+/// Divides the files among the named tests, which can then run in parallel.
+macro_rules! tests {
+    ($settings:expr, $($name:ident = $part:literal),+) => {$(
+        #[test]
+        fn $name() {
+            run_files($settings, $part);
+        }
+    )+};
 }
 
-#[test]
-fn statements_have_the_same_results_when_they_take_the_paths_for_many_rows() {
-    run_files(&SMALL_THRESHOLDS);
-}
+const PARTS: usize = 3;
 
-fn run_files(settings: &'static [(&str, &str)]) {
+tests!(&[], usual_paths_0 = 0, usual_paths_1 = 1, usual_paths_2 = 2);
+tests!(&SMALL_THRESHOLDS, paths_for_many_rows_0 = 0, paths_for_many_rows_1 = 1, paths_for_many_rows_2 = 2);
+
+fn run_files(settings: &'static [(&str, &str)], part: usize) {
     with_stack(|| {
         let folder = Path::new("../../sql-lite/cases");
         let selected = std::env::var("CASES").unwrap_or_default();
@@ -73,7 +78,8 @@ fn run_files(settings: &'static [(&str, &str)]) {
         files.retain(|file| file.is_file() && file.file_name().unwrap().to_string_lossy().contains(&selected));
         files.sort();
         assert!(!files.is_empty(), "no file in {} matches {selected:?}", folder.display());
-        let failures: Vec<_> = files.iter().flat_map(|file| failures_of(file, settings)).collect();
+        let failures: Vec<_> =
+            files.iter().skip(part).step_by(PARTS).flat_map(|file| failures_of(file, settings)).collect();
         assert!(failures.is_empty(), "{}\n{} records failed", failures.join("\n"), failures.len());
     });
 }
