@@ -2,11 +2,9 @@
 //! (docs/design/durability.md, "Background work").
 //!
 //! A cluster setting gives the highest rate of each kind of work. [`StoreLoad::limit`] lowers it while the foreground
-//! needs the disk or the CPU, and a [`RateLimiter`] enforces the result.
+//! needs the disk or the CPU, and a [`flotilla_types::RateLimiter`] enforces the result.
 
 use std::time::Duration;
-
-use parking_lot::Mutex;
 
 /// The engine backlog, in percent, above which background work slows down. L0 files alone take the backlog to
 /// about 33 % between two ordinary compactions.
@@ -19,7 +17,7 @@ const BUSY_HALVINGS: u8 = 2;
 /// Load lowers no rate below this many bytes per second, so that repairs finish and transfers do not time out.
 const RATE_MIN: u64 = 1 << 20;
 /// Burst size after an idle period, as a duration at the current rate. It amortises a thread wake-up.
-const BURST: Duration = Duration::from_millis(100);
+pub const BURST: Duration = Duration::from_millis(100);
 
 /// The foreground load of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -45,38 +43,9 @@ impl StoreLoad {
     }
 }
 
-/// A thread-safe token bucket whose rate may change between calls. It computes delays and leaves the waiting to its
-/// callers.
-#[derive(Debug, Default)]
-pub struct RateLimiter {
-    /// The monotonic time at which all bytes reserved so far will have been paid for.
-    paid_until: Mutex<Duration>,
-}
-
-impl RateLimiter {
-    /// Reserves `bytes` at the monotonic time `mono`, and returns how long the caller must wait before it continues.
-    #[must_use]
-    pub fn reserve(&self, bytes: u64, bytes_per_second: u64, mono: Duration) -> Duration {
-        let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64);
-        let mut paid = self.paid_until.lock();
-        *paid = (*paid).max(mono.saturating_sub(BURST)) + cost;
-        paid.saturating_sub(mono)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn rate_is_enforced_after_a_burst() {
-        let (limiter, start) = (RateLimiter::default(), Duration::from_secs(1));
-        assert_eq!(limiter.reserve(100, 1000, start), Duration::ZERO);
-        let wait = (0..10).map(|_| limiter.reserve(100, 1000, start)).max().unwrap();
-        assert_eq!(wait.as_millis(), 1000);
-        assert_eq!(limiter.reserve(100, 100, start).as_millis(), 2000, "a new rate applies to the next bytes");
-        assert_eq!(limiter.reserve(100, 1000, start * 60), Duration::ZERO, "idle time refills the bucket");
-    }
 
     #[test]
     fn load_lowers_the_rate_but_never_stops_the_work() {

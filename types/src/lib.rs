@@ -11,7 +11,7 @@
 //! - Loading and clearing the spans of SQL indexes: [`BulkOp`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
-//! - Limits on the resources that clients share: [`budget`].
+//! - Limits on the resources that clients share: [`budget`]. Limits on rates: [`RateLimiter`].
 //! - The rules that the simulator can omit: [`SafetyRule`], [`SafetySwitches`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
@@ -47,6 +47,7 @@ mod locality;
 mod member;
 mod origin;
 mod protection;
+mod rate;
 mod record;
 mod report;
 mod request;
@@ -79,6 +80,7 @@ pub use locality::{Locality, LocalityError, Tier};
 pub use member::{Contact, Member};
 pub use origin::{Account, Origin, Purpose, WorkClass};
 pub use protection::{Protection, Protections};
+pub use rate::RateLimiter;
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use report::{
     PeerStatus, RangeChanges, RangeLoad, RangeReport, ReportCursor, SplitAdvice, StoreHealth, StoreReport,

@@ -6,11 +6,11 @@
 //! has no holders. Like the cached leaders, the cached holders affect only latency.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_types::{Command, Key, RangeDescriptor, RangeError, RangeId, StoreId, nanoseconds};
+use flotilla_types::{Command, Key, RangeDescriptor, RangeError, RangeId, RateLimiter, StoreId};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::replicas::HINTS_MAX;
@@ -39,9 +39,8 @@ struct RangeHolders {
 #[derive(Debug, Default)]
 pub(crate) struct Holders {
     known: DashMap<RangeId, RangeHolders>,
-    /// The state of the rate limit (a leaky bucket), in nanoseconds of the monotonic clock. Each wasted probe advances
-    /// it by `WASTE_INTERVAL`, and probes stop while it is more than `WASTE_BURST` ahead of the clock.
-    wasted_until: AtomicU64,
+    /// Each wasted probe costs `WASTE_INTERVAL`, and probes stop while the delay is `WASTE_BURST` or more.
+    waste: Mutex<RateLimiter>,
 }
 
 impl Holders {
@@ -83,8 +82,7 @@ impl Holders {
             // A range with holders would have responded with `NoReadLease`.
             RangeError::NotLeaseholder { .. } if was_near => {
                 self.set(range, &[], mono);
-                self.wasted_until.fetch_max(nanoseconds(mono), Ordering::Relaxed);
-                self.wasted_until.fetch_add(nanoseconds(WASTE_INTERVAL), Ordering::Relaxed);
+                self.waste.lock().charge(WASTE_INTERVAL, Duration::ZERO, mono);
                 false
             }
             RangeError::RangeMismatch { .. } | RangeError::RangeNotFound { .. } => true,
@@ -93,7 +91,7 @@ impl Holders {
     }
 
     fn may_waste(&self, mono: Duration) -> bool {
-        self.wasted_until.load(Ordering::Relaxed) < nanoseconds(mono + WASTE_BURST)
+        self.waste.lock().delay(mono) < WASTE_BURST
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::RangeDescriptor;
+use flotilla_types::{RangeDescriptor, RateLimiter};
 
 use super::operator::{Operator, Progress};
 use crate::history::{Aspect, History};
@@ -15,14 +15,14 @@ use crate::{Action, CommandError, Notice, NoticeKind, OperatorId, OperatorStatus
 const RUNNING_MAX: usize = 1024;
 /// The part of each second's allowance that balancing leaves unused, so that repairs and splits can start at once.
 const RESERVE: f64 = 0.25;
+/// The operators that the rate allows in this time may all start at once.
+const BURST: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Operators {
     running: BTreeMap<OperatorId, Operator>,
     last_id: u64,
-    /// A token bucket that holds one second's worth of operators, and the time at which it was last refilled.
-    tokens: f64,
-    refilled_at: Option<Duration>,
+    starts: RateLimiter,
 }
 
 impl Operators {
@@ -30,28 +30,23 @@ impl Operators {
         self.running.is_empty()
     }
 
-    pub(super) fn refill(&mut self, settings: &Settings, now: Duration) {
-        let rate = f64::from(settings.operators_per_second.max(1));
-        let elapsed = self.refilled_at.replace(now).map_or(1.0, |at| (now - at).as_secs_f64());
-        self.tokens = rate.min(self.tokens + rate * elapsed);
-    }
-
     /// Returns whether the limits allow another operator for the given reason.
-    pub(super) fn has_room(&self, reason: Reason, settings: &Settings) -> bool {
+    pub(super) fn has_room(&self, reason: Reason, settings: &Settings, now: Duration) -> bool {
+        let may_start = |count: u32| self.starts.delay(now) + start_cost(settings) * count <= BURST;
         if reason < Reason::Diversity {
-            return self.tokens >= 1.0 && self.running.len() < RUNNING_MAX;
+            return may_start(1) && self.running.len() < RUNNING_MAX;
         }
-        let reserve = (f64::from(settings.operators_per_second) * RESERVE).floor();
-        self.tokens >= 1.0 + reserve && self.running.len() < RUNNING_MAX / 4
+        let reserve = (f64::from(settings.operators_per_second) * RESERVE) as u32;
+        may_start(1 + reserve) && self.running.len() < RUNNING_MAX / 4
     }
 
-    pub(super) fn start(&mut self, plan: Plan, view: &mut View, history: &History, now: Duration) {
+    pub(super) fn start(&mut self, plan: Plan, view: &mut View, history: &History, settings: &Settings, now: Duration) {
         let (slot, range) = (plan.slot, view.range(plan.slot));
         assert!(!range.has_operator(), "{} has an operator already, and must not get {plan:?}", range.descriptor.range);
         let failures = history.failures(slot, Aspect::of(plan.reason));
         let (operator, intent) = Operator::new(plan, view, failures, now);
         view.update(slot, |range| range.edit_details(|details| details.intent = Some(intent)));
-        self.tokens -= 1.0;
+        self.starts.charge(start_cost(settings), Duration::ZERO, now);
         self.last_id += 1;
         self.running.insert(OperatorId(self.last_id), operator);
     }
@@ -164,6 +159,11 @@ impl Operators {
     pub(super) fn statuses(&self, view: &View, now: Duration) -> Vec<OperatorStatus> {
         self.running.values().map(|operator| operator.status(view, now)).collect()
     }
+}
+
+/// Returns the cost of starting one operator. It is rounded down, so that `operators_per_second` fit into one second.
+fn start_cost(settings: &Settings) -> Duration {
+    Duration::from_secs(1) / settings.operators_per_second.max(1)
 }
 
 fn notice(kind: NoticeKind, range: &Range, message: String) -> Action {

@@ -124,7 +124,6 @@ impl Scheduler {
 
     /// Starts operators for the ranges in the backlog.
     pub(super) fn work_off_backlog(&mut self, view: &mut View, settings: &Settings, now: Duration) {
-        self.operators.refill(settings, now);
         let include_stuck = now >= self.retry_at;
         if include_stuck {
             self.retry_at = now + RETRY_INTERVAL;
@@ -132,7 +131,7 @@ impl Scheduler {
         }
         for (queue, slot) in self.backlog.due(ATTEMPTS_MAX, include_stuck) {
             let reason = queue.0;
-            if !self.operators.has_room(reason, settings) {
+            if !self.operators.has_room(reason, settings, now) {
                 break;
             }
             if view.range(slot).has_operator() {
@@ -144,7 +143,7 @@ impl Scheduler {
             match outcome {
                 Some(Ok(plan)) => {
                     self.backlog.requeue(slot, queue, None);
-                    self.start(plan, view, now);
+                    self.start(plan, view, settings, now);
                 }
                 Some(Err(obstacle)) => self.backlog.requeue(slot, queue, Some(obstacle)),
                 None => self.backlog.requeue(slot, queue, None),
@@ -161,7 +160,7 @@ impl Scheduler {
         let may_send_snapshots = !self.backlog.repair_awaits_snapshots();
         let mut starts_left = (settings.operators_per_second / MERGE_STARTS_DIVISOR).max(1);
         for pair in self.merges.pairs() {
-            if starts_left == 0 || !self.operators.has_room(Reason::Merge, settings) {
+            if starts_left == 0 || !self.operators.has_room(Reason::Merge, settings, now) {
                 break;
             }
             if pair.iter().any(|slot| view.range(*slot).has_operator()) {
@@ -174,7 +173,7 @@ impl Scheduler {
                     if matches!(plan.steps[..], [Step::ChangeReplicas(_)]) {
                         self.merges.record_move(pair, now);
                     }
-                    self.start(plan, view, now);
+                    self.start(plan, view, settings, now);
                 }
                 Some(_) => {}
                 None => self.merges.wait_or_release(pair, view, &mut self.history, settings, now),
@@ -207,21 +206,21 @@ impl Scheduler {
         let mut is_balanced = true;
         for goal in goals {
             loop {
-                if !self.operators.has_room(Reason::LeaderBalance, settings) {
+                if !self.operators.has_room(Reason::LeaderBalance, settings, now) {
                     return false;
                 }
                 self.seed = stable_hash(self.seed, 0);
                 let cx = Context { view, history: &self.history, settings, now, seed: self.seed };
                 let Some(plans) = self.balancer.next(&cx, goal) else { break };
-                plans.into_iter().for_each(|plan| self.start(plan, view, now));
+                plans.into_iter().for_each(|plan| self.start(plan, view, settings, now));
                 is_balanced = false;
             }
         }
         is_balanced
     }
 
-    fn start(&mut self, plan: Plan, view: &mut View, now: Duration) {
+    fn start(&mut self, plan: Plan, view: &mut View, settings: &Settings, now: Duration) {
         self.backlog.remove(plan.slot);
-        self.operators.start(plan, view, &self.history, now);
+        self.operators.start(plan, view, &self.history, settings, now);
     }
 }

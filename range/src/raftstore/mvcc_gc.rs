@@ -13,7 +13,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{GcTtls, Protections, RangeDescriptor, RangeId, RangeSettings, Timestamp};
+use flotilla_types::{GcTtls, Protections, RangeDescriptor, RangeId, RangeSettings, RateLimiter, Timestamp};
+use parking_lot::Mutex;
 
 use super::health::StoreHealth;
 use super::snapshots::Snapshots;
@@ -22,7 +23,7 @@ use crate::event::Effect;
 use crate::gc::{GcConfig, GcRules};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
-use crate::rate::{RateLimiter, StoreLoad};
+use crate::rate::{BURST, StoreLoad};
 use crate::replica::{PageStatus, Replica};
 use crate::util::hash::RangeSet;
 
@@ -57,12 +58,12 @@ pub(super) struct MvccGc {
     queued: RangeSet,
     next_page_at: Duration,
     scan_bytes_per_second: u64,
-    limiter: Arc<RateLimiter>,
+    limiter: Arc<Mutex<RateLimiter>>,
 }
 
 impl MvccGc {
     /// `limiter` must be the same for all ranges of the store.
-    pub(super) fn new(config: GcConfig, limiter: Arc<RateLimiter>, mono: Duration) -> Self {
+    pub(super) fn new(config: GcConfig, limiter: Arc<Mutex<RateLimiter>>, mono: Duration) -> Self {
         Self {
             config,
             interval: config.interval,
@@ -206,7 +207,8 @@ impl MvccGc {
             Some(PageStatus::Written { cost, is_last }) => {
                 let load = StoreLoad { backlog: health.backlog(), has_many_requests: yields && ctx.has_many_requests };
                 let rate = load.limit(self.scan_bytes_per_second);
-                self.next_page_at = ctx.mono + self.limiter.reserve(cost, rate, ctx.mono);
+                self.next_page_at =
+                    ctx.mono + self.limiter.lock().charge(RateLimiter::cost(cost, rate), BURST, ctx.mono);
                 if is_last {
                     self.scans.rotate_left(1);
                     return Some(range);

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{RangeId, StoreId, Timestamp};
+use flotilla_types::{RangeId, RateLimiter, StoreId, Timestamp};
 
 use crate::raft::{Support, majority_value};
 use crate::replica::Supporter;
@@ -74,15 +74,18 @@ struct LeaderGroup {
 #[derive(Debug)]
 struct WakeQueue {
     interval: Duration,
-    /// The earliest time of the next wake.
-    next: Duration,
+    limiter: RateLimiter,
     /// Pairs of `is_user` and range, so that system ranges sort first.
     waiting: BTreeSet<(bool, RangeId)>,
 }
 
 impl WakeQueue {
     fn new(per_second: u32) -> Self {
-        Self { interval: Duration::from_secs(1) / per_second, next: Duration::ZERO, waiting: BTreeSet::new() }
+        Self {
+            interval: Duration::from_secs(1) / per_second,
+            limiter: RateLimiter::default(),
+            waiting: BTreeSet::new(),
+        }
     }
 
     fn extend(&mut self, is_user: bool, ranges: &BTreeSet<RangeId>) {
@@ -90,16 +93,16 @@ impl WakeQueue {
     }
 
     fn take(&mut self, mono: Duration) -> Option<RangeId> {
-        if self.next > mono {
+        if self.limiter.ready_at() > mono {
             return None;
         }
         let (_, range) = self.waiting.pop_first()?;
-        self.next = self.next.max(mono.saturating_sub(BURST)) + self.interval;
+        self.limiter.charge(self.interval, BURST, mono);
         Some(range)
     }
 
     fn next_wake(&self) -> Option<Duration> {
-        (!self.waiting.is_empty()).then_some(self.next)
+        (!self.waiting.is_empty()).then_some(self.limiter.ready_at())
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::{Command, KeySpan, Keyspace, RangeLoad, RangeSettings, SplitAdvice, StoreId};
+use flotilla_types::{Command, KeySpan, Keyspace, RangeLoad, RangeSettings, RateLimiter, SplitAdvice, StoreId};
 
 use super::load::LoadMeter;
 use super::measure::Measurement;
@@ -19,7 +19,7 @@ use super::size::{LockSize, SizeEstimate};
 const THROTTLE_AT_LIMITS: u64 = 4;
 const THROTTLE_BYTES_MIN: u64 = 16 << 20;
 /// The bytes per second that a throttled range accepts. It is not zero, so that writes never depend on the driver.
-const THROTTLED_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+const THROTTLED_BYTES_PER_SECOND: u64 = 1 << 20;
 /// A throttled range accumulates credit for at most this long. It is also the retry delay of a rejected write.
 pub(crate) const THROTTLE_BURST: Duration = Duration::from_millis(200);
 /// The longest time for which one large write holds back the next, so that its retries stay within usual deadlines.
@@ -71,8 +71,8 @@ pub(crate) struct LeaderStats {
     size_advice: Option<SplitAdvice>,
     /// The bytes written since these statistics began or the size limit changed.
     grown: u64,
-    /// The earliest time at which the range accepts another write while it is throttled.
-    next_write_at: Duration,
+    /// Limits the writes while the range is throttled.
+    throttle: RateLimiter,
 }
 
 impl LeaderStats {
@@ -85,7 +85,7 @@ impl LeaderStats {
             measured_oversize: None,
             size_advice: None,
             grown: 0,
-            next_write_at: mono,
+            throttle: RateLimiter::starting_at(mono),
         }
     }
 
@@ -193,11 +193,11 @@ impl LeaderStats {
 
     /// Returns whether a throttled range accepts a write of `bytes` now, and if so charges it to a token bucket.
     pub(crate) fn admit_throttled(&mut self, bytes: usize, mono: Duration) -> bool {
-        if mono < self.next_write_at {
+        if mono < self.throttle.ready_at() {
             return false;
         }
-        let cost = Duration::from_secs_f64(bytes as f64 / THROTTLED_BYTES_PER_SECOND).min(THROTTLE_DELAY_MAX);
-        self.next_write_at = self.next_write_at.max(mono.saturating_sub(THROTTLE_BURST)) + cost;
+        let cost = RateLimiter::cost(bytes as u64, THROTTLED_BYTES_PER_SECOND).min(THROTTLE_DELAY_MAX);
+        self.throttle.charge(cost, THROTTLE_BURST, mono);
         true
     }
 

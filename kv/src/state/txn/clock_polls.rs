@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_types::Timestamp;
+use flotilla_types::{RateLimiter, Timestamp};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::Shared;
@@ -76,8 +76,7 @@ pub(crate) struct ClockPolls {
 #[derive(Default)]
 struct Schedule {
     next: Option<Arc<ClockPoll>>,
-    /// The monotonic time from which the rate limit allows another poll.
-    allowed_at: Duration,
+    limiter: RateLimiter,
 }
 
 #[derive(Default)]
@@ -99,7 +98,7 @@ impl ClockPolls {
         let (running, ended) = oneshot::channel();
         let poll = Arc::new(ClockPoll { limit: OnceLock::new(), ended: ended.shared() });
         schedule.next = Some(Arc::clone(&poll));
-        (poll, Some(NewPoll { delay: schedule.allowed_at.saturating_sub(mono).max(kind.delay()), running }))
+        (poll, Some(NewPoll { delay: schedule.limiter.delay(mono).max(kind.delay()), running }))
     }
 
     /// Returns a recent result of `check`, which determines whether a poll would cross a WAN.
@@ -128,7 +127,7 @@ impl ClockPolls {
         let mut schedule = self.schedules[kind as usize].lock();
         let poll = schedule.next.take().filter(|poll| Arc::strong_count(poll) > 1)?;
         let interval = kind.interval_per_peer() * peers.max(1) as u32;
-        schedule.allowed_at = schedule.allowed_at.max(mono.saturating_sub(interval * BURST)) + interval;
+        schedule.limiter.charge(interval, interval * BURST, mono);
         Some(poll)
     }
 }

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_types::{Key, TxnId, nanoseconds};
+use flotilla_types::{Key, RateLimiter, TxnId};
 use parking_lot::Mutex;
 
 /// Maximum number of concurrent cleanup tasks, so that an unavailable range cannot exhaust the memory of every gateway.
@@ -21,8 +20,8 @@ pub(crate) const ROLLBACKS_MAX: usize = CLEANUPS_MAX / 2;
 pub(crate) struct CleanupLimiter {
     /// Each running task holds a clone, so the reference count is the number of tasks plus one.
     running: Arc<()>,
-    /// The monotonic time, in nanoseconds, at which the next batch of locks may be resolved.
-    next: AtomicU64,
+    /// Limits the rate at which locks are resolved.
+    rate: Mutex<RateLimiter>,
     /// The transaction and the scope of each running [`SpanCleanup`].
     span_cleanups: Arc<Mutex<BTreeSet<(TxnId, Key)>>>,
 }
@@ -62,16 +61,12 @@ impl CleanupLimiter {
 
     /// Reserves rate budget for resolving `locks` locks, and returns how long to wait before starting.
     pub(crate) fn reserve(&self, locks: usize, per_second: u32, mono: Duration) -> Duration {
-        let cost = (locks as u64).saturating_mul(1_000_000_000) / u64::from(per_second.max(1));
-        self.reserve_time(Duration::from_nanos(cost), mono)
+        self.reserve_time(RateLimiter::cost(locks as u64, per_second.into()), mono)
     }
 
     /// Delays all later reservations by `time`, and returns how long the earlier ones still last.
     pub(crate) fn reserve_time(&self, time: Duration, mono: Duration) -> Duration {
-        let cost = nanoseconds(time);
-        let next = |next: u64| Some(next.max(nanoseconds(mono)).saturating_add(cost));
-        let reserved = self.next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
-        Duration::from_nanos(reserved.unwrap_or_default()).saturating_sub(mono)
+        self.rate.lock().charge(time, Duration::ZERO, mono).saturating_sub(time)
     }
 }
 

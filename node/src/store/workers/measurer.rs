@@ -7,9 +7,10 @@ use std::time::Instant;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use flotilla_range::event::Event;
 use flotilla_range::raftstore::MEASUREMENTS_MAX;
-use flotilla_range::rate::RateLimiter;
+use flotilla_range::rate::BURST;
 use flotilla_range::stats::measure::{MeasureJob, measure};
 use flotilla_storage::engine::{Engine, Reader};
+use flotilla_types::RateLimiter;
 
 use crate::store::raftstore::mailbox::Mailbox;
 
@@ -38,10 +39,10 @@ impl Measurer {
 
     /// Runs jobs until the sending end of the queue is dropped.
     pub(crate) fn run(self) {
-        let (limiter, started) = (RateLimiter::default(), Instant::now());
+        let (mut limiter, started) = (RateLimiter::default(), Instant::now());
         // The rate-limit sleep also abandons the job if the store is stopping.
         let mut pace = |bytes: usize| {
-            let pause = limiter.reserve(bytes as u64, BYTES_PER_SECOND, started.elapsed());
+            let pause = limiter.charge(RateLimiter::cost(bytes as u64, BYTES_PER_SECOND), BURST, started.elapsed());
             self.stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
         };
         for (job, snapshot) in &self.jobs {

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use flotilla_range::rate::{RateLimiter, StoreLoad};
+use flotilla_range::rate::{BURST, StoreLoad};
 use flotilla_storage::engine::Engine;
-use flotilla_types::RangeSettings;
+use flotilla_types::{RangeSettings, RateLimiter};
 use parking_lot::Mutex;
 
 /// The inputs of a store's rate limits.
@@ -56,7 +56,7 @@ impl Rates {
     }
 
     fn throttle(self: &Arc<Self>, max_rate: fn(&RangeSettings) -> u64) -> Throttle {
-        Throttle { rates: Arc::clone(self), max_rate, limiter: RateLimiter::default(), created_at: Instant::now() }
+        Throttle { rates: Arc::clone(self), max_rate, limiter: Mutex::default(), created_at: Instant::now() }
     }
 }
 
@@ -64,7 +64,7 @@ impl Rates {
 pub(crate) struct Throttle {
     rates: Arc<Rates>,
     max_rate: fn(&RangeSettings) -> u64,
-    limiter: RateLimiter,
+    limiter: Mutex<RateLimiter>,
     created_at: Instant,
 }
 
@@ -72,7 +72,7 @@ impl Throttle {
     /// Reserves `bytes`, and returns how long the caller must wait before using them.
     pub(crate) fn reserve(&self, bytes: usize) -> Duration {
         let rate = self.rates.load().limit((self.max_rate)(&self.rates.settings()));
-        self.limiter.reserve(bytes as u64, rate, self.created_at.elapsed())
+        self.limiter.lock().charge(RateLimiter::cost(bytes as u64, rate), BURST, self.created_at.elapsed())
     }
 }
 

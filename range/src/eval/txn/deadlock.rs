@@ -1,5 +1,5 @@
 //! The edges of the wait-for graph that start at transactions anchored in this range. A pusher follows these edges from
-//! anchor to anchor to detect a cycle (`kv/src/txn/deadlock.rs`).
+//! anchor to anchor to detect a cycle (`kv/src/txn/conflict/deadlock.rs`).
 //!
 //! Edges are hints kept in the leader's memory. The next push restores a lost edge, and a pusher verifies the edges of
 //! a cycle before it aborts a transaction.

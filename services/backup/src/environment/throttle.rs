@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use flotilla_system::settings::ClusterSettings;
+use flotilla_types::RateLimiter;
 use parking_lot::Mutex;
 
 /// A read that takes longer has probably waited for a lock or an election, which says nothing about the load.
@@ -19,8 +20,8 @@ pub(super) struct Throttle(Mutex<Limits>);
 #[derive(Default)]
 struct Limits {
     settings: ClusterSettings,
-    /// The time at which all bytes so far would have been transferred at `backup.max_rate`.
-    rate_allows_at: Duration,
+    /// Enforces `backup.max_rate`.
+    rate: RateLimiter,
 }
 
 impl Throttle {
@@ -30,11 +31,10 @@ impl Throttle {
 
     /// Returns how long a worker must pause for `bytes` of data, which took `read_time` to read until `now`.
     pub(super) fn pause(&self, bytes: usize, read_time: Duration, now: Duration) -> Duration {
-        let Limits { settings, rate_allows_at } = &mut *self.0.lock();
-        let seconds = bytes as f64 / settings.backup_max_rate.0.max(1) as f64;
-        *rate_allows_at = (*rate_allows_at).max(now - read_time) + Duration::from_secs_f64(seconds);
+        let Limits { settings, rate } = &mut *self.0.lock();
+        let delay = rate.charge(RateLimiter::cost(bytes as u64, settings.backup_max_rate.0), read_time, now);
         let percent = settings.backup_duty_cycle.clamp(1, 100);
-        (read_time.min(READ_TIME_MAX) * (100 - percent) / percent).max(rate_allows_at.saturating_sub(now))
+        (read_time.min(READ_TIME_MAX) * (100 - percent) / percent).max(delay)
     }
 }
 
