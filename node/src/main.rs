@@ -246,7 +246,7 @@ fn start(
         Ok(config) => config,
         Err(error) => return fail(&error.to_string(), 2),
     };
-    let metrics = match set_up_process(process, &config.memory) {
+    let metrics = match set_up_process(process, &config.gateway.memory) {
         Ok(metrics) => metrics,
         Err(message) => return fail(&message, 1),
     };
@@ -254,9 +254,9 @@ fn start(
         tracing::warn!(%error, "cannot set SCHED_BATCH; keeping the inherited scheduling policy");
     }
     let result = runtime.block_on(async {
-        let is_secure = config.certs_dir.is_some();
+        let is_secure = config.gateway.certs_dir.is_some();
         let mut node = Node::start(config.clone(), Some(metrics)).await?;
-        let _watchdog = node.watch_memory(ProcessMemory::resident(config.memory.total, purge_allocator))?;
+        let _watchdog = node.watch_memory(ProcessMemory::resident(config.gateway.memory.total, purge_allocator))?;
         tracing::info!(
             clients = %node.client_address(),
             peers = %node.peer_address(),
@@ -378,7 +378,7 @@ fn raise_open_file_limit() {
 fn log_progress(node: &Node, format: LogFormat, config: &NodeConfig) {
     let mut progress = node.progress();
     if !node.is_initialized() && !config.single_node && format == LogFormat::Text {
-        let joins = !config.join.is_empty();
+        let joins = !config.gateway.join.is_empty();
         if joins {
             tracing::info!(
                 "waiting to join a cluster through the --join addresses; for a new cluster, run `flotilla init` once \

@@ -26,7 +26,7 @@ use crate::test_node::{
 
 async fn node(dir: &Path, join: &[&Node]) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
-    config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
+    config.gateway.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     start_node(config).await
 }
 
@@ -55,7 +55,7 @@ async fn hung_node_in_the_join_list_does_not_delay_the_next() {
     let dir = tempfile::tempdir().unwrap();
     let (hung, next) = (ports::listen().await, ports::listen().await);
     let mut config = NodeConfig::local(dir.path().to_owned());
-    config.join = [&hung, &next].map(|listener| listener.local_addr().unwrap().to_string()).into();
+    config.gateway.join = [&hung, &next].map(|listener| listener.local_addr().unwrap().to_string()).into();
     let joining = start_node(config).await;
     let ((mut first, _), mut sink) = (hung.accept().await.unwrap(), tokio::io::sink());
     tokio::select! {
@@ -202,8 +202,8 @@ async fn node_with_slow_clock_detects_skew_without_stale_reads() {
     eventually("three voters of every range", || fully_replicated(&healthy)).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
-    config.join = vec![first.peer_address().to_string()];
-    config.clock_skew_ms = -60_000;
+    config.gateway.join = vec![first.peer_address().to_string()];
+    config.gateway.clock_skew_ms = -60_000;
     let fourth = start_node(config).await;
     wait_for_membership(&fourth).await;
     let put = || async { healthy.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };
@@ -256,7 +256,7 @@ async fn change_replicas_works_while_another_node_hangs() {
     first.init().await.unwrap();
     let proxy_listener = ports::listen().await;
     let mut config = NodeConfig::local(dirs[1].path().to_owned());
-    config.join = vec![first.peer_address().to_string()];
+    config.gateway.join = vec![first.peer_address().to_string()];
     config.peer_advertise = Some(proxy_listener.local_addr().unwrap().to_string());
     let second = start_node(config).await;
     let (behind, hangs) = (second.peer_address(), Arc::new(AtomicBool::new(false)));

@@ -100,7 +100,7 @@ async fn cookie_has_the_roles_of_its_user_and_works_only_for_the_console() {
 
 #[tokio::test]
 async fn insecure_console_rejects_a_foreign_host() {
-    let server = start(|config| config.http_allow_hosts = vec!["db.example".to_owned()]).await;
+    let server = start(|config| config.gateway.http_allow_hosts = vec!["db.example".to_owned()]).await;
     let address = server.node.http_address().unwrap();
     for (path, host, expected) in [
         ("/", "evil.example:26280", 403),

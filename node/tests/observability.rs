@@ -89,7 +89,7 @@ async fn wait_for_sample(node: &Node, name: &str, expected: RangeInclusive<f64>)
 
 async fn start(dir: &std::path::Path, join: &[&Node], metrics: PrometheusHandle) -> Node {
     let mut config = stall_tolerant_config(dir.to_owned());
-    config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
+    config.gateway.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     enable_sql(&mut config);
     try_start_node(config, Some(metrics)).await.unwrap()
 }
@@ -245,7 +245,7 @@ async fn traffic_between_datacenters_is_measured() {
     // Rendered directly, because a scrape would overwrite the gauges that the other test reads.
     let metrics = METRICS.clone();
     let locality = |id: u64| ["dc=east,rack=1", "dc=west,rack=1", "dc=west,rack=2"][id as usize - 1].parse().unwrap();
-    let cluster = Cluster::builder(3).configure(|id, config| config.locality = locality(id)).start().await;
+    let cluster = Cluster::builder(3).configure(|id, config| config.gateway.locality = locality(id)).start().await;
     // A new node reads the registry through the first one, which then replicates its ranges.
     for (name, from, to, class) in [
         ("requests_forwarded_total", "west", "east", None),

@@ -136,9 +136,10 @@ async fn invalid_peers_are_rejected_with_explanation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_any_port_does_not_affect_clients() {
-    let server =
-        crate::test_node::start_initialized(|config| config.connections.handshake_timeout = Duration::from_secs(3))
-            .await;
+    let server = crate::test_node::start_initialized(|config| {
+        config.gateway.connections.handshake_timeout = Duration::from_secs(3)
+    })
+    .await;
     let node = server.node;
     let client = assert_serves(&node).await;
     let ports = [node.client_address(), node.peer_address(), node.http_address().unwrap()];
@@ -191,8 +192,9 @@ async fn first_node_restored_from_old_image_is_fenced() {
     one.stop().await.unwrap();
     copy(dirs[0].path(), dirs[1].path());
     let one = start_node(config.clone()).await;
-    let join = vec![config.peer_listen.clone()];
-    let two = start_node(NodeConfig { join, ..NodeConfig::local(dirs[2].path().to_owned()) }).await;
+    let mut joining = NodeConfig::local(dirs[2].path().to_owned());
+    joining.gateway.join = vec![config.peer_listen.clone()];
+    let two = start_node(joining).await;
     wait_for_membership(&two).await;
     wait_for_all_live(&one).await;
     one.stop().await.unwrap();
@@ -209,7 +211,7 @@ async fn second_node_with_same_identity_is_fenced() {
     let (one, _) = first(dirs[0].path()).await;
     assert_serves(&one).await;
     let mut config = NodeConfig::local(dirs[1].path().to_owned());
-    config.join = vec![one.peer_address().to_string()];
+    config.gateway.join = vec![one.peer_address().to_string()];
     let two = start_node(config.clone()).await;
     wait_for_membership(&two).await;
     two.stop().await.unwrap();

@@ -54,8 +54,8 @@ async fn message_of_empty_elements_is_rejected_before_it_is_decoded() {
 async fn one_user_leaves_requests_watches_and_connections_for_the_others() {
     let node = SecureNode::start(|config| {
         enable_sql(config);
-        (config.admission.in_flight_max, config.admission.watchers_max) = (15, 15);
-        config.connections.clients_max = Some(24);
+        (config.gateway.admission.in_flight_max, config.gateway.admission.watchers_max) = (15, 15);
+        config.gateway.connections.clients_max = Some(24);
     })
     .await;
     for user in ["alice", "bob"] {
@@ -120,7 +120,7 @@ async fn cancel_request_over_tls_ends_with_a_close_notify() {
 async fn small_node(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
     start_initialized(|config| {
         enable_sql(config);
-        (config.admission.limits.request_bytes, config.admission.in_flight_bytes_max) = (MIB, MIB);
+        (config.gateway.admission.limits.request_bytes, config.gateway.admission.in_flight_bytes_max) = (MIB, MIB);
         change(config);
     })
     .await
@@ -147,7 +147,7 @@ async fn sql_message_that_exceeds_the_share_fails_alone() {
 
 #[tokio::test]
 async fn sql_connection_with_an_unfinished_large_message_is_closed() {
-    let server = small_node(|config| config.admission.stall_timeout = Duration::from_millis(300)).await;
+    let server = small_node(|config| config.gateway.admission.stall_timeout = Duration::from_millis(300)).await;
     let mut stream = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap();
     let startup = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0";
     stream.write_all(&[&startup[..], b"Q\0\x10\0\0", &[b' '; 10_000]].concat()).await.unwrap();
@@ -162,7 +162,7 @@ async fn sql_connection_with_an_unfinished_large_message_is_closed() {
 async fn watchdog_cancels_the_largest_consumers_and_spares_the_others() {
     let mut server = start_initialized(|config| {
         enable_sql(config);
-        config.admission.stall_timeout = Duration::from_secs(3600);
+        config.gateway.admission.stall_timeout = Duration::from_secs(3600);
     })
     .await;
     let (small, large) = (connect(&server).await, connect(&server).await);

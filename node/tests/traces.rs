@@ -112,8 +112,8 @@ async fn start_cluster(collector: &Collector) -> Cluster {
     Cluster::of_three_with(|config| {
         enable_sql(config);
         let listen = ports::ANY_PORT.to_owned();
-        config.etcd = vec![EtcdPortConfig { keyspace: "default".parse().unwrap(), listen, advertise: None }];
-        config.traces = Some(TraceConfig { url: url.parse().unwrap(), ratio: 0.0, rate_max: 1000 });
+        config.gateway.etcd = vec![EtcdPortConfig { keyspace: "default".parse().unwrap(), listen, advertise: None }];
+        config.gateway.traces = Some(TraceConfig { url: url.parse().unwrap(), ratio: 0.0, rate_max: 1000 });
     })
     .await
 }

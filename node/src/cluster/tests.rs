@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 
 async fn node(dir: &Path, join: &[&Node]) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
-    config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
+    config.gateway.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     Node::start(config, None).await.unwrap()
 }
 

@@ -9,8 +9,8 @@ use flotilla_types::Locality;
 use humantime::parse_duration;
 
 use super::{
-    ConfigError, EtcdArgs, EtcdPortConfig, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs,
-    ShutdownArgs, SpillArgs, TraceArgs, check_address, check_serving, etcd, join_addresses,
+    ConfigError, EtcdArgs, EtcdPortConfig, ListenerArgs, MAX_OFFSET_MIN, MemoryArgs, MemoryBudget, MemoryError,
+    ProcessArgs, RequestArgs, ShutdownArgs, SpillArgs, TraceArgs, check_address, etcd,
 };
 use crate::listener::ConnectionLimits;
 use crate::rpc::AdmissionConfig;
@@ -70,20 +70,20 @@ pub struct GatewayArgs {
     pub traces: TraceArgs,
 }
 
-/// Configuration of a gateway. [`GatewayConfig::validate`] checks it.
+/// Configuration of a gateway, and the part of a node's configuration that needs no store.
 #[derive(Debug, Clone)]
 pub struct GatewayConfig {
-    /// Peer addresses through which the gateway finds its cluster.
+    /// Peer addresses through which the process finds its cluster.
     pub join: Vec<String>,
     /// Directory with a node certificate. `None` disables TLS and authentication.
     pub certs_dir: Option<PathBuf>,
-    /// Limits on the connections of both ports.
+    /// Limits on the connections of all ports.
     pub connections: ConnectionLimits,
     /// Further names under which the HTTP server responds without TLS.
     pub http_allow_hosts: Vec<String>,
     /// Address to listen on for clients.
     pub listen: String,
-    /// Address that the gateway reports as its own. `None` reports the bound `listen` address.
+    /// Address advertised to clients. `None` advertises the bound `listen` address.
     pub advertise: Option<String>,
     /// Address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<String>,
@@ -95,19 +95,19 @@ pub struct GatewayConfig {
     pub profiling: bool,
     /// The export of traces. `None` disables it.
     pub traces: Option<TraceConfig>,
-    /// Failure domains of this gateway, largest first.
+    /// Failure domains of this process, largest first.
     pub locality: Locality,
     /// The memory budget. Its share for requests takes effect through `admission`.
     pub memory: MemoryBudget,
     /// The temporary file of SQL statements.
     pub spill: SpillArgs,
-    /// How long [`Gateway::stop`](crate::run::Gateway::stop) keeps serving after the gateway has become not ready.
+    /// How long the process keeps serving at shutdown, after it has become not ready.
     pub drain_wait: Duration,
-    /// How long open SQL transactions may continue at shutdown.
+    /// How long open SQL transactions may continue at shutdown, or when a node is drained.
     pub sql_drain_timeout: Duration,
     /// Maximum clock offset of the cluster.
     pub max_offset: Duration,
-    /// Limits on the transactions that this gateway coordinates.
+    /// Limits on the transactions that this process coordinates.
     pub txn: TxnConfig,
     /// Request size limits, concurrency limits and the default timeout.
     pub admission: AdmissionConfig,
@@ -115,35 +115,45 @@ pub struct GatewayConfig {
     pub clock_skew_ms: i64,
 }
 
+impl GatewayArgs {
+    /// Converts the options into a configuration that is not validated yet. `budget` divides the memory.
+    pub(super) fn into_config(
+        self,
+        budget: impl FnOnce(&MemoryArgs) -> Result<MemoryBudget, MemoryError>,
+    ) -> Result<GatewayConfig, ConfigError> {
+        let http_allow_hosts = self.listener.http_allow_hosts.clone();
+        let (certs_dir, connections) = self.listener.into_parts()?;
+        let memory = budget(&self.memory)?;
+        Ok(GatewayConfig {
+            join: self.join.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect(),
+            certs_dir,
+            connections,
+            http_allow_hosts,
+            listen: self.listen,
+            advertise: self.advertise,
+            http: Some(self.http),
+            sql_listen: self.sql_listen,
+            etcd: self.etcd.into_ports()?,
+            profiling: self.process.profiling,
+            traces: self.traces.config()?,
+            locality: self.locality,
+            memory,
+            spill: self.spill,
+            drain_wait: self.shutdown.drain_wait,
+            sql_drain_timeout: self.shutdown.sql_drain_timeout,
+            max_offset: self.max_offset,
+            txn: self.requests.txn(&memory),
+            admission: self.requests.admission(&memory)?,
+            clock_skew_ms: self.process.clock_skew_ms,
+        })
+    }
+}
+
 impl TryFrom<GatewayArgs> for GatewayConfig {
     type Error = ConfigError;
 
     fn try_from(args: GatewayArgs) -> Result<Self, ConfigError> {
-        let http_allow_hosts = args.listener.http_allow_hosts.clone();
-        let (certs_dir, connections) = args.listener.into_parts()?;
-        let memory = args.memory.gateway_budget()?;
-        let config = Self {
-            join: join_addresses(&args.join),
-            certs_dir,
-            connections,
-            http_allow_hosts,
-            listen: args.listen,
-            advertise: args.advertise,
-            http: Some(args.http),
-            sql_listen: args.sql_listen,
-            etcd: args.etcd.into_ports()?,
-            profiling: args.process.profiling,
-            traces: args.traces.config()?,
-            locality: args.locality,
-            memory,
-            spill: args.spill,
-            drain_wait: args.shutdown.drain_wait,
-            sql_drain_timeout: args.shutdown.sql_drain_timeout,
-            max_offset: args.max_offset,
-            txn: args.requests.txn(&memory),
-            admission: args.requests.admission(&memory)?,
-            clock_skew_ms: args.process.clock_skew_ms,
-        };
+        let config = args.into_config(MemoryArgs::gateway_budget)?;
         config.validate()?;
         Ok(config)
     }
@@ -187,7 +197,22 @@ impl GatewayConfig {
         if self.join.is_empty() {
             return Err(ConfigError::Address { option: "join", given: String::new() });
         }
-        check_serving(self.max_offset, &self.txn, &self.admission)?;
+        self.check_shared()
+    }
+
+    /// Checks the constraints that also apply to a node.
+    pub(super) fn check_shared(&self) -> Result<(), ConfigError> {
+        if self.max_offset < MAX_OFFSET_MIN {
+            return Err(ConfigError::MaxOffset(self.max_offset));
+        }
+        let options = [
+            ("request-timeout", self.admission.timeout.is_zero()),
+            ("requests-max", self.admission.in_flight_max == 0),
+            ("txn-age-max", self.txn.age_max.is_zero()),
+        ];
+        if let Some((option, _)) = options.into_iter().find(|(_, is_zero)| *is_zero) {
+            return Err(ConfigError::Zero(option));
+        }
         check_address("listen", &self.listen, 0)?;
         self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
         self.sql_listen.iter().try_for_each(|given| check_address("sql-listen", given, 0))?;

@@ -75,8 +75,8 @@ impl ListenerArgs {
 impl NodeConfig {
     /// Returns the names under which the HTTP server responds without TLS.
     pub(crate) fn http_hosts(&self) -> AllowedHosts {
-        let own = [&self.http, &self.http_advertise, &self.advertise, &self.peer_advertise];
-        AllowedHosts::new(own.into_iter().flatten().chain(&self.http_allow_hosts))
+        let own = [&self.gateway.http, &self.http_advertise, &self.gateway.advertise, &self.peer_advertise];
+        AllowedHosts::new(own.into_iter().flatten().chain(&self.gateway.http_allow_hosts))
     }
 }
 

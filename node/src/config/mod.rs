@@ -2,7 +2,8 @@
 //!
 //! [`StartArgs`] holds the raw options of `flotilla start`; its doc comments are the `--help` text. Converting it into
 //! a [`NodeConfig`] validates the options, alone and in combination, before the node touches the disk or the network.
-//! [`GatewayArgs`] and [`GatewayConfig`] do the same for `flotilla gateway`, and share the groups of options.
+//! [`GatewayArgs`] and [`GatewayConfig`] do the same for `flotilla gateway`. A node's configuration contains a
+//! gateway's. Their options are declared separately, because the help texts and their order differ.
 
 mod etcd;
 mod gateway;
@@ -24,7 +25,6 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use flotilla_etcd::KeyspaceName;
-use flotilla_kv::TxnConfig;
 use flotilla_proto::convert::port;
 use flotilla_range::event::ShardId;
 use flotilla_range::gc::GcConfig;
@@ -46,10 +46,7 @@ pub use self::shutdown::{FaultArgs, ShutdownArgs};
 pub use self::single_node::SingleNodeArgs;
 pub use self::spill::SpillArgs;
 pub use self::traces::TraceArgs;
-use crate::listener::ConnectionLimits;
-use crate::rpc::AdmissionConfig;
 use crate::store::{FaultMarkers, OnFailure, ReadPoolConfig};
-use crate::traces::TraceConfig;
 
 /// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
 /// one network round trip and scheduling delays (docs/design/leases.md, section 2).
@@ -199,46 +196,18 @@ pub enum RaftLogPriority {
 /// Configuration of a node. [`NodeConfig::validate`] checks that the settings are consistent.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
+    /// The settings that need no store. Every node is also the gateway of its own clients.
+    pub gateway: GatewayConfig,
     /// Data directory of the store.
     pub store: PathBuf,
-    /// Directory with the node's certificates. `None` disables TLS and authentication on all ports.
-    pub certs_dir: Option<PathBuf>,
-    /// Limits on the connections of all ports.
-    pub connections: ConnectionLimits,
-    /// Further names under which the HTTP server responds without TLS.
-    pub http_allow_hosts: Vec<String>,
-    /// Address to listen on for clients.
-    pub listen: String,
-    /// Address advertised to clients. `None` advertises the bound `listen` address.
-    pub advertise: Option<String>,
     /// Address to listen on for other nodes.
     pub peer_listen: String,
     /// Address advertised to other nodes. `None` advertises the bound `peer_listen` address.
     pub peer_advertise: Option<String>,
-    /// Address of the HTTP server for metrics and health checks. `None` disables the server.
-    pub http: Option<String>,
-    /// Address of the SQL server. `None` disables it.
-    pub sql_listen: Option<String>,
-    /// The ports of the etcd API, at most one for each keyspace.
-    pub etcd: Vec<EtcdPortConfig>,
-    /// Advertised address of the HTTP server. `None` advertises the bound `http` address.
+    /// Advertised address of the HTTP server. `None` advertises the bound address.
     pub http_advertise: Option<String>,
-    /// Whether the HTTP server offers CPU profiles.
-    pub profiling: bool,
-    /// The export of traces. `None` disables it.
-    pub traces: Option<TraceConfig>,
-    /// Peer addresses through which this node finds its cluster.
-    pub join: Vec<String>,
     /// Whether the node creates its own cluster, and refuses the store of a cluster that has other nodes.
     pub single_node: bool,
-    /// Failure domains of this node, largest first.
-    pub locality: Locality,
-    /// The memory budget. Its share for requests takes effect through `admission`.
-    pub memory: MemoryBudget,
-    /// How long [`Node::stop`](crate::run::Node::stop) keeps serving after the node has become not ready.
-    pub drain_wait: Duration,
-    /// How long open SQL transactions may continue at shutdown, or when the node is drained.
-    pub sql_drain_timeout: Duration,
     /// How long shutdown waits for interrupted transactions to be rolled back. Only tests change it.
     pub rollback_timeout: Duration,
     /// The second directory for the disk fault marker, and the fault to clear.
@@ -247,28 +216,18 @@ pub struct NodeConfig {
     pub on_failure: OnFailure,
     /// Disk space reserved for the Raft log, in bytes. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
-    /// The temporary file of SQL statements.
-    pub spill: SpillArgs,
     /// Support duration and heartbeat interval of store liveness.
     pub liveness: LivenessConfig,
-    /// Maximum clock offset between any two nodes.
-    pub max_offset: Duration,
     /// Settings of MVCC garbage collection. The TTL is ignored: it comes from the cluster setting `gc.ttl`.
     pub gc: GcConfig,
-    /// Limits on the transactions that this node coordinates.
-    pub txn: TxnConfig,
     /// The number of raftstore threads.
     pub raftstore_threads: u8,
-    /// The threads of the read pool, and its share of `memory`.
+    /// The threads of the read pool, and its share of the memory budget.
     pub read_pool: ReadPoolConfig,
     /// CPU priority of the log writer thread.
     pub raft_log_priority: LogPriority,
     /// The injected time for each unit of work, or zero. See `store::ServiceTime`.
     pub service_time: Duration,
-    /// Request size limits, concurrency limits and the default timeout.
-    pub admission: AdmissionConfig,
-    /// For tests: offset added to the wall clock, in milliseconds.
-    pub clock_skew_ms: i64,
     /// The cluster versions that the node supports. Only tests change them, to act as another release.
     pub versions: VersionRange,
 }
@@ -399,55 +358,51 @@ impl TryFrom<StartArgs> for NodeConfig {
     type Error = ConfigError;
 
     fn try_from(args: StartArgs) -> Result<Self, ConfigError> {
-        let http_allow_hosts = args.listener.http_allow_hosts.clone();
-        let (certs_dir, connections) = args.listener.into_parts()?;
-        let memory = args.memory.node_budget(args.cache)?;
+        let gateway = GatewayArgs {
+            join: args.join,
+            locality: args.locality,
+            max_offset: args.max_offset,
+            listener: args.listener,
+            listen: args.listen,
+            advertise: args.advertise,
+            sql_listen: args.sql_listen,
+            etcd: args.etcd,
+            http: args.http,
+            memory: args.memory,
+            spill: args.spill,
+            requests: args.requests,
+            shutdown: args.shutdown,
+            process: args.process,
+            traces: args.traces,
+        };
+        let gateway = gateway.into_config(|memory| memory.node_budget(args.cache))?;
         let pool = ReadPoolConfig::default();
         let markers = FaultMarkers::new(args.store.clone(), args.fault.fault_marker_dir.clone());
         let config = Self {
             store: args.store,
-            certs_dir,
-            connections,
-            http_allow_hosts,
-            listen: args.listen,
-            advertise: args.advertise,
             peer_listen: args.peer_listen,
             peer_advertise: args.peer_advertise,
-            http: Some(args.http),
-            sql_listen: args.sql_listen,
-            etcd: args.etcd.into_ports()?,
             http_advertise: args.http_advertise,
-            profiling: args.process.profiling,
-            traces: args.traces.config()?,
-            join: join_addresses(&args.join),
             single_node: false,
-            locality: args.locality,
-            memory,
-            drain_wait: args.shutdown.drain_wait,
-            sql_drain_timeout: args.shutdown.sql_drain_timeout,
             rollback_timeout: ROLLBACK_TIMEOUT,
             fault: args.fault,
             on_failure: OnFailure::exit_with_markers(markers),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
-            spill: args.spill,
             liveness: LivenessConfig::with_fast_pace(args.support_duration, args.heartbeat_interval),
-            max_offset: args.max_offset,
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
-            txn: args.requests.txn(&memory),
             raftstore_threads: args.raftstore_threads.unwrap_or_else(process::default_raftstore_threads),
             read_pool: ReadPoolConfig {
                 point_threads: args.read_threads.unwrap_or(pool.point_threads),
                 scan_threads: args.scan_threads.unwrap_or(pool.scan_threads),
-                result_bytes: memory.read_results,
+                result_bytes: gateway.memory.read_results,
             },
             service_time: args.service_time,
             raft_log_priority: match args.raft_log_priority {
                 RaftLogPriority::Raised => LogPriority::Raised,
                 RaftLogPriority::Normal => LogPriority::Normal,
             },
-            admission: args.requests.admission(&memory)?,
-            clock_skew_ms: args.process.clock_skew_ms,
             versions: VersionRange::BINARY,
+            gateway,
         };
         config.validate()?;
         Ok(config)
@@ -459,43 +414,24 @@ impl NodeConfig {
     /// nodes can share one machine. A failure of the store does not end the process.
     #[must_use]
     pub fn local(store: PathBuf) -> Self {
-        let any = "127.0.0.1:0".to_owned();
+        let memory = MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) };
         Self {
+            gateway: GatewayConfig { memory, ..GatewayConfig::local(Vec::new()) },
             store,
-            certs_dir: None,
-            connections: ConnectionLimits::default(),
-            http_allow_hosts: Vec::new(),
-            listen: any.clone(),
-            advertise: None,
-            peer_listen: any.clone(),
+            peer_listen: "127.0.0.1:0".to_owned(),
             peer_advertise: None,
-            http: Some(any),
-            sql_listen: None,
-            etcd: Vec::new(),
             http_advertise: None,
-            profiling: false,
-            traces: None,
-            join: Vec::new(),
             single_node: false,
-            locality: Locality::default(),
-            memory: MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) },
-            drain_wait: Duration::ZERO,
-            sql_drain_timeout: Duration::from_secs(10),
             rollback_timeout: ROLLBACK_TIMEOUT,
             fault: FaultArgs::default(),
             on_failure: OnFailure::print_only(),
             reserve_bytes: Some(64 << 20),
-            spill: SpillArgs::default(),
             liveness: LivenessConfig::default(),
-            max_offset: Duration::from_millis(250),
             gc: GcConfig::default(),
-            txn: TxnConfig::default(),
             raftstore_threads: 1,
             read_pool: ReadPoolConfig::default(),
             raft_log_priority: LogPriority::Normal,
             service_time: Duration::ZERO,
-            admission: AdmissionConfig::default(),
-            clock_skew_ms: 0,
             versions: VersionRange::BINARY,
         }
     }
@@ -518,11 +454,12 @@ impl NodeConfig {
         if support < SUPPORT_RANGE.0 || support > SUPPORT_RANGE.1 {
             return Err(ConfigError::SupportDuration(support));
         }
-        let minimum = interval.saturating_mul(3).saturating_add(self.max_offset).saturating_add(SUPPORT_MARGIN);
+        let max_offset = self.gateway.max_offset;
+        let minimum = interval.saturating_mul(3).saturating_add(max_offset).saturating_add(SUPPORT_MARGIN);
         if support < minimum {
-            return Err(ConfigError::SupportTooShort { support, interval, max_offset: self.max_offset, minimum });
+            return Err(ConfigError::SupportTooShort { support, interval, max_offset, minimum });
         }
-        check_serving(self.max_offset, &self.txn, &self.admission)?;
+        self.gateway.check_shared()?;
         if self.gc.interval.is_zero() {
             return Err(ConfigError::Zero("gc-interval"));
         }
@@ -532,38 +469,15 @@ impl NodeConfig {
         if self.fault.fault_marker_dir.as_ref().is_some_and(|dir| dir.starts_with(&self.store)) {
             return Err(ConfigError::FaultMarkerDir);
         }
-        // Listen addresses may use port 0, which lets the kernel choose. Advertised and join addresses may not.
-        check_address("listen", &self.listen, 0)?;
         check_address("peer-listen", &self.peer_listen, 0)?;
-        self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
-        self.sql_listen.iter().try_for_each(|given| check_address("sql-listen", given, 0))?;
-        etcd::check_ports(&self.etcd)?;
-        self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
         self.peer_advertise.iter().try_for_each(|given| check_address("peer-advertise", given, 1))?;
         self.http_advertise.iter().try_for_each(|given| check_address("http-advertise", given, 1))?;
-        self.join.iter().try_for_each(|given| check_address("join", given, 1))?;
-        check_reachable("listen", &self.listen, "advertise", self.advertise.as_ref())?;
+        check_reachable("listen", &self.gateway.listen, "advertise", self.gateway.advertise.as_ref())?;
         check_reachable("peer-listen", &self.peer_listen, "peer-advertise", self.peer_advertise.as_ref())
     }
 }
 
-fn join_addresses(given: &[String]) -> Vec<String> {
-    given.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
-}
-
-/// Checks the settings with which a node or a gateway serves clients.
-fn check_serving(max_offset: Duration, txn: &TxnConfig, admission: &AdmissionConfig) -> Result<(), ConfigError> {
-    if max_offset < MAX_OFFSET_MIN {
-        return Err(ConfigError::MaxOffset(max_offset));
-    }
-    let options = [
-        ("request-timeout", admission.timeout.is_zero()),
-        ("requests-max", admission.in_flight_max == 0),
-        ("txn-age-max", txn.age_max.is_zero()),
-    ];
-    options.into_iter().find(|(_, is_zero)| *is_zero).map_or(Ok(()), |(option, _)| Err(ConfigError::Zero(option)))
-}
-
+/// Checks the form of an address. Only a listen address may have port 0, which lets the kernel choose.
 fn check_address(option: &'static str, given: &str, port_min: u16) -> Result<(), ConfigError> {
     if port(given).is_none_or(|port| port < port_min) {
         return Err(ConfigError::Address { option, given: given.to_owned() });
@@ -591,6 +505,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::listener::ConnectionLimits;
 
     #[derive(Parser)]
     struct Cli {
@@ -610,8 +525,8 @@ mod tests {
         assert_eq!(parse("--insecure --certs-dir certs").unwrap_err(), ConfigError::InsecureWithCertificates);
         let missing = parse("--certs-dir certs --require-crl ca.crl").unwrap_err();
         assert_eq!(missing, ConfigError::NoRevocationList("ca.crl".to_owned()));
-        assert_eq!(parse("--certs-dir certs").unwrap().connections, ConnectionLimits::default());
-        let joined = parse("--insecure --join a:1,b:2 --locality region=eu,dc=1").unwrap();
+        assert_eq!(parse("--certs-dir certs").unwrap().gateway.connections, ConnectionLimits::default());
+        let joined = parse("--insecure --join a:1,b:2 --locality region=eu,dc=1").unwrap().gateway;
         assert_eq!(joined.join, ["a:1", "b:2"]);
         assert_eq!(joined.locality.to_string(), "region=eu,dc=1");
     }

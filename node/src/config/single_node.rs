@@ -47,15 +47,15 @@ impl TryFrom<SingleNodeArgs> for NodeConfig {
         start.listener.insecure |= is_insecure_by_default;
         start.memory.limit_default(MEMORY);
         let config = Self { single_node: true, ..Self::try_from(start)? };
-        if !config.join.is_empty() {
+        if !config.gateway.join.is_empty() {
             return Err(ConfigError::SingleNodeJoin);
         }
         if is_insecure_by_default {
-            check_loopback("listen", &config.listen)?;
+            check_loopback("listen", &config.gateway.listen)?;
             check_loopback("peer-listen", &config.peer_listen)?;
-            config.http.iter().try_for_each(|given| check_loopback("http", given))?;
-            config.sql_listen.iter().try_for_each(|given| check_loopback("sql-listen", given))?;
-            config.etcd.iter().try_for_each(|port| check_loopback("etcd-listen", &port.listen))?;
+            config.gateway.http.iter().try_for_each(|given| check_loopback("http", given))?;
+            config.gateway.sql_listen.iter().try_for_each(|given| check_loopback("sql-listen", given))?;
+            config.gateway.etcd.iter().try_for_each(|port| check_loopback("etcd-listen", &port.listen))?;
         }
         Ok(config)
     }
@@ -87,11 +87,14 @@ mod tests {
     #[test]
     fn no_option_is_required() {
         let config = parse("").unwrap();
-        assert_eq!((config.store.to_str(), config.certs_dir), (Some("flotilla-data"), None));
-        assert_eq!((&*config.listen, config.sql_listen.as_deref()), ("127.0.0.1:26257", Some("127.0.0.1:5432")));
+        assert_eq!((config.store.to_str(), config.gateway.certs_dir), (Some("flotilla-data"), None));
+        assert_eq!(
+            (&*config.gateway.listen, config.gateway.sql_listen.as_deref()),
+            ("127.0.0.1:26257", Some("127.0.0.1:5432"))
+        );
         assert_eq!(config.reserve_bytes, Some(64 << 20));
-        assert!(config.sql_drain_timeout.is_zero() && config.memory.total <= 2 << 30);
-        assert_eq!(parse("--memory 512MiB").unwrap().memory.total, 512 << 20);
+        assert!(config.gateway.sql_drain_timeout.is_zero() && config.gateway.memory.total <= 2 << 30);
+        assert_eq!(parse("--memory 512MiB").unwrap().gateway.memory.total, 512 << 20);
         assert_eq!(parse("--join a:1").unwrap_err(), ConfigError::SingleNodeJoin);
     }
 

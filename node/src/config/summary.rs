@@ -13,10 +13,10 @@ macro_rules! summary {
 
 impl NodeConfig {
     pub(crate) fn summary(&self) -> ConfigSummary {
-        summary!(self: store certs_dir connections listen advertise peer_listen peer_advertise http http_advertise
-            sql_listen profiling join single_node locality memory drain_wait sql_drain_timeout fault reserve_bytes
-            liveness max_offset gc.interval txn read_pool raft_log_priority admission versions http_allow_hosts spill
-            etcd)
+        let mut summary = summary!(self: store peer_listen peer_advertise http_advertise single_node fault reserve_bytes
+            liveness gc.interval read_pool raft_log_priority versions);
+        summary.extend(self.gateway.summary());
+        summary
     }
 }
 

@@ -15,7 +15,7 @@ use flotilla_etcd::KeyspaceName;
 use flotilla_kv::Router;
 use flotilla_system::nodes::last_recovery;
 use flotilla_types::{Contact, NodeId, VersionRange};
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::BoxFuture;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
@@ -24,19 +24,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::{NodeState, Role};
 use super::routing::start_router;
-use super::servers::{Listeners, Servers};
-use super::{NodeError, ProcessMemory, Watchdog, first_panic, new_peers, start_traces, thread_error};
+use super::servers::{Addresses, Listeners, Servers};
+use super::{
+    NodeError, ProcessMemory, Watchdog, finish_shutdown, first_panic, new_peers, start_traces, thread_error,
+    wait_until_fenced,
+};
 use crate::clock::{NodeClock, Unverified, ticks};
 use crate::cluster::{Cluster, find_cluster};
 use crate::config::{GatewayConfig, ROLLBACK_TIMEOUT};
 use crate::etcd::EtcdPorts;
-use crate::listener::{FileBudget, Sockets, open_file_limit};
+use crate::listener::{FileBudget, open_file_limit};
 use crate::peer::Peers;
 use crate::peer::directory::Directory;
 use crate::pg::{self, SpillFile, SqlConfig};
 use crate::rpc::NodeContext;
 use crate::sql_threads::SqlThreads;
-use crate::traces::Traces;
 
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the nodes may disagree with the clock before the gateway exits. The HLC never steps back, so only a restart
@@ -46,9 +48,7 @@ const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A running gateway. Call [`Gateway::stop`] to shut it down.
 pub struct Gateway {
-    client: SocketAddr,
-    http: Option<SocketAddr>,
-    sql: Option<SocketAddr>,
+    addresses: Addresses,
     context: Arc<NodeState>,
     servers: Servers,
     /// The task that finds the cluster and then owns the background work until shutdown.
@@ -76,16 +76,11 @@ impl Gateway {
 
     async fn start_unboxed(config: GatewayConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
-        let budget = FileBudget::for_gateway(open_file_limit())?.within_memory(config.memory.total, config.connections);
-        let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
-        let mut listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
-        let client_address = config.advertise.as_ref().unwrap_or(&config.listen);
-        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, client_address).await?;
-        let sql = listeners.sql_address();
-        let (client, http) = listeners.addresses();
-        sockets.log_warnings(config.advertise.iter().chain(&etcd_advertised));
-        let contact = contact(&config, client, http);
+        let files = FileBudget::for_gateway(open_file_limit())?;
+        let (listeners, sockets) = Listeners::bind(&config, files, config.http_hosts()).await?;
+        sockets.log_warnings(config.advertise.iter().chain(listeners.etcd_advertised()));
+        let addresses = listeners.addresses();
+        let contact = contact(&config, addresses);
         let clock = Arc::new(NodeClock::for_gateway(config.max_offset));
         clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (peers, fenced) = new_peers(&Directory::in_memory(), &clock, &sockets, &config.memory);
@@ -100,8 +95,7 @@ impl Gateway {
         let sql_config =
             SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store: None };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
-        let (servers, _) =
-            listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;
+        let (servers, _) = listeners.serve(Arc::clone(&context), &config, &sql_server, metrics).await?;
         peers.start_heartbeat_thread().await.map_err(thread_error)?;
         let (stop_lifecycle, failed, drain_wait) =
             (CancellationToken::new(), CancellationToken::new(), config.drain_wait);
@@ -115,25 +109,25 @@ impl Gateway {
             etcd: servers.etcd.clone(),
         };
         let lifecycle = tokio::spawn(lifecycle.run(fenced, failed.clone(), stop_lifecycle.clone()));
-        Ok(Self { client, http, sql, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
+        Ok(Self { addresses, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
     }
 
     /// Returns the bound address for clients.
     #[must_use]
     pub const fn client_address(&self) -> SocketAddr {
-        self.client
+        self.addresses.client
     }
 
     /// Returns the bound address of the HTTP server, or `None` if the server is disabled.
     #[must_use]
     pub const fn http_address(&self) -> Option<SocketAddr> {
-        self.http
+        self.addresses.http
     }
 
     /// Returns the bound address of the SQL server, if it is enabled.
     #[must_use]
     pub const fn sql_address(&self) -> Option<SocketAddr> {
-        self.sql
+        self.addresses.sql
     }
 
     /// Returns the keyspace and the bound address of each etcd port.
@@ -177,10 +171,7 @@ impl Gateway {
             system.shut_down().await;
         }
         self.stop_lifecycle.cancel();
-        let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
-        self.peers.close().await;
-        OptionFuture::from(self.peers.traces().cloned().map(Traces::shut_down)).await;
-        result
+        finish_shutdown(self.lifecycle, &self.peers).await
     }
 }
 
@@ -198,7 +189,7 @@ struct Lifecycle {
 impl Lifecycle {
     async fn run(
         self,
-        mut fenced: watch::Receiver<Option<String>>,
+        fenced: watch::Receiver<Option<String>>,
         failed: CancellationToken,
         stop: CancellationToken,
     ) -> Result<(), NodeError> {
@@ -219,10 +210,9 @@ impl Lifecycle {
         let etcd = self.etcd.start(&router, &self.peers, None, &self.config.memory, &mut tasks);
         self.context.set_components(None, &router, &cluster, engine, etcd, None);
         self.context.set_identity(id, NodeId::GATEWAY);
-        let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
-            reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
+            error = wait_until_fenced(fenced) => Err(error),
             error = first_panic(&mut tasks) => Err(error),
             () = recovery_recorded(&router) => Err(NodeError::Restart),
             wrong = self.monitor() => Err(NodeError::Clock(wrong)),
@@ -281,10 +271,10 @@ async fn recovery_recorded(router: &Router) {
     }
 }
 
-fn contact(config: &GatewayConfig, client: SocketAddr, http: Option<SocketAddr>) -> Contact {
+pub(super) fn contact(config: &GatewayConfig, Addresses { client, http, .. }: Addresses) -> Contact {
     let client_address = config.advertise.clone().unwrap_or_else(|| client.to_string());
     Contact {
-        // The fields are mandatory, but no node dials a gateway.
+        // Both fields are mandatory, so the client port takes the place of a port that the process lacks.
         peer_address: client_address.clone(),
         http_address: http.unwrap_or(client).to_string(),
         client_address,

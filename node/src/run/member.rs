@@ -100,11 +100,11 @@ impl Member {
         };
         let (owner, store) = run_blocking("start-store", start).await??;
         peers.attach(store.clone(), contact.clone());
-        let (router, background) =
-            start_router(peers, clock, config.txn, config.admission.watch(config.memory.watches));
+        let watches = config.gateway.admission.watch(config.gateway.memory.watches);
+        let (router, background) = start_router(peers, clock, config.gateway.txn, watches);
         let cluster_config = ClusterConfig {
             gc_interval: config.gc.interval,
-            join: config.join.clone(),
+            join: config.gateway.join.clone(),
             store_dir: config.store.clone(),
         };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
@@ -145,7 +145,7 @@ fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
     let defaults = StoreConfig::default();
     let service_time = ServiceTime::new(config.service_time);
     peers.set_service_time(service_time.clone());
-    let memory = &config.memory;
+    let memory = &config.gateway.memory;
     StoreConfig {
         engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
         group: GroupConfig {

@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use self::context::{NodeState, Role};
 pub use self::gateway::Gateway;
 use self::member::Member;
-use self::servers::{Listeners, Servers, listen};
+use self::servers::{Addresses, Listeners, Servers, listen};
 pub use self::watchdog::{ProcessMemory, Watchdog};
 use crate::backup::NodeBackups;
 use crate::clock::{NodeClock, Unverified};
@@ -173,10 +173,8 @@ pub enum Progress {
 
 /// A running node. Call [`Node::stop`] to shut it down. A dropped node keeps running until its runtime ends.
 pub struct Node {
-    /// The bound client address and peer address, in that order.
-    addresses: [SocketAddr; 2],
-    http: Option<SocketAddr>,
-    sql: Option<SocketAddr>,
+    addresses: Addresses,
+    peer_address: SocketAddr,
     context: Arc<NodeState>,
     init_handler: Arc<InitHandler>,
     progress: watch::Receiver<Progress>,
@@ -203,15 +201,10 @@ impl Node {
 
     async fn start_unboxed(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
-        let budget = FileBudget::for_node(open_file_limit())?.within_memory(config.memory.total, config.connections);
-        let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
-        let mut listeners = Listeners::bind(&sockets, &config.listen, http, sql, config.http_hosts()).await?;
-        let client_address = config.advertise.as_ref().unwrap_or(&config.listen);
-        let etcd_advertised = listeners.bind_etcd(&sockets, &config.etcd, client_address).await?;
-        let sql = listeners.sql_address();
+        let files = FileBudget::for_node(open_file_limit())?;
+        let (listeners, sockets) = Listeners::bind(&config.gateway, files, config.http_hosts()).await?;
         let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
-        let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
+        let (store_path, drain_wait) = (config.store.clone(), config.gateway.drain_wait);
         let (markers, clear_fault) = (config.fault_markers(), config.fault.clear_fault.clone());
         let (opened, directory) = run_blocking("open-store", move || -> Result<_, NodeError> {
             markers.check(clear_fault.as_deref())?;
@@ -228,16 +221,15 @@ impl Node {
             return Err(NodeError::Removed(Removed(dir.identity().store).to_string()));
         }
 
-        let (client_address, http_address) = listeners.addresses();
-        let addresses = [client_address, peer_listener.address()];
-        let contact = contact(&config, addresses, http_address);
+        let (addresses, peer_address) = (listeners.addresses(), peer_listener.address());
+        let contact = contact(&config, addresses, peer_address);
         let advertised = [&contact.client_address, &contact.peer_address];
-        sockets.log_warnings(advertised.into_iter().chain(&config.http_advertise).chain(&etcd_advertised));
-        let clock = Arc::new(NodeClock::new(config.max_offset));
-        clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
+        sockets.log_warnings(advertised.into_iter().chain(&config.http_advertise).chain(listeners.etcd_advertised()));
+        let clock = Arc::new(NodeClock::new(config.gateway.max_offset));
+        clock.set_skew_ns(config.gateway.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
         let stop_lifecycle = CancellationToken::new();
-        let (peers, fenced) = new_peers(&directory, &clock, &sockets, &config.memory);
+        let (peers, fenced) = new_peers(&directory, &clock, &sockets, &config.gateway.memory);
         let (init_handler, init_requests) = InitHandler::new();
         if config.single_node {
             single_node::prepare(&config.store, &opened, &directory, &init_handler)?;
@@ -255,16 +247,15 @@ impl Node {
             peers.set_cluster(Some(dir.identity().cluster));
         }
 
-        start_traces(config.traces.clone(), &contact, &context, &peers).await?;
+        start_traces(config.gateway.traces.clone(), &contact, &context, &peers).await?;
         let job_thread = SqlThreads::start("jobs", 1).map_err(NodeError::SqlThreads)?;
-        let spill = SpillFile::start(&config.spill, Some((config.store.as_path(), config.reserve_bytes)));
+        let spill = SpillFile::start(&config.gateway.spill, Some((config.store.as_path(), config.reserve_bytes)));
         let spill = spill.map_err(NodeError::SqlThreads)?;
-        let store = Some((config.store.clone(), config.memory.block_cache));
-        let sql_config =
-            SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store };
+        let store = Some((config.store.clone(), config.gateway.memory.block_cache));
+        let drain_timeout = config.gateway.sql_drain_timeout;
+        let sql_config = SqlConfig { memory_bytes: config.gateway.memory.sql, spill, drain_timeout, store };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
-        let (servers, forwarded) =
-            listeners.serve(Arc::clone(&context), config.admission, &sql_server, metrics, config.profiling).await?;
+        let (servers, forwarded) = listeners.serve(Arc::clone(&context), &config.gateway, &sql_server, metrics).await?;
         let peer_listener = peers.start_heartbeat_thread().await.and_then(|runtime| peer_listener.move_to(runtime));
         peer::serve(&peers, peer_listener.map_err(thread_error)?, forwarded, servers.stop.clone());
         let lifecycle = Lifecycle {
@@ -282,8 +273,7 @@ impl Node {
         let lifecycle = tokio::spawn(lifecycle.run(opened, init_requests, progress_tx, fenced, stop_lifecycle.clone()));
         Ok(Self {
             addresses,
-            http: http_address,
-            sql,
+            peer_address,
             context,
             init_handler,
             progress,
@@ -299,25 +289,25 @@ impl Node {
     /// Returns the bound address for clients.
     #[must_use]
     pub const fn client_address(&self) -> SocketAddr {
-        self.addresses[0]
+        self.addresses.client
     }
 
     /// Returns the bound address for other nodes.
     #[must_use]
     pub const fn peer_address(&self) -> SocketAddr {
-        self.addresses[1]
+        self.peer_address
     }
 
     /// Returns the bound address of the HTTP server, or `None` if the server is disabled.
     #[must_use]
     pub const fn http_address(&self) -> Option<SocketAddr> {
-        self.http
+        self.addresses.http
     }
 
     /// Returns the bound address of the SQL server, if it is enabled.
     #[must_use]
     pub const fn sql_address(&self) -> Option<SocketAddr> {
-        self.sql
+        self.addresses.sql
     }
 
     /// Returns the keyspace and the bound address of each etcd port.
@@ -395,7 +385,7 @@ impl Node {
         let _ = self.progress.wait_for(has_ended).await;
     }
 
-    /// Shuts down gracefully: reports that the node is not ready, keeps serving for [`NodeConfig::drain_wait`],
+    /// Shuts down gracefully: reports that the node is not ready, keeps serving for the configured `drain_wait`,
     /// transfers leaderships while the SQL sessions end, finishes the requests in flight, then flushes and closes the
     /// store.
     ///
@@ -422,10 +412,7 @@ impl Node {
         }
         self.servers.stop().await;
         self.stop_lifecycle.cancel();
-        let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
-        self.peers.close().await;
-        OptionFuture::from(self.peers.traces().cloned().map(Traces::shut_down)).await;
-        result
+        finish_shutdown(self.lifecycle, &self.peers).await
     }
 }
 
@@ -522,14 +509,14 @@ impl Lifecycle {
         opened: Opened,
         init_requests: InitRequests,
         progress: &watch::Sender<Progress>,
-        mut fenced: watch::Receiver<Option<String>>,
+        fenced: watch::Receiver<Option<String>>,
         stop: CancellationToken,
     ) -> Result<(), NodeError> {
         let (dir, init_reply) = match opened {
             Opened::Store(dir) => (dir, None),
             Opened::Fresh(fresh) => {
                 let Lifecycle { config, contact, directory, init_handler, peers, .. } = self;
-                let member = become_member(&fresh, contact, &config.join, peers, init_handler, init_requests);
+                let member = become_member(&fresh, contact, &config.gateway.join, peers, init_handler, init_requests);
                 let (membership, init) = tokio::select! {
                     member = member => member.map_err(NodeError::Removed)?,
                     () = stop.cancelled() => return Ok(()),
@@ -558,17 +545,16 @@ impl Lifecycle {
         let plan = OptionFuture::from(member.cluster.recovery().map(|recovery| recovery.last_applied_plan())).await;
         let engine = self.sql_server.start_engine(&member.cluster, &self.peers, plan.flatten());
         let job_runtime = self.job_thread.handle().clone();
-        let memory = self.config.memory.total;
+        let memory = self.config.gateway.memory.total;
         let (system, placement) = (member.cluster.system(), member.cluster.placement());
         let backups = NodeBackups::new(cluster, system, placement, &engine, &self.peers, memory, job_runtime);
         member.run_jobs(&engine, &backups.service, &self.job_thread);
         let is_draining = member.cluster.lifecycle().watch_draining();
-        member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.drain_wait));
+        member.spawn(Arc::clone(&self.sql_server).follow_drain(is_draining, self.config.gateway.drain_wait));
         let store = Some(member.store.store());
-        let etcd = self.etcd.start(&member.router, &self.peers, store, &self.config.memory, &mut member.tasks);
+        let etcd = self.etcd.start(&member.router, &self.peers, store, &self.config.gateway.memory, &mut member.tasks);
         self.context.set_components(Some(&member.store), &member.router, &member.cluster, engine, etcd, Some(backups));
         progress.send_replace(Progress::Member(cluster));
-        let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let restart = OptionFuture::from(member.cluster.recovery().map(|recovery| recovery.restart_requested()));
         let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
@@ -578,7 +564,7 @@ impl Lifecycle {
                 stop.cancelled().await;
                 Err(NodeError::Restart)
             }
-            reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
+            error = wait_until_fenced(fenced) => Err(error),
             error = first_panic(&mut member.tasks) => Err(error),
             removed = self.directory.wait_for_removal(member.store.store()) => {
                 tracing::info!("node was removed from the cluster; finishing the requests in flight");
@@ -603,6 +589,20 @@ async fn first_panic(tasks: &mut JoinSet<()>) -> NodeError {
         }
     }
     std::future::pending().await
+}
+
+/// Waits until a peer fences this process. `fenced` comes from [`new_peers`].
+async fn wait_until_fenced(mut fenced: watch::Receiver<Option<String>>) -> NodeError {
+    let reason = fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+    NodeError::Fenced(reason.unwrap_or_default())
+}
+
+/// Returns the result of the cancelled `lifecycle` task, after closing the peer connections and the export of traces.
+async fn finish_shutdown(lifecycle: JoinHandle<Result<(), NodeError>>, peers: &Arc<Peers>) -> Result<(), NodeError> {
+    let result = lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
+    peers.close().await;
+    OptionFuture::from(peers.traces().cloned().map(Traces::shut_down)).await;
+    result
 }
 
 fn thread_error(error: io::Error) -> NodeError {
@@ -642,16 +642,12 @@ fn new_peers(
     (peers, fenced)
 }
 
-fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<SocketAddr>) -> Contact {
-    let advertise =
-        |advertised: &Option<String>, bound: SocketAddr| advertised.clone().unwrap_or_else(|| bound.to_string());
+fn contact(config: &NodeConfig, addresses: Addresses, peer: SocketAddr) -> Contact {
+    let contact = gateway::contact(&config.gateway, addresses);
     Contact {
-        client_address: advertise(&config.advertise, client),
-        peer_address: advertise(&config.peer_advertise, peer),
-        // The field is mandatory, so a node without an HTTP server advertises its client port instead.
-        http_address: advertise(&config.http_advertise, http.unwrap_or(client)),
-        locality: config.locality.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        peer_address: config.peer_advertise.clone().unwrap_or_else(|| peer.to_string()),
+        http_address: config.http_advertise.clone().unwrap_or(contact.http_address),
         versions: config.versions,
+        ..contact
     }
 }

@@ -15,13 +15,13 @@ use tonic::service::Routes;
 use super::NodeError;
 use super::context::NodeState;
 use crate::auth::{AllowedHosts, Authenticator};
-use crate::config::EtcdPortConfig;
+use crate::config::GatewayConfig;
 use crate::console::Console;
 use crate::etcd::{self, EtcdListener, EtcdPort, EtcdPorts};
-use crate::listener::{Listener, Port, Sockets};
+use crate::listener::{FileBudget, Listener, Port, Sockets};
 use crate::observability::http;
 use crate::pg;
-use crate::rpc::{self, AdmissionConfig, Buffers, NodeContext};
+use crate::rpc::{self, Buffers, NodeContext};
 
 /// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +42,14 @@ pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Resu
     sockets.bind(port, address).await.map_err(failed)
 }
 
+/// The bound addresses of the ports for clients, HTTP and SQL.
+#[derive(Clone, Copy)]
+pub(super) struct Addresses {
+    pub(super) client: SocketAddr,
+    pub(super) http: Option<SocketAddr>,
+    pub(super) sql: Option<SocketAddr>,
+}
+
 /// The ports for clients, HTTP, SQL and etcd, bound but not served yet.
 pub(super) struct Listeners {
     client: Listener,
@@ -52,58 +60,50 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
+    /// Loads the certificates, and binds the ports of `config`.
     pub(super) async fn bind(
-        sockets: &Sockets,
-        client: &str,
-        http: Option<&str>,
-        sql: Option<&str>,
+        config: &GatewayConfig,
+        files: FileBudget,
         http_hosts: AllowedHosts,
-    ) -> Result<Self, NodeError> {
-        let client = listen(sockets, Port::Client, client).await?;
-        let http = OptionFuture::from(http.map(|address| listen(sockets, Port::Http, address))).await.transpose()?;
-        let sql = OptionFuture::from(sql.map(|address| listen(sockets, Port::Sql, address))).await.transpose()?;
-        Ok(Self { client, http, http_hosts, sql, etcd: Vec::new() })
-    }
-
-    /// Binds the etcd ports, and returns their advertised addresses. `advertise` is that of the client port.
-    pub(super) async fn bind_etcd(
-        &mut self,
-        sockets: &Sockets,
-        ports: &[EtcdPortConfig],
-        advertise: &str,
-    ) -> Result<Vec<String>, NodeError> {
-        for port in ports {
-            let listener = listen(sockets, Port::Etcd, &port.listen).await?;
-            self.etcd.push(EtcdListener::new(port, listener, advertise, sockets.is_secure()));
+    ) -> Result<(Self, Sockets), NodeError> {
+        let files = files.within_memory(config.memory.total, config.connections);
+        let sockets = Sockets::open(config.certs_dir.clone(), config.connections, files).await?;
+        let client = listen(&sockets, Port::Client, &config.listen).await?;
+        let (http, sql) = (config.http.as_deref(), config.sql_listen.as_deref());
+        let http = OptionFuture::from(http.map(|address| listen(&sockets, Port::Http, address))).await.transpose()?;
+        let sql = OptionFuture::from(sql.map(|address| listen(&sockets, Port::Sql, address))).await.transpose()?;
+        let (advertise, mut etcd) = (config.advertise.as_ref().unwrap_or(&config.listen), Vec::new());
+        for port in &config.etcd {
+            let listener = listen(&sockets, Port::Etcd, &port.listen).await?;
+            etcd.push(EtcdListener::new(port, listener, advertise, sockets.is_secure()));
         }
-        Ok(self.etcd.iter().map(|port| port.advertised.clone()).collect())
+        Ok((Self { client, http, http_hosts, sql, etcd }, sockets))
     }
 
-    pub(super) fn sql_address(&self) -> Option<SocketAddr> {
-        self.sql.as_ref().map(Listener::address)
+    pub(super) fn etcd_advertised(&self) -> impl Iterator<Item = &String> {
+        self.etcd.iter().map(|port| &port.advertised)
     }
 
-    /// Returns the bound addresses of the client port and the HTTP port.
-    pub(super) fn addresses(&self) -> (SocketAddr, Option<SocketAddr>) {
-        (self.client.address(), self.http.as_ref().map(Listener::address))
+    pub(super) fn addresses(&self) -> Addresses {
+        let (http, sql) = (self.http.as_ref().map(Listener::address), self.sql.as_ref().map(Listener::address));
+        Addresses { client: self.client.address(), http, sql }
     }
 
     /// Starts serving. Also returns the services to which other processes forward requests, for a node's peer port.
     pub(super) async fn serve(
         self,
         state: Arc<NodeState>,
-        admission: AdmissionConfig,
+        config: &GatewayConfig,
         sql_server: &Arc<pg::Server>,
         metrics: Option<PrometheusHandle>,
-        profiling: bool,
     ) -> Result<(Servers, Routes), NodeError> {
         let stop = CancellationToken::new();
         let context: Arc<dyn NodeContext> = Arc::<NodeState>::clone(&state);
-        let endpoints = endpoints(Arc::clone(&context), Arc::clone(sql_server), metrics, profiling);
+        let endpoints = endpoints(Arc::clone(&context), Arc::clone(sql_server), metrics, config.profiling);
         let metrics_source = endpoints.clone();
         let render_metrics = Box::new(move || metrics_source.render_metrics());
         let rpc::Services { clients, buffers, forwarded, shared } =
-            rpc::services(Arc::clone(&context), admission, render_metrics, stop.clone()).await?;
+            rpc::services(Arc::clone(&context), config.admission, render_metrics, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
         let grpc = rpc::serve(dispatch, self.client, buffers.clone(), stop.clone().cancelled_owned());
         let mut tasks = vec![tokio::spawn(grpc), tokio::spawn(probe_majority(Arc::clone(&state), stop.clone()))];

@@ -62,7 +62,7 @@ pub async fn wait_until_ready(node: &Node) -> bool {
 /// Returns the instructions for connecting to `node`. `program` is the name by which the user ran this binary.
 #[must_use]
 pub fn instructions(node: &Node, config: &NodeConfig, program: &Path) -> String {
-    let (scheme, security) = match &config.certs_dir {
+    let (scheme, security) = match &config.gateway.certs_dir {
         Some(dir) => ("https", format!("--certs-dir {}", quote(dir))),
         None => ("http", "--insecure".to_owned()),
     };
@@ -70,7 +70,7 @@ pub fn instructions(node: &Node, config: &NodeConfig, program: &Path) -> String 
     let mut rows = Vec::new();
     if let Some(sql) = node.sql_address().map(connectable) {
         rows.push(("SQL shell", format!("{program} sql {security} --host {sql}")));
-        if config.certs_dir.is_none() {
+        if config.gateway.certs_dir.is_none() {
             rows.push(("SQL URL", format!("postgresql://root@{sql}/flotilla?sslmode=disable")));
         }
     }

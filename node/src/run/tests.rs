@@ -37,8 +37,9 @@ async fn panic_in_a_background_task_stops_the_node() {
 async fn heartbeats_continue_while_the_runtime_that_serves_clients_is_blocked() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let first = member(&dirs[0]).await;
-    let join = vec![first.peer_address().to_string()];
-    let second = Node::start(NodeConfig { join, ..NodeConfig::local(dirs[1].path().to_owned()) }, None).await.unwrap();
+    let mut config = NodeConfig::local(dirs[1].path().to_owned());
+    config.gateway.join = vec![first.peer_address().to_string()];
+    let second = Node::start(config, None).await.unwrap();
     while first.peers.reachable().is_empty() || second.peers.reachable().is_empty() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -58,7 +59,8 @@ async fn heartbeats_continue_while_the_runtime_that_serves_clients_is_blocked() 
 #[tokio::test]
 async fn node_is_not_ready_while_its_sql_threads_are_blocked() {
     let dir = tempfile::tempdir().unwrap();
-    let config = NodeConfig { sql_listen: Some("127.0.0.1:0".to_owned()), ..NodeConfig::local(dir.path().to_owned()) };
+    let mut config = NodeConfig::local(dir.path().to_owned());
+    config.gateway.sql_listen = Some("127.0.0.1:0".to_owned());
     let node = Node::start(config, None).await.unwrap();
     let wait_until_stalled_is = async |expected: bool| {
         let started = std::time::Instant::now();
@@ -106,9 +108,9 @@ async fn sql_client(node: &Node) -> Result<tokio_postgres::Client, tokio_postgre
 async fn only_large_scans_wait_while_the_background_threads_are_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
-    config.sql_listen = Some("127.0.0.1:0".to_owned());
+    config.gateway.sql_listen = Some("127.0.0.1:0".to_owned());
     // A slow machine must cause neither timeouts nor rejections.
-    (config.admission.timeout, config.admission.adaptive_limit) = (4 * TIMEOUT, false);
+    (config.gateway.admission.timeout, config.gateway.admission.adaptive_limit) = (4 * TIMEOUT, false);
     config.liveness =
         flotilla_range::liveness::LivenessConfig::with_one_pace(Duration::from_secs(10), Duration::from_millis(800));
     let bulk_threads = config.read_pool.scan_threads.get();

@@ -75,7 +75,7 @@ async fn conflict_names_no_key_outside_the_grants() {
 async fn forwarded_request_keeps_its_user_and_hints_stay_within_grants() {
     let cluster = SecureNode::start(|_| {}).await;
     let first = cluster.server.node.peer_address().to_string();
-    let second = cluster.certs.start(|config| config.join = vec![first]).await;
+    let second = cluster.certs.start(|config| config.gateway.join = vec![first]).await;
     crate::test_node::wait_for_membership(&second.node).await;
     cluster.user("alice", &[(Access::Read, super::span("b", "d"))]).await;
     cluster.user("boss", &[]).await;

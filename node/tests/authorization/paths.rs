@@ -184,7 +184,7 @@ async fn https_get(cluster: &SecureNode, user: Option<&str>, headers: &str, path
 
 #[tokio::test]
 async fn http_paths_need_their_roles() {
-    let cluster = SecureNode::start(|config| config.profiling = true).await;
+    let cluster = SecureNode::start(|config| config.gateway.profiling = true).await;
     cluster.user("app", &[(Access::ReadWrite, Span::all())]).await;
     // The handlers respond with 404, because this process records no metrics, and with 400 for the duration.
     let paths = ["/healthz", "/metrics", "/debug/pprof/profile?seconds=0"];

@@ -51,7 +51,7 @@ async fn invalid_arguments_are_rejected() {
 #[tokio::test]
 async fn waits_and_keepalives_have_their_own_limits() {
     let (mut server, node) =
-        start(|config| (config.admission.in_flight_max, config.admission.watchers_max) = (2, 2)).await;
+        start(|config| (config.gateway.admission.in_flight_max, config.gateway.admission.watchers_max) = (2, 2)).await;
     let (holder, waiter) = (session(&node).await, session(&node).await);
     acquire(&node, "l", &holder).await;
     let watch = ok!(node, Watches.watch, WatchRequest {});
@@ -73,7 +73,7 @@ async fn waits_and_keepalives_have_their_own_limits() {
 
 #[tokio::test]
 async fn waits_outlast_the_default_timeout_but_not_that_of_the_client() {
-    let (server, node) = start(|config| config.admission.timeout = Duration::from_secs(8)).await;
+    let (server, node) = start(|config| config.gateway.admission.timeout = Duration::from_secs(8)).await;
     let mut watch = ok!(node, Watches.watch, WatchRequest { progress_interval_ms: 100 });
     let claim = tokio::spawn(rpc!(node, Queues.claim, ClaimRequest { queue: "q".into(), wait_ms: LONG }));
     let mut brief = tonic::Request::new(v1::ClaimRequest { queue: "q".into(), wait_ms: LONG, ..Default::default() });

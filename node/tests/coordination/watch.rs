@@ -81,9 +81,10 @@ async fn watchers_that_never_read_delay_no_write_and_are_ended() {
         recorder.handle().render().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
     };
     let (server, node) = start(|config| {
-        config.admission.limits.request_bytes = 1 << 20;
-        (config.admission.in_flight_bytes_max, config.admission.stall_timeout) = (LIMIT, Duration::from_secs(2));
-        config.memory.watches = 8 << 20;
+        config.gateway.admission.limits.request_bytes = 1 << 20;
+        (config.gateway.admission.in_flight_bytes_max, config.gateway.admission.stall_timeout) =
+            (LIMIT, Duration::from_secs(2));
+        config.gateway.memory.watches = 8 << 20;
     })
     .await;
     let endpoint = Endpoint::from_shared(format!("http://{}", server.node.client_address())).unwrap();
@@ -119,7 +120,11 @@ async fn watchers_that_never_read_delay_no_write_and_are_ended() {
 async fn cursor_below_the_gc_threshold_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let gc = GcConfig { interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
-    let config = |clock_skew_ms| NodeConfig { gc, clock_skew_ms, ..stall_tolerant_config(dir.path().to_owned()) };
+    let config = |clock_skew_ms| {
+        let mut config = NodeConfig { gc, ..stall_tolerant_config(dir.path().to_owned()) };
+        config.gateway.clock_skew_ms = clock_skew_ms;
+        config
+    };
     let server = start_node(config(0)).await;
     server.init_with(&[("gc.ttl", "4m")]).await.unwrap();
     let (node, key) = (connect(server.client_address()), text("a key of a usual length"));

@@ -13,7 +13,7 @@ use crate::test_node::process::flotilla;
 use crate::test_node::{TestNode, eventually, single_node_client, start_initialized};
 
 async fn start() -> TestNode {
-    start_initialized(|config| config.etcd = vec![port("source"), port("target")]).await
+    start_initialized(|config| config.gateway.etcd = vec![port("source"), port("target")]).await
 }
 
 fn address(server: &TestNode, keyspace: &str) -> SocketAddr {

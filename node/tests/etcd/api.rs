@@ -13,7 +13,7 @@ use crate::test_node::{Cluster, TIMEOUT, eventually, get, ready_gateway, soon, s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_and_a_gateway_serve_one_keyspace() {
-    let cluster = Cluster::of_three_with(|config| config.etcd = vec![port("default")]).await;
+    let cluster = Cluster::of_three_with(|config| config.gateway.etcd = vec![port("default")]).await;
     let join = vec![cluster.running[&1].peer_address().to_string()];
     let gateway = ready_gateway(GatewayConfig { etcd: vec![port("default")], ..GatewayConfig::local(join) }).await;
     let mut clients = vec![connect(gateway.etcd_addresses()[0].1).await];
@@ -83,7 +83,7 @@ async fn leases_locks_and_elections_work(mut one: Client, mut other: Client) {
 
 #[tokio::test]
 async fn errors_say_what_to_do_or_match_those_of_etcd() {
-    let server = start(|config| config.etcd = vec![port("default")]).await;
+    let server = start(|config| config.gateway.etcd = vec![port("default")]).await;
     let address = server.node.etcd_addresses()[0].1;
     let mut client = Client::connect([address.to_string()], None).await.unwrap();
     assert_fails(client.get("key", None).await, Code::Unavailable, "flotilla init");
@@ -111,8 +111,8 @@ async fn errors_say_what_to_do_or_match_those_of_etcd() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watcher_that_stops_reading_delays_nobody_and_misses_nothing() {
     let server = start_initialized(|config| {
-        config.etcd = vec![port("default")];
-        config.admission.stall_timeout = 2 * TIMEOUT;
+        config.gateway.etcd = vec![port("default")];
+        config.gateway.admission.stall_timeout = 2 * TIMEOUT;
     })
     .await;
     let address = server.node.etcd_addresses()[0].1;

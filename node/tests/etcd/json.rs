@@ -73,7 +73,7 @@ impl Http {
 
 #[tokio::test]
 async fn json_shares_the_port_and_the_keys_with_grpc() {
-    let server = start_initialized(|config| config.etcd = vec![port("default")]).await;
+    let server = start_initialized(|config| config.gateway.etcd = vec![port("default")]).await;
     let address = server.node.etcd_addresses()[0].1;
     let (mut grpc, mut http) = (connect(address).await, Http::open(address).await);
     let health = async || {
@@ -113,7 +113,7 @@ async fn json_shares_the_port_and_the_keys_with_grpc() {
 
 #[tokio::test]
 async fn a_client_that_disconnects_stops_waiting_for_its_lock() {
-    let server = start_initialized(|config| config.etcd = vec![port("default")]).await;
+    let server = start_initialized(|config| config.gateway.etcd = vec![port("default")]).await;
     let address = server.node.etcd_addresses()[0].1;
     let (grpc, mut holder, mut waiter) = (connect(address).await, Http::open(address).await, Http::open(address).await);
     for lease in [1, 2] {

@@ -15,7 +15,7 @@ const DENIED: &str = "etcdserver: permission denied";
 
 /// Starts a node with the keyspaces `a` and `b`, and the user `alice`, who may read and write `app/` in `a`.
 async fn start() -> SecureNode {
-    let cluster = SecureNode::start(|config| config.etcd = vec![port("a"), port("b")]).await;
+    let cluster = SecureNode::start(|config| config.gateway.etcd = vec![port("a"), port("b")]).await;
     cluster.user("alice", &[]).await;
     AuthClient::new(cluster.channel(Some("root")).await).grant(grant("alice", "app/")).await.unwrap();
     for keyspace in ["a", "b"] {

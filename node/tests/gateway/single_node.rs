@@ -60,7 +60,7 @@ async fn gateways_shield_a_secure_node_from_connections_crashes_and_bad_clocks()
     let (certs, peer_port, client_port) = (Certs::create(), Proxy::start().await, Proxy::start().await);
     let advertise = |config: &mut flotilla_node::config::NodeConfig| {
         config.peer_advertise = Some(peer_port.address.to_string());
-        config.advertise = Some(client_port.address.to_string());
+        config.gateway.advertise = Some(client_port.address.to_string());
     };
     let node = certs.start(advertise).await;
     peer_port.target.set(node.node.peer_address()).unwrap();

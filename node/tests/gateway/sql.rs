@@ -95,7 +95,7 @@ async fn sql_works_across_nodes_and_gateways() {
     let second = certs
         .start(|config| {
             enable_sql(config);
-            (config.join, config.sql_drain_timeout) = (join.clone(), HOUR);
+            (config.gateway.join, config.gateway.sql_drain_timeout) = (join.clone(), HOUR);
         })
         .await;
     eventually("the second node", async || second.node.not_ready().is_none().then_some(())).await;

@@ -104,7 +104,7 @@ async fn invalid_requests_are_rejected_with_reasons() {
     assert!(status.cluster_id.is_empty());
     server.node.stop().await.unwrap();
 
-    let mut server = start_initialized(|config| config.admission.limits.value_bytes = 1 << 20).await;
+    let mut server = start_initialized(|config| config.gateway.admission.limits.value_bytes = 1 << 20).await;
     assert_eq!(reason(&server.admin.init(v1::InitRequest::default()).await.unwrap_err()), Reason::AlreadyInitialized);
     let long = "k".repeat((16 << 10) + 1);
     assert_eq!(reason(&server.kv.get(get(&long)).await.unwrap_err()), Reason::TooLarge);
@@ -146,7 +146,7 @@ async fn invalid_requests_are_rejected_with_reasons() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overloaded_node_returns_retry_delay_and_deadlines_are_enforced() {
-    let mut server = start_initialized(|config| config.admission.in_flight_max = 1).await;
+    let mut server = start_initialized(|config| config.gateway.admission.in_flight_max = 1).await;
     for n in 0..12 {
         server.kv.put(put(&format!("{n}"), &"v".repeat(900 << 10))).await.unwrap();
     }
@@ -178,7 +178,7 @@ async fn health_endpoints_report_whether_node_serves() {
     assert!(http_get(http, "/debug/pprof/profile").await.contains("404"), "profiling is off by default");
     server.node.stop().await.unwrap();
 
-    let fresh = start(|config| config.profiling = true).await;
+    let fresh = start(|config| config.gateway.profiling = true).await;
     let http = fresh.node.http_address().unwrap();
     assert!(http_get(http, "/debug/pprof/profile?seconds=0").await.contains("400"));
     assert!(http_get(http, "/healthz").await.contains(" 200 "), "the process is alive before init");

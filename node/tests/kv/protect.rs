@@ -27,8 +27,8 @@ struct TestNode {
 impl TestNode {
     async fn start(dir: &Path, ahead: Duration) -> Self {
         let gc = GcConfig { interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
-        let clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
-        let config = NodeConfig { gc, clock_skew_ms, ..stall_tolerant_config(dir.join("store")) };
+        let mut config = NodeConfig { gc, ..stall_tolerant_config(dir.join("store")) };
+        config.gateway.clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
         let node = start_node(config).await;
         let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
         Self { node, kv: KvClient::new(channel.clone()), admin: AdminClient::new(channel) }

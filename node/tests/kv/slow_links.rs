@@ -61,7 +61,7 @@ async fn completes(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_transfers_last_as_long_as_they_make_progress() {
-    let server = start_initialized(|config| config.admission.timeout = REQUEST_TIMEOUT).await;
+    let server = start_initialized(|config| config.gateway.admission.timeout = REQUEST_TIMEOUT).await;
     let direct = load(&server).await;
     let plain_scan = async {
         let link = client_link(&server).await;

@@ -34,8 +34,9 @@ impl Fixture {
     /// The test's runtime must have one thread, which has the recorder of `metrics`.
     async fn start(metrics: PrometheusHandle, stall_timeout: Duration) -> Self {
         let server = start_initialized(|config| {
-            config.admission.limits.request_bytes = 2 * MIB;
-            (config.admission.in_flight_bytes_max, config.admission.stall_timeout) = (LIMIT, stall_timeout);
+            config.gateway.admission.limits.request_bytes = 2 * MIB;
+            (config.gateway.admission.in_flight_bytes_max, config.gateway.admission.stall_timeout) =
+                (LIMIT, stall_timeout);
         })
         .await;
         let client = single_node_client(&server.node).await;

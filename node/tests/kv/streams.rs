@@ -87,7 +87,7 @@ async fn lock(server: &mut TestNode, key: &str) -> (mpsc::Sender<v1::TxnRequest>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_operation_gets_result_and_invalid_ones_fail_alone() {
-    let mut server = start_initialized(|config| config.admission.limits.value_bytes = 1 << 20).await;
+    let mut server = start_initialized(|config| config.gateway.admission.limits.value_bytes = 1 << 20).await;
     let mut stream = TestStream::begin(&mut server).await;
     stream.send(1, [Operation::Put(put("a", "1"))]).await;
     assert!(matches!(stream.receive(1).await[&1], Reply::Put(v1::PutResponse { timestamp: Some(_) })));
@@ -149,7 +149,7 @@ async fn blocked_operation_times_out_without_blocking_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overloaded_node_rejects_operations_but_keeps_stream() {
-    let mut server = start_initialized(|config| config.admission.in_flight_max = 3).await;
+    let mut server = start_initialized(|config| config.gateway.admission.in_flight_max = 3).await;
     let (sender, _steps) = lock(&mut server, "a").await;
     let mut stream = TestStream::begin(&mut server).await;
     stream.send(0, (0..5).map(|_| Operation::Put(put("a", "1")))).await;
@@ -184,7 +184,7 @@ async fn assert_none_rejected(server: &mut TestNode, puts: usize, rest: &[Operat
 /// have to reject operations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_stream_applies_backpressure_instead_of_rejecting() {
-    let mut server = start_initialized(|config| config.admission.in_flight_max = Budget::limit_for(1025)).await;
+    let mut server = start_initialized(|config| config.gateway.admission.in_flight_max = Budget::limit_for(1025)).await;
     let mut rest = vec![Operation::Get(get("b")); 100];
     rest.insert(0, Operation::Put(put("a", "2")));
     assert_none_rejected(&mut server, 1023, &rest).await;
@@ -239,7 +239,7 @@ async fn non_leader_returns_leader_hint() {
     let mut server = start_initialized(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
-    config.join = vec![server.node.peer_address().to_string()];
+    config.gateway.join = vec![server.node.peer_address().to_string()];
     let other = start_node(config).await;
     wait_for_membership(&other).await;
     let first = server.node.client_address().to_string();

@@ -22,7 +22,7 @@ async fn start_with_splits() -> TestNode {
 }
 
 async fn start_with_txn_config(txn: TxnConfig) -> TestNode {
-    let mut server = test_node::start_initialized(|config| config.txn = txn).await;
+    let mut server = test_node::start_initialized(|config| config.gateway.txn = txn).await;
     for split_key in ["c", "e", "g"] {
         server
             .admin
@@ -548,8 +548,8 @@ async fn many_pipelined_steps_do_not_close_shared_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn transactional_writes_reserve_memory_but_are_not_rejected_for_it() {
     let mut server = test_node::start_initialized(|config| {
-        config.admission.limits.request_bytes = 64 << 10;
-        config.admission.in_flight_bytes_max = 64 << 10;
+        config.gateway.admission.limits.request_bytes = 64 << 10;
+        config.gateway.admission.in_flight_bytes_max = 64 << 10;
     })
     .await;
     // Only one such write fits into the write memory.

@@ -97,7 +97,8 @@ async fn each_port_accepts_only_valid_certificates_of_its_ca() {
     }
 
     let store = tempfile::tempdir().unwrap();
-    let config = NodeConfig { certs_dir: own("expired"), ..NodeConfig::local(store.path().to_owned()) };
+    let mut config = NodeConfig::local(store.path().to_owned());
+    config.gateway.certs_dir = own("expired");
     let error = try_start_node(config, None).await.err().unwrap();
     assert!(error.exit_code() == 2 && error.to_string().contains("expired"), "{error}");
     server.node.stop().await.unwrap();
@@ -157,7 +158,7 @@ async fn cluster_replicates_and_replaces_its_cas_without_a_restart() {
     let mut servers = vec![certs.start_initialized(|_| {}).await];
     let join = servers[0].node.peer_address().to_string();
     for _ in 0..2 {
-        let server = certs.start(|config| config.join = vec![join.clone()]).await;
+        let server = certs.start(|config| config.gateway.join = vec![join.clone()]).await;
         wait_for_membership(&server.node).await;
         servers.push(server);
     }
@@ -231,7 +232,8 @@ async fn node_is_not_ready_while_a_peer_rejects_its_certificate_as_revoked() {
     let (first, own) = (certs.start_initialized(|_| {}).await, certs.dir.join("second"));
     certs.issue_node(&own, Validity::from_now(LIFETIME));
     let join = vec![first.node.peer_address().to_string()];
-    let second = certs.start(|config| (config.certs_dir, config.join) = (Some(own.clone()), join)).await;
+    let second =
+        certs.start(|config| (config.gateway.certs_dir, config.gateway.join) = (Some(own.clone()), join)).await;
     wait_for_membership(&second.node).await;
 
     // Only the first node gets the list.

@@ -33,7 +33,7 @@ const BEGINNINGS: [&[u8]; 8] = [
 ];
 
 fn impatient(config: &mut NodeConfig) {
-    config.connections.handshake_timeout = Duration::from_millis(500);
+    config.gateway.connections.handshake_timeout = Duration::from_millis(500);
 }
 
 /// Sends each beginning to each port, on a bare socket and, if there are certificates, after a TLS handshake.

@@ -19,9 +19,10 @@ async fn failed_init(host: SocketAddr) -> String {
 async fn init_waits_for_the_nodes_and_creates_one_cluster() {
     let [clients, peers] = [(); 2].map(|()| [ports::reserve(), ports::reserve()]);
     let start = async |n: usize, dir: &Path| {
-        let (listen, peer_listen) = (clients[n].to_string(), peers[n].to_string());
-        let join = peers.iter().map(ToString::to_string).collect();
-        start_node(NodeConfig { listen, peer_listen, join, ..NodeConfig::local(dir.to_owned()) }).await
+        let mut config = NodeConfig::local(dir.to_owned());
+        (config.gateway.listen, config.peer_listen) = (clients[n].to_string(), peers[n].to_string());
+        config.gateway.join = peers.iter().map(ToString::to_string).collect();
+        start_node(config).await
     };
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let first = start(0, dirs[0].path()).await;

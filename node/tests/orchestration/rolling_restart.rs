@@ -148,7 +148,8 @@ fn stopping_node_is_not_ready_but_serves_during_the_drain_wait() {
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let config = NodeConfig { drain_wait: Duration::from_secs(3600), ..NodeConfig::local(dir.path().to_owned()) };
+        let mut config = NodeConfig::local(dir.path().to_owned());
+        config.gateway.drain_wait = Duration::from_secs(3600);
         let node = start_node(config).await;
         node.init().await.unwrap();
         let (address, client) = (node.client_address(), single_node_client(&node).await);

@@ -32,7 +32,8 @@ async fn flotilla(node: &Node, line: &str) -> Result<(Outcome, String), Failure>
 /// Starts the nodes 1, 2, … in the datacenters `dc=1`, `dc=2`, …, and waits until placement has settled.
 async fn settled_cluster(count: u64, settings: &[(&str, &str)]) -> Cluster {
     let builder = Cluster::builder(count).settings(settings);
-    let cluster = builder.configure(|id, config| config.locality = format!("dc={id}").parse().unwrap()).start().await;
+    let cluster =
+        builder.configure(|id, config| config.gateway.locality = format!("dc={id}").parse().unwrap()).start().await;
     let is_complete = |status: &Value| column(&status["nodes"], "state") == vec![json!("up"); count as usize];
     cluster.status_when("all nodes to be up", |status| is_complete(status) && status["settled"] == true).await;
     cluster
@@ -141,7 +142,7 @@ async fn ranges_merge_on_request_and_when_their_splits_end() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn system_ranges_and_policies_get_read_leases_in_their_regions() {
     let locality = |id| format!("region={id}").parse().unwrap();
-    let cluster = Cluster::builder(3).configure(move |id, config| config.locality = locality(id)).start().await;
+    let cluster = Cluster::builder(3).configure(move |id, config| config.gateway.locality = locality(id)).start().await;
     cluster.status_when("all nodes to be up", |status| column(&status["nodes"], "state") == ["up"; 3]).await;
     let policy = cluster.rows("policy set --prefix rates/ --read-leases region=1 --read-leases region=3").await;
     assert_eq!(policy[0]["read_leases"], json!(["region=1", "region=3"]));

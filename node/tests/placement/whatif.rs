@@ -21,7 +21,7 @@ fn plan(arguments: &[&str]) -> Output {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_predicts_the_loss_of_datacenters() {
     let locality = |id: u64| ["dc=a", "dc=b", "dc=c"][id as usize - 1].parse().unwrap();
-    let cluster = Cluster::builder(3).configure(|id, config| config.locality = locality(id)).start().await;
+    let cluster = Cluster::builder(3).configure(|id, config| config.gateway.locality = locality(id)).start().await;
     // At least two of the nodes must forward the request to the driver.
     for node in cluster.running.values() {
         let client = single_node_client(node).await;

@@ -29,7 +29,7 @@ async fn system_of(node: &Node) -> System {
 }
 
 async fn join(first: &TestNode) -> TestNode {
-    let second = start(|config| config.join = vec![first.node.peer_address().to_string()]).await;
+    let second = start(|config| config.gateway.join = vec![first.node.peer_address().to_string()]).await;
     system_of(&second.node).await;
     second
 }

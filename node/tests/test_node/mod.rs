@@ -71,9 +71,9 @@ pub fn try_start_node(
     mut config: NodeConfig,
     metrics: Option<PrometheusHandle>,
 ) -> BoxFuture<'static, Result<Node, NodeError>> {
-    let etcd = config.etcd.iter_mut().map(|port| &mut port.listen);
-    let optional = config.http.iter_mut().chain(&mut config.sql_listen).chain(etcd);
-    ports::assign(optional.chain([&mut config.listen, &mut config.peer_listen]));
+    let etcd = config.gateway.etcd.iter_mut().map(|port| &mut port.listen);
+    let optional = config.gateway.http.iter_mut().chain(&mut config.gateway.sql_listen).chain(etcd);
+    ports::assign(optional.chain([&mut config.gateway.listen, &mut config.peer_listen]));
     wait_until_unlocked(&config.store);
     Node::start(config, metrics)
 }
@@ -124,7 +124,7 @@ pub async fn ready_gateway(config: GatewayConfig) -> Gateway {
 }
 
 pub fn enable_sql(config: &mut NodeConfig) {
-    config.sql_listen = Some(ports::ANY_PORT.to_owned());
+    config.gateway.sql_listen = Some(ports::ANY_PORT.to_owned());
 }
 
 pub struct TestNode {
@@ -141,7 +141,7 @@ pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
     config.liveness =
         flotilla_range::liveness::LivenessConfig::with_one_pace(Duration::from_secs(10), Duration::from_millis(800));
-    config.admission.adaptive_limit = false;
+    config.gateway.admission.adaptive_limit = false;
     config
 }
 

@@ -88,8 +88,8 @@ impl Cluster {
     /// Returns a configuration with which node `id` gets new ports and joins the running nodes.
     pub fn config(&self, id: u64) -> NodeConfig {
         let mut config = NodeConfig::local(self.dirs[id as usize - 1].path().to_owned());
-        config.join = self.running.values().map(|node| node.peer_address().to_string()).collect();
-        config.certs_dir.clone_from(&self.certs_dir);
+        config.gateway.join = self.running.values().map(|node| node.peer_address().to_string()).collect();
+        config.gateway.certs_dir.clone_from(&self.certs_dir);
         config
     }
 

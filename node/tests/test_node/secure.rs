@@ -97,7 +97,7 @@ impl Certs {
     /// Starts a node with these certificates. Its `kv` and `admin` clients act as `root`.
     pub async fn start(&self, change: impl FnOnce(&mut NodeConfig)) -> TestNode {
         let configure = |config: &mut NodeConfig| {
-            config.certs_dir = Some(self.dir.clone());
+            config.gateway.certs_dir = Some(self.dir.clone());
             change(config);
         };
         let mut server = super::start(configure).await;

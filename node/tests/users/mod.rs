@@ -44,7 +44,7 @@ fn rejection<T>(result: Result<T, Error>) -> Option<Reason> {
 async fn users_log_in_on_every_node() {
     let certs = Certs::create();
     let first = certs.start_initialized(|_| {}).await;
-    let second = certs.start(|config| config.join = vec![first.node.peer_address().to_string()]).await;
+    let second = certs.start(|config| config.gateway.join = vec![first.node.peer_address().to_string()]).await;
     wait_for_membership(&second.node).await;
     let mut options = Options::secure(&certs.dir, "root");
     options.discovery = Discovery::Never;
