@@ -1,4 +1,4 @@
-//! The bodies of the fuzz targets of this crate (docs/design/testing.md, "Fuzzing").
+//! The bodies of the fuzz targets of the SQL crates (docs/design/testing.md, "Fuzzing").
 
 pub use flotilla_sql_exec::exec::copy::fuzz as copy_data;
 pub use flotilla_sql_planner::fuzz as sql_text;
