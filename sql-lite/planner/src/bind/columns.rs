@@ -294,21 +294,3 @@ pub(super) fn compute(input: Plan, exprs: Vec<(Var, Expr)>) -> Plan {
 pub(super) fn free_vars<'a>(exprs: impl IntoIterator<Item = &'a Expr>) -> BTreeSet<Var> {
     exprs.into_iter().flat_map(|expr| Node::Expr(expr).free_vars()).collect()
 }
-
-/// Returns whether two expressions are interchangeable. Unlike `==`, this distinguishes 1.0 from 1.00.
-pub(crate) fn is_same(left: &Expr, right: &Expr) -> bool {
-    let numerals = |expr| {
-        Node::Expr(expr).descendants().filter_map(|node| match node {
-            Node::Expr(expr) if expr.ty.base == BaseType::Numeric => match expr.constant_value()? {
-                Datum::Numeric(value) => Some(value.to_string()),
-                _ => None,
-            },
-            _ => None,
-        })
-    };
-    left == right && numerals(left).eq(numerals(right))
-}
-
-pub(super) fn is_same_call(left: &Call, right: &Call) -> bool {
-    left == right && left.args.iter().zip(&right.args).all(|(left, right)| is_same(left, right))
-}

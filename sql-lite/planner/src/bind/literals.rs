@@ -28,7 +28,8 @@ impl Literals<'_> {
         let position = self.tokens.binary_search_by_key(&start, |token| token.start).ok()?;
         let token = &self.tokens[position];
         let is_same = token.ty == constant.ty
-            && from_text(&token.text(self.text), token.ty, &DefaultFormat).is_ok_and(|written| written == *value);
+            && from_text(&token.text(self.text), token.ty, &DefaultFormat)
+                .is_ok_and(|written| written.is_identical(value));
         is_same.then(|| self.log.add(position, token.ty, value.clone()))
     }
 }

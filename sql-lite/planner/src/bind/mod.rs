@@ -37,7 +37,6 @@ use pg_query::protobuf::Node as TreeNode;
 pub use self::ast::column_name;
 use self::collation::Collations;
 use self::columns::Variables;
-pub(crate) use self::columns::is_same;
 use self::deparse::Trace;
 pub use self::deparse::{to_stored, view_definition};
 use self::limits::Limits;
@@ -147,7 +146,7 @@ impl<'a> Binder<'a> {
         if !rows.is_empty() && row.len() != rows.width() {
             return Err(uneven_values());
         }
-        let Some(packed_bytes) = rows.push(row, is_same, self.env) else { return Ok(()) };
+        let Some(packed_bytes) = rows.push(row, self.env) else { return Ok(()) };
         let kept_bytes = if variables == self.vars.count() { bytes } else { self.limits.bytes() };
         self.limits.resize(kept_bytes + packed_bytes)
     }

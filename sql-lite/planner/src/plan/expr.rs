@@ -14,15 +14,16 @@ pub struct Expr {
     pub ty: Type,
 }
 
+/// Equal expressions are interchangeable, so their constants must be [identical](Datum::is_identical).
 impl PartialEq for Expr {
     fn eq(&self, other: &Self) -> bool {
         self.ty == other.ty && self.kind.equals(&other.kind)
     }
 }
 
+/// Compare whole expressions. The derived `==` only serves theirs, and would take 1.0 for 1.00.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ExprKind {
-    /// HAZARD: `==` on expressions treats constants as SQL does, so 1.0 equals 1.00 although they print differently.
     Constant(Datum),
     /// A constant whose value each execution supplies. Planning must treat it like `Constant`.
     Literal(Literal),
@@ -116,9 +117,10 @@ pub enum ExprKind {
 }
 
 impl ExprKind {
-    /// Like `==`, but a literal can equal a constant.
+    /// Like `==`, but constants must be identical, and a literal can equal a constant.
     fn equals(&self, other: &Self) -> bool {
         match (self, other) {
+            (Self::Constant(a), Self::Constant(b)) => a.is_identical(b),
             (Self::Literal(literal), Self::Constant(value)) | (Self::Constant(value), Self::Literal(literal)) => {
                 literal.equals_constant(value)
             }
@@ -266,9 +268,17 @@ impl Expr {
         if std::mem::discriminant(&self.kind) != std::mem::discriminant(&other.kind) {
             return false;
         }
+        // A comparison cannot tell equal constants apart, so `n > 1.0` is the same condition as `n > 1.00`.
+        if let ExprKind::Compare { op, left, right } = &self.kind
+            && let ExprKind::Compare { op: other_op, left: other_left, right: other_right } = &other.kind
+            && matches!((&right.kind, &other_right.kind), (ExprKind::Constant(a), ExprKind::Constant(b)) if a == b)
+            && (op, left, right.ty) == (other_op, other_left, other_right.ty)
+        {
+            return true;
+        }
         let mut pair = [self.clone(), other.clone()];
         pair.iter_mut().for_each(normalize);
-        pair[0].kind == pair[1].kind && (self.ty == other.ty || !matches!(self.kind, ExprKind::Cast { .. }))
+        pair[0].kind.equals(&pair[1].kind) && (self.ty == other.ty || !matches!(self.kind, ExprKind::Cast { .. }))
     }
 
     /// Returns the conjunction of `conditions`, or `None` if there are none.

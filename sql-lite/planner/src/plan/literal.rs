@@ -7,7 +7,7 @@
 //!
 //! A *token* is the position of a literal in `Shape::literals`. A *slot* is a token's value as one type.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -49,14 +49,23 @@ pub struct LiteralUses {
     pub has_current_time: bool,
     /// The tokens whose values have been read.
     inspected: BTreeSet<usize>,
-    /// Whether a slot was equal to another value.
-    comparisons: BTreeMap<(usize, Operand), bool>,
+    /// Whether a slot was identical to another value.
+    comparisons: Vec<(usize, Operand, bool)>,
 }
 
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Operand {
     Slot(usize),
     Constant(Datum),
+}
+
+impl PartialEq for Operand {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Slot(a), Self::Slot(b)) => a == b,
+            (Self::Constant(a), Self::Constant(b)) => a.is_identical(b),
+            _ => false,
+        }
+    }
 }
 
 impl Operand {
@@ -65,7 +74,7 @@ impl Operand {
             Self::Slot(other) => values.get(*other),
             Self::Constant(value) => Some(value),
         };
-        other.is_some() && values.get(slot) == other
+        values.get(slot).zip(other).is_some_and(|(value, other)| value.is_identical(other))
     }
 }
 
@@ -79,12 +88,12 @@ impl LiteralUses {
 
     /// Returns whether all comparisons have the recorded results for these values of the slots.
     pub fn accepts(&self, values: &[Datum]) -> bool {
-        self.comparisons.iter().all(|((slot, other), was_equal)| other.equals(*slot, values) == *was_equal)
+        self.comparisons.iter().all(|(slot, other, was_equal)| other.equals(*slot, values) == *was_equal)
     }
 
     /// Estimates the memory, in bytes.
     pub fn size_bytes(&self) -> usize {
-        let constants = self.comparisons.keys().map(|(_, other)| match other {
+        let constants = self.comparisons.iter().map(|(_, other, _)| match other {
             Operand::Slot(_) => 0,
             Operand::Constant(value) => value.size_bytes(),
         });
@@ -169,7 +178,10 @@ impl Literal {
         let mut recording = self.log.0.lock();
         let is_equal = other.equals(self.slot, &recording.values);
         if recording.uses.comparisons.len() < COMPARISONS_MAX {
-            recording.uses.comparisons.insert((self.slot, other), is_equal);
+            let comparison = (self.slot, other, is_equal);
+            if !recording.uses.comparisons.contains(&comparison) {
+                recording.uses.comparisons.push(comparison);
+            }
         } else {
             recording.inspect(self.slot);
             if let Operand::Slot(slot) = other {

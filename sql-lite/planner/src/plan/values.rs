@@ -15,8 +15,6 @@ const PLAIN_VALUES_MAX: usize = 1024;
 /// Set in the code of a cell that is a constant.
 const CONSTANT: u32 = 1 << 31;
 
-type IsSame = fn(&Expr, &Expr) -> bool;
-
 /// Rows of equal width: first those that are expressions, and then the packed ones.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ValueRows {
@@ -91,9 +89,8 @@ impl ValueRows {
             })
     }
 
-    /// Appends a row. If it is packed, returns the memory that it then takes, in bytes. `is_same` says whether two
-    /// expressions are interchangeable.
-    pub(crate) fn push(&mut self, row: Vec<Expr>, is_same: IsSame, env: &Environment) -> Option<usize> {
+    /// Appends a row. If it is packed, returns the memory that it then takes, in bytes.
+    pub(crate) fn push(&mut self, row: Vec<Expr>, env: &Environment) -> Option<usize> {
         let width = row.len();
         assert!(self.is_empty() || width == self.width(), "a row has {width} values instead of {}", self.width());
         if self.plain.len() * width < PLAIN_VALUES_MAX {
@@ -110,7 +107,7 @@ impl ValueRows {
                     packed.types.push(expr.ty);
                 }
                 CONSTANT | position as u32
-            } else if let Some(code) = packed.shared_code(&expr, width, is_same) {
+            } else if let Some(code) = packed.shared_code(&expr, width) {
                 code
             } else {
                 expr_bytes += Node::Expr(&expr).size_bytes();
@@ -161,10 +158,10 @@ impl PackedRows {
     }
 
     /// Returns the code of the next column's value in the previous row, if that can stand for `expr`.
-    fn shared_code(&self, expr: &Expr, width: usize, is_same: IsSame) -> Option<u32> {
+    fn shared_code(&self, expr: &Expr, width: usize) -> Option<u32> {
         let code = self.codes[self.codes.len().checked_sub(width)?];
         let other = self.exprs.get(code as usize)?;
-        (is_same(other, expr) && !Node::Expr(other).has_subquery()).then_some(code)
+        (other == expr && !Node::Expr(other).has_subquery()).then_some(code)
     }
 
     fn row(&self, position: usize) -> Result<Vec<Cell<'_>>> {

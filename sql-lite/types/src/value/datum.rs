@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use super::{EnumValue, Inet, Interval, Json, Numeric, TimeWithZone, Type};
+use super::{BaseType, EnumValue, Inet, Interval, Json, Numeric, TimeWithZone, Type};
 use crate::error::{Result, SqlError, error};
 
 /// A value. Cloning is cheap. Several types share a variant, so a value is formatted or cast together with its
@@ -158,37 +158,28 @@ impl Datum {
         matches!(self, Self::Null)
     }
 
-    /// Returns whether two values are equal and also print alike, unlike 1.0 and 1.00.
-    pub fn is_identical_to(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Float(a), Self::Float(b)) => a.to_bits() == b.to_bits(),
-            (Self::Numeric(a), Self::Numeric(b)) => a == b && a.to_string() == b.to_string(),
-            (Self::Bpchar(a), Self::Bpchar(b)) => a == b,
-            (Self::Interval(a), Self::Interval(b)) => (a.months, a.days, a.micros) == (b.months, b.days, b.micros),
-            (Self::Jsonb(a), Self::Jsonb(b)) => Arc::ptr_eq(a, b) || a.to_string() == b.to_string(),
-            (Self::Array(a), Self::Array(b)) => {
-                a == b && a.elements.iter().zip(&b.elements).all(|(a, b)| a.is_identical_to(b))
-            }
-            _ => self == other,
-        }
-    }
-
     /// Returns whether a `WHERE` clause with this result keeps the row.
     pub const fn is_true(&self) -> bool {
         matches!(self, Self::Bool(true))
     }
 
-    /// Returns whether two values of one type are equal and also print alike, unlike 1.0 and 1.00.
+    /// Returns whether no function can tell two values of one type apart, so that one may stand for the other. `==`
+    /// does not ensure that: 1.0 equals 1.00, 0 equals -0, and one month equals 30 days.
     pub fn is_identical(&self, other: &Self) -> bool {
-        self == other
-            && match (self, other) {
-                (Self::Float(a), Self::Float(b)) => a.is_nan() || a.to_bits() == b.to_bits(),
-                (Self::Numeric(a), Self::Numeric(b)) => a.to_string() == b.to_string(),
-                (Self::Bpchar(a), Self::Bpchar(b)) => a == b,
-                (Self::Interval(a), Self::Interval(b)) => a.parts() == b.parts(),
-                (Self::Array(a), Self::Array(b)) => a.elements.iter().zip(&b.elements).all(|(a, b)| a.is_identical(b)),
-                _ => true,
+        match (self, other) {
+            (Self::Float(a), Self::Float(b)) => a.to_bits() == b.to_bits(),
+            (Self::Numeric(a), Self::Numeric(b)) => a.scale() == b.scale() && a == b,
+            (Self::Bpchar(a), Self::Bpchar(b)) => a == b,
+            (Self::Interval(a), Self::Interval(b)) => a.parts() == b.parts(),
+            (Self::Jsonb(a), Self::Jsonb(b)) => Arc::ptr_eq(a, b) || a.is_identical(b),
+            (Self::Array(a), Self::Array(b)) => {
+                a.lower_bound == b.lower_bound && all_pairs(&a.elements, &b.elements, Self::is_identical)
             }
+            (Self::Record(a), Self::Record(b)) => all_pairs(a, b, |a: &Field, b: &Field| {
+                a.name == b.name && a.ty == b.ty && a.value.is_identical(&b.value)
+            }),
+            _ => self == other,
+        }
     }
 
     /// Returns whether the value has no allocation. Its measures then need no call, which matters for each row.
@@ -296,6 +287,23 @@ impl Datum {
             Self::Null => 18,
         }
     }
+}
+
+impl Type {
+    /// Returns whether two values of the type can be equal without being [identical](Datum::is_identical).
+    pub const fn has_several_forms(self) -> bool {
+        match self.base {
+            // The modifier determines the scale or the padding.
+            BaseType::Numeric | BaseType::Bpchar => self.modifier < 0,
+            BaseType::Float4 | BaseType::Float8 | BaseType::Interval | BaseType::Jsonb | BaseType::Record => true,
+            _ => false,
+        }
+    }
+}
+
+/// Returns whether two lists have the same length, and the items at each position satisfy `test`.
+pub(super) fn all_pairs<T>(a: &[T], b: &[T], test: fn(&T, &T) -> bool) -> bool {
+    a.len() == b.len() && a.iter().zip(b).all(|(a, b)| test(a, b))
 }
 
 /// Removes the padding of a `char(n)`. It can be megabytes long, and one value can be compared with many others.

@@ -9,6 +9,7 @@ use std::fmt::{self, Write};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::datum::all_pairs;
 use super::{Numeric, check_row_size, check_value_size};
 use crate::error::{Result, SqlError, error};
 
@@ -56,6 +57,16 @@ impl Json {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "jsonb value has more than {PARTS_MAX} parts"));
         }
         Ok(())
+    }
+
+    /// Returns whether two values are equal, and their numbers have the same scales.
+    pub(super) fn is_identical(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Number(a), Self::Number(b)) => a.scale() == b.scale() && a == b,
+            (Self::Array(a), Self::Array(b)) => all_pairs(a, b, Self::is_identical),
+            (Self::Object(a), Self::Object(b)) => all_pairs(a, b, |a, b| a.0 == b.0 && a.1.is_identical(&b.1)),
+            _ => self == other,
+        }
     }
 
     fn parts(&self) -> usize {

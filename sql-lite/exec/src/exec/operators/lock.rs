@@ -223,7 +223,7 @@ impl<'p> Target<'p> {
         let mut is_changed = false;
         self.decoder.decode(&row.key, &row.value, |column, value| {
             let var = self.scan.columns[column].1;
-            is_changed |= *runtime.get(var) != value;
+            is_changed |= !runtime.get(var).is_identical(&value);
             runtime.set(var, value);
         })?;
         Ok(is_changed)

@@ -324,16 +324,10 @@ pub(super) const fn deletion(key: Key) -> KeyWrite {
 
 /// Returns whether an update certainly needs no write in the index at `position`. This saves encoding both entries.
 fn keeps_entry(table: &Table, position: usize, old: &[Datum], new: &[Datum]) -> bool {
-    // Equal values of the other variants can differ in their stored form, as 1.0 and 1.00 do.
-    let is_identical = |old: &Datum, new: &Datum| match old {
-        Datum::Float(_) | Datum::Numeric(_) | Datum::Bpchar(_) | Datum::Interval(_) => false,
-        Datum::Jsonb(_) | Datum::Array(_) | Datum::Record(_) => false,
-        _ => old == new,
-    };
     let (index, primary) = (&table.indexes[position], table.primary_index());
     let keys = index.key_columns().chain(primary.key_columns()).chain(table.region_column());
     let mut stored = keys.chain(index.include.iter().copied());
     index.state == IndexState::Public
         && index.expressions().next().is_none()
-        && stored.all(|id| table.position(id).is_ok_and(|at| is_identical(&old[at], &new[at])))
+        && stored.all(|id| table.position(id).is_ok_and(|at| old[at].is_identical(&new[at])))
 }

@@ -34,7 +34,7 @@ pub(super) fn complete_row(
     }
     for (position, domain) in &target.domains {
         // A value that stays may violate a constraint that is `NOT VALID`, or that depends on the time.
-        if old.is_none_or(|old| !old[*position].is_identical_to(&row[*position])) {
+        if old.is_none_or(|old| !old[*position].is_identical(&row[*position])) {
             domain.check(&row[*position], &context.env)?;
         }
     }

@@ -11,7 +11,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{FuncCall, Node, SqlValueFunction, TypeName};
 
 use super::coerce::can_coerce;
-use crate::bind::columns::{element_domain, is_same_call, parameter_domain};
+use crate::bind::columns::{element_domain, parameter_domain};
 use crate::bind::scope::Clause;
 use crate::bind::{Binder, ast};
 use crate::plan::{Call, Expr, ExprKind};
@@ -249,7 +249,7 @@ impl Binder<'_> {
             return Err(error!(FEATURE_NOT_SUPPORTED, "set-returning functions are not allowed in {clause}"));
         }
         let sets = &mut level.deferred.sets;
-        if let Some((var, _)) = sets.iter().find(|(_, other)| is_same_call(other, &call)) {
+        if let Some((var, _)) = sets.iter().find(|(_, other)| *other == call) {
             return Ok(Expr::var(*var, ty));
         }
         self.limits.add_operator()?;

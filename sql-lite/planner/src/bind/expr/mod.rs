@@ -25,7 +25,6 @@ pub(super) use self::compare::{comparison, operand_types};
 pub(super) use self::reference::{field, is_star};
 use super::Binder;
 use super::ast::{self, expect_node};
-use super::columns::is_same;
 use super::scope::Clause;
 use crate::introspection::check_collation;
 use crate::plan::{self, Expr, ExprKind, Var};
@@ -115,7 +114,7 @@ impl Binder<'_> {
         }
         // Equal values get the same variable. Otherwise an expression would not equal its repetition in `GROUP BY`.
         let locals = &mut self.scope.current().locals;
-        let known = locals.iter().find(|(value, _)| is_same(value, &expr)).map(|(_, var)| *var);
+        let known = locals.iter().find(|(value, _)| *value == expr).map(|(_, var)| *var);
         let var = known.unwrap_or_else(|| self.vars.add_for("value", &expr));
         if known.is_none() && locals.len() < LOCALS_MAX && is_repeatable(&expr) {
             locals.push((expr.clone(), var));

@@ -15,7 +15,7 @@ use super::grouping_sets::{GroupBy, expand, replace_vars};
 use super::ordering::Direction;
 use super::{Deferred, Target, WindowGroup};
 use crate::bind::Binder;
-use crate::bind::columns::{Projection, compute, free_vars, is_same, is_same_call};
+use crate::bind::columns::{Projection, compute, free_vars};
 use crate::bind::expr::{check_comparable, is_repeatable};
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::{Clause, Item, Level};
@@ -96,8 +96,7 @@ impl Binder<'_> {
             return Err(error!(GROUPING_ERROR, "aggregate functions are not allowed in {}", level.clause.name()));
         }
         let aggregates = &mut level.deferred.aggregates;
-        let known =
-            aggregates.iter().find(|(_, other)| *other == aggregate && is_same_call(&other.call, &aggregate.call));
+        let known = aggregates.iter().find(|(_, other)| *other == aggregate);
         let var = match known {
             Some((var, _)) if aggregate.exprs().all(is_repeatable) => *var,
             _ => {
@@ -263,7 +262,7 @@ pub(super) fn check_grouping_key(deferred: &Deferred, key: &Expr) -> Result<()> 
 /// Replaces the outermost occurrences of grouping expressions. As in PostgreSQL, it does not look into subqueries.
 fn replace_keys(expr: &mut Expr, keys: &[(Var, Expr)], env: &Environment) -> Result<()> {
     env.check_canceled()?;
-    match keys.iter().find(|(_, key)| is_same(key, expr)) {
+    match keys.iter().find(|(_, key)| *key == *expr) {
         // A constant keeps its value even in a grouping set that lacks it as a key.
         Some(_) if free_vars([&*expr]).is_empty() && is_repeatable(expr) => {}
         Some((var, _)) => expr.kind = ExprKind::Var(*var),

@@ -16,7 +16,7 @@ use pg_query::protobuf::{CoercionForm, GroupingFunc, GroupingSet, GroupingSetKin
 
 use super::Target;
 use super::grouping::check_grouping_key;
-use crate::bind::columns::{Projection, free_vars, is_same};
+use crate::bind::columns::{Projection, free_vars};
 use crate::bind::scope::Clause;
 use crate::bind::{Binder, ast};
 use crate::plan::{AggregateCall, Expand, Expr, ExprKind, Plan, Var};
@@ -140,8 +140,7 @@ impl Binder<'_> {
             let expr = &keys.targets[position].expr;
             check_grouping_key(&self.scope.current().deferred, expr).map_err(|error| error.at(ast::location(node)))?;
             // Two output columns with one expression are different keys, because a set may have only one of them.
-            let is_key =
-                |other: &usize| *other == position || !keys.has_sets && is_same(&keys.targets[*other].expr, expr);
+            let is_key = |other: &usize| *other == position || !keys.has_sets && keys.targets[*other].expr == *expr;
             let known = keys.positions.iter().position(is_key);
             set.insert(known.unwrap_or(keys.positions.len()));
             if known.is_none() {
@@ -171,7 +170,7 @@ impl Binder<'_> {
         }
         let calls = &mut level.deferred.groupings;
         let is_equal = |other: &GroupingCall| {
-            other.0.len() == args.len() && other.0.iter().zip(&args).all(|(left, right)| is_same(&left.0, &right.0))
+            other.0.len() == args.len() && other.0.iter().zip(&args).all(|(left, right)| left.0 == right.0)
         };
         let known = calls.iter().find(|(_, other)| is_equal(other)).map(|(var, _)| *var);
         let var = known.unwrap_or_else(|| self.vars.add("grouping", Type::INT4));
@@ -193,7 +192,7 @@ impl Binder<'_> {
         for (arg, location) in &call.0 {
             self.env.check_canceled()?;
             let message = "arguments to GROUPING must be grouping expressions of the associated query level";
-            let position = keys.iter().position(|(_, key)| is_same(key, arg));
+            let position = keys.iter().position(|(_, key)| key == arg);
             positions.push(position.ok_or_else(|| error!(GROUPING_ERROR, "{message}").at(*location))?);
         }
         let Some(number) = number else { return Ok(Expr::constant(0, Type::INT4)) };

@@ -12,7 +12,7 @@ use pg_query::protobuf::{LimitOption, Node, SelectStmt, SortBy, SortByDir, SortB
 use super::{Deferred, Target};
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
-use crate::bind::columns::{Projection, free_vars, is_same};
+use crate::bind::columns::{Projection, free_vars};
 use crate::bind::expr::check_comparable;
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::Clause;
@@ -140,7 +140,7 @@ impl Binder<'_> {
             Some(position) => position,
             None => {
                 let expr = self.expr_in(clause, node)?;
-                targets.iter().position(|target| is_same(&target.expr, &expr)).unwrap_or_else(|| {
+                targets.iter().position(|target| target.expr == expr).unwrap_or_else(|| {
                     targets.push(self.target(ast::column_name(node).to_owned(), expr));
                     targets.len() - 1
                 })
@@ -168,7 +168,7 @@ impl Binder<'_> {
         }
         let mut named = targets.iter().enumerate().filter(|(_, target)| target.name == name);
         let Some((position, first)) = named.next() else { return Ok(None) };
-        if named.any(|(_, other)| !is_same(&first.expr, &other.expr)) {
+        if named.any(|(_, other)| first.expr != other.expr) {
             return Err(error!(AMBIGUOUS_COLUMN, "{keyword} \"{name}\" is ambiguous"));
         }
         Ok(Some(position))

@@ -12,7 +12,7 @@ use super::function::{plan_sets, take_needed};
 use super::ordering::Direction;
 use crate::bind::Binder;
 use crate::bind::ast::{self, expect_node};
-use crate::bind::columns::{Projection, free_vars, is_same_call};
+use crate::bind::columns::{Projection, free_vars};
 use crate::bind::expr::is_repeatable;
 use crate::bind::limits::check_list_length;
 use crate::bind::scope::Clause;
@@ -113,8 +113,7 @@ impl Binder<'_> {
         }
         let position = self.window(over).map_err(|error| error.at(over.location))?;
         let calls = &mut self.scope.current().deferred.windows[position].calls;
-        if let Some((var, _)) =
-            calls.iter().find(|(_, other)| is_same_call(&other.call, &call) && other.filter == filter)
+        if let Some((var, _)) = calls.iter().find(|(_, other)| other.call == call && other.filter == filter)
             && call.args.iter().all(is_repeatable)
         {
             return Ok(Expr::var(*var, ty));

@@ -47,12 +47,15 @@ fn excludes_null(given: &Expr, key: &Expr) -> bool {
 
 /// Returns a condition on `value` under which `key op value` implies `needed`, whose left operand is that key.
 fn value_test(op: Comparison, value: &Expr, needed: &Expr) -> Option<Expr> {
-    use Comparison::{Equal, Greater, GreaterOrEqual, Less, LessOrEqual};
+    use Comparison::{Equal, Greater, GreaterOrEqual, Less, LessOrEqual, NotEqual};
     match &needed.kind {
         ExprKind::Compare { op: needed_op, right, .. } => {
             let op = match (op, *needed_op) {
                 // The caller has compared these already, which costs nothing when the plan is used again.
-                (Equal, Equal) if value.is_constant() && right.is_constant() => return None,
+                (Equal, Equal) if value.is_constant() && right.is_constant() && !right.ty.has_several_forms() => {
+                    return None;
+                }
+                (NotEqual, NotEqual) if right.ty.has_several_forms() => Equal,
                 (Equal, _) | (GreaterOrEqual, Greater | GreaterOrEqual) | (LessOrEqual, Less | LessOrEqual) => {
                     *needed_op
                 }

@@ -25,7 +25,7 @@ use self::functions::FIRST;
 use self::summary::{Summary, bind, case, is_null};
 use super::access::Order;
 use super::physical::{Needs, Planner, as_scan};
-use super::rewrite::{copy_subquery, is_safe, rejects_null};
+use super::rewrite::{copy_subquery, is_safe, preserves_equality, rejects_null};
 use super::{
     VarSet, as_integer, as_var, equated, has_effects, has_subquery, is_single_row, is_volatile, outputs, plans_in,
     take, uses_any, visit_subqueries,
@@ -366,7 +366,9 @@ fn cannot_fail(subquery: &Subquery) -> bool {
 /// from 1.00.
 fn is_safe_on(condition: &Expr, keys: &VarSet) -> bool {
     let is_key_test = |(key, other): (&Expr, &Expr)| as_var(key).is_some() && !uses_any(other, keys);
-    !uses_any(condition, keys) || is_safe(condition) || equated(condition).any(is_key_test)
+    !uses_any(condition, keys)
+        || (is_safe(condition) && preserves_equality(condition))
+        || equated(condition).any(is_key_test)
 }
 
 fn is_first(aggregate: &AggregateCall) -> bool {

@@ -17,7 +17,6 @@ use flotilla_sql_types::value::Datum;
 
 use super::selectivity::{Column, Columns, Selectivity};
 use super::{Arguments, Estimator, call_rows, limit_rows, rounded};
-use crate::bind::is_same;
 use crate::optimize::{VarSet, has_subquery, is_invariant, is_single_row, parts, plans_in};
 use crate::plan::{Call, Expr, ExprKind, Node, Plan};
 
@@ -87,7 +86,11 @@ impl Assumptions {
 
     /// Returns whether the plan suits `arguments`.
     pub fn hold(&self, arguments: Arguments<'_>, env: &Environment) -> bool {
-        if self.fixed.iter().any(|(expr, value)| arguments.value(expr, env) != *value) {
+        let is_kept = |(expr, assumed): &(Expr, Option<Datum>)| match (arguments.value(expr, env), assumed) {
+            (Some(value), Some(assumed)) => value.is_identical(assumed),
+            (value, assumed) => value.is_none() && assumed.is_none(),
+        };
+        if !self.fixed.iter().all(is_kept) {
             return false;
         }
         let columns = with_statistics(&self.columns, &env.statistics);
@@ -130,10 +133,10 @@ impl Estimator<'_> {
             return None;
         }
         let mut fixed = self.fixed.borrow_mut();
-        if fixed.len() < ASSUMPTIONS_MAX && fixed.iter().all(|(known, _)| !is_same(known, expr)) {
+        if fixed.len() < ASSUMPTIONS_MAX && fixed.iter().all(|(known, _)| known != expr) {
             fixed.push((expr.clone(), self.arguments.value(expr, self.env)));
         }
-        fixed.iter().find(|(known, _)| is_same(known, expr)).and_then(|(_, value)| value.clone())
+        fixed.iter().find(|(known, _)| known == expr).and_then(|(_, value)| value.clone())
     }
 
     /// Like [`Self::fixed_value`], for a condition. NULL counts as false.

@@ -4,7 +4,6 @@
 use flotilla_sql_types::value::Type;
 
 use super::leakproof::is_safe;
-use crate::bind::is_same;
 use crate::optimize::{VarSet, has_subquery, is_volatile, parts};
 use crate::plan::{Expr, ExprKind, Node, conjuncts};
 
@@ -23,7 +22,7 @@ fn factor(condition: Expr) -> Vec<Expr> {
     let mut branches = Vec::new();
     append_branches(condition, &mut branches);
     let is_common = |part: &&Expr| {
-        !has_subquery(part) && branches[1..].iter().all(|other| parts(other).into_iter().any(|it| is_same(it, part)))
+        !has_subquery(part) && branches[1..].iter().all(|other| parts(other).into_iter().any(|it| it == *part))
     };
     let candidates = branches.first().map(parts).unwrap_or_default();
     let mut common: Vec<Expr> = candidates.into_iter().take(COMMON_MAX).filter(is_common).cloned().collect();
@@ -32,7 +31,7 @@ fn factor(condition: Expr) -> Vec<Expr> {
     }
     let without_common = |branch: Expr| {
         let mut rest = conjuncts([branch]);
-        rest.retain(|part| !common.iter().any(|other| is_same(other, part)));
+        rest.retain(|part| !common.contains(part));
         Expr::and(rest)
     };
     // If nothing remains of a branch, the common conditions alone make the `OR` true.

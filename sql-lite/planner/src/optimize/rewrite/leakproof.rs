@@ -9,7 +9,7 @@
 use flotilla_sql_types::value::{BaseType, Datum, Type, is_noop_cast};
 
 use crate::optimize::is_invariant;
-use crate::plan::{Expr, ExprKind, QuantifiedOp};
+use crate::plan::{Expr, ExprKind, Node, QuantifiedOp};
 
 /// The functions without arguments that cannot fail, and whose result is the same for all rows.
 const SESSION_FUNCTIONS: [&str; 3] = ["current_user", "session_user", "now"];
@@ -40,6 +40,34 @@ pub fn is_safe(expr: &Expr) -> bool {
         _ => cannot_fail(expr),
     };
     is_safe_node && expr.operands().into_iter().all(is_safe)
+}
+
+/// Returns true only if `expr` has equal results for equal rows, so that it may be evaluated before they are grouped
+/// instead of afterwards. A cast to text, for example, tells 1.0 from 1.00, and `LIKE` sees the padding of a `bpchar`.
+pub(crate) fn preserves_equality(expr: &Expr) -> bool {
+    let ignores_form = match &expr.kind {
+        ExprKind::Subquery(subquery) => {
+            let plan = Node::Plan(&subquery.plan);
+            let outer = plan.free_vars();
+            let sees_form = |node: Node<'_>| match node {
+                Node::Expr(Expr { kind: ExprKind::Var(var), ty }) => ty.has_several_forms() && outer.contains(var),
+                _ => false,
+            };
+            if plan.descendants().any(sees_form) {
+                return false;
+            }
+            true
+        }
+        ExprKind::Cast { input, .. } => is_noop_cast(input.ty, expr.ty),
+        ExprKind::Call(call) => matches!(call.function.name, "+" | "-" | "*") && expr.ty.base == BaseType::Numeric,
+        ExprKind::Domain { .. } | ExprKind::Quantified { op: QuantifiedOp::Call(_), .. } => false,
+        // The other nodes only compare their operands, or pass them on.
+        _ => true,
+    };
+    expr.operands().into_iter().all(|operand| match ignores_form || !operand.ty.has_several_forms() {
+        true => preserves_equality(operand),
+        false => is_invariant(operand),
+    })
 }
 
 /// Returns whether `expr` can fail only if one of its operands does.

@@ -8,11 +8,12 @@
 use std::collections::BTreeMap;
 
 use flotilla_sql_types::error::Result;
+use flotilla_sql_types::schema::ColumnId;
 
 use super::Rewriter;
 use super::disjunctions::factored;
 use super::equalities::implied_for;
-use super::leakproof::{is_leakproof, is_safe};
+use super::leakproof::{is_leakproof, is_safe, preserves_equality};
 use super::rename::{Renaming, renamed};
 use crate::optimize::{
     VarSet, apply_conditions, as_var, for_each_subquery, has_subquery, is_volatile, outputs, plans_in, take, uses_any,
@@ -56,9 +57,15 @@ impl Rewriter<'_> {
                 let computed: BTreeMap<Var, &Expr> = exprs.iter().map(|(var, expr)| (*var, expr)).collect();
                 conditions.iter_mut().for_each(|condition| inline_copies(condition, &computed));
             }
-            // These nodes treat 1.0 and 1.00 as the same value, which a cast to text, for example, would tell apart.
-            let compares_rows = matches!(plan, Plan::Distinct { .. } | Plan::Window(_));
-            let moves = |condition: &Expr| !uses_any(condition, &blocked) && (!compares_rows || is_safe(condition));
+            let merged = merged_keys(&plan);
+            let moves = |condition: &Expr| {
+                !uses_any(condition, &blocked)
+                    && match &plan {
+                        Plan::Distinct { .. } | Plan::Window(_) => is_safe(condition) && preserves_equality(condition),
+                        Plan::Aggregate { .. } => !uses_any(condition, &merged) || preserves_equality(condition),
+                        _ => true,
+                    }
+            };
             (below, conditions) = conditions.into_iter().partition(moves);
         }
         // The conditions belong to the last input. The others are the bodies of CTEs, or there are no conditions.
@@ -80,7 +87,7 @@ impl Rewriter<'_> {
         let is_append = matches!(plan, Plan::SetOperation { op: SetOperator::Union, all: true, .. });
         let copies_max = if conditions.is_empty() { 0 } else { plans_in(&plan).count() };
         let (below, above): (Vec<_>, Vec<_>) = conditions.into_iter().partition(|condition| {
-            (if is_append { !has_subquery(condition) } else { is_safe(condition) })
+            (if is_append { !has_subquery(condition) } else { is_safe(condition) && preserves_equality(condition) })
                 && Node::Expr(condition).size_bytes().saturating_mul(copies_max) <= COPIES_BYTES_MAX
         });
         if let Plan::SetOperation { inputs, vars, .. } = &mut plan {
@@ -216,6 +223,25 @@ fn blocked_vars(plan: &Plan) -> Option<VarSet> {
         Plan::Window(window) => all_except(&window.partition_by),
         _ => None,
     }
+}
+
+/// Returns the keys of an aggregation whose values in one group can come from different rows of a table. Those of a
+/// table whose whole primary key is among the keys cannot.
+fn merged_keys(plan: &Plan) -> VarSet {
+    let Plan::Aggregate { input, group_by, .. } = plan else { return VarSet::new() };
+    let mut merged: VarSet = group_by.iter().copied().collect();
+    for plan in plans_in(input) {
+        let Plan::Scan(scan) = plan else { continue };
+        let is_grouped = |id: ColumnId| {
+            scan.columns.iter().any(|(at, var)| scan.table.columns[*at].id == id && group_by.contains(var))
+        };
+        if scan.table.primary_index().key_columns().all(is_grouped) {
+            for (_, var) in &scan.columns {
+                merged.remove(var);
+            }
+        }
+    }
+    merged
 }
 
 /// Replaces the variables that copy another one, or are a function of one such as `lower`, which an index may have.
