@@ -435,6 +435,8 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.shared.notifications.close();
+        // A thread that lists the sessions may be the last owner of `shared`, and lacks the stack to drop deep trees.
+        self.shared.prepared.clear();
         self.shared.node.remove_session(self.shared.process_id);
     }
 }

@@ -172,6 +172,10 @@ impl PreparedStatements {
         self.0.lock().retain(|name, _| name.is_empty());
     }
 
+    pub(super) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
     /// Returns the rows of `pg_prepared_statements`.
     pub(super) fn rows(&self) -> Vec<Vec<Datum>> {
         let row = |(name, registration): (&String, &Registration)| {

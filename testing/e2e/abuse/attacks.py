@@ -14,11 +14,19 @@ import etcd_privilege_attacks
 import etcd_resource_attacks
 import memory_attacks
 import privilege_attacks
+import stack_attacks
 import starvation_attacks
 from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient
 from cluster import in_background, memory_status, run_script
 
-MODULES = (privilege_attacks, memory_attacks, starvation_attacks, etcd_privilege_attacks, etcd_resource_attacks)
+MODULES = (
+    privilege_attacks,
+    memory_attacks,
+    stack_attacks,
+    starvation_attacks,
+    etcd_privilege_attacks,
+    etcd_resource_attacks,
+)
 ATTACKS = {attack.__name__: attack for module in MODULES for attack in module.ATTACKS}
 
 

@@ -1,14 +1,21 @@
 //! Bounds on the size of a plan, so that no statement can exhaust the stack or the memory while it is bound.
 //!
 //! The size of the text is no such bound: views and `*` expand, and a flat list of tables becomes a deep tree of joins.
+//!
+//! Two limits protect the stack (ADR 0107). [`DEPTH_MAX`] bounds the binder's own recursion, and [`TREE_DEPTH_MAX`]
+//! that of everything which later walks, runs or drops its result.
+
+use std::collections::BTreeMap;
 
 use flotilla_sql_functions::context::{MemoryBudget, Reservation};
 use flotilla_sql_functions::parse::DEPTH_MAX;
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::value::Datum;
 
-use crate::plan::{Expr, VARIABLE_BYTES};
+use crate::plan::{CteId, Expr, Node, Plan, VARIABLE_BYTES};
 
+/// Maximum [`Node::depth`] of a statement or a stored expression. One level of the text usually becomes a few nodes.
+const TREE_DEPTH_MAX: usize = 5 * DEPTH_MAX;
 /// Maximum length of a select list or a row constructor, as in PostgreSQL.
 const TARGETS_MAX: usize = 1664;
 /// Maximum total length of the view definitions that one statement expands, in bytes.
@@ -21,6 +28,8 @@ const CONSTANT_STEPS_MAX: usize = 128 << 20;
 /// Counts what the binder builds, and charges it to the session.
 pub(super) struct Limits {
     depth: usize,
+    /// The depth of the body of each CTE.
+    cte_depths: BTreeMap<CteId, usize>,
     operators: usize,
     view_bytes: usize,
     expanded_columns: usize,
@@ -32,7 +41,16 @@ pub(super) struct Limits {
 impl Limits {
     pub(super) fn new(budget: &MemoryBudget) -> Self {
         let memory = budget.reserve();
-        Self { depth: 0, operators: 0, view_bytes: 0, expanded_columns: 0, constant_steps: 0, variables: 0, memory }
+        Self {
+            depth: 0,
+            cte_depths: BTreeMap::new(),
+            operators: 0,
+            view_bytes: 0,
+            expanded_columns: 0,
+            constant_steps: 0,
+            variables: 0,
+            memory,
+        }
     }
 
     /// Returns the memory of what has been counted.
@@ -54,6 +72,30 @@ impl Limits {
     pub(super) fn descend(&mut self) -> Result<()> {
         charge(&mut self.depth, 1, DEPTH_MAX, "levels of nesting")?;
         self.memory.grow(size_of::<Expr>())
+    }
+
+    /// Returns the depth of a tree, or fails with SQLSTATE 54001 if it is too deep.
+    pub(super) fn check_depth(&self, tree: Node<'_>) -> Result<usize> {
+        let depth = tree.depth(&self.cte_depths);
+        if depth > TREE_DEPTH_MAX {
+            let message = format!("statement is too complex: it expands to more than {TREE_DEPTH_MAX} levels");
+            return Err(error!(STATEMENT_TOO_COMPLEX, "{message}")
+                .with_hint("Reduce the nesting of its expressions, or of the CTEs, views and domains that it uses."));
+        }
+        Ok(depth)
+    }
+
+    /// Returns `expr` unless it is too deep. A construct that adds a level for each item of a list must call this at
+    /// once, because the binder itself copies, compares and drops the parts of an unfinished tree.
+    pub(super) fn checked(&self, expr: Expr) -> Result<Expr> {
+        self.check_depth(Node::Expr(&expr))?;
+        Ok(expr)
+    }
+
+    /// Records the depth of a CTE, which each reference to it adds to its own.
+    pub(super) fn add_cte(&mut self, id: CteId, body: &Plan) {
+        let depth = Node::Plan(body).depth(&self.cte_depths);
+        self.cte_depths.insert(id, depth);
     }
 
     /// Records the number of variables so far. Each reference to a table adds one for each of its columns.

@@ -179,6 +179,7 @@ pub fn bind_with_lists(
     let mut binder = Binder { lists: Some(lists), literals, ..Binder::new(parameters, env) };
     let query = binder.statement(ast).map_err(|error| error.with(|it| it.relations = binder.relations.ids()))?;
     let (mut plan, columns) = binder.finish(query)?;
+    binder.limits.check_depth(Node::Plan(&plan))?;
     let has_output = command == Command::Select || !columns.is_empty();
     let output = columns.into_iter().map(|column| OutputColumn {
         name: column.name,
@@ -216,6 +217,7 @@ pub fn bind_view(query: &NodeEnum, env: &Environment) -> Result<BoundView> {
         Binder { view_literals: Some(ViewLiterals::new()), types: UserTypes::for_view(), ..Binder::new(None, env) };
     let query = binder.statement(query)?;
     let (plan, columns) = binder.finish(query)?;
+    binder.limits.check_depth(Node::Plan(&plan))?;
     if Node::Plan(&plan).descendants().any(|node| matches!(node, Node::Plan(Plan::Modify(_)))) {
         return Err(error!(FEATURE_NOT_SUPPORTED, "views must not contain data-modifying statements in WITH"));
     }

@@ -140,6 +140,10 @@ impl Binder<'_> {
 
     /// Binds the constraints of a domain and of its base types.
     pub(super) fn domain(&mut self, used: DomainUse) -> Result<Arc<BoundDomain>> {
+        // The deparser evaluates nothing, and a view must stay dumpable if a domain in it becomes too deep.
+        if self.trace.is_some() {
+            return Ok(Arc::new(BoundDomain { used, base: None, not_null: false, checks: Vec::new(), depth: 0 }));
+        }
         if let Some(bound) = self.types.domains.get(&used) {
             return Ok(Arc::clone(bound));
         }
@@ -173,6 +177,10 @@ impl Binder<'_> {
             checks.push((check.name.clone(), self.standalone(&ast, Some(Type::BOOL), "check constraints")?));
         }
         checks.sort_by(|(a, _), (b, _)| a.cmp(b));
-        Ok(BoundDomain { used, base, not_null: domain.not_null, checks })
+        let mut depth = base.as_ref().map_or(0, |base| base.depth);
+        for (_, check) in &checks {
+            depth = depth.max(self.limits.check_depth(crate::plan::Node::Expr(check))?);
+        }
+        Ok(BoundDomain { used, base, not_null: domain.not_null, checks, depth: depth + 1 })
     }
 }

@@ -27,7 +27,7 @@ mod rewrite;
 mod top_n;
 mod virtual_keys;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use flotilla_sql_functions::context::Environment;
@@ -57,7 +57,8 @@ pub fn optimize_for(
     let (vars, estimator) = (RefCell::new(std::mem::take(&mut statement.vars)), Estimator::new(arguments, env));
     let mut plan = take(&mut statement.plan);
     rewrite::inline_ctes(&mut plan, env)?;
-    plan = Rewriter { env, vars: &vars, is_rechecked: false, is_joined: false }.push_down(plan, Vec::new())?;
+    let rewriter = Rewriter { env, vars: &vars, semi_joins: &Cell::new(0), is_rechecked: false, is_joined: false };
+    plan = rewriter.push_down(plan, Vec::new())?;
     rewrite::prune(&mut plan, statement.output.iter().flatten().map(|column| column.var), env)?;
     plan = Planner::new(&vars, &estimator, env).plan(plan)?;
     let assumptions = estimator.assumptions(&plan)?;

@@ -28,6 +28,8 @@ pub(super) struct Planner<'a> {
     pub(super) estimator: &'a Estimator<'a>,
     /// See [`Rewriter::is_rechecked`].
     is_rechecked: Cell<bool>,
+    /// See [`Rewriter::semi_joins`].
+    semi_joins: Cell<usize>,
     remaining_effort: Cell<usize>,
 }
 
@@ -88,11 +90,24 @@ fn is_order_of(keys: &[SortKey], vars: &[Var]) -> bool {
 
 impl<'a> Planner<'a> {
     pub(super) const fn new(vars: &'a RefCell<Vars>, estimator: &'a Estimator<'a>, env: &'a Environment) -> Self {
-        Self { env, vars, estimator, is_rechecked: Cell::new(false), remaining_effort: Cell::new(EFFORT_MAX) }
+        Self {
+            env,
+            vars,
+            estimator,
+            is_rechecked: Cell::new(false),
+            semi_joins: Cell::new(0),
+            remaining_effort: Cell::new(EFFORT_MAX),
+        }
     }
 
-    pub(super) fn rewriter(&self) -> Rewriter<'a> {
-        Rewriter { env: self.env, vars: self.vars, is_rechecked: self.is_rechecked.get(), is_joined: true }
+    pub(super) fn rewriter(&self) -> Rewriter<'_> {
+        Rewriter {
+            env: self.env,
+            vars: self.vars,
+            semi_joins: &self.semi_joins,
+            is_rechecked: self.is_rechecked.get(),
+            is_joined: true,
+        }
     }
 
     /// Returns whether the statement can afford this much optional work, and then counts it.

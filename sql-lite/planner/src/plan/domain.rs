@@ -18,6 +18,8 @@ pub struct BoundDomain {
     pub(crate) not_null: bool,
     /// The checks in the order of their names, in which PostgreSQL applies them. The value is `Var(0)`.
     pub(crate) checks: Vec<(String, Expr)>,
+    /// The number of levels through which [`Self::check`] can recurse, including those of other domains.
+    pub(crate) depth: usize,
 }
 
 /// Compares only the ids, because all uses of a domain in one plan have the same constraints.

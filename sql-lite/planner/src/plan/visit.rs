@@ -1,14 +1,14 @@
 //! Traversal of plans and expressions, and the properties that follow from it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_types::value::{Type, is_stable_cast};
 
 use super::{
-    Action, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, Subquery, SubqueryKind,
-    Var,
+    Action, CteId, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, Subquery,
+    SubqueryKind, Var,
 };
 
 /// Defines the accessors for direct children, once for shared and once for mutable references.
@@ -184,23 +184,40 @@ pub enum Node<'a> {
 impl<'a> Node<'a> {
     /// Returns this node and all below it, including those in subqueries.
     pub fn descendants(self) -> impl Iterator<Item = Self> {
-        let mut pending = vec![self];
+        self.levels().map(|(node, _)| node)
+    }
+
+    /// Like [`Self::descendants`], with the level of each node. That of this one is 1.
+    fn levels(self) -> impl Iterator<Item = (Self, usize)> {
+        let mut pending = vec![(self, 1_usize)];
         std::iter::from_fn(move || {
-            let node = pending.pop()?;
+            let (node, level) = pending.pop()?;
+            let below = |child: Self| (child, level + 1);
             match node {
                 Self::Plan(plan) => {
-                    pending.extend(plan.inputs().into_iter().map(Self::Plan));
-                    pending.extend(plan.exprs().into_iter().map(Self::Expr));
+                    pending.extend(plan.inputs().into_iter().map(Self::Plan).map(below));
+                    pending.extend(plan.exprs().into_iter().map(Self::Expr).map(below));
                 }
                 Self::Expr(expr) => {
-                    pending.extend(expr.operands().into_iter().map(Self::Expr));
+                    pending.extend(expr.operands().into_iter().map(Self::Expr).map(below));
                     if let ExprKind::Subquery(subquery) = &expr.kind {
-                        pending.push(Self::Plan(&subquery.plan));
+                        pending.push(below(Self::Plan(&subquery.plan)));
                     }
                 }
             }
-            Some(node)
+            Some((node, level))
         })
+    }
+
+    /// Returns the number of levels through which an execution can recurse. It continues in the checks of a domain and
+    /// in the body of a CTE, although those are not below the node that uses them. `ctes` has the depth of each body.
+    pub(crate) fn depth(self, ctes: &BTreeMap<CteId, usize>) -> usize {
+        let depths = self.levels().map(|(node, level)| match node {
+            Self::Expr(Expr { kind: ExprKind::Domain { domain, .. }, .. }) => level + domain.depth,
+            Self::Plan(Plan::CteScan { cte, .. }) => level + ctes.get(cte).copied().unwrap_or(0),
+            _ => level,
+        });
+        depths.max().unwrap_or(0)
     }
 
     /// Estimates the memory of this node and all below it, in bytes.

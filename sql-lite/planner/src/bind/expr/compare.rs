@@ -115,9 +115,9 @@ impl Binder<'_> {
                 if is_small && is_repeatable(&operand) { operand } else { self.share(operand, &mut lets) }
             });
             let bound = self.compare(inclusive, left.clone(), right.clone())?;
-            rest = lets.around(all(vec![bound, any(vec![self.compare(strict, left, right)?, rest])]));
+            rest = lets.around(all(vec![bound, any(vec![self.compare(strict, left, right)?, rest])]), &self.limits)?;
         }
-        Ok(rest)
+        self.limits.checked(rest)
     }
 
     fn pair_fields(&mut self, left: Vec<Expr>, right: Vec<Expr>) -> Result<Vec<(Expr, Expr)>> {

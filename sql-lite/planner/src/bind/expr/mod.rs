@@ -25,6 +25,7 @@ pub(super) use self::compare::{comparison, operand_types};
 pub(super) use self::reference::{field, is_star};
 use super::Binder;
 use super::ast::{self, expect_node};
+use super::limits::Limits;
 use super::scope::Clause;
 use crate::introspection::check_collation;
 use crate::plan::{self, Expr, ExprKind, Var};
@@ -37,11 +38,14 @@ const LOCALS_MAX: usize = 256;
 struct Lets(Vec<(Var, Expr)>);
 
 impl Lets {
-    fn around(self, body: Expr) -> Expr {
-        self.0.into_iter().rfold(body, |body, (var, value)| {
+    fn around(self, body: Expr, limits: &Limits) -> Result<Expr> {
+        // A row adds a level for each field, but the operands of other constructs are too few to be worth a check.
+        let is_long = self.0.len() > 3;
+        let expr = self.0.into_iter().rfold(body, |body, (var, value)| {
             let ty = body.ty;
             Expr::new(ExprKind::Let { var, value: Box::new(value), body: Box::new(body) }, ty)
-        })
+        });
+        if is_long { limits.checked(expr) } else { Ok(expr) }
     }
 }
 
@@ -51,7 +55,8 @@ impl Binder<'_> {
         let outer = std::mem::replace(&mut self.scope.current().clause, clause);
         let expr = self.expr(node)?;
         self.scope.current().clause = outer;
-        Ok(expr)
+        // Any other expression is checked as a part of its statement.
+        if matches!(clause, Clause::Standalone(_)) { self.limits.checked(expr) } else { Ok(expr) }
     }
 
     /// Binds an optional clause that must be boolean.
@@ -200,7 +205,7 @@ impl Binder<'_> {
         if !matches!(expr.kind, ExprKind::Record(_)) {
             expr = self.share(expr, &mut lets);
         }
-        Ok(lets.around(all(self.expand_record(expr)?.into_iter().map(|(_, field)| check(field)).collect())))
+        lets.around(all(self.expand_record(expr)?.into_iter().map(|(_, field)| check(field)).collect()), &self.limits)
     }
 
     fn boolean_test(&mut self, test: &BooleanTest) -> Result<Expr> {
@@ -278,7 +283,7 @@ impl Binder<'_> {
         let (mut results, ty) = self.unify(results, "CASE")?;
         let otherwise = Box::new(results.remove(0));
         let branches = conditions.into_iter().zip(results).collect();
-        Ok(lets.around(Expr::new(ExprKind::Case { branches, otherwise }, ty)))
+        lets.around(Expr::new(ExprKind::Case { branches, otherwise }, ty), &self.limits)
     }
 
     fn coalesce(&mut self, args: &[Node]) -> Result<Expr> {

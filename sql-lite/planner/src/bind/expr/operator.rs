@@ -82,7 +82,7 @@ impl Binder<'_> {
         let right = self.coerce(right, right_type, CastContext::Implicit)?;
         let mut lets = Lets::default();
         let left = self.share(left, &mut lets);
-        Ok(lets.around(null_if(self.compare(Comparison::Equal, left.clone(), right)?, left)))
+        lets.around(null_if(self.compare(Comparison::Equal, left.clone(), right)?, left), &self.limits)
     }
 
     fn between(&mut self, kind: AExprKind, value: Operand, bounds: &[Node]) -> Result<Expr> {
@@ -92,12 +92,13 @@ impl Binder<'_> {
         let value = self.share_operand(value, &mut lets);
         let (low, high) = (self.operand(ast::content(low)?)?, self.operand(ast::content(high)?)?);
         if matches!(kind, AExprKind::AexprBetween | AExprKind::AexprNotBetween) {
-            return Ok(lets.around(self.range_test(is_negated, value, low, high)?));
+            let test = self.range_test(is_negated, value, low, high)?;
+            return lets.around(test, &self.limits);
         }
         let (low, high) = (self.share_operand(low, &mut lets), self.share_operand(high, &mut lets));
         let ascending = self.range_test(is_negated, value.clone(), low.clone(), high.clone())?;
         let tests = vec![ascending, self.range_test(is_negated, value, high, low)?];
-        Ok(lets.around(if is_negated { all(tests) } else { any(tests) }))
+        lets.around(if is_negated { all(tests) } else { any(tests) }, &self.limits)
     }
 
     fn range_test(&mut self, is_negated: bool, value: Operand, low: Operand, high: Operand) -> Result<Expr> {
@@ -132,7 +133,8 @@ impl Binder<'_> {
         let name = if negates { "=" } else { name };
         let tests = items.into_iter().map(|item| self.apply(name, left.clone(), item)).collect::<Result<_>>()?;
         let test = if negates || op == Comparison::Equal { any(tests) } else { all(tests) };
-        self.single_valued(lets.around(if negates { test.negate() } else { test }), "argument of IN")
+        let test = lets.around(if negates { test.negate() } else { test }, &self.limits)?;
+        self.single_valued(test, "argument of IN")
     }
 
     fn quantified(&mut self, name: &str, all: bool, left: Expr, array: Expr) -> Result<Expr> {

@@ -196,7 +196,8 @@ impl Binder<'_> {
     /// Binds `base` followed by field selections and subscripts.
     pub(super) fn indirection(&mut self, base: &NodeEnum, steps: &[Node]) -> Result<Expr> {
         let value = self.expr(base)?;
-        self.follow(value, steps).map_err(|error| error.at(ast::location(base)))
+        let value = self.follow(value, steps).map_err(|error| error.at(ast::location(base)))?;
+        self.limits.checked(value)
     }
 
     fn follow(&mut self, value: Expr, steps: &[Node]) -> Result<Expr> {

@@ -54,11 +54,14 @@ impl Binder<'_> {
             let ty = test.ty;
             return Err(error!(DATATYPE_MISMATCH, "row comparison operator must yield type boolean, not type {ty}"));
         }
-        Ok(lets.around(if link.sub_link_type() == SubLinkType::AllSublink {
-            subquery(SubqueryKind::Any(test.negate()), plan, Type::BOOL).negate()
-        } else {
-            subquery(SubqueryKind::Any(test), plan, Type::BOOL)
-        }))
+        lets.around(
+            if link.sub_link_type() == SubLinkType::AllSublink {
+                subquery(SubqueryKind::Any(test.negate()), plan, Type::BOOL).negate()
+            } else {
+                subquery(SubqueryKind::Any(test), plan, Type::BOOL)
+            },
+            &self.limits,
+        )
     }
 
     /// Binds a subquery that yields at most one row. Returns that row as a record, and the types of its fields.
@@ -79,7 +82,7 @@ impl Binder<'_> {
         let mut lets = Lets::default();
         let record = self.share(record, &mut lets);
         let fields = types.into_iter().enumerate().map(|(position, ty)| field(record.clone(), position, ty));
-        Ok(lets.around(self.apply(name, left, Operand::Row(fields.collect()))?))
+        lets.around(self.apply(name, left, Operand::Row(fields.collect()))?, &self.limits)
     }
 }
 

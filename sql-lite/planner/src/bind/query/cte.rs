@@ -119,6 +119,7 @@ impl Binder<'_> {
         let (plan, mut columns) = self.finish(query)?;
         rename_columns(&mut columns, &node.aliascolnames, format_args!("WITH query \"{name}\""))?;
         let (id, body) = (self.ctes.next_id(), Branch { plan, columns: vars_of(&columns) });
+        self.limits.add_cte(id, &body.plan);
         let state = if is_query || !columns.is_empty() { State::Defined { id, columns } } else { State::WithoutRows };
         self.ctes.visible.truncate(position);
         self.ctes.visible.push(Entry { name: name.clone(), state });

@@ -11,7 +11,7 @@ mod pushdown;
 mod rename;
 mod semi_joins;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use flotilla_sql_functions::context::Environment;
 
@@ -32,6 +32,8 @@ use crate::plan::Vars;
 pub(super) struct Rewriter<'a> {
     pub(super) env: &'a Environment,
     pub(super) vars: &'a RefCell<Vars>,
+    /// The number of conditions that this pass has turned into joins.
+    pub(super) semi_joins: &'a Cell<usize>,
     /// Whether the plan is below a `Lock`, which may check a newer version of a row against it. A join then keeps its
     /// other row, whereas a subquery runs again, so the two are not equivalent.
     pub(super) is_rechecked: bool,

@@ -26,6 +26,8 @@ use crate::plan::{
 const COPIES_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of conditions of one filter that become joins. Each makes the plan one level deeper.
 const SEMI_JOINS_MAX: usize = 64;
+/// The same for a whole statement, whose filters can all be on top of each other.
+const ALL_SEMI_JOINS_MAX: usize = 1000;
 
 impl Rewriter<'_> {
     /// Returns a plan that yields the rows of `plan` that satisfy `conditions`, none of which is volatile.
@@ -150,11 +152,13 @@ impl Rewriter<'_> {
         let (mut rest, mut joins) = (Vec::new(), Vec::new());
         for condition in conditions {
             self.env.check_canceled()?;
-            match (joins.len() < SEMI_JOINS_MAX).then(|| self.semi_join(&condition, &plan)).flatten() {
+            let may_join = joins.len() < SEMI_JOINS_MAX && self.semi_joins.get() + joins.len() < ALL_SEMI_JOINS_MAX;
+            match may_join.then(|| self.semi_join(&condition, &plan)).flatten() {
                 Some(join) => joins.push(join),
                 None => rest.push(condition),
             }
         }
+        self.semi_joins.set(self.semi_joins.get() + joins.len());
         let is_filtered = !rest.is_empty();
         let mut plan = apply_conditions(plan, rest);
         if is_filtered {

@@ -2,6 +2,7 @@
 //!
 //! `SQL_FIRST_SEED` and `SQL_SEEDS` select the seeds, and `SQL_STATEMENTS` the number of statements for each.
 
+mod depth;
 mod equal_values;
 mod expressions;
 mod generator;
