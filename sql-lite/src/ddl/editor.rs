@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_exec::catalog::{IdUse, LockMode};
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_exec::transaction::Transaction;
 use flotilla_sql_functions::context::Environment;
@@ -110,7 +110,7 @@ impl<'a> Editor<'a> {
     }
 
     pub(super) async fn allocate_oid(&self) -> Result<Oid> {
-        self.context.catalog.catalog().allocate_id(self.txn().router(), self.txn().deadline()).await.map(Oid)
+        self.context.catalog.catalog().allocate_ids_for(self.txn(), 1, IdUse::Object).await.map(Oid)
     }
 
     /// Allocates the OID of an object that belongs to `owner`, which is a schema or a table and may be temporary.
@@ -125,7 +125,7 @@ impl<'a> Editor<'a> {
         if relation.is_temporary() {
             return Box::pin(self.context.catalog.allocate_temporary_storage(relation, &self.services.jobs)).await;
         }
-        let storage = StorageId(self.allocate_oid().await?.0);
+        let storage = StorageId(self.allocate_oid().await?.0.into());
         self.allocations.insert((relation, storage));
         self.unplaced.push((relation, storage));
         Ok(storage)

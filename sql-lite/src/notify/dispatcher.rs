@@ -6,12 +6,13 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_kv::{Router, Watch, WatchRequest};
+use flotilla_kv::{Router, Watch, WatchCursor, WatchRequest};
 use flotilla_sql_exec::transaction::OwnTask;
-use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::Oid;
 use flotilla_types::Timestamp;
 use flotilla_types::budget::{Budget, Consumer};
@@ -19,14 +20,14 @@ use futures::channel::oneshot;
 use parking_lot::Mutex;
 
 use super::cleanup::Cleanup;
-use super::queue::{Delivery, QUEUE_BYTES_MAX, Queue};
+use super::queue::{Delivery, Limits, QUEUE_BYTES_MAX, Queue, Source, position_after};
 use super::record::{self, Record};
 
 /// The dispatchers and the cleanup task of a node, which all its sessions share.
 pub(crate) struct Notifier {
     pub(super) router: Router,
     pub(super) cleanup: Cleanup,
-    memory: Budget,
+    limits: Limits,
     dispatchers: Mutex<BTreeMap<Oid, Dispatcher>>,
 }
 
@@ -51,7 +52,12 @@ struct Listeners {
 impl Notifier {
     /// Creates the state, which starts no task until a session listens or notifies.
     pub(crate) fn new(router: Router, memory: Budget) -> Self {
-        Self { cleanup: Cleanup::new(router.clone()), router, memory, dispatchers: Mutex::default() }
+        Self {
+            cleanup: Cleanup::new(router.clone()),
+            router,
+            limits: Limits::new(memory),
+            dispatchers: Mutex::default(),
+        }
     }
 
     /// Makes `queue` receive the records that have one of `channels`. Returns a timestamp such that every transaction
@@ -81,11 +87,12 @@ impl Notifier {
         }
         // The dispatcher may have failed since the check above, and has then not seen this queue.
         if listeners.has_failed {
-            queue.close("history", missed_notifications("the node's watch has failed"));
+            queue.close("the node's watch has failed");
         }
         drop(listeners);
         if is_new {
-            let task = Box::pin(run_dispatcher(watch, Arc::clone(&shared), self.memory.clone()));
+            let source = Source { router: self.router.clone(), database, limits: self.limits.clone() };
+            let task = Box::pin(run_dispatcher(watch, Arc::clone(&shared), source));
             dispatchers.insert(database, Dispatcher { listeners: shared, _task: OwnTask::spawn(&self.router, task) });
         }
         Ok(start)
@@ -141,8 +148,9 @@ impl Notifier {
 }
 
 /// Fills the queues until the watch fails, and then ends the listening sessions.
-async fn run_dispatcher(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, memory: Budget) -> Result<()> {
+async fn run_dispatcher(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, source: Source) -> Result<()> {
     let cause: SqlError = 'watch: loop {
+        let mut position = watch.cursor().clone();
         let batch = match watch.next().await {
             Ok(batch) => batch,
             Err(cause) => break cause.into(),
@@ -150,8 +158,10 @@ async fn run_dispatcher(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, memo
         for event in &batch.events {
             // An event without a value is a deletion by the cleanup task.
             let Some(value) = &event.change.value else { continue };
+            let positions = position..position_after(&event.change);
+            position = positions.end.clone();
             match Record::decode(value, event.change.timestamp) {
-                Ok(record) => listeners.lock().dispatch(&Arc::new(record), &memory),
+                Ok(record) => listeners.lock().dispatch(&Arc::new(record), &positions, &source),
                 Err(cause) => break 'watch cause,
             }
         }
@@ -163,24 +173,13 @@ async fn run_dispatcher(mut watch: Watch, listeners: Arc<Mutex<Listeners>>, memo
     let mut listeners = listeners.lock();
     listeners.has_failed = true;
     listeners.waiters.clear();
-    listeners
-        .channels
-        .values()
-        .flatten()
-        .for_each(|(_, queue)| queue.close("history", missed_notifications(&cause.message)));
+    listeners.channels.values().flatten().for_each(|(_, queue)| queue.close(&cause.message));
     Ok(())
 }
 
-/// Returns the fatal error for a session that may have missed notifications.
-fn missed_notifications(cause: &str) -> SqlError {
-    error!(SNAPSHOT_TOO_OLD, "terminating connection because it may have missed notifications")
-        .with_detail(format!("The notifications cannot be read: {cause}."))
-        .with_hint("Connect and listen again, and then check the state that the notifications report on.")
-}
-
 impl Listeners {
-    /// Adds `record` to the queue of each session that listens on one of its channels.
-    fn dispatch(&self, record: &Arc<Record>, memory: &Budget) {
+    /// Adds `record`, which is between `positions`, to the queue of each session that listens on one of its channels.
+    fn dispatch(&self, record: &Arc<Record>, positions: &Range<WatchCursor>, source: &Source) {
         let channels: BTreeSet<&str> = record.notifications().map(|(channel, _)| channel).collect();
         let queues: BTreeMap<_, _> = channels.into_iter().filter_map(|it| self.channels.get(it)).flatten().collect();
         let mut by_user = BTreeMap::<Consumer, Vec<&Arc<Queue>>>::new();
@@ -188,13 +187,8 @@ impl Listeners {
             by_user.entry(queue.consumer()).or_default().push(queue);
         }
         for (consumer, queues) in by_user {
-            // Each queue holds a pointer to the delivery, and its capacity can be twice its length.
-            let bytes = record.size_bytes() + size_of::<Delivery>() + 2 * size_of_val(&queues[..]);
-            let mut reservation = memory.share(&consumer).reservation();
-            let is_over_share = reservation.try_grow(bytes).is_err();
-            reservation.resize(bytes);
-            let delivery = Arc::new(Delivery { record: Arc::clone(record), is_over_share, _memory: reservation });
-            queues.into_iter().for_each(|queue| queue.push(&delivery));
+            let delivery = Delivery::new(Arc::clone(record), &consumer, queues.len(), &source.limits);
+            queues.into_iter().for_each(|queue| queue.push(&delivery, positions, source));
         }
     }
 }

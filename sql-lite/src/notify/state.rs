@@ -23,7 +23,7 @@ use super::record::{self, Notification};
 
 /// Maximum size of a payload, in bytes, as in PostgreSQL.
 const PAYLOAD_BYTES_MAX: usize = 7999;
-/// Maximum size of the notifications of one transaction, in bytes. They must fit into the queue of a listener.
+/// Maximum size of the notifications of one transaction, in bytes. They normally fit into the queue of a listener.
 const TRANSACTION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 /// The memory overhead of one uncommitted notification, in bytes.
 const ENTRY_BYTES: usize = 80;

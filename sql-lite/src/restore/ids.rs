@@ -12,8 +12,8 @@ use flotilla_backup::{PrefixRewrite, SqlPlan};
 use flotilla_sql_types::codec::data_span;
 use flotilla_sql_types::schema::{
     Check, Column, ColumnDefault, Database, Defaults, Descriptor, Domain, DomainUse, Extension, ForeignKey, Fragment,
-    Header, Index, IndexKey, KeyPart, Label, Oid, Schema, Sequence, SequenceOwner, StoredExpr, Table, TypeDefinition,
-    UserType, View, ViewColumn, ViewSource, ViewType,
+    Header, Index, IndexKey, KeyPart, Label, Oid, Schema, Sequence, SequenceOwner, StorageId, StoredExpr, Table,
+    TypeDefinition, UserType, View, ViewColumn, ViewSource, ViewType,
 };
 use flotilla_sql_types::value::{BaseType, Type};
 use flotilla_types::KeySpan;
@@ -68,7 +68,7 @@ impl IdMap {
         let bounds = storage.first().zip(storage.last());
         SqlPlan {
             span: bounds.map(|(first, last)| KeySpan { start: new_span(first.0).start, end: new_span(last.0).end }),
-            storage: storage.iter().map(|(relation, storage)| self.rewrite([relation.0, storage.0])).collect(),
+            storage: storage.iter().map(|(relation, storage)| self.rewrite([relation.0, storage.short()])).collect(),
             tables: tables.map(|table| self.rewrite([table.header().id.0])).collect(),
         }
     }
@@ -178,7 +178,7 @@ fn visit_index(index: &mut Index, visitor: Visitor<'_>) {
         annotations: _,
     } = index;
     visitor(&mut id.0);
-    visitor(&mut storage.0);
+    visit_storage(storage, visitor);
     constraint.iter_mut().for_each(|id| visitor(&mut id.0));
     predicate.iter_mut().for_each(|expr| visit_expr(expr, visitor));
     for IndexKey { part, descending: _, nulls_first: _, operator_class: _, annotations: _ } in keys {
@@ -229,6 +229,12 @@ fn visit_view(view: &mut View, visitor: Visitor<'_>) {
     }
 }
 
+fn visit_storage(storage: &mut StorageId, visitor: Visitor<'_>) {
+    let mut id = storage.short();
+    visitor(&mut id);
+    *storage = StorageId(id.into());
+}
+
 fn visit_sequence(sequence: &mut Sequence, visitor: Visitor<'_>) {
     let Sequence {
         storage,
@@ -244,7 +250,7 @@ fn visit_sequence(sequence: &mut Sequence, visitor: Visitor<'_>) {
         cycle: _,
         is_unlogged: _,
     } = sequence;
-    visitor(&mut storage.0);
+    visit_storage(storage, visitor);
     if let Some(SequenceOwner { table, column: _ }) = owned_by {
         visitor(&mut table.0);
     }

@@ -461,7 +461,7 @@ async fn commit_work(
     work.writer_roles.commit_after_grants(context.txn()).await?;
     work.changed_roles = work.catalog.roles().has_changes();
     let prepare = async {
-        context.catalog.await_delayed_window().await?;
+        context.catalog.admit_changes().await?;
         work.schema_changes.before_commit(&context).await
     };
     session.interruptible(limits.deadline, pin!(prepare)).await?;

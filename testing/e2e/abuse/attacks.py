@@ -15,6 +15,7 @@ import etcd_resource_attacks
 import memory_attacks
 import privilege_attacks
 import stack_attacks
+import shared_state_attacks
 import starvation_attacks
 from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient
 from cluster import in_background, memory_status, run_script
@@ -26,6 +27,7 @@ MODULES = (
     starvation_attacks,
     etcd_privilege_attacks,
     etcd_resource_attacks,
+    shared_state_attacks,
 )
 ATTACKS = {attack.__name__: attack for module in MODULES for attack in module.ATTACKS}
 

@@ -26,10 +26,12 @@ use parking_lot::Mutex;
 use super::allocated::Allocated;
 use super::keys;
 use super::locks::NodeLocks;
+use super::quota::{IdUse, NodeQuotas};
 use super::sequences::NodeSequences;
 use super::statistics::NodeStatistics;
 use super::temporary::NodeLease;
 use super::window::{self, State};
+use crate::transaction::Transaction;
 
 const CHUNK_BYTES: u64 = 1 << 20;
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,6 +79,7 @@ struct Shared {
     loading: AsyncMutex<()>,
     is_renewing: AtomicBool,
     locks: NodeLocks,
+    quotas: NodeQuotas,
     sequences: NodeSequences,
     temporary_lease: NodeLease,
     statistics: NodeStatistics,
@@ -135,6 +138,7 @@ impl Catalog {
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
             locks: NodeLocks::default(),
+            quotas: NodeQuotas::default(),
             sequences: NodeSequences::default(),
             temporary_lease: NodeLease::default(),
             job_turns: Mutex::default(),
@@ -177,6 +181,10 @@ impl Catalog {
 
     pub(super) fn locks(&self) -> &NodeLocks {
         &self.0.locks
+    }
+
+    pub(super) fn quotas(&self) -> &NodeQuotas {
+        &self.0.quotas
     }
 
     pub(super) fn sequences(&self) -> &NodeSequences {
@@ -462,13 +470,17 @@ impl Catalog {
         Ok(())
     }
 
-    /// Allocates an unused number for an `Oid` or a `StorageId`. This is not transactional. `router` is the
-    /// caller's handle, so that on a nearly full disk a user's statements count against that user's quota.
-    pub async fn allocate_id(&self, router: &Router, deadline: Duration) -> Result<u32> {
-        self.allocate_ids(router, 1, deadline).await
+    /// Like [`Self::allocate_ids`], for a statement. Fails with SQLSTATE 53400 if its user's quota is used up. A
+    /// rollback gives nothing back, so validate the statement first.
+    pub async fn allocate_ids_for(&self, txn: &Transaction, count: u64, id_use: IdUse) -> Result<u32> {
+        // The rest of the node's block is discarded if it is too small.
+        let discarded_max = count.min(ID_BLOCK).saturating_sub(1);
+        Box::pin(self.0.quotas.charge_ids(txn, count + discarded_max, id_use)).await?;
+        self.allocate_ids(txn.router(), count, txn.deadline()).await
     }
 
-    /// Allocates `count` consecutive numbers like [`Self::allocate_id`], and returns the first.
+    /// Allocates `count` consecutive unused numbers for `Oid`s and `StorageId`s, and returns the first. This is not
+    /// transactional. `router` is the caller's handle, so that on a nearly full disk the write counts for its user.
     pub async fn allocate_ids(&self, router: &Router, count: u64, deadline: Duration) -> Result<u32> {
         self.check_counters(deadline).await?;
         // `DROP` and `TRUNCATE` need ids too.

@@ -95,7 +95,9 @@ impl Changes {
         } else {
             Impact::Nobody
         };
-        self.snapshot.get(id).map_or(Impact::Everyone, |new| impact_of_change(old, new.clone())).max(min_impact)
+        // Stored defaults have no readers to wait for, and a lock against readers keeps the window open.
+        let of_removal = if matches!(old, Descriptor::Defaults(_)) { Impact::SchemaChanges } else { Impact::Everyone };
+        self.snapshot.get(id).map_or(of_removal, |new| impact_of_change(old, new.clone())).max(min_impact)
     }
 
     /// Returns the indexes that the transaction has built on `old`, if that is all that it has done to the definition.

@@ -122,7 +122,7 @@ pub(super) fn statistics_activity(table: Oid) -> Key {
 
 /// Returns the key of the record that marks storage as unused, until its data has been cleared.
 pub fn discarded(relation: Oid, storage: StorageId) -> Key {
-    key(b'g', &[relation.0.to_be_bytes(), storage.0.to_be_bytes()].concat())
+    key(b'g', &[relation.0.to_be_bytes(), storage.short().to_be_bytes()].concat())
 }
 
 /// Returns the span of the records of [`discarded`] for one relation, or for all.
@@ -159,6 +159,11 @@ pub(super) fn temporary_storage_counter() -> Key {
 
 pub(super) fn id_counter() -> Key {
     key(b'i', &[])
+}
+
+/// Returns the key of the record with each user's recent use of a quota.
+pub(super) fn quota(name: &str) -> Key {
+    key(b'Q', name.as_bytes())
 }
 
 /// Returns the key of the counter behind `txid_current()`.

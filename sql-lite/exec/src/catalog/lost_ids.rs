@@ -68,7 +68,7 @@ impl Catalog {
     /// Returns the highest id of a descriptor, of its storage, or of a relation that still has rows.
     async fn last_known_id(&self, deadline: Duration) -> Result<Oid> {
         let snapshot = self.current(deadline).await?;
-        let storage = snapshot.descriptors().flat_map(Descriptor::storage).map(|(_, storage)| Oid(storage.0));
+        let storage = snapshot.descriptors().flat_map(Descriptor::storage).map(|(_, storage)| Oid(storage.short()));
         let known = snapshot.descriptors().map(|it| it.header().id).chain(storage).fold(Oid::NONE, Oid::max);
         let mut span = KeySpan { start: flotilla_types::keys::SQL, end: flotilla_types::keys::SQL_TEMPORARY };
         while span.start < span.end {

@@ -18,6 +18,7 @@
 //! | `commit` | the writes that commit them |
 //! | `dependencies` | the conflicts between a new view or expression and a change to what it refers to |
 //! | `size` | the limit on the memory of all descriptors, and each owner's share of it |
+//! | `quota` | the rate limits on object ids, and on the schema changes that need no privilege |
 //! | `placement` | the placement policies that follow from localities |
 //! | `history` | the successive versions of descriptors, for table watches |
 //! | `roles` | uncommitted changes of users and roles |
@@ -43,6 +44,7 @@ mod locks;
 mod lost_ids;
 mod newer_tables;
 pub mod placement;
+mod quota;
 mod roles;
 mod sequences;
 mod size;
@@ -61,6 +63,7 @@ pub use self::dependents::role_dependents;
 pub use self::history::DescriptorHistory;
 pub use self::locks::{LockMode, LockStatus, LockTarget, SessionLocks};
 pub use self::newer_tables::RowUse;
+pub use self::quota::IdUse;
 pub use self::roles::{Author, TxnRoles};
 pub use self::sequences::{Sequences, advance_sequence, sequence_state};
 pub(crate) use self::staged::StagedLoad;

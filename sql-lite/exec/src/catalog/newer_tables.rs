@@ -288,7 +288,7 @@ impl NewerTables {
         let mut substitute = Table { header: table.header.clone(), ..Table::clone(old.map_or(table, |old| &**old)) };
         if old.is_none() {
             // OIDs and storage ids come from one counter, so this storage never has an entry.
-            substitute.indexes.iter_mut().for_each(|index| index.storage = StorageId(id.0));
+            substitute.indexes.iter_mut().for_each(|index| index.storage = StorageId(id.0.into()));
         }
         Ok(self.substitute(substitute))
     }

@@ -34,7 +34,7 @@ pub type Records = BTreeMap<u64, Homes>;
 
 /// Returns the id of the record of `storage`, or of the relation itself.
 pub fn record_id(relation: Oid, storage: Option<StorageId>) -> u64 {
-    (u64::from(relation.0) << 32) | u64::from(storage.map_or(0, |storage| storage.0))
+    (u64::from(relation.0) << 32) | u64::from(storage.map_or(0, |storage| storage.short()))
 }
 
 /// Returns the relation from which [`record_id`] has computed `record`.

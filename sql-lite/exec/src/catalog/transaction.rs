@@ -328,7 +328,7 @@ impl TxnCatalog {
 
     /// Allocates new storage for a temporary relation.
     pub async fn allocate_temporary_storage(&self, relation: Oid, jobs: &Jobs) -> Result<StorageId> {
-        self.temporary()?.allocate_storage(relation, &self.0.catalog, jobs, self.0.txn.deadline()).await
+        self.temporary()?.allocate_storage(relation, &self.0.catalog, jobs, &self.0.txn).await
     }
 
     /// Makes the transaction fail instead of reading or committing after the session's rows may have been deleted.
@@ -685,24 +685,27 @@ impl TxnCatalog {
         let changes = changes.get_or_insert_with(|| Changes::new(base.clone().expect("a statement has begun")));
         changes.ids.insert(id);
         changes.unlocked.insert(id);
+        let is_defaults = |changes: &Changes| matches!(changes.snapshot.get(id), Some(Descriptor::Defaults(_)));
+        let was_defaults = is_defaults(changes);
         change(changes);
-        if !std::mem::replace(has_announced, true) {
-            self.announce_change();
+        // Any user can change some stored defaults, and must not open the window without paying for it.
+        if !was_defaults && !is_defaults(changes) && !std::mem::replace(has_announced, true) {
+            window::open_in_background(&self.0.txn);
         }
     }
 
-    /// Opens the schema change window in the background. It starts only after a delay, so this shortens the wait of a
-    /// commit that follows within seconds.
-    pub(crate) fn announce_change(&self) {
-        // Errors can be ignored, because the commit calls `window::open` again.
-        let (router, deadline) = (self.router().clone(), self.0.txn.deadline());
-        let announce = async move { drop(router.before(deadline, Box::pin(window::open(&router, deadline))).await) };
-        self.router().tasks().spawn(Box::pin(announce));
+    /// Opens the window ahead of the commit, for a change that has needed a privilege and so counts against no quota.
+    pub fn announce_change(&self) {
+        self.0.view.lock().has_announced = true;
+        window::open_in_background(&self.0.txn);
     }
 
-    /// Waits for the schema change window, if the transaction has changes that a cut-off period delays.
-    pub async fn await_delayed_window(&self) -> Result<()> {
+    /// Charges unannounced changes to the user's quota, and waits for the window if a cut-off period delays it.
+    pub async fn admit_changes(&self) -> Result<()> {
         if self.0.view.lock().changes.is_some() {
+            if !self.0.view.lock().has_announced {
+                Box::pin(self.0.catalog.quotas().charge_defaults(&self.0.txn)).await?;
+            }
             Box::pin(self.0.catalog.await_delayed_window(self.router(), self.0.txn.deadline())).await?;
         }
         Ok(())

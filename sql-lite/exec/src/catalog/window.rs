@@ -139,6 +139,14 @@ pub(super) async fn open(router: &Router, deadline: Duration) -> Result<Timestam
     open_longer(router, Duration::ZERO, deadline).await
 }
 
+/// Starts [`open`] in a task. The window starts only after a delay, so this shortens the wait of a commit that follows
+/// within seconds. Errors are ignored, because the commit opens the window again.
+pub(super) fn open_in_background(txn: &Transaction) {
+    let (router, deadline) = (txn.router().clone(), txn.deadline());
+    let announce = async move { drop(router.before(deadline, Box::pin(open(&router, deadline))).await) };
+    txn.router().tasks().spawn(Box::pin(announce));
+}
+
 /// Like [`open`], and makes the window last for `extra` longer.
 pub(super) async fn open_longer(router: &Router, extra: Duration, mut deadline: Duration) -> Result<Timestamp> {
     let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));

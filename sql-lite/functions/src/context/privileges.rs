@@ -89,6 +89,10 @@ impl Subject<'_> {
     }
 
     fn holds(self, object: &Header, right: Right<'_>) -> bool {
+        // That user's key is given to monitoring systems, and must open no database, even through `PUBLIC`.
+        if matches!(right, Right::Privilege(Privilege::Connect)) && self.user == auth::METRICS {
+            return false;
+        }
         self.is_granted(object, right) || matches!(right, Right::Privilege(it) if self.has_predefined_role(object, it))
     }
 

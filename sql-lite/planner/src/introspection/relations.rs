@@ -83,7 +83,7 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
     let Class::Stored(relation) = class else { return Ok(row) };
     row.extend(match relation {
         Relation::Table(table) => row! {
-            relam: HEAP, relfilenode: table.primary_index().storage.0, relchecks: table.checks.len() as i64,
+            relam: HEAP, relfilenode: table.primary_index().storage.short(), relchecks: table.checks.len() as i64,
             relhasindex: table.visible_indexes().next().is_some(), relhastriggers: has_triggers(table, env),
             relacl: access_list(&table.header, AclKind::Table), reloptions: parameters(&table.annotations.parameters),
             relnatts: number(table.next_column_id) - 1,
@@ -92,10 +92,11 @@ fn class_row(class: Class<'_>, env: &Environment) -> Result<Row> {
             relhasrules: true, relacl: access_list(&view.header, AclKind::Table), reloptions: parameters(&view.options),
         },
         Relation::Sequence(sequence) => {
-            row! { relfilenode: sequence.storage.0, relacl: access_list(&sequence.header, AclKind::Sequence) }
+            row! { relfilenode: sequence.storage.short(), relacl: access_list(&sequence.header, AclKind::Sequence) }
         }
         Relation::Index(_, index) => {
-            row! { relam: BTREE, relfilenode: index.storage.0, reloptions: parameters(&index.annotations.parameters) }
+            let options = parameters(&index.annotations.parameters);
+            row! { relam: BTREE, relfilenode: index.storage.short(), reloptions: options }
         }
     });
     row.extend(super::statistics::class_size(relation, env).unwrap_or_default());

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{Acl, AclKind, Defaults, DefaultsKind, Descriptor, Oid};
+use flotilla_sql_types::schema::{Acl, AclKind, Defaults, DefaultsKind, Descriptor, Oid, Privilege};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterDefaultPrivilegesStmt, ObjectType};
 
@@ -57,27 +57,40 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterDefa
             let mut row = match Defaults::find(editor.snapshot(), scope, DefaultsKind::Privileges(kind), owner).cloned()
             {
                 Some(row) => row,
-                None => Defaults::new(editor.allocate_oid().await?, scope, DefaultsKind::Privileges(kind), owner),
+                None => Defaults::new(Oid::NONE, scope, DefaultsKind::Privileges(kind), owner),
             };
             let neutral = || if scope == database { Acl::initial(kind, owner) } else { Acl::default() };
             request.apply(row.header.grants.acl.get_or_insert_with(neutral), owner, privileges);
+            if row.header.id == Oid::NONE && !is_neutral(&row, database) {
+                row.header.id = editor.allocate_oid().await?;
+            }
             store(editor, row);
         }
+    }
+    if scopes.iter().any(|scope| editor.check_privilege(*scope, Privilege::Create).is_ok()) {
+        editor.context.catalog.announce_change();
     }
     Ok(())
 }
 
 /// Stores a row of default privileges in the current database, or removes it if it changes nothing.
 pub(in crate::ddl) fn store(editor: &mut Editor<'_>, mut row: Defaults) {
-    let (DefaultsKind::Privileges(kind), Some(acl)) = (row.kind, &mut row.header.grants.acl) else { return };
+    let (DefaultsKind::Privileges(_), Some(acl)) = (row.kind, &mut row.header.grants.acl) else { return };
     sort(acl, editor);
-    let is_global = row.scope == editor.env().database;
-    let is_neutral =
-        if is_global { acl.is_equivalent(&Acl::initial(kind, &row.header.owner)) } else { acl.items().is_empty() };
-    if !is_neutral {
+    if !is_neutral(&row, editor.env().database) {
         editor.put(Descriptor::Defaults(Arc::new(row)));
     } else if editor.snapshot().get(row.header.id).is_some() {
         editor.remove(row.header.id);
+    }
+}
+
+/// Returns whether a row of default privileges in `database` changes nothing.
+fn is_neutral(row: &Defaults, database: Oid) -> bool {
+    let (DefaultsKind::Privileges(kind), Some(acl)) = (row.kind, &row.header.grants.acl) else { return true };
+    if row.scope == database {
+        acl.is_equivalent(&Acl::initial(kind, &row.header.owner))
+    } else {
+        acl.items().is_empty()
     }
 }
 

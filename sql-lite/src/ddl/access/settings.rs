@@ -53,7 +53,7 @@ async fn alter(
     let mut row = match Defaults::find(editor.snapshot(), scope, kind, role).cloned() {
         Some(row) if row.kind == kind => row,
         Some(obsolete) => Defaults { kind, settings: Vec::new(), ..obsolete },
-        None => Defaults::new(editor.allocate_oid().await?, scope, kind, role),
+        None => Defaults::new(Oid::NONE, scope, kind, role),
     };
     let name = Settings::canonical_name(&change.name);
     let value = match change.kind() {
@@ -88,9 +88,17 @@ async fn alter(
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "{message}"));
     }
     if !row.settings.is_empty() {
+        if row.header.id == Oid::NONE {
+            row.header.id = editor.allocate_oid().await?;
+        }
         editor.put(Descriptor::Defaults(Arc::new(row)));
     } else if editor.snapshot().get(row.header.id).is_some() {
         editor.remove(row.header.id);
+    } else {
+        return Ok(());
+    }
+    if *role != *editor.env().user {
+        editor.context.catalog.announce_change();
     }
     Ok(())
 }
@@ -130,5 +138,8 @@ pub(in crate::ddl) fn remove_obsolete(editor: &mut Editor<'_>) {
     let env = editor.env();
     let is_removed = |row: &&Defaults| row.is_obsolete(&env.snapshot, &env.roles);
     let ids: Vec<_> = Defaults::all(&env.snapshot).filter(is_removed).map(|row| row.header.id).collect();
+    if !ids.is_empty() {
+        editor.context.catalog.announce_change();
+    }
     ids.into_iter().for_each(|id| editor.remove(id));
 }

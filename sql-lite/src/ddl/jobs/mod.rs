@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
-use flotilla_sql_exec::catalog::{Catalog, DeleteTemporaryStorage};
+use flotilla_sql_exec::catalog::{Catalog, DeleteTemporaryStorage, IdUse};
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_types::codec::relation_span;
 use flotilla_sql_types::error::{Result, SqlError};
@@ -107,11 +107,11 @@ async fn create(
     work: impl Serialize,
 ) -> Result<JobId> {
     let txn = context.txn();
-    let marker = context.catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?;
     let user = Some(&*context.env.session_user).filter(|user| !context.env.roles.is_admin(user));
     if let Some(user) = user {
         services.jobs.check_backlog(user, kind, BACKLOG_MAX, txn.deadline()).await?;
     }
+    let marker = context.catalog.catalog().allocate_ids_for(txn, 1, IdUse::Job).await?;
     let job = NewJob::new(kind, description, &Payload { marker, work })?.charged_to(user);
     let value = Some(Bytes::from_static(b"committed"));
     txn.write_many(vec![KeyWrite { key: marker_key(marker), value, must_be_absent: false }]).await?;

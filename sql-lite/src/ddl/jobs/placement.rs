@@ -181,7 +181,7 @@ pub(in crate::ddl) async fn place_new_regions(
     regions: &Regions,
     tables: &[(Oid, Vec<String>)],
 ) -> Result<()> {
-    let (mut records, unused) = (Records::new(), StorageId(editor.allocate_oid().await?.0));
+    let (mut records, unused) = (Records::new(), StorageId(editor.allocate_oid().await?.0.into()));
     for (id, added) in tables {
         let (table, mut homes) = (editor.table(*id)?, Homes::new());
         for storage in table.indexes.iter().map(|index| index.storage).chain([MOVE_MARKERS]) {

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use flotilla_sql_functions::parse::EMPTY_LABEL;
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{Label, Oid, TypeDefinition, UserType};
+use flotilla_sql_types::schema::{Header, Label, Oid, TypeDefinition, UserType};
 use flotilla_sql_types::value::{NAME_BYTES_MAX, enum_key_between, initial_enum_keys};
 use pg_query::protobuf::{AlterEnumStmt, CreateEnumStmt, ObjectType};
 
-use super::{new_header, put_type, resolve_owned};
+use super::{checked_descriptor, new_header, put_type, resolve_owned};
 use crate::ddl::editor::Editor;
 use crate::ddl::tree;
 
@@ -24,15 +24,21 @@ pub(in crate::ddl) async fn create(editor: &mut Editor<'_>, statement: &CreateEn
             return Err(error!(UNIQUE_VIOLATION, "enum label \"{name}\" is specified more than once"));
         }
     }
-    let (header, first_id) = new_header(editor, &statement.type_name, names.len()).await?;
     let labels = (0_u32..).zip(names.iter().zip(initial_enum_keys(names.len()))).map(|(position, (name, key))| Label {
-        id: Oid(first_id.0 + position),
+        id: Oid(position),
         key,
         name: (*name).to_owned(),
         sort_order: (position + 1) as f32,
         is_uncommitted: false,
     });
-    put_type(editor, header, TypeDefinition::Enum(labels.collect()))
+    let mut labels: Vec<Label> = labels.collect();
+    // A type that is too large must not take the ids of its labels.
+    let name = tree::strings(&statement.type_name).pop().unwrap_or_default();
+    let unnumbered = Header::new(Oid::NONE, Oid::NONE, name, &*editor.env().user);
+    checked_descriptor(unnumbered, TypeDefinition::Enum(labels.clone()))?;
+    let (header, first_id) = new_header(editor, &statement.type_name, labels.len()).await?;
+    labels.iter_mut().for_each(|label| label.id.0 += first_id.0);
+    put_type(editor, header, TypeDefinition::Enum(labels))
 }
 
 pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterEnumStmt) -> Result<()> {

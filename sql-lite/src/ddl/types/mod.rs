@@ -5,6 +5,7 @@ mod enums;
 
 use std::sync::Arc;
 
+use flotilla_sql_exec::catalog::IdUse;
 use flotilla_sql_planner::introspection::{NamedType, find_relation};
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{
@@ -97,12 +98,13 @@ pub(super) fn resolve_dropped(editor: &Editor<'_>, name: &NodeEnum, kind: Object
 async fn new_header(editor: &Editor<'_>, name: &[Node], labels: usize) -> Result<(Header, Oid)> {
     let name = tree::relation_name(&tree::strings(name))?;
     let schema = editor.creation_schema(&name)?;
+    tree::reject(&[(schema.is_temporary(), "a temporary type")])?;
     if is_taken(editor.snapshot(), schema, &name.relname) {
         return Err(duplicate(&name.relname));
     }
     // The second id is that of the array type.
     let (catalog, txn) = (editor.context.catalog.catalog(), editor.txn());
-    let id = catalog.allocate_ids(txn.router(), 2 + labels as u64, txn.deadline()).await?;
+    let id = catalog.allocate_ids_for(txn, 2 + labels as u64, IdUse::Object).await?;
     Ok((Header::new(Oid(id), schema, name.relname, &*editor.env().user), Oid(id + 2)))
 }
 
@@ -117,13 +119,17 @@ fn duplicate(name: &str) -> SqlError {
 
 /// Stores a new or changed type. Fails with SQLSTATE 54000 if it exceeds [`TYPE_BYTES_MAX`].
 fn put_type(editor: &mut Editor<'_>, header: Header, definition: TypeDefinition) -> Result<()> {
+    editor.put(checked_descriptor(header, definition)?);
+    Ok(())
+}
+
+fn checked_descriptor(header: Header, definition: TypeDefinition) -> Result<Descriptor> {
     let descriptor = Descriptor::Type(Arc::new(UserType { header, definition }));
     if descriptor.size_bytes() > TYPE_BYTES_MAX {
         let name = &descriptor.header().name;
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the definition of \"{name}\" exceeds {TYPE_BYTES_MAX} bytes"));
     }
-    editor.put(descriptor);
-    Ok(())
+    Ok(descriptor)
 }
 
 pub(super) fn rename(editor: &mut Editor<'_>, name: &NodeEnum, kind: ObjectType, new: &str) -> Result<()> {

@@ -116,9 +116,9 @@ pub fn table(order_bits: u8) -> Table {
         operator_class: None,
         annotations: crate::schema::ColumnAnnotations::default(),
     };
-    let index = |id, keys: &[u16], include, unique| Index {
+    let index = |id: u32, keys: &[u16], include, unique| Index {
         id: Oid(id),
-        storage: StorageId(id),
+        storage: StorageId(id.into()),
         name: format!("i{id}"),
         keys: keys.iter().map(key).collect(),
         include,

@@ -103,7 +103,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_region_has_the_regionless_keys_of_a_span_and_no_others(
-            storage in prop::sample::select(vec![1_u32, 255, 256, 65_535]),
+            storage in prop::sample::select(vec![1_i64, 255, 256, 65_535, 1 << 32]),
             columns in prop::array::uniform3(prop::collection::vec(prop::sample::select(vec![5_u8, 0x28, 0xfa]), 0..3)),
             is_open in any::<bool>(),
         ) {

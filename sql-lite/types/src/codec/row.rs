@@ -49,31 +49,31 @@ pub fn relation_of(key: &Key) -> Option<Oid> {
 /// Returns the relation and the storage whose span contains `key`, or `None` if it lies in no such span.
 pub fn storage_of(key: &Key) -> Option<(Oid, StorageId)> {
     let mut reader = KeyReader::new(key.as_bytes().strip_prefix(keys::SQL.as_bytes())?);
-    let mut next_id = || u32::try_from(reader.int().ok()?).ok();
-    Some((Oid(next_id()?), StorageId(next_id()?)))
+    let mut next_id = || reader.int().ok().filter(|id| *id >= 0);
+    Some((Oid(u32::try_from(next_id()?).ok()?), StorageId(next_id()?)))
 }
 
 /// Returns the span of one index of a table, or of the counter of a sequence.
 pub fn storage_span(relation: Oid, storage: StorageId) -> KeySpan {
-    data_span(&[relation.0, storage.0])
+    prefix_span(id_prefix([i64::from(relation.0), storage.0]))
 }
 
 /// Returns the span of all keys that start with `ids`: a relation's OID, optionally followed by one of its storage ids
 /// (`pg_class.relfilenode`). The catalog is stored under OID 0.
 #[must_use]
 pub fn data_span(ids: &[u32]) -> KeySpan {
-    prefix_span(id_prefix(ids))
+    prefix_span(id_prefix(ids.iter().copied().map(i64::from)))
 }
 
-fn id_prefix(ids: &[u32]) -> Vec<u8> {
+fn id_prefix(ids: impl IntoIterator<Item = i64>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(KEY_CAPACITY);
     write_id_prefix(ids, &mut bytes);
     bytes
 }
 
-fn write_id_prefix(ids: &[u32], out: &mut Vec<u8>) {
+fn write_id_prefix(ids: impl IntoIterator<Item = i64>, out: &mut Vec<u8>) {
     out.extend_from_slice(keys::SQL.as_bytes());
-    ids.iter().for_each(|id| key::encode_int((*id).into(), out));
+    ids.into_iter().for_each(|id| key::encode_int(id, out));
 }
 
 /// Returns the usual size of a column's id and field.
@@ -88,7 +88,7 @@ fn estimated_column_bytes(datum: &Datum) -> usize {
 }
 
 fn index_prefix(table: &Table, index: &Index) -> Vec<u8> {
-    id_prefix(&[table.header.id.0, index.storage.0])
+    id_prefix([i64::from(table.header.id.0), index.storage.0])
 }
 
 fn prefix_span(prefix: Vec<u8>) -> KeySpan {
@@ -182,7 +182,7 @@ impl<'a> IndexCodec<'a> {
     ) -> Result<()> {
         key.clear();
         value.clear();
-        write_id_prefix(&[self.table.header.id.0, self.index.storage.0], key);
+        write_id_prefix([i64::from(self.table.header.id.0), self.index.storage.0], key);
         self.write_region_of(row, key)?;
         self.write_key_values(key_values, key)?;
         let (is_primary, mut key_end) = (self.is_primary(), key.len());

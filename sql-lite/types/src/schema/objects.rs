@@ -58,9 +58,17 @@ impl From<Oid> for Datum {
 }
 
 /// Identifies the keys of an index or a sequence, like PostgreSQL's `relfilenode`. `TRUNCATE` and table rewrites switch
-/// to a new id, so a rollback only has to restore the descriptor. The ids come from the OID counter.
+/// to a new id, so a rollback only has to restore the descriptor. No id is ever used again. Those of permanent
+/// relations come from the OID counter. Those of temporary ones have a counter of their own, and can exceed 32 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct StorageId(pub u32);
+pub struct StorageId(pub i64);
+
+impl StorageId {
+    /// Returns the low 32 bits, which are the whole id unless the relation is temporary.
+    pub const fn short(self) -> u32 {
+        self.0.cast_unsigned() as u32
+    }
+}
 
 /// Counts the changes of a descriptor by whom they concern. The commit of a schema change advances the counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -43,6 +43,7 @@ mod row_locks;
 mod schema_changes;
 mod sequences;
 mod serializable;
+mod shared;
 mod snapshots;
 mod spilling;
 mod statistics;

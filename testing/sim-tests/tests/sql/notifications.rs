@@ -146,7 +146,7 @@ fn committed_notifications_arrive_once_despite_splits_and_crashes() {
 }
 
 #[test]
-fn listener_that_falls_behind_is_ended_and_delays_nobody() {
+fn listener_that_falls_behind_catches_up_and_delays_nobody() {
     with_stack(|| {
         let mut sql = SqlCluster::new(2);
         let (sender, slow, fast) = (sql.connect(1), sql.connect(2), sql.connect(2));
@@ -171,7 +171,24 @@ fn listener_that_falls_behind_is_ended_and_delays_nobody() {
                 assert_eq!(sql.run(&fast, "SELECT round(pg_notification_queue_usage() * 10)"), ["5"]);
             }
         }
-        assert_eq!(cancel.termination().unwrap().state.code(), "54000");
+        // The queue is full. These notifications follow the ones that are read from storage.
+        sql.run(&sender, "NOTIFY d, 'too early'; NOTIFY c, 'a'");
+        sql.run(&slow, "LISTEN d; COMMIT");
+        let mut received = Vec::new();
+        for round in 0..150 {
+            received.extend(payloads(&mut sql, &slow).iter().map(|payload| payload.trim_end().to_owned()));
+            if round == 10 {
+                // The listener stalls again, for so long that the records are deleted.
+                sql.run(&sender, "NOTIFY d, 'b'");
+                sql.cluster.run_for(Duration::from_secs(30));
+            }
+        }
+        sql.run(&sender, "NOTIFY c, 'c'");
+        received.extend(payloads(&mut sql, &slow));
+        let bursts = (0..5000).map(|i| (i % 1000 + 1).to_string());
+        assert_eq!(received, bursts.chain(["a", "b", "c"].map(str::to_owned)).collect::<Vec<_>>());
+        assert_eq!(cancel.termination(), None);
+        assert_eq!(sql.cluster.router(2).unwrap().watch_stats().watchers, 1);
         assert!(memory(&mut sql) < before + 1_000_000);
     });
 }

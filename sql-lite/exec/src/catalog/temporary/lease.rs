@@ -9,7 +9,7 @@
 //! transaction therefore reads and commits below all deletions, or fails. This compares only MVCC timestamps, so it
 //! also holds for a process that was paused.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -21,7 +21,8 @@ use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Oid, StorageId};
 use flotilla_system::jobs::Jobs;
 use flotilla_system::{IdAllocator, records};
-use flotilla_types::{KeySpan, Purpose, Timestamp};
+use flotilla_types::budget::Consumer;
+use flotilla_types::{ClusterVersion, KeySpan, Purpose, Timestamp};
 use futures::future::{join_all, select};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
@@ -41,7 +42,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_TIME: Duration = Duration::from_secs(30);
 const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_DELETIONS: usize = 32;
-/// The number of spans that may await deletion before statements wait to allocate more.
+/// The number of a user's spans that may await deletion before that user's statements wait to allocate more.
 const PENDING_DELETIONS_MAX: usize = 16_384;
 const STORAGE_ID_BLOCK: u64 = 4096;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -138,8 +139,8 @@ pub(super) struct Lease {
     /// Whether a renewal has found the lease revoked.
     is_lost: AtomicBool,
     next_oid: AtomicU32,
-    /// The spans that await deletion.
-    pending_deletions: Mutex<VecDeque<KeySpan>>,
+    /// The spans that await deletion. Each user has a queue, so that one cannot make the others wait.
+    pending_deletions: Mutex<BTreeMap<Consumer, VecDeque<KeySpan>>>,
 }
 
 impl Lease {
@@ -184,19 +185,27 @@ impl Lease {
         std::iter::repeat_with(next).take(SLOT_OIDS as usize)
     }
 
-    /// Allocates a storage id. Waits while [`PENDING_DELETIONS_MAX`] spans await deletion, and fails at `deadline`.
-    pub(super) async fn allocate_storage(&self, catalog: &Catalog, deadline: Duration) -> Result<StorageId> {
+    /// Allocates a storage id. Waits while [`PENDING_DELETIONS_MAX`] spans of `user` await deletion, until `deadline`.
+    pub(super) async fn allocate_storage(
+        &self,
+        user: &Consumer,
+        catalog: &Catalog,
+        deadline: Duration,
+    ) -> Result<StorageId> {
         let router = free_space_router(catalog);
-        while self.pending_deletions.lock().len() >= PENDING_DELETIONS_MAX {
+        while self.pending_deletions.lock().get(user).map_or(0, VecDeque::len) >= PENDING_DELETIONS_MAX {
             if router.clock().mono() >= deadline {
                 return Err(error!(SYSTEM_ERROR, "the rows of dropped temporary tables are not being deleted"));
             }
             router.clock().sleep(DELETION_INTERVAL).await;
         }
         loop {
-            // The counter is truncated, so an id is used again after 2^32 allocations in the cluster.
-            let id =
-                StorageId(catalog.temporary_lease().storage_ids.allocate(&router, 1, deadline).await?.0.start as u32);
+            let (ids, _) = catalog.temporary_lease().storage_ids.allocate(&router, 1, deadline).await?;
+            let mut id = StorageId(ids.start.cast_signed());
+            // A node of 0.1 cannot decode a longer id.
+            if router.cluster_version() < ClusterVersion::V0_2 {
+                id = StorageId(id.short().into());
+            }
             if id != MOVE_MARKERS {
                 return Ok(id);
             }
@@ -204,27 +213,39 @@ impl Lease {
     }
 
     /// Deletes `storage` in the background. No transaction may write to it any more.
-    pub(super) fn schedule_deletion(&self, storage: impl Iterator<Item = (Oid, StorageId)>) {
-        self.pending_deletions.lock().extend(storage.map(|(relation, storage)| storage_span(relation, storage)));
+    pub(super) fn schedule_deletion(&self, user: &Consumer, storage: impl Iterator<Item = (Oid, StorageId)>) {
+        storage.for_each(|(relation, storage)| self.enqueue(user.clone(), storage_span(relation, storage)));
     }
 
-    /// Runs [`delete_part`] on the oldest pending spans, and queues their remainders again. Returns whether any request
-    /// has succeeded. If none has, the caller should pause.
+    fn enqueue(&self, user: Consumer, span: KeySpan) {
+        self.pending_deletions.lock().entry(user).or_default().push_back(span);
+    }
+
+    /// Runs [`delete_part`] on each user's oldest pending spans, and queues their remainders again. Returns whether any
+    /// request has succeeded. If none has, the caller should pause.
     async fn run_deletion_batch(&self, router: &Router) -> bool {
-        let spans: Vec<KeySpan> = {
+        let mut spans: Vec<(Consumer, KeySpan)> = Vec::new();
+        {
             let mut pending_deletions = self.pending_deletions.lock();
-            let count = pending_deletions.len().min(CONCURRENT_DELETIONS);
-            pending_deletions.drain(..count).collect()
-        };
-        let results = join_all(spans.iter().map(|span| delete_part(router, span.clone()))).await;
+            let per_user = CONCURRENT_DELETIONS.div_ceil(pending_deletions.len().max(1));
+            pending_deletions.retain(|user, queue| {
+                let count = queue.len().min(per_user);
+                spans.extend(queue.drain(..count).map(|span| (user.clone(), span)));
+                !queue.is_empty()
+            });
+        }
+        let requests: Vec<_> = spans.iter().map(|(_, span)| delete_part(router, span.clone())).collect();
+        let results = join_all(requests).await;
         let mut has_progressed = false;
-        for (span, result) in spans.into_iter().zip(results) {
+        for ((user, span), result) in spans.into_iter().zip(results) {
             has_progressed |= result.is_ok();
             let rest = result.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot delete the rows of a temporary table");
                 Some(span)
             });
-            self.pending_deletions.lock().extend(rest);
+            if let Some(rest) = rest {
+                self.enqueue(user, rest);
+            }
         }
         has_progressed
     }

@@ -18,10 +18,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_sql_functions::context::MemoryBudget;
+use flotilla_sql_functions::context::{MemoryBudget, Reservation};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Descriptor, DescriptorCharge, Oid, Snapshot, Statistics, StorageId, TableStatistics};
 use flotilla_system::jobs::Jobs;
+use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, Timestamp};
 use parking_lot::Mutex;
 
@@ -31,6 +32,10 @@ pub(super) use self::lease::NodeLease;
 pub use self::objects::OnCommit;
 pub(super) use self::objects::TemporaryObjects;
 use super::Catalog;
+use crate::transaction::Transaction;
+
+/// The memory that a storage id needs until its keys are deleted, in bytes.
+const STORAGE_BYTES: usize = 256;
 
 /// The temporary objects of one session. Clones share the state. Dropping the last one deletes all their storage.
 #[derive(Clone, Default)]
@@ -45,6 +50,10 @@ struct State {
     /// The storage that the open transaction has allocated, or whose descriptor it has replaced. When the transaction
     /// ends, each one that no descriptor refers to is deleted. A rollback to a savepoint therefore keeps this set.
     storage_to_check: BTreeSet<(Oid, StorageId)>,
+    /// The charges for the storage that the open transaction has allocated.
+    storage_memory: Vec<Reservation>,
+    /// The user in whose queue the storage awaits its deletion.
+    user: Consumer,
     /// Held while the session has objects, or its transaction has allocated ids.
     lease: Option<Arc<Lease>>,
     /// Whether a commit that changed the objects has had an unknown outcome, so that they may not match their rows.
@@ -71,7 +80,9 @@ impl State {
         }
         let Some(lease) = &self.lease else { return };
         let is_used = |pair: &(Oid, StorageId)| self.current.get(pair.0).is_some_and(|it| it.storage().contains(pair));
-        lease.schedule_deletion(std::mem::take(&mut self.storage_to_check).into_iter().filter(|pair| !is_used(pair)));
+        let unused = std::mem::take(&mut self.storage_to_check).into_iter().filter(|pair| !is_used(pair));
+        lease.schedule_deletion(&self.user, unused);
+        self.storage_memory = Vec::new();
         if self.current.relations() == 0 {
             self.lease = None;
         }
@@ -82,7 +93,7 @@ impl Drop for State {
     fn drop(&mut self) {
         self.end_transaction(false);
         if let Some(lease) = &self.lease {
-            lease.schedule_deletion(self.current.descriptors().flat_map(Descriptor::storage));
+            lease.schedule_deletion(&self.user, self.current.descriptors().flat_map(Descriptor::storage));
             count_relations(0, self.current.relations());
         }
     }
@@ -221,10 +232,14 @@ impl TemporarySchema {
         relation: Oid,
         catalog: &Catalog,
         jobs: &Jobs,
-        deadline: Duration,
+        txn: &Transaction,
     ) -> Result<StorageId> {
-        let storage = self.lease(catalog, jobs, deadline).await?.allocate_storage(catalog, deadline).await?;
-        self.0.lock().storage_to_check.insert((relation, storage));
+        let (user, deadline, memory) = (txn.consumer(), txn.deadline(), txn.reserve_bytes(STORAGE_BYTES)?);
+        let storage = self.lease(catalog, jobs, deadline).await?.allocate_storage(&user, catalog, deadline).await?;
+        let mut state = self.0.lock();
+        state.storage_to_check.insert((relation, storage));
+        state.storage_memory.extend(memory);
+        state.user = user;
         Ok(storage)
     }
 }

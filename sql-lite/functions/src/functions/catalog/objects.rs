@@ -176,9 +176,9 @@ fn updatable_events(args: Args<'_>) -> Result<Datum> {
 
 fn storage_of(relation: Relation<'_>) -> Option<u32> {
     match relation {
-        Relation::Table(table) => Some(table.primary_index().storage.0),
-        Relation::Index(_, index) => Some(index.storage.0),
-        Relation::Sequence(sequence) => Some(sequence.storage.0),
+        Relation::Table(table) => Some(table.primary_index().storage.short()),
+        Relation::Index(_, index) => Some(index.storage.short()),
+        Relation::Sequence(sequence) => Some(sequence.storage.short()),
         Relation::View(_) => None,
     }
 }

@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 
 use super::transactional::TransactionalWriter;
 use super::{BulkLoader, request_error};
-use crate::catalog::{LockMode, StagedLoad};
+use crate::catalog::{IdUse, LockMode, StagedLoad};
 use crate::exec::ExecContext;
 use crate::transaction::Transaction;
 
@@ -75,13 +75,16 @@ impl TableLoad {
             if !is_possible {
                 return Ok(None);
             }
+            let mut table = Table::clone(original);
+            for index in &mut table.indexes {
+                index.storage = match catalog.catalog().allocate_ids_for(txn, 1, IdUse::Load).await {
+                    Err(error) if error.state == SqlState::CONFIGURATION_LIMIT_EXCEEDED => return Ok(None),
+                    id => StorageId(id?.into()),
+                };
+            }
             // `COPY` and `CREATE TABLE AS` show their progress already.
             let progress = Progress::new("INSERT", original.header.id);
             context.env.session()?.update_progress(&|shown| *shown = shown.or(Some(progress)));
-            let mut table = Table::clone(original);
-            for index in &mut table.indexes {
-                index.storage = StorageId(catalog.catalog().allocate_id(txn.router(), txn.deadline()).await?);
-            }
             let indexes = (0..table.indexes.len()).collect();
             let random_columns = target.random_columns.clone();
             let loaded = Arc::new(BoundTable { random_columns, ..bind_table(&Arc::new(table), &context.env)? });
