@@ -3,9 +3,9 @@
 use flotilla_etcd::{Access, Caller, EtcdError, KeyRange, KeyspaceName};
 use flotilla_security::token::TokenError;
 use flotilla_system::auth::Privileges;
-use flotilla_types::KeySpan;
 use flotilla_types::budget::Consumer;
 use flotilla_types::keys::etcd_parts;
+use flotilla_types::{KeySpan, Timestamp};
 
 use super::denial::{Denial, Missing};
 use super::operation::{Operation, show};
@@ -29,6 +29,18 @@ impl EtcdCaller {
 impl Caller for EtcdCaller {
     fn consumer(&self) -> &Consumer {
         &self.consumer
+    }
+
+    fn grants(&self, access: Access, span: &KeySpan) -> Result<(Timestamp, Vec<KeySpan>), EtcdError> {
+        // The second call fails if the first has found a later user of the same name.
+        let origin = self.principal.origin();
+        let user = self.principal.privileges().map_err(|denial| denial.for_etcd())?;
+        let granted = match access {
+            _ if user.is_admin() => return Ok((origin, vec![span.clone()])),
+            Access::Read => user.read_grants(),
+            Access::Write => user.write_grants(),
+        };
+        Ok((origin, granted.spans().iter().filter(|granted| granted.overlaps(span)).cloned().collect()))
     }
 
     fn check(&self, access: Access, span: &KeySpan) -> Result<(), EtcdError> {

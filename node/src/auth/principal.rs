@@ -132,6 +132,11 @@ impl Principal {
         format!("{}@{}", self.user(), self.0.created.get().copied().unwrap_or_default())
     }
 
+    /// Returns when the current user of this name was first created. Unlike [`Self::identity`], a restore keeps this.
+    pub(super) fn origin(&self) -> Timestamp {
+        self.0.catalog.current().roles().get(self.user()).map(|role| role.origin).unwrap_or_default()
+    }
+
     /// Returns the means to write audit records in the name of this client.
     pub(crate) fn auditor(&self) -> Auditor {
         audit::auditor(self.user(), self.0.remote)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use flotilla_etcd::protocol::watch_request::RequestUnion;
-use flotilla_etcd::protocol::{LeaderRequest, LeaseKeepAliveRequest, WatchRequest};
+use flotilla_etcd::protocol::{LeaderRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest};
 use flotilla_etcd::{Access, Caller as _, Endpoint, EtcdError, KeyRange, REQUEST_TIMEOUT, Session};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
@@ -45,10 +45,7 @@ pub(super) async fn watch(call: Call) -> CallResult {
 pub(super) async fn keep_alive(call: Call) -> CallResult {
     let (client, admitted) = Client::admit(&call).await?;
     let responses = duplex(&call, |requests: BoxStream<'static, LeaseKeepAliveRequest>| {
-        let renewals = requests.map(move |request| {
-            let (session, deadline) = (client.session(), client.endpoint.mono() + REQUEST_TIMEOUT);
-            async move { session.lease_keep_alive(request, deadline).await }
-        });
+        let renewals = requests.map(move |request| client.clone().keep_alive(request));
         renewals.buffered(KEEP_ALIVES_IN_FLIGHT).boxed()
     })?;
     respond(&call, admitted, responses)
@@ -87,6 +84,25 @@ impl Client {
 
     fn session(&self) -> Session {
         self.endpoint.session(Arc::<EtcdCaller>::clone(&self.caller))
+    }
+
+    /// Reports a lease that the user may not renew as expired. An error would end the stream for all its leases, and
+    /// another user could cause one by taking the id of a lease that has expired.
+    async fn keep_alive(self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, EtcdError> {
+        let (session, deadline) = (self.session(), self.endpoint.mono() + REQUEST_TIMEOUT);
+        let mut is_last = false;
+        loop {
+            let result = session.lease_keep_alive(request, deadline).await;
+            if result != Err(EtcdError::PERMISSION_DENIED) {
+                return result;
+            }
+            if std::mem::replace(&mut is_last, true) {
+                return Ok(LeaseKeepAliveResponse { header: Some(self.endpoint.header()), id: request.id, ttl: 0 });
+            }
+            // Another node may have attached a key under a grant that this one does not know yet.
+            Box::pin(self.catalog.refresh()).await;
+            self.caller.check_any(Access::Write, &self.endpoint.keyspace().grant_span(&KeyRange::ALL))?;
+        }
     }
 
     /// Reads the catalog again if the session would deny reading `range`, so that a new grant works at once.

@@ -1,15 +1,20 @@
 //! The requests that an endpoint sends to the sequencer, and their results.
 
+use std::collections::BTreeSet;
+
 use flotilla_types::budget::Consumer;
+use flotilla_types::stable_hash;
 use prost::{Message, Oneof};
 
+use crate::eval::{operations, visit_txns};
+use crate::protocol::request_op::Request;
 use crate::protocol::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest,
     LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, PutRequest,
     PutResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use crate::{Code, EtcdError};
+use crate::{Code, EtcdError, KeyRange};
 
 /// A request that its endpoint has validated and authorized.
 #[derive(Clone, PartialEq, Message)]
@@ -19,7 +24,7 @@ pub(crate) struct Command {
     /// Empty without authentication.
     #[prost(string, tag = "10")]
     pub(crate) user: String,
-    /// Whether the user may write all keys, and therefore revoke and inspect the leases of others.
+    /// Whether the user may write all keys, and therefore use all leases. Set only if the command concerns leases.
     #[prost(bool, tag = "11")]
     pub(crate) writes_all_keys: bool,
     /// Whether this repeats a command that was [`Outcome::Large`]. It is then the only one in its message.
@@ -31,9 +36,35 @@ pub(crate) struct Command {
     /// The encoded `TraceContext` of a sampled request, and otherwise empty.
     #[prost(bytes = "vec", tag = "14")]
     pub(crate) trace: Vec<u8>,
+    /// Set if the command concerns leases, from cluster version 16 on.
+    #[prost(message, optional, tag = "15")]
+    pub(crate) rights: Option<Rights>,
+}
+
+/// What the sequencer must know of a user in order to authorize the use of a lease.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Rights {
+    /// Distinguishes the user from others that had or will have its name.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) user_id: u64,
+    /// The keys that the user may not write or, for `TimeToLive`, read.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) denied: Vec<KeyRange>,
+}
+
+impl Rights {
+    /// Returns a hash of the rights. It need not be cryptographic, because only administrators choose the ranges.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        self.encode_to_vec().into_iter().fold(0, |hash, byte| stable_hash(hash, byte.into()))
+    }
 }
 
 impl Command {
+    /// Returns the rights of a user that may not write all keys.
+    pub(crate) fn limited_rights(&self) -> Option<&Rights> {
+        self.rights.as_ref().filter(|_| !self.writes_all_keys)
+    }
+
     pub(crate) fn consumer(&self) -> Consumer {
         if self.user.is_empty() { Consumer::Node } else { Consumer::user(&self.user, false) }
     }
@@ -62,6 +93,27 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
+    /// Returns the leases that the operation may renew, revoke, describe or attach a key to.
+    pub(crate) fn used_leases(&self) -> BTreeSet<i64> {
+        let mut leases = BTreeSet::new();
+        let mut add = |id: i64| leases.extend((id != 0).then_some(id));
+        match self {
+            Self::Put(request) => add(request.lease),
+            Self::Revoke(request) => add(request.id),
+            Self::KeepAlive(request) => add(request.id),
+            Self::TimeToLive(request) => add(request.id),
+            Self::Txn(request) => visit_txns(request, &mut |txn| {
+                for operation in operations(txn) {
+                    if let Request::RequestPut(put) = operation {
+                        add(put.lease);
+                    }
+                }
+            }),
+            Self::Delete(_) | Self::Compact(_) | Self::Grant(_) | Self::Leases(_) => {}
+        }
+        leases
+    }
+
     /// Returns whether the operation may be sent again although it may have taken effect.
     pub(crate) const fn is_idempotent(&self) -> bool {
         matches!(self, Self::KeepAlive(_) | Self::TimeToLive(_) | Self::Leases(_))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::SendError;
 use flotilla_types::budget::Consumer;
-use flotilla_types::{KeySpan, StoreId};
+use flotilla_types::{KeySpan, StoreId, Timestamp};
 use futures::future::BoxFuture;
 
 use crate::Result;
@@ -34,8 +34,15 @@ pub enum Access {
 
 /// The authenticated client of a request or a stream. Its spans are those of [`crate::KeyspaceName::grant_span`].
 pub trait Caller: Send + Sync + 'static {
-    /// Returns the party to which memory is charged. Its name owns the leases that the caller creates.
+    /// Returns the party to which memory is charged.
     fn consumer(&self) -> &Consumer;
+
+    /// Returns when the user was first created, which tells users of the same name apart, and its grants that overlap
+    /// `span`. Those are disjoint and in key order.
+    ///
+    /// # Errors
+    /// Fails if the caller's credential is no longer valid.
+    fn grants(&self, access: Access, span: &KeySpan) -> Result<(Timestamp, Vec<KeySpan>)>;
 
     /// Checks that the caller may currently access all of `span`, and records a denial.
     ///
@@ -60,6 +67,10 @@ pub struct FullAccess(pub Consumer);
 impl Caller for FullAccess {
     fn consumer(&self) -> &Consumer {
         &self.0
+    }
+
+    fn grants(&self, _: Access, span: &KeySpan) -> Result<(Timestamp, Vec<KeySpan>)> {
+        Ok((Timestamp::ZERO, vec![span.clone()]))
     }
 
     fn check(&self, _: Access, _: &KeySpan) -> Result<()> {

@@ -356,6 +356,12 @@ pub(crate) struct Lease {
     /// The user that has created the lease. Empty without authentication, and after an import.
     #[prost(string, tag = "4")]
     pub(crate) owner: String,
+    /// The owner's `Rights::user_id`. `None` in a lease from before cluster version 16.
+    #[prost(fixed64, optional, tag = "5")]
+    pub(crate) owner_id: Option<u64>,
+    /// The fingerprint of rights of the owner that allow writing all attached keys, if any are known to.
+    #[prost(fixed64, optional, tag = "6")]
+    pub(crate) covered_by: Option<u64>,
 }
 
 #[cfg(test)]

@@ -88,6 +88,7 @@ class Victim:
             ("Compact", {"revision": self.revision}),
             ("Watch", {"create_request": {**key, "start_revision": self.revision}}),
             ("LeaseRevoke", {"ID": self.lease}),
+            ("LeaseTimeToLive", {"ID": self.lease}),
             ("LeaseTimeToLive", {"ID": self.lease, "keys": True}),
             ("Lock", {**name, "lease": self.lease}),
             ("Unlock", key),
@@ -139,17 +140,55 @@ def etcd_other_prefix(cluster):
         victim.check_unchanged()
 
 
+def expect_no_use(etcd, lease, own_key):
+    put = {"key": own_key, "lease": lease}
+    nested = {"success": [{"request_txn": {"success": [{"request_put": put}]}}]}
+    expect_rejected(etcd, [("Put", put), ("Txn", nested), ("Lock", {"name": own_key, "lease": lease})])
+    expect_rejected(etcd, [("LeaseRevoke", {"ID": lease})])
+    for text in first_responses(etcd, "LeaseKeepAlive", ID=lease):
+        require(str(lease) in text and "TTL" not in text, f"a keepalive returned {text!r}; expected a TTL of 0")
+
+
+def listed_leases(etcd):
+    return {lease.ID for lease in etcd.lease.LeaseLeases(REQUEST_TIMEOUT_SECONDS).leases}
+
+
 def etcd_foreign_lease(cluster):
-    """The attacker attaches its own key to another user's lease, which must not give it a right to that lease."""
+    """The attacker can neither find nor use another user's lease, with or without keys."""
     key, timeout = f"{APPLICATION}/leased".encode(), REQUEST_TIMEOUT_SECONDS
     with cluster.etcd(APPLICATION) as owner, cluster.etcd(ATTACKER) as etcd:
         lease = owner.lease.LeaseGrant(timeout, TTL=3600).ID
+        expect_no_use(etcd, lease, OWN + b"attached")
         owner.kv.Put(timeout, key=key, lease=lease)
-        etcd.kv.Put(timeout, key=OWN + b"attached", lease=lease)
-        expect_rejected(etcd, [("LeaseRevoke", {"ID": lease}), ("LeaseTimeToLive", {"ID": lease, "keys": True})])
+        expect_no_use(etcd, lease, OWN + b"attached")
+        require(lease in listed_leases(owner) - listed_leases(etcd), "the lease is not listed for its owner alone")
+        expect_rejected(etcd, [("LeaseTimeToLive", {"ID": lease, "keys": True})])
         expect_rejected(etcd, [("LeaseGrant", {"ID": lease, "TTL": 2})], "lease already exists")
         require(owner.kv.Range(timeout, key=key).count == 1, "the key of the lease is gone")
         owner.lease.LeaseRevoke(timeout, ID=lease)
+
+
+def etcd_lease_of_former_user(cluster):
+    """A lease passes neither to a later user of the same name, nor survives the grant on its key."""
+    user, timeout = "former", REQUEST_TIMEOUT_SECONDS
+    kept, lost = (("read,write", "--etcd", DEFAULT, "--prefix", prefix) for prefix in ("kept/", "lost/"))
+    cluster.create_certificate(user)
+    cluster.cli("user", "create", user)
+    for grant in (kept, lost):
+        cluster.cli("grant", *grant, "--to", user)
+    with cluster.etcd(user) as etcd:
+        empty, leader = (etcd.lease.LeaseGrant(timeout, TTL=3600).ID for _ in range(2))
+        etcd.kv.Put(timeout, key=b"lost/leader", lease=leader)
+        cluster.cli("revoke", *lost, "--from", user)
+        wait_for("the revocation", lambda: DENIED in first_responses(etcd, "Range", key=b"lost/")[0], seconds=30)
+        expect_no_use(etcd, leader, b"kept/key")
+    cluster.cli("user", "drop", user)
+    cluster.cli("user", "create", user)
+    cluster.cli("grant", *kept, "--to", user)
+    with cluster.etcd(user) as etcd:
+        wait_for("the new user to have no leases", lambda: not listed_leases(etcd), seconds=30)
+        for lease in (empty, leader):
+            expect_no_use(etcd, lease, b"kept/key")
 
 
 def etcd_watch_after_revocation(cluster):
@@ -195,6 +234,7 @@ ATTACKS = [
     etcd_other_keyspace,
     etcd_other_prefix,
     etcd_foreign_lease,
+    etcd_lease_of_former_user,
     etcd_watch_after_revocation,
     etcd_password_guessing,
 ]

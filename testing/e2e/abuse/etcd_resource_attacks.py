@@ -24,6 +24,8 @@ OWN = f"{ATTACKER}/".encode()
 HOLD_SECONDS = 8
 # The time that another user may need for what takes a fraction of a second on an idle node.
 VICTIM_SECONDS = 10
+# The time that another user's put may take while a few expensive transactions run.
+PUT_SECONDS = 2
 REQUESTS_PER_CONNECTION = 100
 # Nodes tell clients without credentials apart by their address.
 OTHER_HOST = "127.0.0.2"
@@ -282,6 +284,27 @@ def etcd_transactions_with_large_reads(cluster):
     occupy_sequencer(cluster, success=[{"request_range": {"key": OWN, "revision": before + n}} for n in range(1, 128)])
 
 
+def etcd_nested_transactions(cluster):
+    """Each transaction makes 4,000 different reads of 5,000 keys. The second kind changes one of those keys first."""
+    keys, _ = fill(cluster, b"compared/", 5000, 10)
+    bounds = [range((1 << 40) + 64 * group, (1 << 40) + 64 * (group + 1)) for group in range(63)]
+    compares = [{"compare": [{**keys, "result": "LESS", "version": bound} for bound in group]} for group in bounds]
+    reads = [{"success": [{"request_range": {**keys, "min_mod_revision": n}} for n in group]} for group in bounds]
+    for nested in (compares, reads):
+        operations = [{"request_put": {"key": keys["key"]}}, *({"request_txn": txn} for txn in nested)]
+        request = server_pb2.TxnRequest(success=operations).SerializeToString()
+        with contextlib.ExitStack() as stack:
+            attackers = [stack.enter_context(cluster.etcd(ATTACKER, node)) for node in cluster.nodes]
+            victims = [stack.enter_context(cluster.etcd(APPLICATION, node)) for node in cluster.nodes]
+            calls = [etcd.channel.unary_unary(f"{KV}/Txn").future(request, HOLD_SECONDS) for etcd in attackers * 2]
+            while not all(call.done() for call in calls):
+                for victim in victims:
+                    victim.kv.Put(PUT_SECONDS, key=b"app/served")
+                time.sleep(0.1)
+            codes = {call.code() for call in calls}
+            require(grpc.StatusCode.INVALID_ARGUMENT not in codes, "the transactions were not evaluated")
+
+
 def etcd_many_waiting_locks(cluster):
     """Thousands of calls wait for one lock, each with a new lease. All of them then give up at the same time."""
     name = OWN + b"lock"
@@ -304,5 +327,6 @@ ATTACKS = [
     etcd_lease_flood,
     etcd_transactions_with_large_comparisons,
     etcd_transactions_with_large_reads,
+    etcd_nested_transactions,
     etcd_many_waiting_locks,
 ]

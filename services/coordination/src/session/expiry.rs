@@ -10,11 +10,13 @@
 //! once per keepalive, so that repeated failovers cannot keep the session of a dead client alive. The exceptions are a
 //! failed attempt to end the session, and a move of this task, because grace periods are kept only in memory.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{KeySpan, Row, Timestamp, keys};
 use futures::FutureExt;
 
@@ -34,7 +36,8 @@ const CHECK_GAP_MAX: Duration = Duration::from_millis(800);
 const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of sessions that are being ended at a time.
+/// Maximum number of sessions that are being ended at a time. Each user has a share, because it can make the cleanup of
+/// its sessions wait for its own locks, which must not keep the sessions of others alive.
 const CONCURRENT_MAX: usize = 128;
 /// Maximum size of all lease rows. Each check reads all of them from memory.
 const LEASES_BYTES_MAX: u64 = 256 << 20;
@@ -55,14 +58,20 @@ struct Expiry {
     available_time: Duration,
     grace: BTreeMap<SessionId, Grace>,
     /// The sessions that a task is ending.
-    ending: BTreeSet<SessionId>,
+    ending: BTreeMap<SessionId, Reservation>,
     /// The sessions that could not be ended since the last check. Their keepalives probably failed too.
     failed: BTreeSet<SessionId>,
 }
 
 impl Expiry {
     /// Returns the sessions to end, with their lease rows. No clock in the cluster is behind `now`.
-    fn check(&mut self, leases: &Mirror, now: Timestamp, is_disrupted: bool) -> Result<Vec<(SessionId, Row)>> {
+    fn check(
+        &mut self,
+        leases: &Mirror,
+        slots: &Budget,
+        now: Timestamp,
+        is_disrupted: bool,
+    ) -> Result<Vec<(SessionId, Row)>> {
         let (mut due, granted, failed) =
             (Vec::new(), std::mem::take(&mut self.grace), std::mem::take(&mut self.failed));
         for row in leases.rows() {
@@ -81,7 +90,11 @@ impl Expiry {
             }
             self.grace.extend(grace.map(|grace| (session, grace)));
             let is_due = due_at < now.wall && grace.is_none_or(|grace| grace.ends_at <= self.available_time);
-            if is_due && self.ending.len() < CONCURRENT_MAX && self.ending.insert(session) {
+            if is_due
+                && let Entry::Vacant(entry) = self.ending.entry(session)
+                && let Ok(slot) = slots.share(&Consumer::user(&record.user, record.user.is_empty())).try_reserve(1)
+            {
+                entry.insert(slot);
                 due.push((session, row.clone()));
             }
         }
@@ -106,7 +119,7 @@ impl Coordinator {
         let (results, finished) = mpsc::sync_channel::<(SessionId, std::result::Result<(), ()>)>(CONCURRENT_MAX);
         // Nothing is known about the time before this task started, so its first check counts as a disruption.
         let (mut expiry, mut last_check, count) = (Expiry::default(), None, SessionCount);
-        let mut next_count = Duration::ZERO;
+        let (mut next_count, slots) = (Duration::ZERO, Budget::new(CONCURRENT_MAX));
         loop {
             count.set(leases.rows().len());
             if leases.rows().len() == 0 {
@@ -129,7 +142,7 @@ impl Coordinator {
             expiry.available_time += elapsed.min(CHECK_GAP_MAX);
             self.enforce_session_shares(&leases, &mut next_count)?;
             for (session, lease) in
-                expiry.check(&leases, now, elapsed > CHECK_GAP_MAX || self.has_just_lost_a_node())?
+                expiry.check(&leases, &slots, now, elapsed > CHECK_GAP_MAX || self.has_just_lost_a_node())?
             {
                 let (this, results) = (self.clone(), results.clone());
                 let end = async move {

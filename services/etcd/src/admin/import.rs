@@ -217,7 +217,7 @@ impl ImportBatch {
                 return Err(format!("cannot import lease {id:x} with a TTL of {ttl_seconds} s: neither may be zero"));
             }
             // The lease clock stays at zero until a sequencer serves the keyspace.
-            let lease = Lease { id, ttl_seconds, deadline: deadline_after(0, ttl_seconds), owner: String::new() };
+            let lease = Lease { id, ttl_seconds, deadline: deadline_after(0, ttl_seconds), ..Lease::default() };
             writes.push(write(name.lease_row(id), Some(&lease)));
         }
         for pair in &self.keys {

@@ -1,11 +1,13 @@
 //! Delivers an endpoint's commands and heartbeats to the sequencer.
 //!
-//! A command is sent again only if it is known to have had no effect, or is idempotent. Commands for another node share
-//! messages, of which a few are in flight at a time. During a partial partition, a third node relays them.
+//! A command is sent again only if it is known to have had no effect, or is idempotent. A user's commands for another
+//! node share messages, of which a few are in flight at a time. Users share none, because a response waits for the
+//! slowest command of its message. During a partial partition, a third node relays the messages.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,14 +46,20 @@ struct Queued {
     reply: oneshot::Sender<Outcome>,
 }
 
+/// The commands of one user that wait for a message.
+struct Outbox {
+    queue: Batcher<Queued>,
+    /// The monotonic time before which no shared message is sent. Every response resets it.
+    next_message_at: Mutex<Duration>,
+}
+
 pub(super) struct Forwarder {
     host: Arc<Host>,
     peers: Arc<dyn EtcdPeers>,
     /// The node that should run the sequencer, or `None` if it must be looked up.
     sequencer: Mutex<Option<StoreId>>,
-    queue: Batcher<Queued>,
-    /// The monotonic time before which no shared message is sent. Every response resets it.
-    next_message_at: Mutex<Duration>,
+    /// By user. The tasks that send the messages own them.
+    outboxes: Mutex<BTreeMap<String, Weak<Outbox>>>,
     failed_calls: AtomicUsize,
 }
 
@@ -61,8 +69,7 @@ impl Forwarder {
             host,
             peers,
             sequencer: Mutex::new(None),
-            queue: Batcher::new(MESSAGES_IN_FLIGHT),
-            next_message_at: Mutex::new(Duration::ZERO),
+            outboxes: Mutex::new(BTreeMap::new()),
             failed_calls: AtomicUsize::new(0),
         }
     }
@@ -101,21 +108,33 @@ impl Forwarder {
             return result.and_then(|result| result.outcome).ok_or(EtcdError::Ambiguous);
         }
         let (router, (reply, outcome)) = (self.host.log.router(), oneshot::channel());
-        if self.queue.push(Queued { command, deadline, reply })? {
-            router.tasks().spawn(Arc::clone(self).send_queued().boxed());
+        let outbox = self.outbox(&command.user);
+        if outbox.queue.push(Queued { command, deadline, reply })? {
+            router.tasks().spawn(Arc::clone(self).send_queued(outbox).boxed());
         }
         router.before(deadline, outcome).await.and_then(Result::ok).ok_or(EtcdError::Ambiguous)
     }
 
-    async fn send_queued(self: Arc<Self>) {
+    fn outbox(&self, user: &str) -> Arc<Outbox> {
+        let mut outboxes = self.outboxes.lock();
+        outboxes.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let outbox =
+                Arc::new(Outbox { queue: Batcher::new(MESSAGES_IN_FLIGHT), next_message_at: Mutex::default() });
+            outboxes.retain(|_, outbox| outbox.strong_count() > 0);
+            outboxes.insert(user.to_owned(), Arc::downgrade(&outbox));
+            outbox
+        })
+    }
+
+    async fn send_queued(self: Arc<Self>, outbox: Arc<Outbox>) {
         loop {
-            self.wait_for_previous_message().await;
+            self.wait_for_previous_message(&outbox).await;
             let (mut count, mut bytes) = (0, 0);
             let fits = |queued: &Queued| {
                 (count, bytes) = (count + 1, bytes + queued.command.encoded_len());
                 count <= MESSAGE_COMMANDS_MAX && bytes <= MESSAGE_BYTES
             };
-            let Some(mut batch) = self.queue.take(fits) else { return };
+            let Some(mut batch) = outbox.queue.take(fits) else { return };
             batch.retain(|queued| !queued.reply.is_canceled());
             let now = self.host.log.mono();
             let Some(latest) = batch.iter().map(|queued| queued.deadline).max() else { continue };
@@ -125,9 +144,9 @@ impl Forwarder {
             let (commands, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(with_timeout).unzip();
             // After a full message, more commands are queued than would share the next one.
             let is_full = count > MESSAGE_COMMANDS_MAX || bytes > MESSAGE_BYTES;
-            *self.next_message_at.lock() = if is_full { now } else { now + MESSAGE_INTERVAL };
+            *outbox.next_message_at.lock() = if is_full { now } else { now + MESSAGE_INTERVAL };
             let mut outcomes = self.run_all(commands, latest.min(now + SHARED_MESSAGE_TIMEOUT)).await;
-            *self.next_message_at.lock() = Duration::ZERO;
+            *outbox.next_message_at.lock() = Duration::ZERO;
             for reply in replies {
                 let outcome = match &mut outcomes {
                     Ok(outcomes) => outcomes.next().flatten().unwrap_or(Outcome::Ambiguous(())),
@@ -140,9 +159,9 @@ impl Forwarder {
     }
 
     /// The task that receives a response continues with the queued commands, so this needs no notification.
-    async fn wait_for_previous_message(&self) {
+    async fn wait_for_previous_message(&self, outbox: &Outbox) {
         let clock = self.host.log.router().clock();
-        let remaining = || self.next_message_at.lock().saturating_sub(clock.mono());
+        let remaining = || outbox.next_message_at.lock().saturating_sub(clock.mono());
         while let Some(delay) = Some(remaining()).filter(|delay| !delay.is_zero()) {
             clock.sleep(delay).await;
         }

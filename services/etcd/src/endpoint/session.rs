@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::current_span;
-use flotilla_types::{KeySpan, TraceContext};
+use flotilla_types::{ClusterVersion, Key, KeySpan, TraceContext, stable_hash};
 use futures::stream::BoxStream;
 
 use super::Endpoint;
-use crate::command::{Command, Operation, Outcome};
+use crate::command::{Command, Operation, Outcome, Rights};
 use crate::eval::{Context, EvalError, Evaluator, ResultMemory, operations, validate, visit_txns};
 use crate::log::{Current, Log, Retries, ScanSlot};
 use crate::protocol::request_op::Request;
@@ -123,8 +123,8 @@ impl Session {
         run!(self, Grant(request), deadline)
     }
 
-    /// Ends a lease, and deletes its keys in one revision. The caller must have created it, or be able to write all
-    /// keys.
+    /// Ends a lease, and deletes its keys in one revision. Needs write access to them, as do a keepalive and a put
+    /// with the lease. A lease without keys belongs to its creator.
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest, deadline: Duration) -> Result<LeaseRevokeResponse> {
         self.caller.check_any(Access::Write, &self.all_keys())?;
         run!(self, Revoke(request), deadline)
@@ -140,7 +140,7 @@ impl Session {
         run!(self, KeepAlive(request), deadline)
     }
 
-    /// Describes a lease. Only a caller that may revoke it can list its keys.
+    /// Describes a lease. The caller must have created it, or be able to read its keys.
     pub async fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -155,7 +155,7 @@ impl Session {
         Ok(response)
     }
 
-    /// Lists the ids of all leases.
+    /// Lists the ids of the caller's leases, or of all if it may write all keys.
     pub async fn lease_leases(&self, deadline: Duration) -> Result<LeaseLeasesResponse> {
         self.caller.check_any(Access::Write, &self.all_keys())?;
         run!(self, Leases(LeaseLeasesRequest {}), deadline)
@@ -248,15 +248,34 @@ impl Session {
         Evaluator::new(&Context::for_read(self.log(), current), memory, deadline)
     }
 
+    fn rights(&self, access: Access) -> Result<Rights> {
+        let all = self.all_keys();
+        let (origin, granted) = self.caller.grants(access, &all)?;
+        let key_of = |row: &Key| row.as_bytes().strip_prefix(all.start.as_bytes()).map(Bytes::copy_from_slice);
+        // A bound outside the keyspace's keys stands for their start or their end.
+        let (mut denied, mut next) = (Vec::<KeyRange>::new(), Some(Bytes::new()));
+        for span in granted {
+            denied.extend(next.map(|start| KeyRange { start, end: Some(key_of(&span.start).unwrap_or_default()) }));
+            next = key_of(&span.end);
+        }
+        denied.extend(next.map(|start| KeyRange { start, end: None }));
+        denied.retain(|range| !range.is_empty());
+        Ok(Rights { user_id: stable_hash(origin.wall, origin.logical.into()), denied })
+    }
+
     async fn submit(&self, operation: Operation, deadline: Duration) -> Result<Outcome> {
         let state = &self.endpoint.0;
         let _slot =
             state.commands.share(self.caller.consumer()).try_reserve(1).or(Err(EtcdError::TOO_MANY_REQUESTS))?;
-        let uses_lease_keys = matches!(operation, Operation::Revoke(_) | Operation::TimeToLive(_));
+        let concerns_leases =
+            matches!(operation, Operation::Grant(_) | Operation::Leases(_)) || !operation.used_leases().is_empty();
+        let has_rights = concerns_leases && self.log().router().cluster_version() >= ClusterVersion::V0_2;
+        let access = if matches!(operation, Operation::TimeToLive(_)) { Access::Read } else { Access::Write };
         let command = Command {
             operation: Some(operation),
             user: self.caller.consumer().name().unwrap_or_default().to_owned(),
-            writes_all_keys: uses_lease_keys && self.caller.allows(Access::Write, &self.all_keys()),
+            rights: has_rights.then(|| self.rights(access)).transpose()?,
+            writes_all_keys: concerns_leases && self.caller.allows(Access::Write, &self.all_keys()),
             trace: TraceContext::encode(current_span().map(|span| span.context())),
             ..Command::default()
         };

@@ -15,16 +15,23 @@ pub(crate) struct ResultMemory {
     consumer: Consumer,
     reservation: Option<Reservation>,
     used: usize,
+    /// The part of `used` that another result has reserved.
+    shared: usize,
     bytes_max: usize,
 }
 
 impl ResultMemory {
     pub(crate) const fn new(budget: Budget, consumer: Consumer, bytes_max: usize) -> Self {
-        Self { budget, consumer, reservation: None, used: 0, bytes_max }
+        Self { budget, consumer, reservation: None, used: 0, shared: 0, bytes_max }
     }
 
     pub(crate) const fn used(&self) -> usize {
         self.used
+    }
+
+    /// Reserves only what exceeds `other`, whose keys and values this result refers to.
+    pub(super) const fn share_with(&mut self, other: &Self) {
+        self.shared = other.used;
     }
 
     /// Returns `ResultTooLarge` above the limit of this result, and `ResourceExhausted` above the consumer's share.
@@ -33,11 +40,11 @@ impl ResultMemory {
         if self.used > self.bytes_max {
             return Err(EvalError::ResultTooLarge);
         }
-        if self.used <= UNRESERVED_BYTES {
+        if self.used <= self.shared + UNRESERVED_BYTES {
             return Ok(());
         }
         let reservation = self.reservation.get_or_insert_with(|| self.budget.share(&self.consumer).reservation());
-        reservation.try_grow(self.used.saturating_sub(reservation.amount())).map_err(|cause| {
+        reservation.try_grow(self.used.saturating_sub(self.shared + reservation.amount())).map_err(|cause| {
             let used = self.used;
             let message = format!(
                 "there is no memory for a result of {used} bytes or more, because {cause}: read the keys in pages with \

@@ -5,6 +5,7 @@
 
 mod memory;
 mod range;
+mod read_ahead;
 mod txn;
 pub(crate) mod validate;
 mod write;
@@ -14,12 +15,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub(crate) use self::memory::{KEY_OVERHEAD_BYTES, ResultMemory};
+pub(crate) use self::read_ahead::ReadAhead;
+use self::read_ahead::Reuse;
 pub(crate) use self::txn::{operations, visit_txns};
 use crate::log::{Current, Log};
 use crate::protocol::ResponseHeader;
 use crate::records::{Record, Revision};
-use crate::snapshot::Snapshot;
-use crate::{Code, EtcdError, Result};
+use crate::snapshot::{Overlay, Snapshot, yield_now};
+use crate::{Code, EtcdError, KeyRange, Result};
+
+/// The number of ranges after which a request lets other tasks run.
+const YIELD_RANGES: usize = 8;
 
 /// The reason why a request has no result. It has no effect either.
 #[derive(Debug)]
@@ -83,6 +89,10 @@ pub(crate) struct Evaluator<'a> {
     may_be_large: bool,
     written: Revision,
     written_bytes: usize,
+    reuse: Reuse<'a>,
+    /// The changes since the revision of the results in `reuse`, including the request's own.
+    changed: Overlay,
+    ranges_read: usize,
     memory: ResultMemory,
     deadline: Duration,
 }
@@ -109,6 +119,9 @@ impl<'a> Evaluator<'a> {
             may_be_large,
             written: Revision::default(),
             written_bytes: 0,
+            reuse: Reuse::Off,
+            changed: Overlay::default(),
+            ranges_read: 0,
             memory,
             deadline,
         }
@@ -126,6 +139,20 @@ impl<'a> Evaluator<'a> {
     /// Returns the header of an operation's response. Only that of the whole response gets more than the revision.
     fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.revision(), ..ResponseHeader::default() })
+    }
+
+    /// Checks the deadline before a read of several keys, and sometimes yields. Even a read with a small or cached
+    /// result may pass over the whole overlay, and a transaction can have thousands.
+    async fn begin_read(&mut self, range: &KeyRange) -> Result<()> {
+        if range.is_point() {
+            return Ok(());
+        }
+        self.ranges_read += 1;
+        // A recorded result takes less time than the other tasks would.
+        if self.ranges_read.is_multiple_of(YIELD_RANGES) && !matches!(self.reuse, Reuse::From(_)) {
+            yield_now().await;
+        }
+        self.snapshot.data.check_deadline(self.deadline)
     }
 
     async fn load_values(&self, snapshot: &Snapshot, rows: &mut [(Bytes, Record)]) -> Result<()> {

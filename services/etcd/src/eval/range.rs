@@ -4,11 +4,12 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
+use super::read_ahead::{Found, ReadKind};
 use super::{EvalError, Evaluator, KEY_OVERHEAD_BYTES};
 use crate::protocol::range_request::{SortOrder, SortTarget};
 use crate::protocol::{RangeRequest, RangeResponse};
 use crate::records::{Record, Selection};
-use crate::snapshot::{Rows, Snapshot};
+use crate::snapshot::{Rows, Snapshot, yield_now};
 use crate::{EtcdError, KeyRange, Result};
 
 /// The number of keys from which the rest of a list is worth caching.
@@ -86,10 +87,38 @@ impl Evaluator<'_> {
 
     pub(crate) async fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, EvalError> {
         self.check_revision(request.revision.max(0))?;
+        let range = KeyRange::of(&request.key, &request.range_end);
+        self.begin_read(&range).await?;
+        // No change affects an earlier revision.
+        let none = KeyRange { start: Bytes::new(), end: Some(Bytes::new()) };
+        let selection = Selection::range(if request.revision > 0 { none } else { range.clone() });
+        if let Some(Found::Keys(response)) = self.recall(ReadKind::Range, request, &selection)? {
+            return Ok(RangeResponse { header: self.header(), ..response });
+        }
+        let response = self.read_range(request, range).await?;
+        self.remember(ReadKind::Range, request, &selection, || Found::Keys(response.clone()))?;
+        Ok(response)
+    }
+
+    /// Returns whether `selection` has a key.
+    pub(crate) async fn exists(&mut self, selection: &Selection) -> Result<bool, EvalError> {
+        self.begin_read(&selection.range).await?;
+        if let Some(Found::Bool(exists)) = self.recall(ReadKind::Exists, selection, selection)? {
+            return Ok(exists);
+        }
+        let (mut scan, mut exists) = (self.snapshot.scan(selection.clone(), 1), false);
+        while !exists && let Some(page) = scan.next_page(self.deadline).await? {
+            exists = !page.is_empty();
+        }
+        self.remember(ReadKind::Exists, selection, selection, || Found::Bool(exists))?;
+        Ok(exists)
+    }
+
+    async fn read_range(&mut self, request: &RangeRequest, range: KeyRange) -> Result<RangeResponse, EvalError> {
         let snapshot = self.snapshot_at(request.revision).await?;
-        let (range, header) = (KeyRange::of(&request.key, &request.range_end), self.header());
+        let header = self.header();
         if request.count_only && !range.is_point() {
-            let count = Box::pin(snapshot.count(&range, self.deadline)).await?;
+            let count = self.count_for(request, &snapshot, &range).await?;
             return Ok(RangeResponse { header, count, ..RangeResponse::default() });
         }
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
@@ -119,6 +148,14 @@ impl Evaluator<'_> {
         Ok(RangeResponse { header, kvs, more, count })
     }
 
+    async fn count_for(&mut self, request: &RangeRequest, snapshot: &Snapshot, range: &KeyRange) -> Result<i64> {
+        if request.revision > 0 {
+            Box::pin(snapshot.count(range, self.deadline)).await
+        } else {
+            self.count(range).await
+        }
+    }
+
     async fn snapshot_at(&self, revision: i64) -> Result<Snapshot> {
         if revision <= 0 {
             return Ok(self.snapshot.clone());
@@ -127,6 +164,10 @@ impl Evaluator<'_> {
             return Err(EtcdError::unavailable("the revision that a transaction reads is not committed yet"));
         }
         self.snapshot.data.check_deadline(self.deadline)?;
+        if revision < self.current.head.revision {
+            // Building the snapshot may take long without a request.
+            yield_now().await;
+        }
         Box::pin(self.log.snapshot_at(self.current, revision, self.deadline)).await
     }
 
@@ -164,7 +205,7 @@ impl Evaluator<'_> {
                 self.keep_first(&mut rows, kept_max, query);
             }
         }
-        let count = if scan.is_done() { seen as i64 } else { Box::pin(snapshot.count(range, self.deadline)).await? };
+        let count = if scan.is_done() { seen as i64 } else { self.count_for(query.request, snapshot, range).await? };
         Ok((rows, count))
     }
 
@@ -177,7 +218,7 @@ impl Evaluator<'_> {
 }
 
 /// Copies a row out of its page, most of which is not kept.
-fn detach((key, record): &mut (Bytes, Record)) {
+pub(super) fn detach((key, record): &mut (Bytes, Record)) {
     *key = Bytes::copy_from_slice(key);
     if !record.has_large_value() {
         record.value = record.value.as_deref().map(Bytes::copy_from_slice);

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use futures::future::BoxFuture;
 
+use super::read_ahead::{Found, ReadKind};
 use super::{EvalError, Evaluator};
 use crate::protocol::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::protocol::request_op::Request;
@@ -62,7 +63,11 @@ impl Evaluator<'_> {
         Ok(TxnResponse { header: self.header(), ..response })
     }
 
-    fn choose_branches<'a, 't: 'a>(&'a self, txn: &'t TxnRequest, path: &'a mut Path<'t>) -> BoxFuture<'a, Result<()>> {
+    fn choose_branches<'a, 't: 'a>(
+        &'a mut self,
+        txn: &'t TxnRequest,
+        path: &'a mut Path<'t>,
+    ) -> BoxFuture<'a, Result<(), EvalError>> {
         Box::pin(async move {
             let mut succeeded = true;
             for compare in &txn.compare {
@@ -100,9 +105,26 @@ impl Evaluator<'_> {
         })
     }
 
-    async fn holds(&self, compare: &Compare) -> Result<bool> {
+    async fn holds(&mut self, compare: &Compare) -> Result<bool, EvalError> {
+        let selection = Selection::range(KeyRange::of(&compare.key, &compare.range_end));
+        self.begin_read(&selection.range).await?;
+        if let Some(Found::Bool(holds)) = self.recall(ReadKind::Compare, compare, &selection)? {
+            return Ok(holds);
+        }
+        // The unchanged keys still satisfy the comparison. A range that may have become empty has another rule.
+        if matches!(self.recorded(ReadKind::Compare, compare, &selection.range), Some(Found::Bool(true)))
+            && self.changed.written(&selection).next().is_some()
+        {
+            return Ok(self.changed.written(&selection).all(|(_, record)| satisfies(record, compare)));
+        }
+        let holds = self.compare_keys(compare, selection.clone()).await?;
+        self.remember(ReadKind::Compare, compare, &selection, || Found::Bool(holds))?;
+        Ok(holds)
+    }
+
+    async fn compare_keys(&self, compare: &Compare, selection: Selection) -> Result<bool> {
         let is_of_value = compare.target() == CompareTarget::Value;
-        let mut scan = self.snapshot.scan(Selection::range(KeyRange::of(&compare.key, &compare.range_end)), 0);
+        let mut scan = self.snapshot.scan(selection, 0);
         let mut is_empty = true;
         while let Some(page) = scan.next_page(self.deadline).await? {
             for chunk in page.chunks(COMPARED_VALUES_MAX) {

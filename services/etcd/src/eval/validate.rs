@@ -112,18 +112,22 @@ impl<'a> Writes<'a> {
         for child in children {
             // Only one of the two branches runs, so both may put the same key.
             let (success, failure) = (Self::of(&child.success)?, Self::of(&child.failure)?);
-            success.puts.union(&failure.puts).try_for_each(|key| writes.add_put(key))?;
+            writes.add_puts(success.puts.union(&failure.puts).copied().collect())?;
             writes.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
         }
-        own_puts.into_iter().try_for_each(|key| writes.add_put(key))?;
+        own_puts.sort_unstable();
+        writes.add_puts(own_puts)?;
         Ok(writes)
     }
 
-    fn add_put(&mut self, key: &'a Bytes) -> Result<()> {
-        let deletes_key = |delete: &&DeleteRangeRequest| {
-            if delete.range_end.is_empty() { delete.key == key } else { delete.key <= key && *key < delete.range_end }
+    /// Adds sorted keys. Comparing each with each deletion would occupy the thread for too long.
+    fn add_puts(&mut self, keys: Vec<&'a Bytes>) -> Result<()> {
+        let deletes_a_key = |delete: &&DeleteRangeRequest| {
+            keys.get(keys.partition_point(|key| **key < delete.key)).is_some_and(|key| {
+                if delete.range_end.is_empty() { **key == delete.key } else { **key < delete.range_end }
+            })
         };
-        if self.deletes.iter().any(deletes_key) || !self.puts.insert(key) {
+        if self.deletes.iter().any(deletes_a_key) || !keys.into_iter().all(|key| self.puts.insert(key)) {
             Err(EtcdError::DUPLICATE_KEY)
         } else {
             Ok(())

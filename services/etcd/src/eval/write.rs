@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
+use super::read_ahead::{Found, ReadKind, Reuse};
 use super::{EvalError, Evaluator, KEY_OVERHEAD_BYTES};
-use crate::protocol::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse};
-use crate::records::{BulkDelete, Change, Record, Selection};
+use crate::protocol::{DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeResponse};
+use crate::records::{BulkDelete, CHANGE_OVERHEAD_BYTES, Change, Record, Selection};
 use crate::snapshot::Rows;
 use crate::{EtcdError, KeyRange, Result};
 
@@ -49,11 +50,12 @@ impl Evaluator<'_> {
     pub(crate) async fn delete(&mut self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, EvalError> {
         let range = KeyRange::of(&request.key, &request.range_end);
         let selection = Selection::range(range.clone());
+        self.begin_read(&range).await?;
         let prev_kvs = if request.prev_kv { self.read_all(&selection, true).await? } else { Vec::new() };
         let deleted = match self.delete_key_by_key(&selection).await? {
             Some(deleted) => deleted,
             None => {
-                let count = Box::pin(self.snapshot.count(&range, self.deadline)).await?;
+                let count = self.count(&range).await?;
                 self.delete_in_bulk(selection).map(|()| count)?
             }
         };
@@ -75,6 +77,18 @@ impl Evaluator<'_> {
         selection: &Selection,
         with_values: bool,
     ) -> Result<Vec<KeyValue>, EvalError> {
+        let kind = ReadKind::All { with_values };
+        if let Some(Found::Keys(earlier)) = self.recorded(kind, selection, &selection.range) {
+            let mut found =
+                Vec::from_iter(earlier.kvs.iter().filter(|kv| self.changed.get(&kv.key).is_none()).cloned());
+            for (key, record) in self.changed.written(selection) {
+                let value = record.value.clone().filter(|_| with_values);
+                found.push(Record { value, ..*record }.into_key_value(key.clone()));
+            }
+            found.sort_by(|left, right| left.key.cmp(&right.key));
+            self.memory.grow(found.iter().map(|kv| KEY_OVERHEAD_BYTES + kv.key.len() + kv.value.len()).sum())?;
+            return Ok(found);
+        }
         let snapshot = self.snapshot.clone();
         let (mut scan, mut found) = (snapshot.scan(selection.clone(), 0), Vec::new());
         while let Some(mut page) = scan.next_page(self.deadline).await? {
@@ -82,39 +96,61 @@ impl Evaluator<'_> {
                 self.memory.grow(result_bytes(&page))?;
                 self.load_values(&snapshot, &mut page).await?;
             } else {
+                page.iter_mut().for_each(|(_, record)| record.value = None);
                 self.memory.grow(page.iter().map(|(key, _)| KEY_OVERHEAD_BYTES + key.len()).sum())?;
             }
             found.extend(page.into_iter().map(|(key, record)| record.into_key_value(key)));
         }
+        let keys = || Found::Keys(RangeResponse { kvs: found.clone(), ..RangeResponse::default() });
+        self.remember(kind, selection, selection, keys)?;
         Ok(found)
     }
 
     /// Deletes the selected keys and returns their number, or returns `None` if a bulk deletion must do it.
     async fn delete_key_by_key(&mut self, selection: &Selection) -> Result<Option<i64>, EvalError> {
-        let (mut scan, mut changes, mut bytes) =
-            (self.snapshot.scan(selection.clone(), 0), Vec::new(), self.written_bytes);
-        while let Some(page) = scan.next_page(self.deadline).await? {
-            for (key, record) in page {
-                let change = self.change(key, None, Some(&record));
-                bytes += change.memory_bytes();
-                changes.push(change);
+        let rows = match self.recall(ReadKind::Deleted, selection, selection)? {
+            Some(Found::Deleted(rows)) => rows.filter(|rows| !self.needs_bulk_delete(rows)),
+            _ => {
+                let rows = self.read_deleted(selection).await?;
+                self.remember(ReadKind::Deleted, selection, selection, || Found::Deleted(rows.clone()))?;
+                rows
             }
-            if changes.len() > 1 && bytes > self.log.config().bulk_delete_bytes {
-                return if self.may_be_large { Ok(None) } else { Err(EvalError::NeedsCheckpoint) };
+        };
+        let Some(rows) = rows else {
+            return if self.may_be_large { Ok(None) } else { Err(EvalError::NeedsCheckpoint) };
+        };
+        let deleted = rows.len() as i64;
+        for (key, record) in rows {
+            self.record(self.change(key, None, Some(&record)))?;
+        }
+        Ok(Some(deleted))
+    }
+
+    /// Returns the selected keys, or `None` as soon as they need a bulk deletion.
+    async fn read_deleted(&self, selection: &Selection) -> Result<Option<Rows>> {
+        let rows_max = self.log.config().bulk_delete_bytes / CHANGE_OVERHEAD_BYTES + 2;
+        let (mut scan, mut rows) = (self.snapshot.scan(selection.clone(), rows_max as u64), Rows::new());
+        while let Some(mut page) = scan.next_page(self.deadline).await? {
+            rows.append(&mut page);
+            if self.needs_bulk_delete(&rows) {
+                return Ok(None);
             }
         }
-        let deleted = changes.len() as i64;
-        changes.into_iter().try_for_each(|change| self.record(change)).map(|()| Some(deleted))
+        Ok(Some(rows))
+    }
+
+    fn needs_bulk_delete(&self, rows: &Rows) -> bool {
+        let sizes = rows.iter().map(|(key, record)| self.change(key.clone(), None, Some(record)).memory_bytes());
+        rows.len() > 1 && self.written_bytes + sizes.sum::<usize>() > self.log.config().bulk_delete_bytes
     }
 
     fn delete_in_bulk(&mut self, selection: Selection) -> Result<(), EvalError> {
         // A bulk deletion applies to the checkpoint, which lacks the keys that this request has put.
-        let changed = self.snapshot.overlay.range(&selection.range);
-        let live = changed.filter_map(|(key, change)| Some((key, change.current.as_ref()?)));
-        let own = live.filter(|(key, record)| selection.matches(key, record));
+        let own = self.snapshot.overlay.written(&selection);
         let changes: Vec<_> = own.map(|(key, record)| self.change(key.clone(), None, Some(record))).collect();
         changes.into_iter().try_for_each(|change| self.record(change))?;
         self.snapshot.overlay.apply_bulk_delete(selection.clone());
+        self.changed.apply_bulk_delete(selection.clone());
         self.written.bulk_deletes.push(BulkDelete { selection, position: self.written.changes.len() as u32 });
         Ok(())
     }
@@ -137,6 +173,9 @@ impl Evaluator<'_> {
             });
         }
         self.snapshot.overlay.apply_change(&change);
+        if !matches!(self.reuse, Reuse::Off) {
+            self.changed.apply_change(&change);
+        }
         self.written.changes.push(change);
         Ok(())
     }

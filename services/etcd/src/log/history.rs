@@ -7,7 +7,7 @@ use super::view::end_of;
 use super::{Current, Log};
 use crate::records::Entry;
 use crate::snapshot::{Overlay, Snapshot};
-use crate::{EtcdError, KeyRange, Result};
+use crate::{EtcdError, Result};
 
 /// Maximum number of retained snapshots, and how long they are kept.
 const RETAINED_MAX: usize = 64;
@@ -88,20 +88,6 @@ impl Log {
         let snapshot = Snapshot { revision, data: Arc::new(current.snapshot.data.at(checkpoint)), overlay };
         self.retain(current, &snapshot);
         Ok(snapshot)
-    }
-
-    /// Caches the number of keys in `range` for the newest checkpoint, which may change while they are counted.
-    pub(crate) async fn count_at_newest_checkpoint(&self, range: &KeyRange, deadline: Duration) -> Result<()> {
-        let counted = self.current()?;
-        let mut count = counted.snapshot.count(range, deadline).await?;
-        let (current, after) = (self.current()?, counted.head.revision);
-        let Some(entries) = self.recent_entries(&current, after, usize::MAX) else { return Ok(()) };
-        let changes = Overlay::of(entries.iter().flat_map(|entry| &entry.revisions));
-        if current.head.has_same_log(&counted.head) && changes.bulk_deletes().is_empty() {
-            count += changes.count_difference(range);
-            current.snapshot.remember_count(range, count);
-        }
-        Ok(())
     }
 
     fn retained(&self, current: &Current, revision: i64) -> Option<Snapshot> {

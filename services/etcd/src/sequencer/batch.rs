@@ -9,8 +9,9 @@ use flotilla_types::{ConditionalOp, SafetyRule, stable_hash};
 use futures::future::{join, join_all};
 
 use super::leases::{Leases, deadline_after};
-use crate::command::{Command, Operation, Outcome};
-use crate::eval::{Context, EvalError, Evaluated, Evaluator, ResultMemory, operations, visit_txns};
+use super::{Pending, lease_access};
+use crate::command::{Command, Operation, Outcome, Rights};
+use crate::eval::{Context, EvalError, Evaluated, Evaluator, ReadAhead, ResultMemory, operations, visit_txns};
 use crate::log::{Current, Log};
 use crate::protocol::request_op::Request;
 use crate::protocol::{
@@ -33,6 +34,9 @@ const PREFETCHED_RANGES_MAX: usize = 256;
 const PREFETCHED_ROWS_MAX: u64 = 256;
 /// Maximum number of keys and ranges that are prefetched for one command. It suffices unless transactions are nested.
 const PREFETCHED_READS_MAX: usize = 3 * 128;
+/// The fractions of `EtcdConfig::backlog_bytes` that one user, and all together, may still write when it is reached.
+const USER_EXCESS_DIVISOR: usize = 32;
+const EXCESS_DIVISOR: usize = 4;
 
 /// Something for the sequencer to do.
 pub(super) enum Work {
@@ -47,8 +51,6 @@ pub(super) struct Conditions {
     /// See [`Context::may_be_large`].
     pub(super) may_be_large: bool,
     pub(super) is_disk_full: bool,
-    /// Whether the log is too far ahead of the last checkpoint.
-    pub(super) is_backlogged: bool,
 }
 
 pub(super) struct Batch<'a> {
@@ -57,6 +59,8 @@ pub(super) struct Batch<'a> {
     leases: &'a Leases,
     budget: &'a Budget,
     conditions: Conditions,
+    /// The bytes that each user has written since the backlog became full.
+    excess: &'a mut BTreeMap<String, usize>,
     head: Head,
     snapshot: Snapshot,
     revisions: Vec<Revision>,
@@ -87,13 +91,18 @@ impl<'a> Batch<'a> {
         leases: &'a Leases,
         budget: &'a Budget,
         conditions: Conditions,
+        excess: &'a mut BTreeMap<String, usize>,
     ) -> Self {
+        if current.snapshot.overlay.memory_bytes() < log.config().backlog_bytes {
+            excess.clear();
+        }
         Self {
             log,
             current,
             leases,
             budget,
             conditions,
+            excess,
             head: current.head,
             snapshot: current.snapshot.clone(),
             revisions: Vec::new(),
@@ -102,6 +111,10 @@ impl<'a> Batch<'a> {
             results: Vec::new(),
             bytes: 0,
         }
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) const fn is_full(&self) -> bool {
@@ -113,11 +126,8 @@ impl<'a> Batch<'a> {
         let (mut keys, mut selections) = (Vec::new(), Vec::new());
         for item in work {
             let mut reads = 0..PREFETCHED_READS_MAX;
-            let is_large = matches!(item, Work::Command(command) if command.is_large);
             item.visit_reads(&mut |read| match read {
                 _ if reads.next().is_none() => {}
-                // A large command has read its keys before it was queued.
-                _ if is_large => {}
                 Read::Keys(key, range_end) if range_end.is_empty() => keys.push(key.clone()),
                 Read::Keys(key, range_end) => selections.push(Selection::range(KeyRange::of(key, range_end))),
                 Read::Lease(lease) => selections.push(Selection::lease(lease)),
@@ -148,9 +158,9 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Evaluates `work`. After an error, the batch is unchanged.
-    pub(super) async fn evaluate(&mut self, work: &Work, deadline: Duration) -> Result<Outcome, EvalError> {
-        let command = match work {
+    /// Evaluates some work. After an error, the batch is unchanged.
+    pub(super) async fn evaluate(&mut self, pending: &Pending, deadline: Duration) -> Result<Outcome, EvalError> {
+        let command = match &pending.work {
             Work::Command(command) => command,
             Work::Expire(id) => return self.expire(*id, deadline).await,
         };
@@ -162,17 +172,26 @@ impl<'a> Batch<'a> {
                 self.compact(request.revision)?;
                 Outcome::Compact(CompactionResponse::default())
             }
-            Operation::Grant(request) => Outcome::Grant(self.grant(request, &command.user)?),
-            Operation::KeepAlive(request) => Outcome::KeepAlive(self.keep_alive(request.id)),
+            Operation::Grant(request) => Outcome::Grant(self.grant(request, command)?),
             Operation::Leases(_) => {
-                memory.grow(self.leases.ids().len() * 2 * size_of::<LeaseStatus>())?;
+                let is_limited = command.limited_rights().is_some();
+                let count = if is_limited { self.leases.count_of(&command.user) } else { self.leases.ids().len() };
+                memory.grow(count * 2 * size_of::<LeaseStatus>())?;
                 self.bytes += memory.used();
-                let unchanged = self.leases.ids().filter(|id| !self.lease_changes.contains_key(id));
-                let changed = self.lease_changes.values().flatten().map(|lease| lease.id);
-                let leases = unchanged.chain(changed).map(|id| LeaseStatus { id }).collect();
+                let listed = |lease: &Lease| lease_access::is_listed(command, lease).then_some(lease.id);
+                let mut ids: Vec<_> = if is_limited {
+                    self.leases.of(&command.user).filter_map(listed).collect()
+                } else {
+                    self.leases.ids().collect()
+                };
+                ids.retain(|id| !self.lease_changes.contains_key(id));
+                ids.extend(self.lease_changes.values().flatten().filter_map(listed));
+                let leases = ids.into_iter().map(|id| LeaseStatus { id }).collect();
                 Outcome::Leases(LeaseLeasesResponse { header: None, leases })
             }
-            operation => self.evaluate_on_keys(operation, command, memory, deadline).await?,
+            operation => {
+                self.evaluate_on_keys(operation, command, pending.read_ahead.as_deref(), memory, deadline).await?
+            }
         };
         if let Some(header) = outcome.header_mut() {
             *header = Some(self.head.response_header());
@@ -184,20 +203,31 @@ impl<'a> Batch<'a> {
         &mut self,
         operation: &Operation,
         command: &Command,
+        read_ahead: Option<&ReadAhead>,
         memory: ResultMemory,
         deadline: Duration,
     ) -> Result<Outcome, EvalError> {
-        let may_use = |lease: &Lease| command.writes_all_keys || lease.owner == command.user;
         let lease_exists = |id| self.lease(id).is_some();
         let mut evaluator = Evaluator::new(&self.context(&lease_exists), memory, deadline);
+        if let Some(read_ahead) = read_ahead {
+            evaluator.reuse(read_ahead, &self.revisions);
+        }
+        let used_leases = operation.used_leases();
+        for id in &used_leases {
+            if let Some(lease) = self.lease(*id) {
+                lease_access::check(command, lease, &mut evaluator).await?;
+            }
+        }
         let outcome = match operation {
+            Operation::KeepAlive(request) => {
+                let ttl = self.lease(request.id).map_or(0, |lease| lease.ttl_seconds);
+                Outcome::KeepAlive(LeaseKeepAliveResponse { header: None, id: request.id, ttl })
+            }
             Operation::Put(request) => Outcome::Put(evaluator.put(request).await?),
             Operation::Delete(request) => Outcome::Delete(evaluator.delete(request).await?),
             Operation::Txn(request) => Outcome::Txn(evaluator.txn(request).await?),
             Operation::Revoke(request) => {
-                if !may_use(self.lease(request.id).ok_or(EtcdError::LEASE_NOT_FOUND)?) {
-                    return Err(EtcdError::PERMISSION_DENIED.into());
-                }
+                self.lease(request.id).ok_or(EtcdError::LEASE_NOT_FOUND)?;
                 evaluator.delete_attached(request.id).await?;
                 Outcome::Revoke(LeaseRevokeResponse::default())
             }
@@ -206,9 +236,7 @@ impl<'a> Batch<'a> {
                 if let Some(lease) = self.lease(request.id) {
                     let remaining = Duration::from_nanos(lease.deadline.saturating_sub(self.leases.now()));
                     (response.ttl, response.granted_ttl) = (remaining.as_secs() as i64, lease.ttl_seconds);
-                    if request.keys && !may_use(lease) {
-                        return Err(EtcdError::PERMISSION_DENIED.into());
-                    } else if request.keys {
+                    if request.keys {
                         let found = evaluator.read_all(&Selection::lease(request.id), false).await?;
                         response.keys = found.into_iter().map(|found| found.key).collect();
                     }
@@ -219,14 +247,34 @@ impl<'a> Batch<'a> {
         };
         let evaluated = evaluator.finish();
         // Expiries are exempt, or the locks of dead clients would last as long as the backlog.
-        if self.conditions.is_backlogged && !evaluated.written.is_empty() {
-            return Err(EtcdError::unavailable("its checkpoints are behind the log").into());
-        }
+        self.check_backlog(&command.user, &evaluated.written)?;
         self.add(evaluated)?;
-        if let Operation::Revoke(request) = operation {
-            self.lease_changes.insert(request.id, None);
+        match operation {
+            Operation::Revoke(request) => drop(self.lease_changes.insert(request.id, None)),
+            Operation::KeepAlive(request) => self.keep_alive(request.id),
+            _ => {}
+        }
+        for id in used_leases {
+            if let Some(lease) = self.lease(id).and_then(|lease| lease_access::after_use(command, lease)) {
+                self.update(lease);
+            }
         }
         Ok(outcome)
+    }
+
+    /// Rejects a write if the log is too far ahead of the last checkpoint. Each user may write a little more, so that
+    /// one who keeps the backlog full does not stop the others.
+    fn check_backlog(&mut self, user: &str, written: &Revision) -> Result<()> {
+        let limit = self.log.config().backlog_bytes;
+        if written.is_empty() || self.current.snapshot.overlay.memory_bytes() < limit {
+            return Ok(());
+        }
+        let own = self.excess.get(user).copied().unwrap_or_default() + written.memory_bytes();
+        if own > limit / USER_EXCESS_DIVISOR || self.excess.values().sum::<usize>() > limit / EXCESS_DIVISOR {
+            return Err(EtcdError::unavailable("its checkpoints are behind the log"));
+        }
+        self.excess.insert(user.to_owned(), own);
+        Ok(())
     }
 
     async fn expire(&mut self, id: i64, deadline: Duration) -> Result<Outcome, EvalError> {
@@ -266,7 +314,7 @@ impl<'a> Batch<'a> {
         self.lease_changes.get(&id).map_or_else(|| self.leases.get(id), Option::as_ref)
     }
 
-    fn grant(&mut self, request: &LeaseGrantRequest, owner: &str) -> Result<LeaseGrantResponse> {
+    fn grant(&mut self, request: &LeaseGrantRequest, command: &Command) -> Result<LeaseGrantResponse> {
         if request.ttl > TTL_MAX {
             return Err(EtcdError::LEASE_TTL_TOO_LARGE);
         }
@@ -276,7 +324,7 @@ impl<'a> Batch<'a> {
         if self.conditions.is_disk_full {
             return Err(EtcdError::NO_SPACE);
         }
-        if !self.leases.may_grant(owner) {
+        if !self.leases.may_grant(&command.user) {
             let message = "the keyspace has too many leases: revoke some, or attach several keys to each";
             return Err(EtcdError::rejected(Code::ResourceExhausted, message));
         }
@@ -286,20 +334,30 @@ impl<'a> Batch<'a> {
             id = (seed >> 1) as i64;
         }
         let ttl = request.ttl.max(TTL_MIN);
-        let lease =
-            Lease { id, ttl_seconds: ttl, deadline: deadline_after(self.leases.now(), ttl), owner: owner.to_owned() };
+        let lease = Lease {
+            id,
+            ttl_seconds: ttl,
+            deadline: deadline_after(self.leases.now(), ttl),
+            owner: command.user.clone(),
+            owner_id: command.rights.as_ref().map(|rights| rights.user_id),
+            covered_by: command.limited_rights().map(Rights::fingerprint),
+        };
         self.lease_changes.insert(id, Some(lease));
         Ok(LeaseGrantResponse { id, ttl, ..LeaseGrantResponse::default() })
     }
 
-    fn keep_alive(&mut self, id: i64) -> LeaseKeepAliveResponse {
-        let Some(lease) = self.lease(id) else { return LeaseKeepAliveResponse { header: None, id, ttl: 0 } };
-        let ttl = lease.ttl_seconds;
-        let lease = Lease { deadline: deadline_after(self.leases.now(), ttl), ..lease.clone() };
+    fn keep_alive(&mut self, id: i64) {
+        if let Some(lease) = self.lease(id).cloned() {
+            self.update(Lease { deadline: deadline_after(self.leases.now(), lease.ttl_seconds), ..lease });
+        }
+    }
+
+    /// Replaces a lease that exists.
+    fn update(&mut self, lease: Lease) {
+        let id = lease.id;
         if self.lease_changes.insert(id, Some(lease)).is_none() {
             self.renewed.insert(id);
         }
-        LeaseKeepAliveResponse { header: None, id, ttl }
     }
 
     pub(super) fn finish(self) -> Append {

@@ -7,21 +7,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::budget::{Budget, Consumer};
+use flotilla_types::budget::Budget;
 use flotilla_types::{StoreId, TraceContext};
 use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use parking_lot::Mutex;
 
 use super::batch::{Read, Work};
-use super::{Pending, Sequencer};
-use crate::command::{Command, Outcome};
+use super::queue::estimated_cost;
+use super::{Pending, Sequencer, lease_access};
+use crate::command::{Command, Operation, Outcome};
+use crate::eval::{Context, EvalError, Evaluator, ReadAhead, ResultMemory};
 use crate::log::Log;
 use crate::protocol::Member;
-use crate::{EtcdError, KEY_BYTES_MAX, KeyRange, Result};
+use crate::records::Selection;
+use crate::{Code, EtcdError, KEY_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, Result};
 
-/// Maximum number of commands that wait for the sequencer.
-const QUEUE_MAX: usize = 16_384;
+/// Maximum number of commands that arrive during one batch. The sequencer then moves them to their users' queues.
+const QUEUE_MAX: usize = 65_536;
 /// The time after its last heartbeat for which an endpoint is listed, and the limit on their number.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBERS_MAX: usize = 1024;
@@ -83,17 +86,25 @@ impl Host {
 
     /// Runs a command. The result is `Ambiguous` if the deadline passes first.
     pub(crate) async fn submit(self: &Arc<Self>, command: Command, deadline: Duration) -> Outcome {
-        let large_for = command.is_large.then(|| command.consumer());
+        let (user, is_large) = (command.user.clone(), command.is_large);
         let parent = TraceContext::decode(&command.trace);
         let span = parent.and_then(|parent| self.log.router().tracer()?.resume("etcd.sequencer", parent));
         let work = Work::Command(command);
-        if let Some(consumer) = large_for
-            && let Err(error) = Box::pin(self.read_ahead(&work, &consumer, deadline)).await
-        {
-            return error.into();
-        }
+        let read_ahead = if is_large { Box::pin(self.read_ahead(&work, deadline)).await } else { Ok(None) };
+        let read_ahead = match read_ahead {
+            Ok(read_ahead) => read_ahead,
+            Err(error) => return error.into(),
+        };
         let (reply, outcome) = oneshot::channel();
-        if let Err(error) = self.enqueue(Pending { work, deadline, reply: Some(reply), span }) {
+        if let Err(error) = self.enqueue(Pending {
+            cost: estimated_cost(&work),
+            work,
+            user,
+            read_ahead,
+            deadline,
+            reply: Some(reply),
+            span,
+        }) {
             return error.into();
         }
         self.log.router().before(deadline, outcome).await.and_then(Result::ok).unwrap_or(Outcome::Ambiguous(()))
@@ -109,28 +120,29 @@ impl Host {
         })
     }
 
-    /// Caches the keys of `work` and the number of keys in its ranges. The sequencer then neither has to read many keys,
-    /// nor to wait for a range that is unavailable.
-    async fn read_ahead(&self, work: &Work, consumer: &Consumer, deadline: Duration) -> Result<()> {
+    /// Makes the reads of a large command. The sequencer then neither has to read many keys, nor to wait for a range
+    /// that is unavailable.
+    async fn read_ahead(&self, work: &Work, deadline: Duration) -> Result<Option<Box<ReadAhead>>> {
+        let Work::Command(command) = work else { return Ok(None) };
+        let _scan = self.log.begin_scan(&command.consumer(), deadline).await?;
         // Without a view, no sequencer has run here yet.
-        let Ok(current) = self.log.current() else { return Ok(()) };
-        let (mut keys, mut ranges) = (Vec::new(), Vec::new());
+        let Ok(current) = self.log.current() else { return Ok(None) };
+        let mut keys = Vec::new();
         work.visit_reads(&mut |read| match read {
-            Read::Keys(key, range_end) if !range_end.is_empty() => ranges.push(KeyRange::of(key, range_end)),
-            Read::Keys(key, _) if key.len() <= KEY_BYTES_MAX && current.snapshot.overlay.get(key).is_none() => {
-                keys.push(key.clone());
-            }
+            Read::Keys(key, range_end) if range_end.is_empty() && key.len() <= KEY_BYTES_MAX => keys.push(key.clone()),
             _ => {}
         });
-        if !keys.is_empty() {
-            let _scan = self.log.begin_scan(consumer, deadline).await?;
-            current.snapshot.data.get_many(&keys, deadline).await?;
+        keys.retain(|key| current.snapshot.overlay.get(key).is_none());
+        current.snapshot.data.get_many(&keys, deadline).await?;
+        // The recorded reads need memory beyond that of the result, whose limit the sequencer enforces.
+        let memory = ResultMemory::new(self.budget.clone(), command.consumer(), 2 * PEER_MESSAGE_BYTES_MAX);
+        let context = Context { lease_exists: &|_| true, may_be_large: true, ..Context::for_read(&self.log, &current) };
+        let mut evaluator = Evaluator::new(&context, memory, deadline).recording();
+        match make_reads(command, &mut evaluator).await.map_err(EtcdError::from) {
+            Err(error) if matches!(error.code(), Code::Unavailable | Code::ResourceExhausted) => Err(error),
+            // Other errors may come from a stale view, so only the sequencer reports them.
+            _ => Ok(evaluator.into_read_ahead()),
         }
-        for range in ranges {
-            let _scan = self.log.begin_scan(consumer, deadline).await?;
-            self.log.count_at_newest_checkpoint(&range, deadline).await?;
-        }
-        Ok(())
     }
 
     /// Returns the queue of the sequencer, after starting one if there is none.
@@ -162,5 +174,22 @@ impl Host {
         let (key, deadline) = (self.log.name().head_key(), self.log.mono() + LOOKUP_TIMEOUT);
         let leaseholder = self.log.router().leaseholder_by(&key, deadline).await?;
         if Some(leaseholder) == self.store { Ok(()) } else { Err(EtcdError::unavailable("its sequencer is moving")) }
+    }
+}
+
+async fn make_reads(command: &Command, evaluator: &mut Evaluator<'_>) -> Result<(), EvalError> {
+    let Some(operation) = &command.operation else { return Ok(()) };
+    for lease in operation.used_leases() {
+        lease_access::read_ahead(command, lease, evaluator).await?;
+    }
+    match operation {
+        Operation::Put(request) => evaluator.put(request).await.map(drop),
+        Operation::Delete(request) => evaluator.delete(request).await.map(drop),
+        Operation::Txn(request) => evaluator.txn(request).await.map(drop),
+        Operation::Revoke(request) => evaluator.delete_attached(request.id).await,
+        Operation::TimeToLive(request) if request.keys => {
+            evaluator.read_all(&Selection::lease(request.id), false).await.map(drop)
+        }
+        _ => Ok(()),
     }
 }

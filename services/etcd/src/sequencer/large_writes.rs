@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use super::Pending;
 use super::batch::Work;
+use super::queue::WorkQueue;
 use crate::command::Operation;
 
-/// Maximum number of large writes that wait.
-const QUEUE_MAX: usize = 64;
+/// Maximum number of one user's large writes that wait.
+const QUEUE_MAX: usize = 16;
 /// For how long other writes are held back after the last successful checkpoint, and for how long they then run.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_secs(10);
@@ -28,8 +29,8 @@ pub(super) struct LargeWrites {
 }
 
 impl LargeWrites {
-    pub(super) fn is_full(&self) -> bool {
-        self.queue.len() >= QUEUE_MAX
+    pub(super) fn is_full_for(&self, user: &str) -> bool {
+        self.queue.iter().filter(|pending| pending.user == user).count() >= QUEUE_MAX
     }
 
     pub(super) fn push(&mut self, pending: Pending) {
@@ -85,9 +86,9 @@ impl LargeWrites {
     }
 
     /// Moves the writes that were held back to the front of `waiting`.
-    pub(super) fn release(&mut self, waiting: &mut VecDeque<Pending>) {
+    pub(super) fn release(&mut self, waiting: &mut WorkQueue) {
         self.hold_until = None;
-        self.held.drain(..).rev().for_each(|pending| waiting.push_front(pending));
+        waiting.put_back(self.held.drain(..));
     }
 
     pub(super) fn into_work(self) -> impl Iterator<Item = Pending> {

@@ -40,8 +40,8 @@ fn ttl_nanoseconds(ttl_seconds: i64) -> u64 {
 /// The committed leases.
 pub(super) struct Leases {
     by_id: BTreeMap<i64, Lease>,
-    by_deadline: BTreeSet<(u64, i64)>,
-    counts: BTreeMap<String, usize>,
+    /// The deadlines and ids of the leases, by the name of their owner.
+    by_owner: BTreeMap<String, BTreeSet<(u64, i64)>>,
     /// The lease clock, and the monotonic time of its last tick.
     now: u64,
     ticked_at: Duration,
@@ -54,19 +54,21 @@ pub(super) struct Leases {
 impl Leases {
     /// Creates an empty table whose clock continues from `now` at the monotonic time `mono`.
     pub(super) fn new(now: u64, mono: Duration) -> Self {
-        let (by_id, by_deadline, counts) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { by_id, by_deadline, counts, now, ticked_at: mono, disrupted_at: now, started_at: now }
+        let (by_id, by_owner) = (BTreeMap::new(), BTreeMap::new());
+        Self { by_id, by_owner, now, ticked_at: mono, disrupted_at: now, started_at: now }
     }
 
-    /// Reads the leases of a keyspace whose previous sequencer is fenced.
-    pub(super) async fn load(stored: &StoredLog, now: u64, deadline: Duration) -> Result<Self> {
+    /// Reads the leases of a keyspace whose previous sequencer is fenced. `timeout` applies to each read, so that no
+    /// number of leases can prevent a takeover.
+    pub(super) async fn load(stored: &StoredLog, now: u64, timeout: Duration) -> Result<Self> {
+        let deadline = || stored.router.clock().mono() + timeout;
         let mut leases = Self::new(now, Duration::ZERO);
         let span = stored.name.lease_rows();
         let mut request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max: LOAD_CHUNK_BYTES, at: None };
         // The timestamp of a point read saves a scan of several chunks from waiting for the clock.
-        request.at = Some(stored.router.get(stored.name.head_key(), deadline).await?.timestamp);
+        request.at = Some(stored.router.get(stored.name.head_key(), deadline()).await?.timestamp);
         loop {
-            let rows = stored.first_rows(request.clone(), deadline).await?;
+            let rows = stored.first_rows(request.clone(), deadline()).await?;
             let Some(last) = rows.last() else { break };
             request.span.start = last.key.next();
             for row in &rows {
@@ -91,7 +93,7 @@ impl Leases {
 
     /// Returns whether the clock has advanced so far beyond its `stored` value that losing it would delay an expiry.
     pub(super) fn should_store_clock(&self, stored: u64) -> bool {
-        let Some((deadline, _)) = self.by_deadline.first() else { return false };
+        let Some((deadline, _)) = self.by_owner.values().filter_map(BTreeSet::first).min() else { return false };
         // The interval starts short and doubles. Otherwise, sequencers that each last for less than it would never
         // advance the stored clock.
         let interval = (deadline.saturating_sub(self.now) / 16).min(stored.saturating_sub(self.started_at));
@@ -106,19 +108,31 @@ impl Leases {
         self.by_id.keys().copied()
     }
 
+    pub(super) fn owners(&self) -> impl Iterator<Item = &str> {
+        self.by_owner.keys().map(String::as_str)
+    }
+
+    /// Returns the leases whose owner has this name, starting with the earliest deadline.
+    pub(super) fn of(&self, owner: &str) -> impl Iterator<Item = &Lease> {
+        self.by_owner.get(owner).into_iter().flatten().map(|(_, id)| &self.by_id[id])
+    }
+
+    pub(super) fn count_of(&self, owner: &str) -> usize {
+        self.by_owner.get(owner).map_or(0, BTreeSet::len)
+    }
+
     pub(super) fn may_grant(&self, owner: &str) -> bool {
-        self.counts.get(owner).copied().unwrap_or_default() / 4 < LEASES_MAX.saturating_sub(self.by_id.len())
+        self.count_of(owner) / 4 < LEASES_MAX.saturating_sub(self.by_id.len())
     }
 
     pub(super) fn set(&mut self, id: i64, lease: Option<Lease>) {
-        if let Some(old) = self.by_id.remove(&id) {
-            self.by_deadline.remove(&(old.deadline, id));
-            let count = self.counts.remove(&old.owner).filter(|count| *count > 1);
-            self.counts.extend(count.map(|count| (old.owner, count - 1)));
+        if let Some(old) = self.by_id.remove(&id)
+            && self.by_owner.get_mut(&old.owner).is_some_and(|own| own.remove(&(old.deadline, id)) && own.is_empty())
+        {
+            self.by_owner.remove(&old.owner);
         }
         if let Some(lease) = lease {
-            self.by_deadline.insert((lease.deadline, id));
-            *self.counts.entry(lease.owner.clone()).or_default() += 1;
+            self.by_owner.entry(lease.owner.clone()).or_default().insert((lease.deadline, id));
             self.by_id.insert(id, lease);
         }
     }
@@ -129,10 +143,10 @@ impl Leases {
         lease.deadline <= self.now && (renewed_at > self.disrupted_at || grace_ends <= self.now)
     }
 
-    /// Returns the expired leases, starting with the earliest deadline.
-    pub(super) fn expired(&self) -> impl Iterator<Item = i64> {
-        let due = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= self.now);
-        due.map(|(_, id)| *id).filter(|id| self.has_expired(&self.by_id[id]))
+    /// Returns the expired leases of `owner`, starting with the earliest deadline.
+    pub(super) fn expired(&self, owner: &str) -> impl Iterator<Item = i64> {
+        let due = self.of(owner).take_while(|lease| lease.deadline <= self.now);
+        due.filter(|lease| self.has_expired(lease)).map(|lease| lease.id)
     }
 }
 
@@ -147,12 +161,12 @@ mod tests {
         let (mut leases, mut mono) = (Leases::new(0, Duration::ZERO), TICK);
         leases.tick(mono, false);
         let deadline = deadline_after(leases.now(), 10);
-        leases.set(1, Some(Lease { id: 1, ttl_seconds: 10, deadline, owner: String::new() }));
+        leases.set(1, Some(Lease { id: 1, ttl_seconds: 10, deadline, ..Lease::default() }));
         for tick in 0..1000 {
             let (elapsed, has_lost_a_node) = step(tick);
             mono += elapsed;
             leases.tick(mono, has_lost_a_node);
-            if leases.expired().next().is_some() {
+            if leases.expired("").next().is_some() {
                 break;
             }
         }
@@ -172,8 +186,7 @@ mod tests {
     #[test]
     fn a_new_sequencer_soon_stores_the_clock_for_a_long_lease() {
         let (mut leases, mut stored, mut stored_after) = (Leases::new(7, Duration::ZERO), 7, Vec::new());
-        leases
-            .set(1, Some(Lease { id: 1, ttl_seconds: 3600, deadline: deadline_after(7, 3600), owner: String::new() }));
+        leases.set(1, Some(Lease { id: 1, ttl_seconds: 3600, deadline: deadline_after(7, 3600), ..Lease::default() }));
         for tick in 1..=40 {
             leases.tick(TICK * tick, false);
             if leases.should_store_clock(stored) {

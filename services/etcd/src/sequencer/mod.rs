@@ -5,10 +5,10 @@
 //! The condition is that the *head*, the row that marks the end of the log, is still the one that this sequencer wrote.
 //! A batch that changes nothing reads the head instead, because a replaced sequencer would return stale results.
 //!
-//! Two kinds of expensive work have their own queues:
+//! Users take turns in a batch. Two kinds of expensive work have their own queues:
 //!
 //! - A *large command* is the endpoint's retry of a command that exceeded the limits of an ordinary ("small") one, and
-//!   received [`Outcome::Large`]. Large commands are throttled per user.
+//!   received [`Outcome::Large`]. It makes its reads before it is queued, and is throttled per user.
 //! - A *large write* has too many changes to be evaluated on the *overlay*, the in-memory changes since the last
 //!   checkpoint. It runs alone after a checkpoint of the whole log, and other writes wait meanwhile.
 //!
@@ -19,11 +19,12 @@ mod batch;
 pub(crate) mod checkpoint;
 mod host;
 mod large_writes;
+mod lease_access;
 pub(crate) mod leases;
 mod maintenance;
+mod queue;
 pub mod reset;
 pub(crate) mod takeover;
-mod throttled;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -45,9 +46,9 @@ pub(crate) use self::host::Host;
 use self::large_writes::LargeWrites;
 use self::leases::Leases;
 use self::maintenance::Maintenance;
-use self::throttled::ThrottledCommands;
+use self::queue::{WorkQueue, estimated_cost};
 use crate::command::Outcome;
-use crate::eval::EvalError;
+use crate::eval::{EvalError, ReadAhead};
 use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
 use crate::records::{Checkpoint, Entry, Head};
 use crate::snapshot::yield_now;
@@ -59,11 +60,14 @@ const TICK_INTERVAL: Duration = Duration::from_millis(200);
 /// The time without a read of the head after which an idle sequencer checks it. Otherwise it would not notice that
 /// the keyspace was dropped, and no successor would create it again.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// Limits on one batch: its commands, and the leases that it expires.
+/// Limits on one batch: its ordinary and its large commands, and the leases of one user that it expires.
 const COMMANDS_MAX: usize = 1024;
+const LARGE_COMMANDS_MAX: usize = 64;
 const EXPIRIES_MAX: usize = 256;
-/// Time limits for the reads of one batch, which all other commands wait for, and for its append.
-const EVALUATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limits for a large command and for the expiry of a large lease, which all other commands wait for, and for an
+/// append.
+const LARGE_COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
+const LARGE_EXPIRY_TIMEOUT: Duration = Duration::from_secs(5);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limits for the prefetch of a batch, and for the reads of its expiries. An unavailable range costs the commands
 /// that do not need it this much.
@@ -71,6 +75,7 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_millis(600);
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The evaluation time of a batch, counted from the end of its prefetch. After it, only the batch's first large command
 /// may start, and an ordinary command that still needs to read from the store receives [`Outcome::Large`].
+/// Ordinary commands start for as long again, and the rest waits for the next batch.
 const TIME_SLICE: Duration = Duration::from_millis(100);
 /// For how long puts and lease grants are rejected after an append has failed on a full disk.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
@@ -83,6 +88,11 @@ const EXPIRY_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Work with the client that waits for it.
 struct Pending {
     work: Work,
+    /// The user of a command, or the owner of an expired lease.
+    user: String,
+    /// See [`estimated_cost`].
+    cost: u64,
+    read_ahead: Option<Box<ReadAhead>>,
     /// The work must not start after this time.
     deadline: Duration,
     /// `None` for a lease expiry, which has no client. Dropping the sender reports an ambiguous outcome.
@@ -92,6 +102,23 @@ struct Pending {
 }
 
 impl Pending {
+    fn expiry(owner: &str, lease: i64) -> Self {
+        let (work, user) = (Work::Expire(lease), owner.to_owned());
+        Self {
+            cost: estimated_cost(&work),
+            work,
+            user,
+            read_ahead: None,
+            deadline: Duration::MAX,
+            reply: None,
+            span: None,
+        }
+    }
+
+    const fn is_large(&self) -> bool {
+        matches!(&self.work, Work::Command(command) if command.is_large)
+    }
+
     fn respond(self, outcome: Outcome) {
         if let Some(span) = self.span {
             span.finish(match outcome {
@@ -108,7 +135,11 @@ impl Pending {
     }
 
     fn is_abandoned(&self, now: Duration) -> bool {
-        now >= self.deadline || self.reply.as_ref().is_some_and(oneshot::Sender::is_canceled)
+        now >= self.deadline || self.is_cancelled()
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.reply.as_ref().is_some_and(oneshot::Sender::is_canceled)
     }
 }
 
@@ -130,8 +161,11 @@ struct Sequencer<'a> {
     /// The last head that this sequencer has written.
     head: Head,
     leases: Leases,
-    waiting: VecDeque<Pending>,
-    throttled: ThrottledCommands,
+    waiting: WorkQueue,
+    /// Whether the next batch has only large commands.
+    is_turn_of_large: bool,
+    /// The bytes that each user has written since the backlog became full.
+    backlog_excess: BTreeMap<String, usize>,
     large_writes: LargeWrites,
     /// Whether more leases may have expired than were last queued.
     has_more_expiries: bool,
@@ -163,12 +197,7 @@ impl<'a> Sequencer<'a> {
         host.set_serving(false);
         tracing::info!(%keyspace, epoch, reason = %error, "this node is no longer the sequencer of an etcd keyspace");
         sequencer.report_gauges(0, 0);
-        for pending in sequencer
-            .waiting
-            .into_iter()
-            .chain(sequencer.large_writes.into_work())
-            .chain(sequencer.throttled.into_commands())
-        {
+        for pending in sequencer.waiting.into_work().chain(sequencer.large_writes.into_work()) {
             pending.respond(EtcdError::unavailable("its sequencer has stopped").into());
         }
         error
@@ -183,9 +212,10 @@ impl<'a> Sequencer<'a> {
             host,
             log,
             head,
-            leases: Leases::load(log.stored(), head.lease_clock, deadline).await?,
-            waiting: VecDeque::new(),
-            throttled: ThrottledCommands::default(),
+            leases: Leases::load(log.stored(), head.lease_clock, APPEND_TIMEOUT).await?,
+            waiting: WorkQueue::default(),
+            is_turn_of_large: false,
+            backlog_excess: BTreeMap::new(),
             large_writes: LargeWrites::default(),
             has_more_expiries: false,
             failed_expiries: BTreeMap::new(),
@@ -211,9 +241,9 @@ impl<'a> Sequencer<'a> {
                 tick = self.log.router().clock().sleep(TICK_INTERVAL);
                 self.on_tick()?;
             }
-            let mut batch = self.waiting.drain(..self.waiting.len().min(COMMANDS_MAX)).collect();
-            // Moves new large commands to their users' queues, and adds those that may start now to the batch.
-            self.throttled.exchange(&mut batch, self.log.mono());
+            let mut batch =
+                if self.is_turn_of_large { VecDeque::new() } else { self.waiting.take_ordinary(COMMANDS_MAX) };
+            batch.append(&mut self.waiting.take_large(LARGE_COMMANDS_MAX, self.log.mono()));
             self.large_writes.hold_back(&mut batch);
             self.run_batch(batch, false).await?;
             self.advance_large_writes().await?;
@@ -227,10 +257,8 @@ impl<'a> Sequencer<'a> {
     /// Waits for commands, a finished checkpoint or `tick`. Returns whether `tick` has elapsed.
     async fn wait(&mut self, queue: &mut mpsc::Receiver<Pending>, tick: &mut BoxFuture<'static, ()>) -> bool {
         poll_fn(|context| {
-            while self.waiting.len() < COMMANDS_MAX
-                && let Poll::Ready(Some(pending)) = queue.poll_next_unpin(context)
-            {
-                self.waiting.push_back(pending);
+            while let Poll::Ready(Some(pending)) = queue.poll_next_unpin(context) {
+                self.waiting.push(pending);
             }
             let finished = self.checkpoints.running.as_mut().map(|running| running.poll_unpin(context));
             let has_checkpoint = matches!(finished, Some(Poll::Ready(_)));
@@ -238,7 +266,7 @@ impl<'a> Sequencer<'a> {
                 self.finish_checkpoint(result);
             }
             let has_ticked = tick.poll_unpin(context).is_ready();
-            if has_ticked || has_checkpoint || !self.waiting.is_empty() || self.throttled.has_ready(self.log.mono()) {
+            if has_ticked || has_checkpoint || self.waiting.has_ready(self.log.mono()) {
                 Poll::Ready(has_ticked)
             } else {
                 Poll::Pending
@@ -262,24 +290,30 @@ impl<'a> Sequencer<'a> {
         if self.running_maintenance.is_none() && now >= self.next_maintenance_at {
             self.running_maintenance = Some(self.spawn(self.maintenance.run(self.log.clone())));
         }
+        self.waiting.remove_unused(now);
         self.log.release_old_snapshots();
         self.report_gauges(self.leases.ids().len(), self.current()?.snapshot.overlay.memory_bytes());
         Ok(())
     }
 
-    /// Queues the next expired leases, unless some are still queued.
+    /// Queues the next expired leases of each user that has none queued.
     fn queue_expiries(&mut self) {
-        if self.large_writes.is_holding() || self.waiting.iter().any(|pending| matches!(pending.work, Work::Expire(_)))
-        {
+        if self.large_writes.is_holding() {
             return;
         }
         let now = self.log.mono();
         self.failed_expiries.retain(|_, retry_at| now < *retry_at);
         let is_ready = |id: &i64| !self.failed_expiries.contains_key(id) && !self.large_writes.has_expiry_of(*id);
-        let expired: Vec<_> = self.leases.expired().filter(is_ready).take(EXPIRIES_MAX).collect();
-        self.has_more_expiries = expired.len() == EXPIRIES_MAX;
-        let expire = |id| Pending { work: Work::Expire(id), deadline: Duration::MAX, reply: None, span: None };
-        self.waiting.extend(expired.into_iter().map(expire));
+        self.has_more_expiries = false;
+        for owner in self.leases.owners() {
+            let expired: Vec<_> = self.leases.expired(owner).filter(is_ready).take(EXPIRIES_MAX).collect();
+            self.has_more_expiries |= expired.len() == EXPIRIES_MAX;
+            if !expired.is_empty() && !self.waiting.has_expiry_for(owner) {
+                for id in expired {
+                    self.waiting.push(Pending::expiry(owner, id));
+                }
+            }
+        }
     }
 
     fn report_gauges(&self, leases: usize, backlog_bytes: usize) {
@@ -307,51 +341,57 @@ impl<'a> Sequencer<'a> {
         let current = match self.current() {
             Ok(current) => current,
             Err(error) => {
-                self.waiting.append(&mut batch);
+                self.waiting.put_back(batch.into_iter());
                 return Err(error);
             }
         };
         let now = self.log.mono();
         self.leases.tick(now, false);
-        let is_backlogged = current.snapshot.overlay.memory_bytes() >= self.log.config().backlog_bytes;
-        let conditions = Conditions { may_be_large, is_backlogged, is_disk_full: now < self.disk_full_until };
-        let mut evaluation = Batch::new(self.log, &current, &self.leases, &self.host.budget, conditions);
+        let conditions = Conditions { may_be_large, is_disk_full: now < self.disk_full_until };
+        let mut evaluation =
+            Batch::new(self.log, &current, &self.leases, &self.host.budget, conditions, &mut self.backlog_excess);
         if let Some(revision) = self.maintenance.compact_to.take() {
             // A client may have compacted further meanwhile.
             let _ = evaluation.compact(revision);
         }
-        let deadline = now + EVALUATION_TIMEOUT;
-        evaluation.prefetch(&Vec::from_iter(batch.iter().map(|pending| &pending.work)), now + PREFETCH_TIMEOUT).await;
-        let (mut evaluated, slice_end) = (Vec::with_capacity(batch.len()), deadline.min(self.log.mono() + TIME_SLICE));
-        let mut has_run_large = false;
-        while !evaluation.is_full()
-            && let Some(pending) = batch.pop_front()
-        {
+        // The large commands come last, and have read their keys before they were queued.
+        let ordinary = Vec::from_iter(batch.iter().filter(|pending| !pending.is_large()).map(|pending| &pending.work));
+        evaluation.prefetch(&ordinary, now + PREFETCH_TIMEOUT).await;
+        let (mut evaluated, slice_end) = (Vec::with_capacity(batch.len()), self.log.mono() + TIME_SLICE);
+        let (mut deferred, mut has_run_large, mut ordinary_end) = (Vec::new(), false, Duration::MAX);
+        while let Some(pending) = batch.pop_front() {
             let began = self.log.mono();
+            if began >= slice_end {
+                ordinary_end = ordinary_end.min(began + TIME_SLICE);
+            }
+            // One large command always has time, or a steady flow of ordinary ones could keep them all from running.
+            let has_time = if pending.is_large() { !has_run_large || began < slice_end } else { began < ordinary_end };
+            if !has_time || evaluation.is_full() {
+                deferred.push(pending);
+                continue;
+            }
             if pending.is_abandoned(began) {
+                // The command has taken its part of the batch and of the prefetch.
+                self.waiting.charge(&pending, 0, began, began);
                 pending.respond(EtcdError::unavailable("the request has waited too long for the sequencer").into());
                 continue;
             }
             let is_small = matches!(&pending.work, Work::Command(command) if !command.is_large);
-            // One large command always starts, or a steady flow of ordinary ones could keep them all from running.
-            if pending.large_for().is_some() && std::mem::replace(&mut has_run_large, true) && began >= slice_end {
-                batch.push_front(pending);
-                break;
-            }
+            has_run_large |= pending.is_large();
             let deadline = match pending.work {
                 Work::Command(_) if is_small => slice_end,
                 Work::Expire(_) if !may_be_large => now + EXPIRY_TIMEOUT,
-                _ => deadline,
+                Work::Expire(_) => now + LARGE_EXPIRY_TIMEOUT,
+                Work::Command(_) => began + LARGE_COMMAND_TIMEOUT,
             };
-            let result = evaluation.evaluate(&pending.work, deadline).await;
+            let bytes_before = evaluation.bytes();
+            let result = evaluation.evaluate(&pending, deadline).await;
             if let (Work::Expire(id), Err(error)) = (&pending.work, &result)
-                && (self.large_writes.is_full() || !matches!(error, EvalError::NeedsCheckpoint))
+                && (self.large_writes.is_full_for(&pending.user) || !matches!(error, EvalError::NeedsCheckpoint))
             {
                 self.failed_expiries.insert(*id, self.log.mono() + EXPIRY_RETRY_DELAY);
             }
-            if let Some(user) = pending.large_for() {
-                self.throttled.charge(user, began, self.log.mono());
-            }
+            self.waiting.charge(&pending, evaluation.bytes() - bytes_before, began, self.log.mono());
             match result {
                 Ok(outcome) => evaluated.push((pending, outcome)),
                 Err(EvalError::ResultTooLarge | EvalError::NeedsCheckpoint) if is_small => {
@@ -360,17 +400,16 @@ impl<'a> Sequencer<'a> {
                 Err(EvalError::Failed(EtcdError::Unavailable(_))) if is_small && self.log.mono() >= slice_end => {
                     pending.respond(Outcome::Large(()));
                 }
-                Err(EvalError::NeedsCheckpoint) if !self.large_writes.is_full() => self.large_writes.push(pending),
+                Err(EvalError::NeedsCheckpoint) if !self.large_writes.is_full_for(&pending.user) => {
+                    self.large_writes.push(pending)
+                }
                 // An error such as a missing lease may come from stale state, so it too is sent only after `commit`.
                 Err(error) => evaluated.push((pending, EtcdError::from(error).into())),
             }
         }
-        for pending in batch.into_iter().rev() {
-            match pending.large_for().map(str::to_owned) {
-                Some(user) => self.throttled.put_back(user, pending),
-                None => self.waiting.push_front(pending),
-            }
-        }
+        // Large commands that a full batch has left out get one of their own, which no ordinary command can fill.
+        self.is_turn_of_large = !has_run_large && deferred.last().is_some_and(Pending::is_large);
+        self.waiting.put_back(deferred.into_iter());
         let append = evaluation.finish();
         let span = span_of_batch(evaluated.iter().filter_map(|(pending, _)| pending.span.as_ref()));
         let result = in_span(span, pin!(self.commit(append, !evaluated.is_empty()))).await;

@@ -98,9 +98,7 @@ impl Scan<'_> {
             self.rest = Some(Selection { range: KeyRange { start: resume, end }, lease });
         }
         page.rows.retain(|(key, record)| overlay.get(key).is_none() && !overlay.hides(key, record));
-        let changed = overlay.range(&selection.range).filter_map(|(key, change)| Some((key, change.current.as_ref()?)));
-        let selected = changed.filter(|(key, record)| selection.matches(key, record));
-        page.rows.extend(selected.map(|(key, record)| (key.clone(), record.clone())));
+        page.rows.extend(overlay.written(&selection).map(|(key, record)| (key.clone(), record.clone())));
         // The stable sort merges the two sorted runs in linear time.
         page.rows.sort_by(|(left, _), (right, _)| left.cmp(right));
         if page.rows.len() >= YIELD_ROWS {

@@ -60,6 +60,12 @@ impl Overlay {
         self.changes.range(range.bounds())
     }
 
+    /// Returns the changed keys that exist and belong to `selection`, in ascending order.
+    pub(crate) fn written<'a>(&'a self, selection: &'a Selection) -> impl Iterator<Item = (&'a Bytes, &'a Record)> {
+        let live = self.range(&selection.range).filter_map(|(key, change)| Some((key, change.current.as_ref()?)));
+        live.filter(move |(key, record)| selection.matches(key, record))
+    }
+
     /// Returns whether a bulk deletion has removed a key of the checkpoint.
     pub(crate) fn hides(&self, key: &[u8], record: &Record) -> bool {
         self.bulk_deletes.iter().any(|selection| selection.matches(key, record))
@@ -68,6 +74,15 @@ impl Overlay {
     /// Returns whether a bulk deletion may have removed keys of `range`.
     pub(crate) fn may_hide(&self, range: &KeyRange) -> bool {
         self.bulk_deletes.iter().any(|selection| !selection.range.intersection(range).is_empty())
+    }
+
+    /// Returns whether the changes may have added, changed or removed a key of `selection`.
+    pub(crate) fn affects(&self, selection: &Selection) -> bool {
+        let is_selected = |(key, change): (&Bytes, &NetChange)| {
+            change.original.iter().chain(&change.current).any(|record| selection.matches(key, record))
+        };
+        !selection.range.is_empty()
+            && (self.may_hide(&selection.range) || self.range(&selection.range).any(is_selected))
     }
 
     pub(crate) fn bulk_deletes(&self) -> &[Selection] {

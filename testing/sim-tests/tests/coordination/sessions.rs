@@ -234,3 +234,20 @@ fn a_lease_that_commits_late_still_lasts_for_its_ttl() {
     sim.run_for(SECOND);
     assert_eq!(keep_alive(sim, session), Ok(()));
 }
+
+#[test]
+fn blocked_cleanups_of_one_user_do_not_delay_the_expiry_of_another() {
+    let sim = &mut Scenario::new();
+    let (mallory, mut holders) = (sim.coordinator().for_user("mallory"), Vec::new());
+    let (expiry, deadline) = (sim.now() + 20 * SECOND, sim.deadline());
+    for number in 0..130 {
+        let session = sim.ok(mallory.create_session(sim.id(), expiry - sim.now(), deadline)).session;
+        own(sim, sim.id(), session, &[format!("locked{number}")]).unwrap();
+        holders.push(sim.intent(&format!("locked{number}"), "locked"));
+    }
+    let remaining = expiry - sim.now();
+    sim.run_for(remaining);
+    session_with_key(sim, 2, "a");
+    sim.run_for(4 * SECOND);
+    assert_eq!(sim.read("a"), None);
+}

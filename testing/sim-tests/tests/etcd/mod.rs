@@ -3,3 +3,4 @@
 mod costs;
 pub(crate) mod harness;
 mod outages;
+mod users;

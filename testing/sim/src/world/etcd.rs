@@ -40,9 +40,11 @@ impl World {
         Some(endpoint.clone())
     }
 
-    /// Returns a client of [`Self::etcd_endpoint`] that may do everything.
+    /// Returns a client of [`Self::etcd_endpoint`] that may do everything. Its user depends on the store, so that
+    /// the sequencer has several to serve.
     pub(crate) fn etcd_session(&mut self, store: StoreId, keyspace: &KeyspaceName) -> Option<Session> {
-        Some(self.etcd_endpoint(store, keyspace)?.session(Arc::new(FullAccess(Consumer::Node))))
+        let user = Consumer::user(&format!("user{}", store.0 % 2), true);
+        Some(self.etcd_endpoint(store, keyspace)?.session(Arc::new(FullAccess(user))))
     }
 
     /// Closes all endpoints. The sequencers then stop by themselves.
