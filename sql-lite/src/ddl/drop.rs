@@ -269,9 +269,15 @@ impl Dependents {
     fn of(snapshot: &Snapshot, object: Object) -> Self {
         let mut found = Self::default();
         match object {
-            Object::Descriptor(id) => found.add_for_descriptor(snapshot, id),
+            Object::Descriptor(id) => {
+                // A constant can also name an index of a table, or the array of a type.
+                let indexes = snapshot.table(id).into_iter().flat_map(|table| &table.indexes).map(|index| index.id);
+                let array = snapshot.user_type(id).map(|user_type| user_type.array_id());
+                [id].into_iter().chain(indexes).chain(array).for_each(|id| found.add_for_id(snapshot, id));
+            }
             Object::Column(table, column) => found.add_for_column(snapshot, table, column),
             Object::PrimaryKey(table, index) | Object::SecondaryIndex(table, index) => {
+                found.add_for_id(snapshot, index);
                 let keys = snapshot.foreign_keys_to(table).filter(|(_, key)| key.referenced_index == index);
                 found.normal.extend(keys.map(|(child, key)| Object::part_of(child, key.id)));
                 let groups = |view: &View| view.sources.iter().any(|it| it.relation == table && it.needs_primary_key);
@@ -285,7 +291,7 @@ impl Dependents {
         found
     }
 
-    fn add_for_descriptor(&mut self, snapshot: &Snapshot, id: Oid) {
+    fn add_for_id(&mut self, snapshot: &Snapshot, id: Oid) {
         self.automatic.extend(sequence::owned_by(snapshot, id, None).into_iter().map(Object::Descriptor));
         self.normal.extend(snapshot.foreign_keys_to(id).map(|(child, key)| Object::part_of(child, key.id)));
         let mentions =

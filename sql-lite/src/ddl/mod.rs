@@ -38,7 +38,7 @@ use std::sync::Arc;
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_exec::exec::write::publish_staged_loads;
 use flotilla_sql_functions::context::Login;
-use flotilla_sql_functions::parse::{Ast, Extension};
+use flotilla_sql_functions::parse::{Ast, Extension, Parsed};
 use flotilla_sql_types::error::{Notice, Result, SqlError, SqlState};
 use flotilla_sql_types::schema::Descriptor;
 use flotilla_sql_types::value::Datum;
@@ -152,12 +152,13 @@ impl SchemaChanges {
     /// without its constants, for the audit log.
     pub(crate) async fn execute(
         &mut self,
-        ast: &Ast,
+        parsed: &Parsed,
         text: &Arc<str>,
         login: &Login,
         position: TxnPosition,
         context: &ExecContext,
     ) -> Result<DdlResult> {
+        let ast = &parsed.ast;
         let action = nontransactional_action(ast);
         if context.env.settings.fence.is_some() && action.is_some() {
             return Err(SqlError::unsupported("a fence on a statement that is not transactional")
@@ -173,7 +174,7 @@ impl SchemaChanges {
         editor.is_insecure = login.is_insecure;
         // The futures are large, and would otherwise be part of the future of every statement.
         let tag = match ast {
-            Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement)).await,
+            Ast::Postgres(statement) => Box::pin(dispatch(&mut editor, statement, &parsed.text)).await,
             Ast::Extension(statement) => Box::pin(extensions::execute(&mut editor, statement)).await.map(str::to_owned),
         };
         let is_done = tag.is_ok() && !editor.audit.is_empty();
@@ -267,8 +268,8 @@ fn event(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Option<Even
     Some(Event::new(format!("schema.{verb}"), format!("{kind} {} (OID {}) was {verb}", header.name, header.id)))
 }
 
-/// Runs a statement, and returns its command tag.
-async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<String> {
+/// Runs a statement whose text is `sql`, and returns its command tag.
+async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum, sql: &str) -> Result<String> {
     let tagged = |tag: &'static str| move |()| tag.to_owned();
     match statement {
         NodeEnum::CreatedbStmt(create) => database::create(editor, create).await.map(tagged("CREATE DATABASE")),
@@ -283,7 +284,7 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum) -> Result<Strin
         NodeEnum::CreateTableAsStmt(create) => table::create_as(editor, create).await,
         NodeEnum::SelectStmt(select) => table::select_into(editor, select).await,
         NodeEnum::IndexStmt(create) => table::create_index(editor, create).await.map(tagged("CREATE INDEX")),
-        NodeEnum::ViewStmt(create) => view::create(editor, create).await.map(tagged("CREATE VIEW")),
+        NodeEnum::ViewStmt(create) => view::create(editor, create, sql).await.map(tagged("CREATE VIEW")),
         NodeEnum::CreateEnumStmt(create) => types::create_enum(editor, create).await.map(tagged("CREATE TYPE")),
         NodeEnum::AlterEnumStmt(alter) => types::alter_enum(editor, alter).await.map(tagged("ALTER TYPE")),
         NodeEnum::CreateDomainStmt(create) => types::create_domain(editor, create).await.map(tagged("CREATE DOMAIN")),

@@ -4,26 +4,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_sql_functions::context::Environment;
-use flotilla_sql_planner::bind::{BoundView, bind_view, view_definition};
+use flotilla_sql_functions::parse::view_query;
+use flotilla_sql_planner::bind::{BoundView, bind_view, check_view};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Descriptor, Oid, Snapshot, StorageParameters, View, ViewColumn, ViewSource};
 use flotilla_sql_types::value::parse_bool;
+use pg_query::Node;
 use pg_query::protobuf::{ViewCheckOption, ViewStmt};
-use pg_query::{DeparseOptions, Node};
 
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
 
-pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Result<()> {
+pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt, sql: &str) -> Result<()> {
     tree::reject(&[(statement.with_check_option() != ViewCheckOption::NoCheckOption, "WITH CHECK OPTION")])?;
     // As in PostgreSQL, `OR REPLACE` does not keep the old options.
     let options = change_options(StorageParameters::default(), &statement.options, false)?;
     let (name, ast) = (required(&statement.view)?, tree::child(&statement.query)?);
     let BoundView { mut columns, sources, literals, types, extensions } = bind_view(ast, editor.env())?;
     name_columns(&mut columns, &tree::strings(&statement.aliases))?;
-    let query = ast.deparse(DeparseOptions::default());
-    let query =
-        query.map_err(|error| SqlError::unsupported("this query in a view").with_detail(format!("{error}.")))?;
+    let query = view_query(sql, &editor.env().memory)?;
 
     let mut name = name.clone();
     if name.relpersistence == "p" && sources.iter().any(|source| source.relation.is_temporary()) {
@@ -49,8 +48,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt) -> Res
         None => editor.new_relation(name, false).await?.ok_or_else(tree::malformed)?,
     };
     let view = Arc::new(View { header, columns, query, sources, literals, types, extensions, options });
-    // A view without a definition would make every dump of the database fail.
-    view_definition(&view, editor.env())?;
+    check_view(&view, editor.env())?;
     editor.put(Descriptor::View(view));
     Ok(())
 }

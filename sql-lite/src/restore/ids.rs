@@ -289,6 +289,9 @@ fn visit_expr(StoredExpr(fragments): &mut StoredExpr, visitor: Visitor<'_>) {
             }
             Fragment::TypeLiteral { id, is_array: _ } => visitor(&mut id.0),
             Fragment::Enum { ty, value: _ } => visit_type(ty, &mut None, visitor),
+            Fragment::Objects { ids, kind: _, lower_bound: _ } => {
+                ids.iter_mut().flatten().for_each(|id| visitor(&mut id.0))
+            }
             Fragment::Sql(_) | Fragment::Column(_) => {}
         }
     }

@@ -420,7 +420,7 @@ impl Executor<'_, '_> {
         let (session, text) = (self.session, &query.summary().normalized);
         let work = self.work()?;
         *session.txn_roles.lock() = work.catalog.roles().clone();
-        let result = work.schema_changes.execute(&query.parsed.ast, text, &session.login, position, &context).await?;
+        let result = work.schema_changes.execute(&query.parsed, text, &session.login, position, &context).await?;
         self.txn.commits_at_once = result.commits_at_once;
         result.notices.into_iter().for_each(|notice| self.request.notify(notice));
         match ddl::result_columns(&query.parsed.ast) {

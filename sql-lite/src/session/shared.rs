@@ -17,8 +17,8 @@ use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{Oid, Snapshot};
 use flotilla_sql_types::value::{BaseType, Datum};
 use flotilla_system::auth::READ_ALL_STATS;
-use flotilla_types::Timestamp;
 use flotilla_types::budget::Consumer;
+use flotilla_types::{ClusterVersion, Timestamp};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 use futures::lock::Mutex as AsyncMutex;
@@ -437,6 +437,10 @@ impl SessionState for Shared {
 
     fn system_identifier(&self) -> i64 {
         self.system_identifier
+    }
+
+    fn cluster_version(&self) -> ClusterVersion {
+        self.node.router.cluster_version()
     }
 
     fn view_definition(&self, view: &Arc<flotilla_sql_types::schema::View>, env: &Environment) -> Result<String> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{Oid, View};
 use flotilla_sql_types::value::{BaseType, Datum};
+use flotilla_types::ClusterVersion;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand_xoshiro::Xoroshiro128StarStar;
@@ -78,6 +79,8 @@ pub trait SessionState: Send + Sync {
     fn catalog_rows(&self, table: &str, relations: &[Oid], env: &Environment) -> Result<Vec<CatalogRow>>;
     /// Returns the number that identifies the cluster in `pg_control_system`.
     fn system_identifier(&self) -> i64;
+    /// Returns the version that decides which forms a descriptor may have.
+    fn cluster_version(&self) -> ClusterVersion;
     /// Returns the result of `pg_get_viewdef`. This is here because it needs the binder.
     fn view_definition(&self, view: &Arc<View>, env: &Environment) -> Result<String>;
 }

@@ -1,5 +1,6 @@
 //! Everything that binding and expression evaluation may depend on, besides the rows.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use flotilla_kv::Clock;
@@ -77,6 +78,29 @@ impl Environment {
         if let Some(session) = self.caller.session() {
             (self.settings, self.user) = session.changed_settings();
         }
+    }
+
+    /// Returns this environment with the default time zone and text formats.
+    pub fn with_default_formats(&self) -> Cow<'_, Self> {
+        let (own, utc) = (&self.settings, TimeZone::utc());
+        // All positive numbers of digits mean the same.
+        if own.style == TextStyle::default() && own.extra_float_digits > 0 && own.time_zone.name() == utc.name() {
+            return Cow::Borrowed(self);
+        }
+        let mut env = self.clone();
+        let settings = Arc::make_mut(&mut env.settings);
+        (settings.style, settings.extra_float_digits, settings.time_zone) = (TextStyle::default(), 1, utc.clone());
+        Cow::Owned(env)
+    }
+
+    /// Returns the environment in which stored text is read, which no setting affects. A name without a schema means
+    /// a built-in object, or else one in `schemas`.
+    pub fn for_stored_text(&self, schemas: &[&str]) -> Self {
+        let mut env = self.with_default_formats().into_owned();
+        // The temporary schema would come first if the path did not list it.
+        let path = ["pg_catalog"].into_iter().chain(schemas.iter().copied()).chain(["pg_temp"]);
+        Arc::make_mut(&mut env.settings).search_path = path.map(str::to_owned).collect();
+        env
     }
 
     /// Returns the statistics of `table`, unless it has never been analyzed, or has been truncated since.

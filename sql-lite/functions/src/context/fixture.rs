@@ -10,7 +10,7 @@ use flotilla_sql_types::schema::{Oid, Snapshot, Statistics, View};
 use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, FormatContext};
 use flotilla_system::auth;
 use flotilla_types::budget::Consumer;
-use flotilla_types::{ClockError, Timestamp};
+use flotilla_types::{ClockError, ClusterVersion, Timestamp};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::SeedableRng;
@@ -123,6 +123,10 @@ impl SessionState for Idle {
 
     fn system_identifier(&self) -> i64 {
         0
+    }
+
+    fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion::V0_2
     }
 
     fn view_definition(&self, _: &Arc<View>, _: &Environment) -> Result<String> {

@@ -17,6 +17,7 @@ mod tokens;
 mod traceparent;
 mod transaction_end;
 mod tree;
+mod view;
 
 use flotilla_sql_types::error::{Result, SqlError, error};
 use pg_query::NodeEnum;
@@ -32,6 +33,7 @@ pub use self::tokens::normalize;
 pub use self::traceparent::find_traceparent;
 pub use self::transaction_end::may_end_transaction;
 pub use self::tree::{child, malformed, required, string, strings};
+pub use self::view::view_query;
 use crate::context::{MemoryBudget, Reservation};
 
 /// The stack size that a thread needs to run a session, in bytes. Most of it is never touched.

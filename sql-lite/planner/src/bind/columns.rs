@@ -30,6 +30,10 @@ pub(crate) struct Variables {
     sources: BTreeMap<Var, (Oid, u16)>,
     /// The fields of the variables of type `record`, as far as they are known.
     fields: BTreeMap<Var, Fields>,
+    /// The relation of each whole-row reference, by the names and variables of its fields.
+    whole_rows: BTreeMap<Vec<(String, Var)>, Oid>,
+    /// The relations of the variables that hold a whole row.
+    row_relations: BTreeMap<Var, Oid>,
     /// The domains of the variables that have one.
     domains: BTreeMap<Var, DomainUse>,
     /// The rules of the variables whose collation is not that of their type.
@@ -54,6 +58,7 @@ impl Variables {
             self.set_source(var, source);
         }
         self.fields.extend(self.fields_of(expr).map(|fields| (var, fields)));
+        self.row_relations.extend(self.relation_of_row(expr).map(|relation| (var, relation)));
         self.set_domain(var, self.domain_of(expr));
         if let ExprKind::Var(original) = expr.kind {
             self.set_case_rules(var, self.case_rules(original));
@@ -182,6 +187,26 @@ impl Variables {
         }
     }
 
+    /// Records that a record of `fields` is a whole row of `relation`.
+    pub(super) fn add_whole_row(&mut self, fields: &[(String, Expr)], relation: Option<Oid>) {
+        self.whole_rows.extend(field_vars(fields).zip(relation));
+    }
+
+    /// Returns the relation of which `expr` is a whole row, if any.
+    pub(super) fn relation_of_row(&self, expr: &Expr) -> Option<Oid> {
+        match &expr.kind {
+            _ if expr.ty != Type::RECORD => None,
+            ExprKind::Record(fields) => self.whole_rows.get(&field_vars(fields)?).copied(),
+            ExprKind::Var(var) => self.row_relations.get(var).copied(),
+            ExprKind::Case { otherwise, .. } => self.relation_of_row(otherwise),
+            ExprKind::Subquery(subquery) => match subquery.kind {
+                SubqueryKind::Scalar(var) => self.row_relations.get(&var).copied(),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     pub(super) const fn count(&self) -> usize {
         self.vars.count()
     }
@@ -233,6 +258,12 @@ fn element_of_domain(array: DomainUse) -> Option<DomainUse> {
 
 const fn is_null(expr: &Expr) -> bool {
     matches!(expr.kind, ExprKind::Constant(Datum::Null))
+}
+
+/// Returns the names and variables of a record whose fields are all plain variables.
+fn field_vars(fields: &[(String, Expr)]) -> Option<Vec<(String, Var)>> {
+    let var = |value: &Expr| if let ExprKind::Var(var) = value.kind { Some(var) } else { None };
+    fields.iter().map(|(name, value)| Some((name.clone(), var(value)?))).collect()
 }
 
 fn result_fields(call: &Call) -> Option<Fields> {

@@ -16,6 +16,7 @@ mod expr;
 mod limits;
 mod literals;
 mod modify;
+mod objects;
 mod parameters;
 mod query;
 mod scope;
@@ -38,13 +39,14 @@ pub use self::ast::column_name;
 use self::collation::Collations;
 use self::columns::Variables;
 use self::deparse::Trace;
-pub use self::deparse::{to_stored, view_definition};
+pub use self::deparse::{check_view, to_stored, view_definition};
 use self::limits::Limits;
 pub use self::literals::Literals;
 use self::parameters::Parameters;
 use self::query::{Ctes, Relations};
 use self::scope::Scope;
-pub use self::stored::{bind_standalone, bind_table, parse_stored};
+pub(crate) use self::stored::bind_readable_index;
+pub use self::stored::{ParsedExpr, bind_standalone, bind_table, parse_stored};
 use self::types::UserTypes;
 pub use self::types::bind_domain;
 use crate::plan::{Command, Expr, Node, OutputColumn, Plan, Statement, ValueRows};
@@ -64,7 +66,7 @@ struct Binder<'a> {
     extensions: BTreeSet<Oid>,
     /// Whether the plan modifies or locks rows.
     writes: bool,
-    /// Collects the date and time literals, if the statement is the query of a new view.
+    /// Collects the literals that depend on the session, if the statement is the query of a new view.
     view_literals: Option<ViewLiterals>,
     /// Collects what the deparser needs, if it runs afterwards.
     trace: Option<Trace>,

@@ -1,13 +1,16 @@
 //! Expressions outside a query: defaults, generated columns, check constraints and the parts of indexes.
+//!
+//! Their stored text has ids for the objects of users, and names only for built-in ones. It is bound without the
+//! session's search path and formats, so it means the same to every writer (ADR 0106).
 
 use std::sync::Arc;
 
 use flotilla_sql_functions::context::{Environment, Reservation};
-use flotilla_sql_functions::functions::NEXT_IDENTITY;
+use flotilla_sql_functions::functions::{AVAILABLE_EXTENSIONS, NEXT_IDENTITY};
 use flotilla_sql_functions::parse::{parse_expr, reserve_memory};
-use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Column, ColumnDefault, Index, KeyPart, Oid, StoredExpr, Table};
-use flotilla_sql_types::value::{BaseType, CastContext, Datum, Type};
+use flotilla_sql_types::value::{BaseType, CastContext, Category, Datum, Type};
 use pg_query::NodeEnum;
 
 use super::Binder;
@@ -48,7 +51,7 @@ pub(super) fn bind_as_stored(
     if !Node::Expr(&expr).descendants().any(is_let) {
         return Ok(expr);
     }
-    let stored = to_stored_with_alias(ast, table, alias, expr.ty.into(), env)?;
+    let (stored, _) = to_stored_with_alias(ast, table, alias, expr.ty.into(), env)?;
     bind_stored(&stored, table, expr.ty, env, &mut env.memory.reserve())
 }
 
@@ -140,24 +143,81 @@ fn bind_index(index: &Index, table: &Table, env: &Environment, memory: &mut Rese
     Ok(BoundIndex { keys, predicate: predicate.transpose()? })
 }
 
-/// Parses a stored expression of `table`. Returns its syntax tree, and the reservation to keep for as long as that.
-pub fn parse_stored(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<(NodeEnum, Reservation)> {
-    let name = |kind, id: Oid| if kind == BaseType::Regtype { type_name_by_oid(id) } else { id.to_string() };
-    let sql = expr.to_sql(table, &env.snapshot, name)?;
-    let memory = reserve_memory(&sql, &env.memory)?;
-    Ok((parse_expr(&sql)?, memory))
+/// Binds an index for a query. Returns `None` if the query must not read it: the session would compute other values
+/// than its entries have, or an earlier release has stored a definition that is no longer valid.
+pub(crate) fn bind_readable_index(
+    index: &Index,
+    table: &Table,
+    env: &Environment,
+    memory: &mut Reservation,
+) -> Result<Option<BoundIndex>> {
+    let has_other_format = |ty: &Type| match ty.base {
+        BaseType::Float4 | BaseType::Float8 => env.settings.extra_float_digits <= 0,
+        BaseType::Bytea => env.settings.style.is_bytea_escaped,
+        _ => false,
+    };
+    // These conversions to text count as immutable, as in PostgreSQL. Those of all other types with formats are stable.
+    let differs = |node: Node<'_>| match node {
+        Node::Expr(expr) if expr.ty.base.info().category == Category::String => match &expr.kind {
+            ExprKind::Cast { input, .. } => has_other_format(&input.ty),
+            ExprKind::Call(call) => call.function.name == "||" && call.types.iter().any(has_other_format),
+            _ => false,
+        },
+        _ => false,
+    };
+    let is_usable = |bound: &BoundIndex| {
+        let mut computed = bound.keys.iter().chain(&bound.predicate).filter(|it| !matches!(it.kind, ExprKind::Var(_)));
+        !computed.any(|expr| Node::Expr(expr).descendants().any(differs))
+    };
+    match bind_index(index, table, env, memory) {
+        Err(error) if is_invalid_definition(&error) => Ok(None),
+        bound => Ok(Some(bound?).filter(is_usable)),
+    }
 }
 
-fn bind_stored(
+/// Returns whether stored text has failed to bind because of what it says, and not for lack of time or memory.
+pub(super) fn is_invalid_definition(error: &SqlError) -> bool {
+    matches!(&error.state.code()[..2], "0A" | "22" | "3F" | "42" | "54")
+}
+
+/// The syntax tree of a stored expression.
+pub struct ParsedExpr {
+    pub ast: NodeEnum,
+    /// The environment in which `ast` must be bound.
+    pub env: Environment,
+    _memory: Reservation,
+}
+
+/// Returns the environment in which stored expressions are bound. No schema in its path can hide a built-in name.
+pub(super) fn stored_environment(env: &Environment) -> Environment {
+    // Release 0.1 stored `regproc` constants without the schema of their extension.
+    let installed = AVAILABLE_EXTENSIONS.iter().filter_map(|extension| env.extension(extension.name));
+    let schemas = installed.filter_map(|extension| env.schema_name(extension.schema));
+    // Error messages need not qualify the types in `public`.
+    env.for_stored_text(&schemas.chain(["public"]).collect::<Vec<_>>())
+}
+
+/// Parses a stored expression of `table`.
+pub fn parse_stored(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<ParsedExpr> {
+    let name = |kind, id: Oid| match kind {
+        BaseType::Regtype if env.snapshot.user_type(id).is_some() => type_name_by_oid(id),
+        _ => id.to_string(),
+    };
+    let sql = expr.to_sql(table, &env.snapshot, name)?;
+    let memory = reserve_memory(&sql, &env.memory)?;
+    Ok(ParsedExpr { ast: parse_expr(&sql)?, env: stored_environment(env), _memory: memory })
+}
+
+pub(super) fn bind_stored(
     expr: &StoredExpr,
     table: &Table,
     ty: Type,
     env: &Environment,
     memory: &mut Reservation,
 ) -> Result<Expr> {
-    let (ast, _tree_memory) = parse_stored(expr, table, env)?;
+    let parsed = parse_stored(expr, table, env)?;
     // An offset would point into the stored text, which the client has not sent.
-    let bound = bind_standalone(&ast, Some(table), Some(ty), "stored expressions", env)
+    let bound = bind_standalone(&parsed.ast, Some(table), Some(ty), "stored expressions", &parsed.env)
         .map_err(|error| error.with(|fields| fields.offset = None))?;
     memory.grow(Node::Expr(&bound).size_bytes()).map(|()| bound)
 }

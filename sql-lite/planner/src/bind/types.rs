@@ -14,6 +14,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{self, Node, TypeName};
 
 use super::scope::Clause;
+use super::stored::stored_environment;
 use super::{Binder, ast, parse_stored};
 use crate::introspection::{NamedType, resolve_absent_type, resolve_type, resolve_user_type};
 use crate::plan::{BoundDomain, Expr, ExprKind};
@@ -66,6 +67,9 @@ impl Binder<'_> {
             if parts.len() == 1 {
                 let schema = NodeEnum::String(protobuf::String { sval: "pg_catalog".to_owned() });
                 built_in.names.insert(0, Node { node: Some(schema) });
+            } else if !matches!(parts[0].as_str(), "pg_catalog" | "information_schema") {
+                // This was a row type or a function, whose name a type may have taken since.
+                return Err(error!(UNDEFINED_OBJECT, "type \"{}\" does not exist", parts.join(".")));
             }
             return resolve_type(&built_in, self.env);
         };
@@ -151,7 +155,8 @@ impl Binder<'_> {
         let domain = descriptor.domain().ok_or_else(|| SqlError::internal(format!("{} is no domain", used.id)))?;
         // The checks see no names of this statement, but count towards its limits. One that casts to its own domain
         // thus fails instead of exhausting the stack.
-        let mut inner = Binder::new(None, self.env);
+        let env = stored_environment(self.env);
+        let mut inner = Binder::new(None, &env);
         self.swap_shared_state(&mut inner);
         let bound = inner.nested(|inner| inner.constraints(used, domain));
         self.swap_shared_state(&mut inner);
@@ -173,8 +178,8 @@ impl Binder<'_> {
         let base = domain.base.domain.map(|base| self.domain(base)).transpose()?;
         self.enter_table(Some((&table, None)))?;
         for check in &domain.checks {
-            let (ast, _memory) = parse_stored(&check.expr, &table, self.env)?;
-            checks.push((check.name.clone(), self.standalone(&ast, Some(Type::BOOL), "check constraints")?));
+            let parsed = parse_stored(&check.expr, &table, self.env)?;
+            checks.push((check.name.clone(), self.standalone(&parsed.ast, Some(Type::BOOL), "check constraints")?));
         }
         checks.sort_by(|(a, _), (b, _)| a.cmp(b));
         let mut depth = base.as_ref().map_or(0, |base| base.depth);

@@ -16,7 +16,7 @@ use flotilla_sql_types::schema::{
 };
 
 use super::objects::{Class, relations, views};
-use super::{Row, user_types};
+use super::{NamedType, Row, user_types};
 
 const PG_PROC: Oid = Oid(1255);
 const PG_ATTRDEF: Oid = Oid(2604);
@@ -102,8 +102,14 @@ pub(super) fn pg_depend(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
         }
     }
     let rows = edges.0.into_iter().map(|(from, to, kind)| {
+        // Descriptors list the schemas and types that constants name among their relations.
+        let catalog = match env.snapshot.get(to.1) {
+            _ if to.0 != PG_CLASS => to.0,
+            Some(Descriptor::Schema(_)) => PG_NAMESPACE,
+            _ => NamedType::by_oid(to.1.0, env).map_or(PG_CLASS, |_| PG_TYPE),
+        };
         row! {
-            classid: from.0, objid: from.1, objsubid: i32::from(from.2), refclassid: to.0, refobjid: to.1,
+            classid: from.0, objid: from.1, objsubid: i32::from(from.2), refclassid: catalog, refobjid: to.1,
             refobjsubid: i32::from(to.2), deptype: kind,
         }
     });

@@ -11,7 +11,7 @@ use flotilla_sql_types::schema::{
 };
 use flotilla_sql_types::value::BaseType;
 use pg_query::NodeEnum;
-use pg_query::protobuf::{RangeVar, TypeName};
+use pg_query::protobuf::{RangeVar, ScanToken, Token, TypeName};
 
 use super::built_in::function_schema;
 use super::types::TypeEntry;
@@ -103,8 +103,9 @@ fn type_oid(text: &str, env: &Environment) -> Result<u32> {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a type name can have at most {NAME_BYTES_MAX} bytes"));
     }
     let invalid = || error!(SYNTAX_ERROR, "invalid type name \"{text}\"");
-    // No type name has this character. An assignment to several columns can make the tree exponentially large.
-    if text.contains('=') {
+    // An assignment to several columns can make the tree exponentially large. Only a quoted name has this character.
+    let is_assignment = |token: &ScanToken| token.token() == Token::Ascii61;
+    if text.contains('=') && !pg_query::scan(text).is_ok_and(|scan| !scan.tokens.iter().any(is_assignment)) {
         return Err(invalid());
     }
     let Ok(NodeEnum::TypeCast(cast)) = parse_expr(&format!("NULL::{text}")) else { return Err(invalid()) };

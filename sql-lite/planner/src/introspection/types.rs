@@ -9,7 +9,9 @@ use std::sync::LazyLock;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::{BuiltInType, Routine};
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{Acl, AclKind, Domain, Header, Oid, Privilege, quote_identifier, role_oid};
+use flotilla_sql_types::schema::{
+    Acl, AclKind, Domain, Header, Oid, Privilege, quote_identifier, quote_type_name, role_oid,
+};
 use flotilla_sql_types::value::{Category, Datum, Type};
 
 use super::built_in::{C_COLLATION, DEFAULT_COLLATION, operator_class};
@@ -192,8 +194,11 @@ impl<'a> TypeEntry<'a> {
         };
         let id = |entry: Option<TypeEntry<'_>>| entry.map(TypeEntry::id);
         let is_visible = id(TypeEntry::in_search_path(name, env)) == id(TypeEntry::by_name(schema, name, env));
-        let prefix = env.schema_name(schema).filter(|_| !is_visible).map(|it| format!("{}.", quote_identifier(it)));
-        format!("{}{}{}", prefix.unwrap_or_default(), quote_identifier(name), if is_array { "[]" } else { "" })
+        let brackets = if is_array { "[]" } else { "" };
+        match env.schema_name(schema).filter(|_| !is_visible) {
+            Some(schema) => format!("{}.{}{brackets}", quote_type_name(schema), quote_identifier(name)),
+            None => format!("{}{brackets}", quote_type_name(name)),
+        }
     }
 
     fn row(self, env: &Environment) -> Result<Row> {

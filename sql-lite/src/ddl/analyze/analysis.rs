@@ -173,7 +173,7 @@ impl<'a> Analysis<'a> {
         for index in &mut self.indexes {
             let bound = &self.target.indexes[index.position];
             if let Some(predicate) = &bound.predicate
-                && !predicate.evaluate_on_row(row, self.env)?.is_true()
+                && !predicate.evaluate_for_storage(row, self.env)?.is_true()
             {
                 continue;
             }
@@ -183,7 +183,7 @@ impl<'a> Analysis<'a> {
             for ((values, sketch), expr) in index.keys.iter_mut().zip(&bound.keys) {
                 let hash = match values {
                     KeyValues::Column(position) => hashes[*position],
-                    KeyValues::Expression(distribution) => distribution.add(&expr.evaluate_on_row(row, self.env)?),
+                    KeyValues::Expression(distribution) => distribution.add(&expr.evaluate_for_storage(row, self.env)?),
                 };
                 prefix = mix(prefix ^ hash);
                 sketch.add(prefix);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use flotilla_sql_exec::catalog::LockMode;
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_functions::parse::parse_expr;
-use flotilla_sql_planner::bind::{bind_domain, bind_standalone, bind_table, parse_stored, to_stored};
+use flotilla_sql_planner::bind::{ParsedExpr, bind_domain, bind_standalone, bind_table, parse_stored, to_stored};
 use flotilla_sql_planner::introspection::resolve_type;
 use flotilla_sql_planner::plan::{Expr, ExprKind, Var};
 use flotilla_sql_types::error::{Result, SqlError, error};
@@ -391,7 +391,7 @@ fn bind_conversion(
         Ok(using) => (using.clone(), "result of USING clause for column", "add an explicit cast".to_owned()),
         Err(_) => (parse_expr(&quote_identifier(name))?, "column", format!("specify \"USING {name}::{ty}\"")),
     };
-    column::bind_assignment(editor, table, &ast, declared.ty, "transform expressions", |_| {
+    column::bind_assignment(editor.env(), table, &ast, declared.ty, "transform expressions", |_| {
         error!(DATATYPE_MISMATCH, "{subject} \"{name}\" cannot be cast automatically to type {plain}")
             .with_hint(format!("You might need to {hint}."))
     })
@@ -423,38 +423,41 @@ fn check_type_is_free(editor: &Editor<'_>, table: &Table, column: &Column) -> Re
 
 /// Returns `typed` with its expressions bound again, after the columns in `changed` have got new types.
 fn rebind_expressions(editor: &Editor<'_>, typed: &Table, changed: &BTreeSet<ColumnId>) -> Result<Table> {
-    let (mut new, env) = (typed.clone(), editor.env());
-    let parse = |expr: &StoredExpr| parse_stored(expr, typed, env);
+    let mut new = typed.clone();
+    let parse = |expr: &StoredExpr| parse_stored(expr, typed, editor.env());
     let depends = |expr: &StoredExpr| expr.columns().any(|used| changed.contains(&used));
     for Column { name, ty, domain, default, .. } in new.columns.iter_mut().filter(|column| changed.contains(&column.id))
     {
         let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = default else { continue };
-        let (ast, _memory) = parse(expr)?;
-        column::bind_assignment(editor, typed, &ast, *ty, "DEFAULT expressions", |_| {
-            let ty = DeclaredType { ty: ty.without_modifier(), domain: *domain }.name(env);
+        let ParsedExpr { ast, env, .. } = &parse(expr)?;
+        let bound = column::bind_assignment(env, typed, ast, *ty, "DEFAULT expressions", |_| {
+            let ty = DeclaredType { ty: ty.without_modifier(), domain: *domain }.name(editor.env());
             error!(DATATYPE_MISMATCH, "default for column \"{name}\" cannot be cast automatically to type {ty}")
         })?;
-        *expr = to_stored(&ast, typed, *ty, env)?;
+        *expr = to_stored(ast, typed, *ty, env)?;
+        if matches!(default, Some(ColumnDefault::Generated(_))) {
+            column::check_generation(&bound)?;
+        }
     }
     for check in new.checks.iter_mut().filter(|check| depends(&check.expr)) {
-        let (ast, _memory) = parse(&check.expr)?;
-        bind_standalone(&ast, Some(typed), Some(Type::BOOL), "check constraints", env)?;
-        check.expr = to_stored(&ast, typed, Type::BOOL, env)?;
+        let ParsedExpr { ast, env, .. } = &parse(&check.expr)?;
+        bind_standalone(ast, Some(typed), Some(Type::BOOL), "check constraints", env)?;
+        check.expr = to_stored(ast, typed, Type::BOOL, env)?;
     }
     for index in &mut new.indexes {
         for key in &mut index.keys {
             if let KeyPart::Expression(expr, _) = &key.part
                 && depends(expr)
             {
-                let (ast, _memory) = parse(expr)?;
-                let ty = index::bind_immutable(&ast, typed, false, env)?.ty;
-                key.part = KeyPart::Expression(to_stored(&ast, typed, ty, env)?, ty);
+                let ParsedExpr { ast, env, .. } = &parse(expr)?;
+                let ty = index::bind_immutable(ast, typed, false, env)?.ty;
+                key.part = KeyPart::Expression(to_stored(ast, typed, ty, env)?, ty);
             }
         }
         if let Some(predicate) = index.predicate.as_mut().filter(|predicate| depends(predicate)) {
-            let (ast, _memory) = parse(predicate)?;
-            index::bind_immutable(&ast, typed, true, env)?;
-            *predicate = to_stored(&ast, typed, Type::BOOL, env)?;
+            let ParsedExpr { ast, env, .. } = &parse(predicate)?;
+            index::bind_immutable(ast, typed, true, env)?;
+            *predicate = to_stored(ast, typed, Type::BOOL, env)?;
         }
         index::check_keys(typed, index)?;
     }

@@ -1,5 +1,6 @@
 //! The definition of columns: their types, defaults, identities and generation expressions.
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_planner::bind::{bind_standalone, to_stored};
 use flotilla_sql_planner::introspection::resolve_type;
@@ -166,7 +167,7 @@ pub(super) fn bind_default(
         error!(DATATYPE_MISMATCH, "column \"{name}\" is of type {ty} but default expression is of type {found}")
             .with_hint("You will need to rewrite or cast the expression.")
     };
-    let expr = bind_assignment(editor, table, ast, column.ty, "DEFAULT expressions", mismatch)?;
+    let expr = bind_assignment(editor.env(), table, ast, column.ty, "DEFAULT expressions", mismatch)?;
     let stored = to_stored(ast, table, column.declared(), editor.env())?;
     if stored.columns().next().is_some() {
         return Err(error!(FEATURE_NOT_SUPPORTED, "cannot use column reference in DEFAULT expression"));
@@ -180,14 +181,14 @@ pub(super) fn bind_default(
 /// Binds an expression whose value is assigned to a column of type `ty`. If there is no such cast, fails with the
 /// result of `mismatch` for the type of the expression.
 pub(in crate::ddl) fn bind_assignment(
-    editor: &Editor<'_>,
+    env: &Environment,
     table: &Table,
     ast: &NodeEnum,
     ty: Type,
     clause: &'static str,
     mismatch: impl FnOnce(Type) -> SqlError,
 ) -> Result<Expr> {
-    let bind = |target| bind_standalone(ast, Some(table), target, clause, editor.env());
+    let bind = |target| bind_standalone(ast, Some(table), target, clause, env);
     match bind(Some(ty)) {
         Err(error) if matches!(error.state, SqlState::DATATYPE_MISMATCH | SqlState::CANNOT_COERCE) => {
             Err(mismatch(bind(None)?.ty.without_modifier()))
@@ -223,10 +224,16 @@ fn generated(editor: &Editor<'_>, table: &Table, position: usize, constraint: &C
     tree::reject(&[(constraint.generated_kind != "s", "a virtual generated column")])?;
     let (ast, ty) = (tree::child(&constraint.raw_expr)?, table.columns[position].ty);
     let expr = bind_standalone(ast, Some(table), Some(ty), "column generation expressions", editor.env())?;
-    if volatility(&expr) != Volatility::Immutable {
+    check_generation(&expr)?;
+    to_stored(ast, table, ty, editor.env()).map(ColumnDefault::Generated)
+}
+
+/// Checks the expression of a generated column, including its cast to the column's type.
+pub(super) fn check_generation(expr: &Expr) -> Result<()> {
+    if volatility(expr) != Volatility::Immutable {
         return Err(error!(INVALID_OBJECT_DEFINITION, "generation expression is not immutable"));
     }
-    to_stored(ast, table, ty, editor.env()).map(ColumnDefault::Generated)
+    Ok(())
 }
 
 /// Returns each generated column with each column that it is computed from.

@@ -169,7 +169,7 @@ impl Like {
                 }
                 KeyPart::Expression(expr, _) => {
                     *expr = self.translated(expr);
-                    index::label(&parse_stored(expr, &table, editor.env())?.0).to_owned()
+                    index::label(&parse_stored(expr, &table, editor.env())?.ast).to_owned()
                 }
             });
         }

@@ -209,7 +209,7 @@ pub(super) async fn rewrite(
             row[0] = new.row_id(allocated).into();
         }
         for (position, expr) in &target.generated {
-            row[*position] = expr.evaluate_on_row(&row, &context.env)?;
+            row[*position] = expr.evaluate_for_storage(&row, &context.env)?;
         }
         for (position, domain) in &target.domains {
             if matches!(sources[*position], Source::Compute(_)) {

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_planner::bind::{bind_standalone, parse_stored, to_stored};
 use flotilla_sql_planner::introspection::{check_collation, resolve_type};
 use flotilla_sql_planner::plan::{Expr, ExprKind};
@@ -174,7 +175,7 @@ pub(in crate::ddl) fn remove_constraint(editor: &mut Editor<'_>, descriptor: &Us
 /// Returns the stored form of a `DEFAULT` clause, or `None` for `DEFAULT NULL`.
 fn bind_default(editor: &Editor<'_>, header: &Header, domain: &Domain, ast: &NodeEnum) -> Result<Option<StoredExpr>> {
     let (table, env) = (domain.as_table(), editor.env());
-    let expr = table::bind_assignment(editor, &table, ast, domain.base.ty, "DEFAULT expressions", |found| {
+    let expr = table::bind_assignment(env, &table, ast, domain.base.ty, "DEFAULT expressions", |found| {
         let (name, ty, found) = (&header.name, domain.base.without_modifier().name(env), found.name(env));
         error!(DATATYPE_MISMATCH, "column \"{name}\" is of type {ty} but default expression is of type {found}")
             .with_hint("You will need to rewrite or cast the expression.")
@@ -186,8 +187,8 @@ fn bind_default(editor: &Editor<'_>, header: &Header, domain: &Domain, ast: &Nod
     Ok((!matches!(expr.kind, ExprKind::Constant(Datum::Null))).then_some(stored))
 }
 
-fn bind_check(editor: &Editor<'_>, table: &Table, ast: &NodeEnum) -> Result<Expr> {
-    bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", editor.env())
+fn bind_check(env: &Environment, table: &Table, ast: &NodeEnum) -> Result<Expr> {
+    bind_standalone(ast, Some(table), Some(Type::BOOL), "check constraints", env)
 }
 
 async fn new_check(editor: &Editor<'_>, header: &Header, domain: &Domain, constraint: &Constraint) -> Result<Check> {
@@ -204,7 +205,7 @@ async fn new_check(editor: &Editor<'_>, header: &Header, domain: &Domain, constr
     }
     let table = domain.as_table();
     let ast = tree::child(&constraint.raw_expr)?;
-    bind_check(editor, &table, ast)?;
+    bind_check(editor.env(), &table, ast)?;
     let mut expr = to_stored(ast, &table, Type::BOOL, editor.env())?;
     for fragment in expr.0.iter_mut().filter(|fragment| matches!(fragment, Fragment::Column(_))) {
         *fragment = Fragment::Sql("VALUE".to_owned());
@@ -229,7 +230,8 @@ async fn new_check(editor: &Editor<'_>, header: &Header, domain: &Domain, constr
 
 async fn validate_check(editor: &Editor<'_>, id: Oid, domain: &Domain, check: &Check) -> Result<()> {
     let table = domain.as_table();
-    let expr = bind_check(editor, &table, &parse_stored(&check.expr, &table, editor.env())?.0)?;
+    let parsed = parse_stored(&check.expr, &table, editor.env())?;
+    let expr = bind_check(&parsed.env, &table, &parsed.ast)?;
     validate(editor, id, Some(&expr)).await
 }
 

@@ -1,10 +1,12 @@
 //! The stored form of defaults, check constraints and index expressions.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use super::{ColumnId, Oid, Snapshot, Table, quote_identifier, quote_literal};
 use crate::error::{Result, SqlError};
-use crate::value::{BaseType, DefaultFormat, Type, from_text, to_text};
+use crate::value::{Array, BaseType, Datum, DefaultFormat, Type, from_text, to_text};
 
 /// An expression as SQL text in the form that `pg_get_expr` prints, except that it refers to columns, relations, types
 /// and labels by id. A rename therefore needs no rewrite, and the dependencies can be listed without parsing.
@@ -35,11 +37,18 @@ pub enum Fragment {
         ty: Type,
         value: String,
     },
+    /// The quoted text of any other constant of a `kind` for which [`BaseType::names_user_objects`] holds. It is an
+    /// array if it has a `lower_bound`. Needs `ClusterVersion::V0_2`.
+    Objects {
+        kind: BaseType,
+        ids: Vec<Option<Oid>>,
+        lower_bound: Option<i32>,
+    },
 }
 
 impl StoredExpr {
     /// Returns the SQL text, with the current column names of `table` and the labels of `snapshot`. `name` gives the
-    /// text for a relation (`Regclass`), which is either a name or the OID, and for a type (`Regtype`). For an
+    /// text for a relation (`Regclass`), a type (`Regtype`) or a schema (`Regnamespace`): a name or the OID. For an
     /// extension (`Regproc`), it returns an empty text if the functions of that are found without their schema.
     pub fn to_sql(&self, table: &Table, snapshot: &Snapshot, name: impl Fn(BaseType, Oid) -> String) -> Result<String> {
         let mut sql = String::new();
@@ -59,6 +68,17 @@ impl StoredExpr {
                 Fragment::TypeLiteral { id, is_array } => {
                     let brackets = if *is_array { "[]" } else { "" };
                     sql.push_str(&quote_literal(&format!("{}{brackets}", name(BaseType::Regtype, *id))));
+                }
+                Fragment::Objects { kind, ids, lower_bound } => {
+                    let names = ids.iter().map(|id| id.map(|id| name(*kind, snapshot.listed_oid(id))));
+                    let text = match *lower_bound {
+                        Some(lower_bound) => {
+                            let array = Array { elements: names.map(Datum::from).collect(), lower_bound };
+                            to_text(&Datum::Array(Arc::new(array)), Type::TEXT.array(), &DefaultFormat)?
+                        }
+                        None => names.flatten().collect::<String>(),
+                    };
+                    sql.push_str(&quote_literal(&text));
                 }
                 Fragment::Enum { ty, value } => {
                     let user_type = ty.enum_id().and_then(|id| snapshot.user_type(Oid(id)));
@@ -91,7 +111,12 @@ impl StoredExpr {
             .filter_map(|it| if let Fragment::Function { extension, .. } = it { Some(*extension) } else { None })
     }
 
+    /// Returns the relations that constants name, and the types and schemas of [`Fragment::Objects`].
     pub fn relations(&self) -> impl Iterator<Item = Oid> {
-        self.0.iter().filter_map(|fragment| if let Fragment::Relation(id) = fragment { Some(*id) } else { None })
+        self.0.iter().flat_map(|fragment| match fragment {
+            Fragment::Relation(id) => vec![*id],
+            Fragment::Objects { ids, .. } => ids.iter().flatten().copied().collect(),
+            _ => Vec::new(),
+        })
     }
 }

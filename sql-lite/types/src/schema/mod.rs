@@ -28,7 +28,9 @@ pub use self::expression::{Fragment, StoredExpr};
 pub use self::extension::Extension;
 pub use self::locale::{COLLATIONS, CaseRules, DEFAULT_LOCALE, Locale, collation_oid, language_of};
 pub use self::locality::{Regions, SurvivalGoal, TableLocality};
-pub use self::names::{quote_identifier, quote_literal, role_oid, split_qualified_name, take_identifier};
+pub use self::names::{
+    quote_identifier, quote_literal, quote_type_name, role_oid, split_qualified_name, take_identifier,
+};
 pub use self::objects::{
     Database, Descriptor, Epochs, Header, Oid, Schema, Sequence, SequenceOwner, StorageId, View, ViewColumn,
     ViewLiterals, ViewSource,

@@ -11,16 +11,22 @@ use crate::value::{NAME_BYTES_MAX, truncate};
 
 /// Puts `name` in double quotes if it would otherwise not be parsed as that identifier.
 pub fn quote_identifier(name: &str) -> Cow<'_, str> {
-    let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
-        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
-    if is_plain && !is_reserved(name) { name.into() } else { format!("\"{}\"", name.replace('"', "\"\"")).into() }
+    // These became keywords after PostgreSQL 15. The grammar still takes them for the names of tables and columns.
+    let is_allowed = (name.starts_with("json") || name == "merge_action") && is_plain(name);
+    if is_allowed { name.into() } else { quote_type_name(name) }
+}
+
+/// Like [`quote_identifier`], for the first part of the name of a type, where the grammar allows fewer keywords.
+pub fn quote_type_name(name: &str) -> Cow<'_, str> {
+    if is_plain(name) && !is_reserved(name) { name.into() } else { format!("\"{}\"", name.replace('"', "\"\"")).into() }
+}
+
+fn is_plain(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
 }
 
 fn is_reserved(word: &str) -> bool {
-    // These became keywords after PostgreSQL 15. The grammar still takes them for the names of tables and columns.
-    if word.starts_with("json") || word == "merge_action" {
-        return false;
-    }
     let kind = pg_query::scan(word).ok().and_then(|scan| scan.tokens.first().map(|token| token.keyword_kind()));
     !matches!(kind, Some(KeywordKind::NoKeyword | KeywordKind::UnreservedKeyword))
 }

@@ -27,7 +27,7 @@ impl Oid {
     pub const PG_CATALOG: Self = Self(11);
     pub const INFORMATION_SCHEMA: Self = Self(13_000);
     /// The OID that the schema `public` has in PostgreSQL. It is the id of that of the first database.
-    pub(crate) const PUBLIC: Self = Self(2200);
+    pub const PUBLIC: Self = Self(2200);
     /// The first OID that is allocated. As in PostgreSQL, all lower ones belong to built-in objects.
     pub const FIRST_USER: Self = Self(16_384);
     /// The schema of a session's temporary relations. It is the same in all sessions, so that they can share a plan
@@ -147,8 +147,8 @@ pub struct Schema {
     pub header: Header,
 }
 
-/// The values that a view's date and time literals had when it was created, so that they depend neither on the reader's
-/// time zone nor on the current time. A key is a literal's type and text, and a value is text in `DefaultFormat`.
+/// The values that a view's literals of dates, times, intervals and roles had when it was created, so that they depend
+/// neither on the reader nor on the time. A key is a literal's type and text, and a value is text in `DefaultFormat`.
 pub type ViewLiterals = BTreeMap<String, String>;
 
 /// A stored query.
@@ -213,8 +213,9 @@ impl ViewColumn {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ViewSource {
     /// The name as the query writes it, with its schema if it has one. For a `regclass` constant, an empty schema and
-    /// the constant's text.
+    /// the constant's text. A `regtype` or `regnamespace` constant has that word as a third part.
     pub name: Vec<String>,
+    /// The relation, or the type or schema that a constant names.
     pub relation: Oid,
     /// All columns of the relation. The columns of a view are numbered from 1.
     pub columns: Vec<(ColumnId, String)>,

@@ -163,6 +163,11 @@ impl BaseType {
             || matches!(self, Regoper | Regoperator | Regcollation | Regconfig | Regdictionary)
     }
 
+    /// Returns whether this is an alias of `oid` for objects that users can rename, and that a restore gives new OIDs.
+    pub const fn names_user_objects(self) -> bool {
+        matches!(self, Self::Regclass | Self::Regtype | Self::Regnamespace)
+    }
+
     /// Returns whether this is `oid` or one of its aliases.
     pub const fn is_oid(self) -> bool {
         matches!(self, Self::Oid) || self.is_reg()

@@ -230,7 +230,9 @@ pub(super) fn index_part(table: &Table, part: &KeyPart, pretty: bool, env: &Envi
 
 /// Returns the name of the function if `sql`, which has all its parentheses, is a call.
 pub fn called_function(sql: &str) -> Option<&str> {
-    let name = sql.strip_suffix(')')?.split_once('(')?.0.rsplit('.').next()?.trim_matches('"');
+    // A constant such as `'a.b('::character(4)` also ends with a parenthesis.
+    let call = sql.strip_suffix(')').filter(|call| !call.starts_with('\''))?;
+    let name = call.split_once('(')?.0.rsplit('.').next()?.trim_matches('"');
     (!name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')).then_some(name)
 }
 

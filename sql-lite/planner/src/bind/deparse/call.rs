@@ -276,8 +276,11 @@ impl<'a> Deparser<'a, '_> {
     pub(super) fn window(&mut self, window: &'a WindowDef) -> Result<()> {
         self.text("(")?;
         let mut space = if window.refname.is_empty() { "" } else { " " };
-        if !window.refname.is_empty() {
-            self.text(&quote_identifier(&window.refname))?;
+        match window.refname.as_str() {
+            "" => {}
+            // These keywords are not reserved, but would begin a clause here.
+            name @ ("partition" | "range" | "rows" | "groups") => self.text(&format!("\"{name}\""))?,
+            name => self.text(&quote_identifier(name))?,
         }
         if !window.partition_clause.is_empty() {
             self.text(&format!("{}PARTITION BY ", std::mem::replace(&mut space, " ")))?;

@@ -3,6 +3,7 @@
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{DeclaredType, DomainUse, Fragment, Oid, quote_identifier, quote_literal};
 use flotilla_sql_types::value::{BaseType, Category, Datum, DefaultFormat, Type, listed_context, to_text};
+use flotilla_types::ClusterVersion;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AConst, AIndirection, BoolExprType, BoolTestType, CaseExpr, CollateClause, ColumnRef, MinMaxOp, Node, NullTestType,
@@ -14,6 +15,7 @@ use super::trace::TracedExpr;
 use super::{Casts, Deparser, Purpose};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::expr::is_star;
+use crate::bind::objects::{check_storable, object_ids};
 use crate::introspection::NamedType;
 use crate::plan::Var;
 
@@ -76,12 +78,12 @@ impl<'a> Deparser<'a, '_> {
 
     /// Returns the names and values that `*` stands for.
     pub(super) fn star(&self, node: &'a NodeEnum) -> Result<Vec<(&'a str, Term<'a>)>> {
-        let entry = |(name, value): &'a (String, TracedExpr)| match (value.var, node) {
+        let entry = |((name, value), field): (&'a (String, TracedExpr), &'a String)| match (value.var, node) {
             (Some(var), _) => Ok((name.as_str(), Term::Column(var, value.ty))),
-            (None, NodeEnum::AIndirection(path)) => Ok((name.as_str(), Term::Field(path, name, value.ty))),
+            (None, NodeEnum::AIndirection(path)) => Ok((name.as_str(), Term::Field(path, field, value.ty))),
             _ => Err(ast::malformed()),
         };
-        self.trace.star(node)?.iter().map(entry).collect()
+        self.trace.star(node)?.iter().zip(self.trace.fields(node)?).map(entry).collect()
     }
 
     /// Returns the entries of a row constructor or of a row of `VALUES`.
@@ -261,7 +263,8 @@ impl<'a> Deparser<'a, '_> {
             NodeEnum::AIndices(indices) => indices,
             _ => {
                 self.parenthesized_if(earlier.is_empty(), |this| this.indirection(base, earlier))?;
-                return self.text(&format!(".{}", quote_identifier(ast::string(last).ok_or_else(ast::malformed)?)));
+                let name = self.trace.fields(ast::content(last)?)?.first().ok_or_else(ast::malformed)?;
+                return self.text(&format!(".{}", quote_identifier(name)));
             }
         };
         let is_bare = !earlier.is_empty() || matches!(base, Term::Node(NodeEnum::ColumnRef(_)));
@@ -339,6 +342,9 @@ impl<'a> Deparser<'a, '_> {
         let (from, plain) = (self.type_of(input)?, to.ty.without_modifier());
         match input {
             _ if from == to => self.term(input, casts),
+            Term::Node(NodeEnum::TypeCast(inner)) if from.ty == Type::UNKNOWN => {
+                self.cast(child(&inner.arg)?, to, casts)
+            }
             Term::Node(NodeEnum::AConst(constant))
                 if from.ty == Type::UNKNOWN && to.domain.is_some_and(|domain| domain.is_array) =>
             {
@@ -395,8 +401,9 @@ impl<'a> Deparser<'a, '_> {
     /// Writes a literal as a value of type `ty`. `label` is the type to append, unless the spelling implies it.
     fn constant(&mut self, constant: &AConst, ty: Type, label: Option<Type>) -> Result<()> {
         let value = literal_text(constant).map(|text| self.binder.parse_constant(&text, ty)).transpose()?;
+        let env = self.binder.env;
         let named_type = match &value {
-            Some(Datum::Int(id)) if ty == Type::REGTYPE => NamedType::by_oid(*id as u32, self.binder.env),
+            Some(Datum::Int(id)) if ty == Type::REGTYPE => NamedType::by_oid(*id as u32, env),
             _ => None,
         };
         if let (Some(NamedType { descriptor, is_array }), Purpose::Stored(_)) = (named_type, self.purpose) {
@@ -414,12 +421,25 @@ impl<'a> Deparser<'a, '_> {
             (Some(value), Purpose::Stored(_)) if ty.enum_id().is_some() => {
                 self.out.push_fragment(Fragment::Enum { ty, value: to_text(&value, ty, &DefaultFormat)? })?;
             }
+            (Some(value), Purpose::Stored(_))
+                if ty.base.names_user_objects() && env.session()?.cluster_version() >= ClusterVersion::V0_2 =>
+            {
+                let lower_bound = if let Datum::Array(array) = &value { Some(array.lower_bound) } else { None };
+                let ids = object_ids(&value, ty.base, env);
+                self.out.push_fragment(Fragment::Objects { kind: ty.base, ids, lower_bound })?;
+            }
             (Some(value), purpose) => {
                 // In a descriptor, only a built-in object can have its name, which never changes.
-                let is_built_in = ty.base.is_reg() && matches!(value, Datum::Int(id) if id < Oid::FIRST_USER.0.into());
+                let is_built_in = |id: Oid| id < Oid::FIRST_USER && id != Oid::PUBLIC;
+                let has_names =
+                    ty.base.is_reg() && object_ids(&value, ty.base, env).into_iter().flatten().all(is_built_in);
                 let text = match purpose {
-                    Purpose::Stored(_) if !is_built_in => to_text(&value, ty, &DefaultFormat)?,
-                    _ => to_text(&value, ty, self.binder.env)?,
+                    Purpose::Stored(_) if has_names => {
+                        check_storable(&value, ty.base, env)?;
+                        to_text(&value, ty, &env.for_stored_text(&[]))?
+                    }
+                    Purpose::Stored(_) => to_text(&value, ty, &DefaultFormat)?,
+                    Purpose::View => to_text(&value, ty, env)?,
                 };
                 if ty == Type::NUMERIC && text.starts_with(|c: char| c.is_ascii_digit()) && text.contains('.') {
                     return self.text(&text);
@@ -438,7 +458,7 @@ impl<'a> Deparser<'a, '_> {
 
 /// Returns the type as which a literal is read when it is converted to `to`. Only an interval's modifier affects that.
 fn literal_type(to: Type) -> Type {
-    if to.base == BaseType::Interval { to } else { to.without_modifier() }
+    if to.base == BaseType::Interval && !to.is_array { to } else { to.without_modifier() }
 }
 
 /// Returns the type of the elements of an array.

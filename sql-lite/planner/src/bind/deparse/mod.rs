@@ -27,6 +27,7 @@
 //! | `range_table` | the aliases of the entries of `FROM` and of their columns |
 //! | `query`, `from` | queries and their clauses |
 //! | `expr`, `operator`, `call` | expressions |
+//! | `verify` | checks that the text is read back as what it was written from |
 
 mod call;
 mod expr;
@@ -36,20 +37,25 @@ mod query;
 mod range_table;
 mod text;
 mod trace;
+mod verify;
 
 use std::sync::Arc;
 
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::parse::{parse_one, reserve_memory};
-use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{DeclaredType, StoredExpr, Table, View};
+use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::schema::{DeclaredType, StoredExpr, Table, View, quote_identifier, quote_literal};
+use flotilla_sql_types::value::Type;
 use pg_query::NodeEnum;
 
 use self::query::OutputNames;
 use self::range_table::QueryLevel;
 use self::text::Text;
 pub(super) use self::trace::{Columns, Trace};
+pub use self::verify::check_view;
+use super::stored::is_invalid_definition;
 use super::{Binder, ast};
+use crate::plan::Expr;
 
 /// Maximum length of a stored expression, in bytes. Nested `BETWEEN`s make the text grow exponentially.
 const EXPRESSION_BYTES_MAX: usize = 1 << 20;
@@ -86,23 +92,25 @@ struct Deparser<'a, 'b> {
 }
 
 /// Returns the stored form of an expression that [`bind_standalone`](super::bind_standalone) has accepted for `table`
-/// as a value of type `ty`. Binding the result yields the same expression under any session settings.
+/// as a value of type `ty`. Fails with SQLSTATE 0A000 unless binding the result yields the same expression.
 pub fn to_stored(node: &NodeEnum, table: &Table, ty: impl Into<DeclaredType>, env: &Environment) -> Result<StoredExpr> {
-    to_stored_with_alias(node, table, None, ty.into(), env)
+    let declared: DeclaredType = ty.into();
+    let (stored, original) = to_stored_with_alias(node, table, None, declared, env)?;
+    verify::check_expression(&stored, &original, table, declared.ty, env).map(|()| stored)
 }
 
-/// Like [`to_stored`], for an expression that may refer to the table by an alias.
+/// Returns the stored form, unchecked, and the bound form of an expression that may refer to the table by an alias.
 pub(super) fn to_stored_with_alias(
     node: &NodeEnum,
     table: &Table,
     alias: Option<&str>,
     declared: DeclaredType,
     env: &Environment,
-) -> Result<StoredExpr> {
+) -> Result<(StoredExpr, Expr)> {
     let DeclaredType { ty, domain } = declared;
     let mut binder = Binder { trace: Some(Trace::default()), ..Binder::new(None, env) };
     binder.enter_table(Some((table, alias)))?;
-    binder.standalone(node, Some(ty), "stored expressions")?;
+    let bound = binder.standalone(node, Some(ty), "stored expressions")?;
     let (trace, out) = (binder.trace.take().unwrap_or_default(), Text::new(EXPRESSION_BYTES_MAX, env));
     let purpose = Purpose::Stored(table);
     let mut deparser =
@@ -112,11 +120,32 @@ pub(super) fn to_stored_with_alias(
     } else {
         deparser.converted(node.into(), ty, Casts::Hidden)?;
     }
-    Ok(deparser.out.into_stored())
+    Ok((deparser.out.into_stored(), bound))
 }
 
-/// Returns the result of `pg_get_viewdef`. Fails with SQLSTATE 54000 if it is longer than 16 MiB.
+/// Returns the result of `pg_get_viewdef`.
 pub fn view_definition(view: &Arc<View>, env: &Environment) -> Result<String> {
+    match write_view(view, env) {
+        // One user's view must not make every dump of the database fail.
+        Err(error) if is_invalid_definition(&error) => Ok(failing_definition(view, &error, env)),
+        written => written,
+    }
+}
+
+/// Returns a definition for a view that cannot be bound. It can be restored, has the same columns, and fails when it is
+/// read, with a message that contains the view's text.
+fn failing_definition(view: &View, error: &SqlError, env: &Environment) -> String {
+    let columns = view.columns.iter().map(|column| {
+        let is_unlimited = column.domain.is_none() && column.ty == Type::BPCHAR;
+        let ty = if is_unlimited { "bpchar".to_owned() } else { column.declared().name(env) };
+        format!("NULL::{ty} AS {}", quote_identifier(&column.name))
+    });
+    let message = quote_literal(&format!("this view is invalid ({error}), so replace it: {}", view.query));
+    format!(" SELECT {}\n  WHERE ({message}::text)::boolean;", columns.collect::<Vec<_>>().join(",\n    "))
+}
+
+/// Binds a view and writes its query. Fails with SQLSTATE 54000 if that is longer than 16 MiB.
+fn write_view(view: &Arc<View>, env: &Environment) -> Result<String> {
     let _memory = reserve_memory(&view.query, &env.memory)?;
     let node = parse_one(&view.query)?;
     let NodeEnum::SelectStmt(select) = &node else { return Err(ast::malformed()) };

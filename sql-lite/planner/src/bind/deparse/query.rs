@@ -251,8 +251,14 @@ impl<'a> Deparser<'a, '_> {
     }
 
     fn output_key(&mut self, key: &'a NodeEnum, targets: &[Target<'a>]) -> Result<()> {
-        let target = self.output_position(key, targets).and_then(|position| targets.get(position));
-        self.key_expr(target.map_or(key.into(), |(_, term)| *term))
+        match self.output_position(key, targets).and_then(|position| Some((position, targets.get(position)?.1))) {
+            // The binder would not recognize a copy of a subquery as the same expression.
+            Some((position, Term::Node(node))) if self.trace.has_subquery(node) => {
+                self.text(&(position + 1).to_string())
+            }
+            Some((_, term)) => self.key_expr(term),
+            None => self.key_expr(key.into()),
+        }
     }
 
     fn sort_key(&mut self, key: &'a Node, select: &SelectStmt, targets: &[Target<'a>]) -> Result<()> {

@@ -49,7 +49,11 @@ impl Text {
 
     /// Appends a reference to an object.
     pub(super) fn push_fragment(&mut self, fragment: Fragment) -> Result<()> {
-        self.grow(1 + if let Fragment::Enum { value, .. } = &fragment { value.len() } else { 0 })?;
+        self.grow(match &fragment {
+            Fragment::Enum { value, .. } => 1 + value.len(),
+            Fragment::Objects { ids, .. } => 1 + size_of_val(ids.as_slice()),
+            _ => 1,
+        })?;
         self.fragments.push(fragment);
         Ok(())
     }

@@ -21,11 +21,13 @@ use crate::plan::{self, Call, Expr, ExprKind, Plan, Var};
 #[derive(Default)]
 pub(in crate::bind) struct Trace {
     exprs: BTreeMap<usize, TracedExpr>,
-    /// The variables that are referred to, in the order of binding.
-    references: Vec<Var>,
+    /// The variables that are referred to, in the order of binding. `None` stands for a subquery.
+    references: Vec<Option<Var>>,
     /// The part of `references` that lies within each expression.
     reference_ranges: BTreeMap<usize, Range<usize>>,
     stars: BTreeMap<usize, Vec<(String, TracedExpr)>>,
+    /// The current names of the fields that `.name` or `.*` selects.
+    fields: BTreeMap<usize, Vec<String>>,
     calls: BTreeMap<usize, (&'static Function, Vec<Type>)>,
     items: BTreeMap<usize, TracedItem>,
     relations: BTreeMap<usize, Oid>,
@@ -85,7 +87,15 @@ impl Trace {
     /// Returns the variables that an expression refers to, also in its subqueries.
     pub(super) fn used_by(&self, node: &NodeEnum) -> impl Iterator<Item = Var> {
         let range = self.reference_ranges.get(&address(node)).cloned().unwrap_or_default();
-        self.references[range].iter().copied()
+        self.references[range].iter().flatten().copied()
+    }
+
+    pub(super) fn has_subquery(&self, node: &NodeEnum) -> bool {
+        self.reference_ranges.get(&address(node)).is_some_and(|range| self.references[range.clone()].contains(&None))
+    }
+
+    pub(super) fn fields(&self, node: &NodeEnum) -> Result<&[String]> {
+        self.fields.get(&address(node)).map(Vec::as_slice).ok_or_else(untraced)
     }
 
     pub(super) fn star(&self, node: &NodeEnum) -> Result<&[(String, TracedExpr)]> {
@@ -124,7 +134,7 @@ impl Binder<'_> {
     }
 
     pub(in crate::bind) fn trace_reference(&mut self, var: Var) {
-        self.record_in_trace(|trace| trace.references.push(var));
+        self.record_in_trace(|trace| trace.references.push(Some(var)));
     }
 
     pub(in crate::bind) fn trace_expr(&mut self, node: &NodeEnum, expr: &Expr, start: usize) {
@@ -140,6 +150,10 @@ impl Binder<'_> {
             let entries = entries.iter().map(|(name, expr)| (name.clone(), self.traced_value(expr))).collect();
             self.record_in_trace(|trace| trace.stars.insert(address(node), entries));
         }
+    }
+
+    pub(in crate::bind) fn trace_fields<'n>(&mut self, node: &NodeEnum, names: impl Iterator<Item = &'n String>) {
+        self.record_in_trace(|trace| trace.fields.insert(address(node), names.cloned().collect()));
     }
 
     pub(in crate::bind) fn trace_call(&mut self, node: &FuncCall, call: &Call) {
@@ -161,6 +175,9 @@ impl Binder<'_> {
     }
 
     pub(in crate::bind) fn trace_columns<T>(&mut self, node: &T, list: Columns, columns: &[Column]) {
+        if list == Columns::Subquery {
+            self.record_in_trace(|trace| trace.references.push(None));
+        }
         self.record_in_trace(|trace| trace.columns.insert((address(node), list), columns.to_vec()));
     }
 

@@ -45,12 +45,14 @@ impl Binder<'_> {
         let (env, is_in_view) = (self.env, self.relations.current_view().is_some());
         // A view keeps its text when a schema is renamed or an extension is moved, and needs no privilege on either.
         let schema_id = schema.filter(|_| !is_in_view).map(|schema| self.function_schema(schema)).transpose()?;
+        let view = self.relations.current_view().cloned();
         let is_visible = |function: &Function| match (function.extension, env.extension_of(function)) {
             (None, _) => matches!(schema, None | Some("pg_catalog" | "information_schema")),
             (Some(_), None) => false,
-            (Some(_), Some(extension)) => {
-                is_in_view || schema_id.map_or_else(|| env.is_in_search_path(extension), |id| id == extension.schema)
-            }
+            (Some(_), Some(extension)) => match &view {
+                Some(view) => view.extensions.contains(&extension.header.id),
+                None => schema_id.map_or_else(|| env.is_in_search_path(extension), |id| id == extension.schema),
+            },
         };
         let types: Vec<_> = args.iter().map(|arg| arg.ty).collect();
         let resolved = resolve_in(name, &types, CallKind::Function, env, &is_visible)?;
@@ -107,7 +109,7 @@ impl Binder<'_> {
         let (schema, name) = match ast::strings(&node.funcname)[..] {
             [name] => (None, name),
             [schema, name] => (Some(schema), name),
-            [database, schema, name] if database == self.env.database_name() => (Some(schema), name),
+            [database, schema, name] if self.is_own_database(database) => (Some(schema), name),
             _ => return Err(SqlError::unsupported("a reference to another database")),
         };
         let mut args = self.arguments(name, node)?;

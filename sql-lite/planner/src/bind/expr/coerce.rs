@@ -6,10 +6,11 @@
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::Oid;
 use flotilla_sql_types::value::{
-    BaseType, CastContext, Datum, DefaultFormat, Type, cast_context, common_type, from_text, to_text,
+    BaseType, CastContext, Category, Datum, DefaultFormat, Type, cast_context, common_type, from_text, to_text,
 };
 
 use crate::bind::Binder;
+use crate::bind::objects::objects_in_view;
 use crate::plan::{Expr, ExprKind};
 
 impl Binder<'_> {
@@ -66,20 +67,19 @@ impl Binder<'_> {
             let value = self.enum_constant(text, ty, Oid(id))?;
             return self.limits.add_constant(&value).map(|()| value);
         }
-        if ty == Type::REGCLASS
-            && let Some(id) = self.relation_constant(text)?
-        {
-            return Ok(id.into());
-        }
         let (view, key) = (self.relations.current_view(), || format!("{ty} {text}"));
-        let value = match view.and_then(|view| view.literals.get(&key())) {
-            Some(stored) => from_text(stored, ty, &DefaultFormat)?,
+        let value = match view.map(|view| (view, view.literals.get(&key()))) {
+            Some((_, Some(stored))) => from_text(stored, ty, &DefaultFormat)?,
+            Some((view, None)) if ty.base.is_reg() => objects_in_view(view, text, ty, self.env)?,
+            Some((_, None)) => from_text(text, ty, &*self.env.with_default_formats())?,
             None => from_text(text, ty, self.env)?,
         };
-        if let (None, Some(literals)) = (view, &mut self.view_literals)
-            && ty.base.info().category == flotilla_sql_types::value::Category::DateTime
-        {
-            literals.insert(key(), to_text(&value, ty, &DefaultFormat)?);
+        if let (None, Some(literals)) = (view, &mut self.view_literals) {
+            let is_time = matches!(ty.base.info().category, Category::DateTime | Category::Timespan);
+            if is_time || ty.base == BaseType::Regrole {
+                literals.insert(key(), to_text(&value, ty, &DefaultFormat)?);
+            }
+            self.record_objects(text, &value, ty)?;
         }
         self.limits.add_constant(&value)?;
         Ok(value)

@@ -170,6 +170,10 @@ impl Binder<'_> {
         if !matches!(expr.ty.element().unwrap_or(expr.ty).category(), Category::String | Category::Unknown) {
             return Err(error!(DATATYPE_MISMATCH, "collations are not supported by type {}", expr.ty.name(self.env)));
         }
+        // A view has checked the name already, and its database may have been renamed since.
+        if self.relations.current_view().is_some() {
+            return Ok(expr);
+        }
         check_collation(&collate.collname, self.env).map(|()| expr)
     }
 

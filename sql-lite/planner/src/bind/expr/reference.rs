@@ -64,11 +64,11 @@ impl Binder<'_> {
         let (schema, name) = match *qualifier {
             [name] => (None, name),
             [schema, name] => (Some(schema), name),
-            [database, schema, name] if database == self.env.database_name() => (Some(schema), name),
+            [database, schema, name] if self.is_own_database(database) => (Some(schema), name),
             [_, _, _] => return Err(SqlError::unsupported("a cross-database reference")),
             _ => return Err(error!(SYNTAX_ERROR, "improper qualified name: {}", qualifier.join("."))),
         };
-        let found = match schema.map(|schema| self.env.schema_id(schema)) {
+        let found = match schema.map(|schema| self.qualifying_schema(schema, name)) {
             Some(None) => None,
             schema => self.scope.find_item(schema.flatten(), name)?,
         };
@@ -96,7 +96,9 @@ impl Binder<'_> {
             return Ok(self.reference(item.columns[0].var, level, location));
         }
         let marker = item.marker.or(item.key.first().copied()).filter(|_| item.is_nullable);
+        let relation = item.relation.filter(|_| self.relations.current_view().is_some());
         let fields = self.references(item.whole_row.as_ref().unwrap_or(&item.columns).clone(), level, location)?;
+        self.vars.add_whole_row(&fields, relation);
         let Some(marker) = marker else { return Ok(Expr::new(ExprKind::Record(fields), Type::RECORD)) };
         // The row is NULL if an outer join found no match, but not if it found one whose columns are all NULL.
         let is_missing = is_null(self.reference(marker, level, location));
@@ -105,15 +107,21 @@ impl Binder<'_> {
 
     /// Returns the names and values that a node for which [`is_star`] holds stands for.
     pub(crate) fn expand_star(&mut self, node: &NodeEnum) -> Result<Vec<(String, Expr)>> {
-        let entries = match node {
+        let mut old_names = None;
+        let mut entries = match node {
             NodeEnum::ColumnRef(column) => self.star_columns(column).map_err(|error| error.at(column.location)),
             NodeEnum::AIndirection(path) => {
                 let steps = &path.indirection[..path.indirection.len() - 1];
                 let record = self.indirection(ast::child(&path.arg)?, steps)?;
+                old_names = self.fields_at_creation(&record);
                 self.expand_record(record)
             }
             _ => Err(ast::malformed()),
         }?;
+        self.trace_fields(node, entries.iter().map(|(name, _)| name));
+        if let Some(names) = old_names {
+            entries = names.into_iter().zip(entries).map(|(name, (_, value))| (name, value)).collect();
+        }
         self.trace_star(node, &entries);
         Ok(entries)
     }
@@ -203,7 +211,7 @@ impl Binder<'_> {
     fn follow(&mut self, value: Expr, steps: &[Node]) -> Result<Expr> {
         let Some((step, rest)) = steps.split_first() else { return Ok(value) };
         let value = match ast::content(step)? {
-            NodeEnum::String(name) => self.select_field(value, &name.sval)?,
+            node @ NodeEnum::String(name) => self.select_field(value, &name.sval, node)?,
             NodeEnum::AIndices(indices) if value.ty == Type::JSONB => self.jsonb_subscript(value, indices)?,
             NodeEnum::AIndices(_) if matches!(rest.first(), Some(Node { node: Some(NodeEnum::AIndices(_)) })) => {
                 return Err(SqlError::unsupported("a multidimensional array"));
@@ -214,16 +222,18 @@ impl Binder<'_> {
         self.nested(|binder| binder.follow(value, rest))
     }
 
-    fn select_field(&self, record: Expr, name: &str) -> Result<Expr> {
+    fn select_field(&mut self, record: Expr, name: &str, node: &NodeEnum) -> Result<Expr> {
         if record.ty != Type::RECORD {
             let ty = record.ty.without_modifier();
             let message = format!("column notation .{name} applied to type {ty}, which is not a composite type");
             return Err(error!(WRONG_OBJECT_TYPE, "{message}"));
         }
         let fields = self.vars.fields_of(&record).unwrap_or_default();
-        let position = fields.iter().position(|(field, _)| field == name);
+        let position = self.fields_at_creation(&record).and_then(|names| names.iter().position(|old| old == name));
         let position = position
+            .or_else(|| fields.iter().position(|(field, _)| field == name))
             .ok_or_else(|| error!(UNDEFINED_COLUMN, "could not identify column \"{name}\" in record data type"))?;
+        self.trace_fields(node, std::iter::once(&fields[position].0));
         Ok(match record.kind {
             ExprKind::Record(mut values) => values.swap_remove(position).1,
             _ => field(record, position, fields[position].1),

@@ -10,16 +10,17 @@ use std::sync::Arc;
 use flotilla_sql_functions::parse::{Ast, Parsed, parse, reserve_memory};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{ColumnId, Index, Oid, Privilege, Relation, Table, View, ViewSource};
-use flotilla_sql_types::value::{Type, from_text};
+use flotilla_sql_types::value::Type;
 use pg_query::protobuf::RangeVar;
 
 use super::Lockable;
 use super::locking::LockableTable;
 use crate::bind::Binder;
 use crate::bind::columns::Column;
+use crate::bind::objects::view_environment;
 use crate::bind::scope::{Item, Scope};
 use crate::introspection::{VirtualTable, resolve_relation};
-use crate::plan::{Access, Plan, Scan, Var};
+use crate::plan::{Access, Expr, Plan, Scan, Var};
 
 const SEQUENCE_COLUMNS: &[(&str, Type)] =
     &[("last_value", Type::INT8), ("log_cnt", Type::INT8), ("is_called", Type::BOOL)];
@@ -59,6 +60,11 @@ impl Relations {
     /// Makes the statement that is bound next the query of `view`.
     pub(crate) fn enter_view(&mut self, view: &Arc<View>) {
         self.views.push(Arc::clone(view));
+    }
+
+    /// Records that a constant in the statement's own text names the object `id`.
+    pub(crate) fn add_constant(&mut self, name: Vec<String>, id: Oid) {
+        self.named.push(Named { name, relation: id, columns: Vec::new() });
     }
 
     pub(crate) fn require(&mut self, relation: Oid, privilege: Privilege) {
@@ -133,7 +139,11 @@ impl Binder<'_> {
         let name: Vec<_> = [&node.schemaname, &node.relname].into_iter().filter(|s| !s.is_empty()).cloned().collect();
         let view = self.relations.views.last().cloned();
         let source = view.as_ref().and_then(|view| view.sources.iter().find(|source| source.name == name));
-        let id = source.map_or_else(|| resolve_relation(node, self.env), |source| Ok(source.relation))?;
+        let id = match (source, &view) {
+            (Some(source), _) => source.relation,
+            (None, Some(view)) => resolve_relation(node, &view_environment(view, self.env))?,
+            (None, None) => resolve_relation(node, self.env)?,
+        };
         let (plan, mut item) = self.relation_item(id, node)?;
         self.trace_relation(node, id);
         (item.name, item.relation) = (Some(node.relname.clone()), Some(id));
@@ -148,28 +158,33 @@ impl Binder<'_> {
         match source {
             Some(source) => {
                 item.columns = self.columns_at_creation(source, &columns);
-                // The schema may have been renamed, too.
-                item.schema = self.env.schema_id(&node.schemaname).or(item.schema);
+                // See `Self::qualifying_schema`.
+                item.schema = Some(id);
             }
             None => self.relations.named.push(Named { name, relation: id, columns }),
         }
         Ok((plan, item))
     }
 
-    /// Resolves a `regclass` constant in the query of a view, which keeps referring to the relation that it named when
-    /// the view was created. Returns `None` outside a view, and for a constant that names no descriptor.
-    pub(crate) fn relation_constant(&mut self, text: &str) -> Result<Option<Oid>> {
-        let name = vec![String::new(), text.to_owned()];
-        if let Some(view) = self.relations.current_view() {
-            return Ok(view.sources.iter().find(|source| source.name == name).map(|source| source.relation));
-        }
-        if self.view_literals.is_none() {
-            return Ok(None);
-        }
-        let id = u32::try_from(from_text(text, Type::REGCLASS, self.env)?.as_int()?).ok().map(Oid);
-        let id = id.filter(|id| self.env.relation(*id).is_some_and(|relation| relation.header().id == *id));
-        self.relations.named.extend(id.map(|relation| Named { name, relation, columns: Vec::new() }));
-        Ok(id)
+    /// Returns the `Item::schema` of the item that the qualifier `schema.name` refers to. In a view, that is the id of
+    /// the relation itself, because relations move to other schemas and schemas are renamed.
+    pub(crate) fn qualifying_schema(&self, schema: &str, name: &str) -> Option<Oid> {
+        let Some(view) = self.relations.current_view() else { return self.env.schema_id(schema) };
+        let find = |path: &[&str]| view.sources.iter().find(|source| source.name == path).map(|it| it.relation);
+        find(&[schema, name]).or_else(|| find(&[name]))
+    }
+
+    /// Returns whether a qualified name may begin with `name`. A view's database may have been renamed.
+    pub(crate) fn is_own_database(&self, name: &str) -> bool {
+        self.relations.current_view().is_some() || name == self.env.database_name()
+    }
+
+    /// Returns the names by which the current view knows the fields of `record`, if that is a whole row of one of its
+    /// relations. The positions still agree, because no column of such a relation can be dropped.
+    pub(crate) fn fields_at_creation(&self, record: &Expr) -> Option<Vec<String>> {
+        let (view, relation) = (self.relations.current_view()?, self.vars.relation_of_row(record)?);
+        let source = view.sources.iter().find(|source| source.is_read() && source.relation == relation)?;
+        Some(source.columns.iter().take(self.vars.fields_of(record)?.len()).map(|(_, name)| name.clone()).collect())
     }
 
     /// Returns the columns of a relation as a view saw them. The view does not use those that have been dropped since,

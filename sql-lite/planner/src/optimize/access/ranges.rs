@@ -5,21 +5,18 @@
 
 use std::cmp::Ordering;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::{CallKind, resolve};
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{Index, IndexState, KeyPart, Table};
+use flotilla_sql_types::schema::{Index, IndexState, KeyPart};
 use flotilla_sql_types::value::{Datum, DefaultFormat, Type};
 
 use super::implication::implies;
-use crate::bind::bind_table;
+use crate::bind::bind_readable_index;
 use crate::optimize::estimate::Estimator;
 use crate::optimize::{VarSet, has_subquery, is_volatile, mirrored, parts, uses_any, without_noop_casts};
-use crate::plan::{
-    BoundIndex, Call, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, Var, conjuncts,
-};
+use crate::plan::{Call, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, Var, conjuncts};
 
 /// Matches conditions with the keys of one index.
 pub(super) struct Matcher<'a> {
@@ -43,10 +40,13 @@ impl<'a> Matcher<'a> {
         estimator: &'a Estimator<'a>,
         env: &Environment,
     ) -> Result<Vec<Self>> {
-        let mut matchers = Vec::new();
-        for (position, (index, bound)) in scan.table.indexes.iter().zip(bound_indexes(&scan.table, env)?).enumerate() {
+        let (mut matchers, mut memory) = (Vec::new(), env.memory.reserve());
+        for (position, index) in scan.table.indexes.iter().enumerate() {
             env.check_canceled()?;
-            if index.state == IndexState::Public && (position == 0 || !env.awaits_repair) {
+            if index.state == IndexState::Public
+                && (position == 0 || !env.awaits_repair)
+                && let Some(bound) = bind_readable_index(index, &scan.table, env, &mut memory)?
+            {
                 let keys = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
                 let predicate = conjuncts(bound.predicate).into_iter().map(|part| in_scan(part, scan)).collect();
                 matchers.push(Self { index, position, keys, predicate, own, estimator });
@@ -295,20 +295,6 @@ pub(super) fn depth(range: &KeyRange) -> usize {
 /// Estimates the memory of a range, in bytes.
 pub(super) fn range_bytes(range: &KeyRange) -> usize {
     range.exprs().map(|expr| Node::Expr(expr).size_bytes()).sum()
-}
-
-/// Returns the keys and predicate of each index as expressions. Calls the binder only if the table has an expression
-/// index or a partial index.
-fn bound_indexes(table: &Arc<Table>, env: &Environment) -> Result<Vec<BoundIndex>> {
-    let is_plain = |index: &Index| index.predicate.is_none() && index.key_columns().count() == index.keys.len();
-    if !table.indexes.iter().all(is_plain) {
-        return Ok(bind_table(table, env)?.indexes);
-    }
-    let column = |id| table.position(id).map(|position| Expr::var(Var(position), table.columns[position].ty));
-    let bind = |index: &Index| {
-        Ok(BoundIndex { keys: index.key_columns().map(column).collect::<Result<_>>()?, predicate: None })
-    };
-    table.indexes.iter().map(bind).collect()
 }
 
 /// Rewrites an expression on a table's columns to use the variables of `scan`. Returns `None` if it needs a column that

@@ -10,6 +10,7 @@ mod optimizer;
 mod plan_cache;
 mod queries;
 mod statements;
+mod stored;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -18,6 +18,8 @@ const SCHEMA: &str = "
     CREATE INDEX ON shop.orders (abs(price) DESC) INCLUDE (number) WHERE price > 1;
     CREATE VIEW totals AS SELECT name, sum(price) FROM customers c JOIN shop.orders ON customer = c.id GROUP BY name;
     CREATE VIEW schemas AS SELECT nspname FROM pg_namespace;
+    CREATE VIEW named AS SELECT 'shop'::regnamespace, 'customers'::regtype, '{totals,customers_pkey}'::regclass[];
+    CREATE TABLE naming (n text DEFAULT 'shop'::regnamespace, r text DEFAULT '{totals,NULL}'::regclass[]);
     INSERT INTO customers (name) VALUES ('a'), ('b');
     INSERT INTO shop.orders (customer, price) VALUES (1, 1), (2, 2.50);
     CREATE TABLE log AS SELECT generate_series(1, 3) AS line;
@@ -46,7 +48,7 @@ const DESCRIPTION: [&str; 13] = [
     "SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef ORDER BY 1",
     "SELECT obj_description('customers'::regclass, 'pg_class'), col_description('customers'::regclass, 2)",
     "SELECT * FROM customers; SELECT * FROM shop.orders; SELECT * FROM log; SELECT * FROM shop.numbers",
-    "SELECT * FROM totals ORDER BY 1; SELECT * FROM schemas ORDER BY 1",
+    "SELECT * FROM totals ORDER BY 1; SELECT * FROM schemas ORDER BY 1; TABLE named",
     "CHECK TABLE customers; CHECK TABLE shop.orders",
 ];
 
