@@ -238,8 +238,8 @@ sim-scale-out: libraries
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --scale-out $(STORES)
 
 explore: libraries
-	cargo build --workspace --bin flotilla-explore
-	@$(CARGO_TARGET_DIR)/debug/flotilla-explore $(ARGS)
+	cargo build --release --workspace --bin flotilla-explore
+	@$(CARGO_TARGET_DIR)/release/flotilla-explore $(ARGS)
 
 models: packages
 	@cargo run --quiet --release --locked --manifest-path testing/models/Cargo.toml -- $(ARGS)
