@@ -216,6 +216,11 @@ impl Server {
     /// Fails unless the clock is trusted, now or shortly. A transaction with a timestamp in the past would miss
     /// acknowledged writes.
     async fn check_clock(&self) -> Result<(), SqlError> {
+        // After a pause of the process, the HLC upper bound needs one fsync to catch up. If the disk is stalled, the
+        // statement itself fails when it needs a timestamp.
+        if self.clock.now().is_err() {
+            let _ = Box::pin(tokio::time::timeout(CLOCK_TIMEOUT, self.clock.wait_for_now())).await;
+        }
         let mut waited = Duration::ZERO;
         while !self.clock.is_trusted() {
             if waited >= CLOCK_TIMEOUT {

@@ -184,7 +184,19 @@ def global_parent(run):
     return outcomes
 
 
-CHECKS = {check.__name__: check for check in (moved_parent, global_parent, table_lock, open_writer, advisory_lock)}
+def idle_session(run):
+    """A statement that arrives during a pause relies on nothing from before it, and must succeed."""
+    with run.paused():
+        first = in_background(run.outcome, run.a, f"INSERT INTO entries VALUES ({-1 - run.n})")
+        second = run.outcome(run.b, "SELECT pg_sleep(4)")
+    verify(first.result() == COMMITTED, f"the statement is {first.result()}")
+    return first.result(), second
+
+
+CHECKS = {
+    check.__name__: check
+    for check in (moved_parent, global_parent, table_lock, open_writer, advisory_lock, idle_session)
+}
 
 
 def count_violations(cluster, waits, name, rounds):
