@@ -30,8 +30,9 @@ fn documented() -> BTreeSet<String> {
 
 /// Returns the string literals that are metric names, from `node` and the crates that it depends on.
 fn recorded() -> BTreeSet<String> {
-    let node = crate_named("node");
-    let is_in_node = |name: &str| name == node.name.as_str() || node.dependencies.iter().any(|d| d.name == name);
+    let (node, sql) = (crate_named("node"), crate_named("sql-lite"));
+    let dependencies = || node.dependencies.iter().chain(&sql.dependencies);
+    let is_in_node = |name: &str| name == node.name.as_str() || dependencies().any(|d| d.name == name);
     let mut names = BTreeSet::new();
     for file in crates().iter().filter(|package| is_in_node(&package.name)).flat_map(source_files) {
         names.extend(read(file).split('"').filter(|part| is_metric_name(part)).map(str::to_owned));
