@@ -1,6 +1,6 @@
 //! Decides who may use a lease (docs/reference/etcd.md, "Grants").
 //!
-//! Whoever renews or revokes a lease decides when its keys are deleted, and so must be able to write all of them.
+//! A user who renews or revokes a lease decides when its keys are deleted, and so must be able to write all of them.
 //! Attaching a key needs the same right, because that key could otherwise take the right away from everybody else. A
 //! lease without keys belongs to its creator.
 //!
