@@ -6,7 +6,9 @@
 /// Lists the result columns of a function. Neighbours of the same type share it, as in `a b: INT4`. `[INT4]` is an
 /// array.
 macro_rules! columns {
-    (@type [$element:ident]) => { $crate::functions::Declared::Exact(flotilla_sql_types::value::Type::$element.array()) };
+    (@type [$element:ident]) => {
+        $crate::functions::Declared::Exact(flotilla_sql_types::value::Type::$element.array())
+    };
     (@type $base:ident) => { $crate::functions::Declared::Exact(flotilla_sql_types::value::Type::$base) };
     ($($($column:ident)+: $ty:tt),* $(,)?) => { &[$($((stringify!($column), columns!(@type $ty)),)+)*] };
 }
