@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
-mod allocator;
 mod anomalies;
 mod backup;
 mod checker;
@@ -35,3 +34,8 @@ mod single_faults;
 mod sql;
 mod txn_edge_cases;
 mod write_buffer;
+
+use flotilla_sim::allocator;
+
+#[global_allocator]
+static ALLOCATOR: allocator::Counting = allocator::Counting;

@@ -33,6 +33,7 @@
 //! iteration order of a randomly seeded hash map. A test checks this by comparing trace hashes.
 
 mod admin;
+pub mod allocator;
 mod checks;
 mod clock_monitor;
 mod cluster;
