@@ -184,6 +184,8 @@ impl SqlWorkload {
     fn draw_gateway(&self, world: &mut World) -> Option<Gateway> {
         let store = *world.up().choose(&mut world.random)?;
         let services = world.services(store)?.clone();
+        // The SQL port accepts no login while its node has no clock, as before the first fsync of a new store.
+        services.router.clock().now().ok()?;
         Some(Gateway { store, services, shared: Arc::clone(&self.shared), seed: world.random.random() })
     }
 
@@ -195,9 +197,7 @@ impl SqlWorkload {
         for (began, line) in shared.fault_errors.drain(..) {
             // In some seeds, every split and every transfer loses locks as a crash does.
             let is_injected = !world.hands_over_locks && line.contains("due to a lock that was lost");
-            // A new store has no clock before its first fsync. The SQL port turns this failure of a login into 57P03.
-            let is_starting = line.contains(": connect [") && line.contains("HLC upper bound 0.000000000,0");
-            if !is_injected && !is_starting && !world.is_near_fault(began) {
+            if !is_injected && !world.is_near_fault(began) {
                 world.fail(format!("SQL: no fault explains the error of {line}"));
             }
         }
