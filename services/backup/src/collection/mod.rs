@@ -273,7 +273,7 @@ impl Collection {
             [ids.iter().rfind(|id| id.timestamp() < at), Some(&manifest.start).filter(|id| id.timestamp() > at)];
         let nearest: Vec<_> = neighbours.iter().flatten().map(|id| format_time(id.timestamp())).collect();
         Err(SystemError::Rejected(format!(
-            "no backup in {} covers {}: the nearest time that can be restored is {} (see `flotilla backup ls`)",
+            "no backup in {} covers {}: the nearest time that --as-of accepts is {} (see `flotilla backup ls`)",
             self.url(),
             format_time(at),
             nearest.join(" or "),
