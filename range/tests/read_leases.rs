@@ -299,8 +299,10 @@ fn concurrent_writes_of_one_key_wait_for_one_round_trip_together() {
 #[test]
 fn sequence_needs_no_round_while_it_has_reserved_values() {
     let mut world = with_holders();
-    let advance =
-        || Write::Sequence { key: user("s"), op: SequenceOp::Advance { by: 1, ahead: 100, always_reserves: false } };
+    let advance = || Write::Sequence {
+        key: user("s"),
+        op: SequenceOp::Advance { by: 1, ahead: 100, always_reserves: false, not_before: Some(Timestamp::ZERO) },
+    };
     for n in 10..30 {
         world.write(n, advance()).unwrap();
     }

@@ -201,6 +201,8 @@ pub enum SequenceOp {
         ahead: i64,
         /// Whether the leaseholder reserves values even for a rarely used counter, because its writes cross regions.
         always_reserves: bool,
+        /// If set, the leaseholder may write the counter in the past, at or above this timestamp (ADR 0105).
+        not_before: Option<Timestamp>,
     },
     /// Stores a new value if the counter has the expected one, and ends any reservation.
     Swap {

@@ -85,8 +85,9 @@ fn write_out(id: RequestId, write: &Write) -> wire::Write {
         }
         Write::Increment(increment) => write::Write::Increment(increment.into()),
         Write::Sequence { key, op } => match *op {
-            SequenceOp::Advance { by, ahead, always_reserves } => {
-                write::Write::AdvanceSequence(wire::AdvanceSequence { key: key_out(key), by, ahead, always_reserves })
+            SequenceOp::Advance { by, ahead, always_reserves, not_before } => {
+                let (key, not_before) = (key_out(key), not_before.map(Into::into));
+                write::Write::AdvanceSequence(wire::AdvanceSequence { key, by, ahead, always_reserves, not_before })
             }
             SequenceOp::Swap { expected, new } => {
                 write::Write::SwapSequence(wire::SwapSequence { key: key_out(key), expected, new })
@@ -253,8 +254,9 @@ fn write_in(write: wire::Write) -> Result<Command, WireError> {
             keys_max: delete.keys_max,
         },
         W::Increment(increment) => Write::Increment(increment.try_into()?),
-        W::AdvanceSequence(wire::AdvanceSequence { key, by, ahead, always_reserves }) => {
-            Write::Sequence { key: key_in(key)?, op: SequenceOp::Advance { by, ahead, always_reserves } }
+        W::AdvanceSequence(wire::AdvanceSequence { key, by, ahead, always_reserves, not_before }) => {
+            let not_before = not_before.map(Into::into);
+            Write::Sequence { key: key_in(key)?, op: SequenceOp::Advance { by, ahead, always_reserves, not_before } }
         }
         W::SwapSequence(wire::SwapSequence { key, expected, new }) => {
             Write::Sequence { key: key_in(key)?, op: SequenceOp::Swap { expected, new } }

@@ -62,7 +62,10 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
         write(Write::Delete { key: key(1) }),
         write(Write::CompareAndSwap { key: key(1), expected: None, new: Some(value.clone()) }),
         write(Write::CompareAndSwap { key: key(1), expected: Some(Bytes::new()), new: None }),
-        write(Write::Sequence { key: key(1), op: SequenceOp::Advance { by: -1, ahead: -32, always_reserves: true } }),
+        write(Write::Sequence {
+            key: key(1),
+            op: SequenceOp::Advance { by: -1, ahead: -32, always_reserves: true, not_before: Some(at(3)) },
+        }),
         write(Write::Sequence { key: key(1), op: SequenceOp::Swap { expected: 7, new: 3 } }),
         write(Write::Batch { ops }),
         write(Write::DeleteRange { span, keys_max: 7 }),

@@ -15,7 +15,7 @@
 //! across leaders too.
 //!
 //! A transaction commits above the write that covers its value (ADR 0105). An increment is therefore written at the
-//! oldest timestamp that the range allows, which is usually below the transaction's snapshot.
+//! oldest timestamp that the range and the request allow, which is usually below the transaction's snapshot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -114,14 +114,17 @@ impl SequenceCounters {
         // A new counter must not precede the allocation of its sequence's id, or a restored cluster could give that
         // id to a table. The retry of a swap looks for its version only around the issue time.
         let exists = newest.as_ref().is_some_and(|version| version.value.is_some());
-        let lowest = if exists && matches!(op, SequenceOp::Advance { .. }) { past_floor } else { floor };
+        let lowest = match op {
+            SequenceOp::Advance { not_before: Some(at), .. } if exists => past_floor.max(at.min(floor)),
+            _ => floor,
+        };
         let written_at = newest.map(|version| version.timestamp);
         let timestamp = written_at.map_or(lowest, |at| lowest.max(at.next()));
         let respond = |result| Evaluated::Respond(done(written_at.unwrap_or(floor), result));
         let store = |new, result| propose(timestamp, vec![(key.clone(), Some(encode(new)))], result);
         Ok(match op {
             SequenceOp::Advance { by: 0, .. } => respond(WriteResult::Number(value)),
-            SequenceOp::Advance { by, ahead, always_reserves } => {
+            SequenceOp::Advance { by, ahead, always_reserves, .. } => {
                 let used = checked_add(key, value, by)?;
                 let result = WriteResult::Number(used);
                 let idle_at = mono + if always_reserves { LONG_IDLE_AFTER } else { IDLE_AFTER };
@@ -251,9 +254,10 @@ mod tests {
             let (mut value, ahead) = (0, sign * AHEAD);
             for (kind, size) in steps {
                 let (by, always_reserves, mut gap_max) = (sign * size, sign < 0, 0);
+                let not_before = (size % 2 == 0).then_some(Timestamp::ZERO);
                 match kind {
                     0 => (leader.counters, gap_max) = (SequenceCounters::default(), AHEAD),
-                    1..5 => match leader.run(SequenceOp::Advance { by, ahead, always_reserves }, true) {
+                    1..5 => match leader.run(SequenceOp::Advance { by, ahead, always_reserves, not_before }, true) {
                         Some(_) => value += by,
                         None => gap_max = AHEAD,
                     },
@@ -264,11 +268,11 @@ mod tests {
                     }
                     _ => {
                         value += by;
-                        let result = leader.run(SequenceOp::Advance { by, ahead, always_reserves }, false);
+                        let result = leader.run(SequenceOp::Advance { by, ahead, always_reserves, not_before }, false);
                         prop_assert_eq!(result, Some(WriteResult::Number(value)));
                     }
                 }
-                let read = leader.run(SequenceOp::Advance { by: 0, ahead: 0, always_reserves }, true);
+                let read = leader.run(SequenceOp::Advance { by: 0, ahead: 0, always_reserves, not_before }, true);
                 let Some(WriteResult::Number(actual)) = read else { panic!("a read returned {read:?}") };
                 prop_assert!((0..=gap_max).contains(&((actual - value) * sign)), "{} instead of {}", actual, value);
                 value = actual;

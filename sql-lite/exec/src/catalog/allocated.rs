@@ -1,6 +1,6 @@
 //! Orders a commit after the writes of the counters from which its transaction has taken values.
 //!
-//! Counters are written outside transactions, at the current time, and a transaction can commit at its older snapshot.
+//! Counters are written outside transactions, and a transaction can commit at a snapshot that precedes such a write.
 //! A restore to a time in between would have a row whose value the counter hands out again (ADR 0105).
 
 use flotilla_sql_types::error::Result;

@@ -20,7 +20,7 @@ use flotilla_kv::{KvError, Router};
 use flotilla_sql_types::codec::storage_span;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Descriptor, Oid, Sequence, Snapshot, SurvivalGoal};
-use flotilla_types::{Key, SequenceOp, Timestamp, Write, WriteResult};
+use flotilla_types::{ClusterVersion, Key, SequenceOp, Timestamp, Write, WriteResult};
 use futures::future::try_join;
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
@@ -272,7 +272,10 @@ impl Sequences {
         let size = Some(size).filter(fits).unwrap_or(1);
         let across_regions = always_reserves.then(|| limit_to_share(sequence, RESERVED_ACROSS_REGIONS));
         let ahead = Some(RESERVED_VALUES.max(across_regions.unwrap_or(0))).filter(fits).unwrap_or(0) * increment;
-        let op = SequenceOp::Advance { by: size * increment, ahead, always_reserves };
+        // Below the catalog's last change, the sequence may have had another increment or other bounds.
+        let may_be_past = self.catalog.router().cluster_version() >= ClusterVersion::V0_2;
+        let not_before = self.catalog.cached().filter(|_| may_be_past).map(|version| version.valid_from);
+        let op = SequenceOp::Advance { by: size * increment, ahead, always_reserves, not_before };
         let advance = Write::Sequence { key: key.clone(), op };
         let (WriteResult::Number(end), written_at) = self.write(advance, deadline).await? else {
             return Err(SqlError::internal("an increment returned no number"));
@@ -423,7 +426,7 @@ pub async fn advance_sequence(
 /// Reads a counter from its leaseholder's memory, because the stored value may include reserved values. Also returns
 /// the timestamp of the stored value.
 async fn read_counter(router: &Router, key: Key, deadline: Duration) -> Result<(i64, Timestamp)> {
-    let op = SequenceOp::Advance { by: 0, ahead: 0, always_reserves: false };
+    let op = SequenceOp::Advance { by: 0, ahead: 0, always_reserves: false, not_before: None };
     let read = Write::Sequence { key, op };
     match router.write(router.request_id()?, read, deadline).await {
         Ok((WriteResult::Number(counter), at)) => Ok((counter, at)),

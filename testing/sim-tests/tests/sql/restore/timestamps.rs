@@ -183,3 +183,26 @@ fn a_value_of_a_quiet_sequence_does_not_fail_a_transaction_whose_read_has_change
         }
     });
 }
+
+#[test]
+fn a_restore_to_before_an_alter_sequence_lacks_the_values_after_it() {
+    with_stack(|| {
+        let mut source = with_tables(RestoreCluster::new());
+        source.run("CREATE SEQUENCE tens INCREMENT 10; CREATE SEQUENCE bounded MAXVALUE 9");
+        source.run("CREATE SEQUENCE cyclic MAXVALUE 9 CYCLE");
+        let next = "SELECT nextval('tens'); SELECT nextval('bounded'); SELECT nextval('cyclic')";
+        source.run(next);
+        source.full_backup();
+        source.run("BEGIN; ALTER SEQUENCE tens INCREMENT 3; ALTER SEQUENCE bounded MAXVALUE 999 INCREMENT 100");
+        source.run("ALTER SEQUENCE cyclic MAXVALUE 999 INCREMENT 100; SELECT pg_sleep(0.3)");
+        let other = source.sql.connect(2);
+        source.sql.run(&other, "INSERT INTO t VALUES (1)");
+        source.run("SELECT pg_sleep(0.3); COMMIT");
+        assert_eq!(source.run(next), ["4", "101", "101"]);
+        let at = committed_at(&mut source, "t");
+        source.incremental_backup();
+        let mut target = source.another();
+        assert_eq!(target.restore(RestoreTarget::Cluster, Some(at)), NO_NOTES);
+        assert_eq!(target.run(next), ["11", "2", "2"]);
+    });
+}
