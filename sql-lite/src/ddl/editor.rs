@@ -115,6 +115,8 @@ impl<'a> Editor<'a> {
 
     /// Allocates the OID of an object that belongs to `owner`, which is a schema or a table and may be temporary.
     pub(super) async fn allocate_oid_in(&self, owner: Oid) -> Result<Oid> {
+        // One statement can create thousands of objects, each with a copy of the default privileges.
+        self.context.catalog.charge_changes(&self.env().memory)?;
         match owner.is_temporary() {
             true => Box::pin(self.context.catalog.allocate_temporary_oid(&self.services.jobs)).await,
             false => self.allocate_oid().await,

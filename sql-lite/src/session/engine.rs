@@ -280,6 +280,12 @@ impl Engine {
         consumers::list(&self.0)
     }
 
+    /// Returns all memory that is charged to SQL on this node, in bytes. This neither locks nor allocates.
+    #[must_use]
+    pub fn charged_bytes(&self) -> usize {
+        self.0.memory.charged_bytes()
+    }
+
     /// Returns the part of [`EngineConfig::spill_bytes`] that is in use.
     #[must_use]
     pub fn spilled_bytes(&self) -> usize {

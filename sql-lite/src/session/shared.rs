@@ -311,8 +311,15 @@ impl Caller for Shared {
         Some(self)
     }
 
+    fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        self.temporaries.charge(bytes).or_else(|_| {
+            self.cancel.evict_statement();
+            self.cancel.check()
+        })
+    }
+
     fn check_canceled(&self) -> Result<()> {
-        if self.temporaries.charge().is_err() {
+        if self.temporaries.charge(0).is_err() {
             self.cancel.evict_statement();
         }
         self.cancel.check_running(&**self.node.router.clock())

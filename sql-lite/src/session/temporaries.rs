@@ -6,6 +6,9 @@
 //!
 //! The memory is measured with the allocator's per-thread counters. That works only within one poll of the statement's
 //! future: between polls the task can move to another thread, and other threads free the memory of its KV requests.
+//!
+//! A measurement alone comes too late, so code that multiplies a value or an expression first calls
+//! `FormatContext::reserve_temporary`. The charge is then what has been measured plus what is about to be allocated.
 
 use std::sync::Arc;
 
@@ -71,11 +74,11 @@ impl Temporaries {
         Some(Measurement(self))
     }
 
-    /// Adjusts the charge to the temporary memory that the current poll holds. Fails if that exceeds the user's share.
-    /// Does nothing outside a poll. The session calls this whenever it checks for cancellation.
-    pub(super) fn charge(&self) -> Result<(), Exhausted> {
+    /// Adjusts the charge to the temporary memory that the current poll holds, plus `upcoming` bytes. Fails if that
+    /// exceeds the user's share. Does nothing outside a poll. Each check for cancellation calls this too.
+    pub(super) fn charge(&self, upcoming: usize) -> Result<(), Exhausted> {
         let State { baseline: Some(baseline), memory } = &mut *self.state.lock() else { return Ok(()) };
-        let bytes = baseline.uncounted_growth(self.read()).saturating_sub(FREE_BYTES);
+        let bytes = baseline.uncounted_growth(self.read(), upcoming).saturating_sub(FREE_BYTES);
         if bytes == 0 {
             *memory = None;
             return Ok(());
@@ -93,16 +96,16 @@ impl Temporaries {
 }
 
 impl Reading {
-    /// Returns the growth of the thread's memory from this reading to `now`, minus the growth of the reservations.
+    /// Returns the growth of the thread's memory until `now`, plus `upcoming`, minus the growth of the reservations.
     ///
     /// If the thread's memory has shrunk, `now` becomes the baseline, so that freeing memory from before the poll does
     /// not hide later allocations.
-    fn uncounted_growth(&mut self, now: Self) -> usize {
+    fn uncounted_growth(&mut self, now: Self, upcoming: usize) -> usize {
         let Ok(growth) = usize::try_from(now.thread_bytes.wrapping_sub(self.thread_bytes).cast_signed()) else {
             *self = now;
-            return 0;
+            return upcoming;
         };
-        growth.saturating_sub(now.counted_bytes.saturating_sub(self.counted_bytes))
+        growth.saturating_add(upcoming).saturating_sub(now.counted_bytes.saturating_sub(self.counted_bytes))
     }
 }
 
@@ -114,7 +117,8 @@ mod tests {
     fn only_growth_that_no_reservation_covers_is_charged() {
         let mut baseline = Reading { thread_bytes: usize::MAX, counted_bytes: 50 };
         let readings = [(99, 50), (99, 120), (99, 500), (99, 0), (usize::MAX - 40, 10), (9, 10)];
-        let growth = |(thread_bytes, counted_bytes)| baseline.uncounted_growth(Reading { thread_bytes, counted_bytes });
+        let growth =
+            |(thread_bytes, counted_bytes)| baseline.uncounted_growth(Reading { thread_bytes, counted_bytes }, 0);
         assert_eq!(readings.map(growth), [100, 30, 0, 100, 0, 50]);
     }
 }

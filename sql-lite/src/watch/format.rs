@@ -65,7 +65,7 @@ impl LinePart {
         self.push("\"");
         while !text.is_empty() {
             let (step, rest) = split_at_most(text, ESCAPE_BYTES);
-            self.push_written(1, |out| write_json_string(step, out))?;
+            self.push_written(1, |out| write_json_string(step, out, &DefaultFormat))?;
             text = rest;
         }
         self.push("\"");

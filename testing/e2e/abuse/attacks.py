@@ -12,6 +12,7 @@ import time
 
 import etcd_privilege_attacks
 import etcd_resource_attacks
+import expansion_attacks
 import memory_attacks
 import privilege_attacks
 import stack_attacks
@@ -23,6 +24,7 @@ from cluster import in_background, memory_status, run_script
 MODULES = (
     privilege_attacks,
     memory_attacks,
+    expansion_attacks,
     stack_attacks,
     starvation_attacks,
     etcd_privilege_attacks,

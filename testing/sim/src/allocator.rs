@@ -9,6 +9,8 @@ use tikv_jemallocator::Jemalloc;
 thread_local! {
     /// The bytes that this thread has allocated and not freed, and their maximum since a measurement began.
     static BYTES: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
+    /// Is called with [`thread_bytes`] whenever that reaches a new maximum. It must not allocate, lock or panic.
+    pub static ON_PEAK: Cell<fn(usize)> = const { Cell::new(|_| ()) };
 }
 
 /// The global allocator that the functions of this module require. It is defined in this crate because the tests are
@@ -20,6 +22,9 @@ fn count(change: isize) {
     BYTES.with(|bytes| {
         let (current, peak) = bytes.get();
         bytes.set((current + change, peak.max(current + change)));
+        if current + change > peak {
+            ON_PEAK.get()((current + change).cast_unsigned());
+        }
     });
 }
 

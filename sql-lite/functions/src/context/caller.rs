@@ -19,6 +19,8 @@ pub trait Caller: Send + Sync {
     fn session(&self) -> Option<&dyn SessionState>;
     /// Fails if the running statement was canceled or terminated, or has timed out.
     fn check_canceled(&self) -> Result<()>;
+    /// Implements `FormatContext::reserve_temporary`. Small amounts are added up before they get here.
+    fn reserve_temporary(&self, bytes: usize) -> Result<()>;
     /// Resolves the input of a `reg` type. This is here because it also finds functions and virtual tables.
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32>;
     /// Returns the output of a `reg` type.

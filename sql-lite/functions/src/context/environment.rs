@@ -256,6 +256,11 @@ impl FormatContext for Environment {
         self.caller.object_oid(kind, name, self)
     }
 
+    #[inline]
+    fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        self.work.reserve_if_due(bytes, |bytes| self.caller.reserve_temporary(bytes))
+    }
+
     fn enum_label<'a>(&'a self, id: u32, value: &'a EnumValue) -> Result<&'a str> {
         Ok(self.user_type(Oid(id))?.label_of(value))
     }

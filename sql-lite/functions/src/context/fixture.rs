@@ -139,6 +139,10 @@ impl Caller for Idle {
         Some(self)
     }
 
+    fn reserve_temporary(&self, _: usize) -> Result<()> {
+        Ok(())
+    }
+
     fn check_canceled(&self) -> Result<()> {
         Ok(())
     }

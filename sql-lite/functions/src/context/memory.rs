@@ -134,6 +134,11 @@ impl NodeMemory {
         MemoryBudget::of_kind(Kind::Total(Mutex::new(SessionMemory { own, for_rows })), usize::MAX)
     }
 
+    /// Returns everything that is charged, in bytes. This neither locks nor allocates.
+    pub fn charged_bytes(&self) -> usize {
+        self.budget.used() + self.temporaries.used() + self.large_rows.used()
+    }
+
     /// Returns the memory that sessions hold, in bytes.
     pub fn session_bytes(&self) -> usize {
         let job_bytes: usize = self.jobs().iter().map(|job| job.budget.used_bytes()).sum();

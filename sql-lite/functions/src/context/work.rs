@@ -108,6 +108,8 @@ struct Counts {
     steps: AtomicUsize,
     /// The value of `steps` when the statement was last known not to be interrupted.
     checked: AtomicUsize,
+    /// The bytes that [`WorkMeter::reserve_if_due`] has not passed on yet.
+    unreserved: AtomicUsize,
     turns: Arc<Turns>,
 }
 
@@ -145,6 +147,20 @@ impl WorkMeter {
         if self.steps().saturating_sub(self.0.checked.load(Ordering::Relaxed)) >= Self::STEPS_PER_CHECK {
             check()?;
             self.0.checked.store(self.steps(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Adds up temporary memory, and calls `reserve` with the sum once that is worthwhile. If that fails, the following
+    /// calls try again.
+    #[inline]
+    pub(super) fn reserve_if_due(&self, bytes: usize, reserve: impl FnOnce(usize) -> Result<()>) -> Result<()> {
+        const DUE_BYTES: usize = 64 << 10;
+        let sum = self.0.unreserved.load(Ordering::Relaxed).saturating_add(bytes);
+        self.0.unreserved.store(sum.min(DUE_BYTES), Ordering::Relaxed);
+        if sum >= DUE_BYTES {
+            reserve(sum)?;
+            self.0.unreserved.store(0, Ordering::Relaxed);
         }
         Ok(())
     }

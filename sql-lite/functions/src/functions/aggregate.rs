@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use bigdecimal::BigDecimal;
 use bigdecimal::num_bigint::BigInt;
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{Datum, Numeric, NumericSum, ROW_BYTES_MAX};
+use flotilla_sql_types::value::{Datum, FormatContext, Numeric, NumericSum, ROW_BYTES_MAX, reserve_items};
 
 use super::declared::*;
 use super::{Accumulator, Args, Body, Declared, Function, WindowFunction};
@@ -578,16 +578,14 @@ impl Accumulator for Concatenation {
         let delimiter = if self.bytes.is_none() || args[1].is_null() { &[] } else { content(&args[1])? };
         let (bytes, value) = (self.bytes.get_or_insert_default(), content(&args[0])?);
         check_result_size(bytes.len() + delimiter.len() + value.len())?;
-        if bytes.len() > 64 << 10 && bytes.capacity() - bytes.len() < delimiter.len() + value.len() {
-            // The capacity is charged, so doubling it would halve the largest result that fits in memory.
-            bytes.reserve_exact(bytes.len() / 4 + delimiter.len() + value.len());
-        }
+        reserve_items(bytes, delimiter.len() + value.len(), args.env)?;
         bytes.extend_from_slice(delimiter);
         bytes.extend_from_slice(value);
         Ok(())
     }
 
-    fn result(&self, _: &Environment) -> Result<Datum> {
+    fn result(&self, env: &Environment) -> Result<Datum> {
+        env.reserve_temporary(self.bytes.as_ref().map_or(0, Vec::len))?;
         Ok(match self.bytes.as_deref() {
             None => Datum::Null,
             Some(bytes) if self.is_binary => Datum::Bytes(bytes.into()),
@@ -621,6 +619,7 @@ impl Accumulator for Elements {
         }
         self.bytes += args[0].size_bytes();
         check_result_size(self.bytes)?;
+        reserve_items(&mut self.elements, 1, args.env)?;
         self.elements.push(args[0].clone());
         Ok(())
     }

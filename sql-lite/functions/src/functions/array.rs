@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{Array, Datum, Field, Numeric, Type, to_text};
+use flotilla_sql_types::value::{Array, Datum, Field, FormatContext, Numeric, Type, to_text};
 
 use super::declared::*;
-use super::limit::{WorkLimit, append, collect_values};
+use super::limit::{WorkLimit, append, checked, collect_values};
 use super::{Args, Declared, Function, RowSet};
 
 const INT4_ARRAY: Declared = Declared::Exact(Type::INT4.array());
@@ -71,8 +71,8 @@ fn lower_bound(array: &Datum) -> i32 {
 }
 
 /// Builds an array that starts at the same subscript as `original`.
-fn rebuild<'a>(original: &Datum, elements: impl IntoIterator<Item = &'a Datum>) -> Result<Datum> {
-    let elements = collect_values(elements.into_iter().cloned())?;
+fn rebuild<'a>(original: &Datum, elements: impl IntoIterator<Item = &'a Datum>, args: Args<'_>) -> Result<Datum> {
+    let elements = collect_values(elements.into_iter().cloned(), args.env)?;
     let lower_bound = if elements.is_empty() { 1 } else { lower_bound(original) };
     Ok(Datum::Array(Arc::new(Array { elements, lower_bound })))
 }
@@ -100,7 +100,7 @@ fn concatenate(args: Args<'_>) -> Result<Datum> {
     match (elements(&args[0])?, elements(&args[1])?) {
         (_, []) if !args[0].is_null() => Ok(args[0].clone()),
         ([], _) => Ok(args[1].clone()),
-        (left, right) => rebuild(&args[0], left.iter().chain(right)),
+        (left, right) => rebuild(&args[0], left.iter().chain(right), args),
     }
 }
 
@@ -123,6 +123,7 @@ fn fill(args: Args<'_>) -> Result<Datum> {
         ([length], lower_bound @ (0 | 1)) => {
             let length = usize::try_from(length.as_int()?).unwrap_or(usize::MAX);
             flotilla_sql_types::value::check_value_size(length.saturating_mul(args[0].size_bytes()))?;
+            args.env.reserve_temporary(length * size_of::<Datum>())?;
             Ok(Datum::Array(Arc::new(Array {
                 elements: vec![args[0].clone(); length],
                 lower_bound: lower_bound as i32,
@@ -143,11 +144,11 @@ fn trim(args: Args<'_>) -> Result<Datum> {
 }
 
 fn push_back(args: Args<'_>) -> Result<Datum> {
-    rebuild(&args[0], elements(&args[0])?.iter().chain([&args[1]]))
+    rebuild(&args[0], elements(&args[0])?.iter().chain([&args[1]]), args)
 }
 
 fn push_front(args: Args<'_>) -> Result<Datum> {
-    rebuild(&args[1], [&args[0]].into_iter().chain(elements(&args[1])?))
+    rebuild(&args[1], [&args[0]].into_iter().chain(elements(&args[1])?), args)
 }
 
 /// Returns the elements that can equal another value, which excludes NULL.
@@ -190,7 +191,7 @@ fn replace(args: Args<'_>) -> Result<Datum> {
     }
     prepare_search(args)?;
     let replaced = |element| if element == &args[1] { args.values.get(2) } else { Some(element) };
-    rebuild(&args[0], elements(&args[0])?.iter().filter_map(replaced))
+    rebuild(&args[0], elements(&args[0])?.iter().filter_map(replaced), args)
 }
 
 /// Returns the subscripts at which the second argument occurs in the first. Here NULL equals NULL.
@@ -226,10 +227,10 @@ fn to_string(args: Args<'_>) -> Result<Datum> {
     });
     let mut out = String::new();
     for (position, text) in texts.enumerate() {
-        append(&mut out, if position == 0 { "" } else { args[1].as_str()? })?;
-        append(&mut out, &text?)?;
+        append(&mut out, if position == 0 { "" } else { args[1].as_str()? }, args.env)?;
+        append(&mut out, &text?, args.env)?;
     }
-    Ok(out.into())
+    checked(&out, args.env)
 }
 
 fn expand(args: Args<'_>) -> Result<RowSet> {

@@ -1,7 +1,7 @@
 //! Limits on a single call of a function, which cannot yield.
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::{Datum, check_value_size};
+use flotilla_sql_types::value::{Datum, FormatContext, check_value_size, push_text, push_value, text_value};
 
 use crate::context::{Environment, WorkMeter};
 
@@ -11,7 +11,7 @@ pub(super) struct WorkLimit<'a> {
     steps: usize,
     /// The value of `steps` at which the limit and interruptions are checked next.
     next_check: usize,
-    env: &'a Environment,
+    pub(super) env: &'a Environment,
 }
 
 impl<'a> WorkLimit<'a> {
@@ -45,18 +45,24 @@ impl Drop for WorkLimit<'_> {
 }
 
 /// Collects values, and fails as soon as they exceed the size limit of one value.
-pub(super) fn collect_values(values: impl IntoIterator<Item = Datum>) -> Result<Vec<Datum>> {
-    let mut bytes = 0;
-    let checked = values.into_iter().map(|value| {
+pub(super) fn collect_values(values: impl IntoIterator<Item = Datum>, env: &Environment) -> Result<Vec<Datum>> {
+    let (mut list, mut bytes) = (Vec::new(), 0);
+    for value in values {
         bytes += value.size_bytes();
-        check_value_size(bytes).map(|()| value)
-    });
-    checked.collect()
+        check_value_size(bytes)?;
+        push_value(&mut list, value, env)?;
+    }
+    Ok(list)
 }
 
 /// Appends `text`, unless that would exceed the size limit of one value.
-pub(super) fn append(out: &mut String, text: &str) -> Result<()> {
+pub(super) fn append(out: &mut String, text: &str, env: &dyn FormatContext) -> Result<()> {
     check_value_size(out.len() + text.len())?;
-    out.push_str(text);
-    Ok(())
+    push_text(out, text, env)
+}
+
+/// Copies `text` into a value, unless it exceeds the size limit.
+pub(super) fn checked(text: &str, env: &Environment) -> Result<Datum> {
+    check_value_size(text.len())?;
+    text_value(text, env)
 }

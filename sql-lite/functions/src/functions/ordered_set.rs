@@ -134,10 +134,10 @@ impl Accumulator for Percentiles {
         Ok(())
     }
 
-    fn result(&self, _: &Environment) -> Result<Datum> {
+    fn result(&self, env: &Environment) -> Result<Datum> {
         let Datum::Array(array) = &self.fractions else { return self.value_at(&self.fractions) };
         let values = array.elements.iter().map(|fraction| self.value_at(fraction)).collect::<Result<Vec<_>>>()?;
-        let elements = super::limit::collect_values(values)?;
+        let elements = super::limit::collect_values(values, env)?;
         Ok(Datum::Array(Arc::new(Array { elements, lower_bound: array.lower_bound })))
     }
 

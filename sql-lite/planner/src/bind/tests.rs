@@ -75,6 +75,10 @@ impl Caller for CountingSession {
         None
     }
 
+    fn reserve_temporary(&self, _: usize) -> Result<()> {
+        Ok(())
+    }
+
     fn check_canceled(&self) -> Result<()> {
         let number = self.checks.fetch_add(1, Ordering::Relaxed);
         if self.failing == Some(number) { Err(statement_timeout()) } else { Ok(()) }

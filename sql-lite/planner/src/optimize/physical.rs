@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::error::Result;
+use flotilla_sql_types::value::FormatContext;
 use flotilla_types::Wait;
 
 use super::access::{AccessPath, Order};
@@ -120,6 +121,7 @@ impl<'a> Planner<'a> {
     pub(super) fn spend_on_copy(&self, plan: &Plan) -> bool {
         let affordable = self.remaining_effort.get() / NODE_EFFORT;
         self.spend(Node::Plan(plan).descendants().take(affordable + 1).count() * NODE_EFFORT)
+            && self.env.reserve_temporary(Node::Plan(plan).copy_bytes()).is_ok()
     }
 
     pub(super) fn plan(&self, plan: Plan) -> Result<Plan> {

@@ -12,6 +12,9 @@ use super::{
 use crate::introspection::VirtualTable;
 use crate::plan::{Comparison, Expr, ExprKind, KeyTest, Node, Plan, QuantifiedOp, Var, VirtualKey, conjuncts};
 
+/// Maximum size of an expression that is repeated in the key of each branch of an `OR`, in bytes.
+const REPEATED_BYTES_MAX: usize = 512;
+
 /// A scan of a virtual table that has keys, with the conditions on its rows.
 #[derive(Clone)]
 pub(super) struct KeyedTable {
@@ -47,11 +50,12 @@ impl KeyedTable {
     pub(super) fn exact_keys<'a>(&self, conditions: impl Iterator<Item = &'a Expr>) -> Option<Vec<VirtualKey>> {
         let conditions: Vec<&'a Expr> = conditions.flat_map(parts).collect();
         let exact_key = |tests: &[Test<'a>]| self.best_key(tests).filter(|key| !key.test.is_pattern());
-        let common = self.tests(&conditions);
+        let mut common = self.tests(&conditions);
         if let Some(key) = exact_key(&common[..]) {
             return Some(vec![key]);
         }
-        // The common tests may have the schema.
+        // The common tests may have the schema, of which each branch gets a copy.
+        common.retain(|(_, _, value)| Node::Expr(value).copy_bytes() <= REPEATED_BYTES_MAX);
         let key_of_branch = |branch: &'a Expr| exact_key(&[&self.tests(&parts(branch))[..], &common[..]].concat()[..]);
         conditions.iter().copied().find_map(|condition: &'a Expr| match &condition.kind {
             ExprKind::Or(branches) if !has_subquery(condition) => {

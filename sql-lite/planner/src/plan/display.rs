@@ -4,7 +4,7 @@
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Oid, quote_identifier, quote_literal};
-use flotilla_sql_types::value::{BaseType, Datum, FormatContext, Type, to_text};
+use flotilla_sql_types::value::{BaseType, Datum, FormatContext, Type, push_text, to_text};
 
 use super::{Call, Comparison, Expr, ExprKind, QuantifiedOp, SubqueryKind, Var, Vars};
 
@@ -53,8 +53,7 @@ impl<'a> Printer<'a> {
         if self.out.len() + text.len() > TEXT_BYTES_MAX {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the expression is longer than {TEXT_BYTES_MAX} bytes"));
         }
-        self.out.push_str(text);
-        Ok(())
+        push_text(&mut self.out, text, self.env)
     }
 
     fn write(&mut self, parts: &[Part<'a, '_>]) -> Result<()> {

@@ -6,7 +6,7 @@
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::codec::{read_datum, write_datum};
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::{Datum, Type, cast, is_stable_cast};
+use flotilla_sql_types::value::{Datum, Type, cast, is_stable_cast, reserve_items};
 
 use super::{Expr, ExprKind, Node};
 
@@ -100,7 +100,9 @@ impl ValueRows {
         let packed = self.packed.get_or_insert_default();
         let (bytes_before, mut expr_bytes) = (packed.size_bytes(), 0);
         for expr in row {
-            let code = if let Some(value) = constant_value(&expr, env) {
+            let code = if let Some(value) = constant_value(&expr, env)
+                && reserve_items(&mut packed.constants, value.size_bytes(), env).is_ok()
+            {
                 write_datum(&value, &mut packed.constants);
                 let position = packed.types.iter().position(|ty| *ty == expr.ty).unwrap_or(packed.types.len());
                 if position == packed.types.len() {

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
-use flotilla_sql_types::value::{Type, is_stable_cast};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::value::{FormatContext, Type, is_stable_cast};
 
 use super::{
     Action, CteId, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, Subquery,
@@ -222,17 +224,48 @@ impl<'a> Node<'a> {
 
     /// Estimates the memory of this node and all below it, in bytes.
     pub(crate) fn size_bytes(self) -> usize {
-        let bytes = |node| match node {
+        let bytes = |node: Self| match node {
+            Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => node.own_bytes() + value.size_bytes(),
+            _ => node.own_bytes(),
+        };
+        self.descendants().map(bytes).sum()
+    }
+
+    /// Estimates the memory of a copy, which shares the constants, in bytes.
+    pub(crate) fn copy_bytes(self) -> usize {
+        // The common nodes avoid the lists that `descendants` allocates.
+        let of = |expr: &Expr| Node::Expr(expr).copy_bytes();
+        let walk = || self.descendants().map(Self::own_bytes).sum::<usize>();
+        let Self::Expr(expr) = self else { return walk() };
+        let operands = match &expr.kind {
+            ExprKind::Constant(_) | ExprKind::Literal(_) | ExprKind::Parameter(_) | ExprKind::Var(_) => 0,
+            ExprKind::Cast { input, .. } => of(input),
+            ExprKind::Compare { left, right, .. } => of(left) + of(right),
+            ExprKind::Call(super::Call { args, .. }) | ExprKind::And(args) | ExprKind::Array(args) => {
+                args.iter().map(of).sum::<usize>()
+            }
+            _ => return walk(),
+        };
+        self.own_bytes() + operands
+    }
+
+    /// Estimates the memory of the node without its children and constants, in bytes.
+    fn own_bytes(self) -> usize {
+        match self {
             Self::Plan(Plan::Values { rows, .. }) => size_of::<Plan>() + rows.packed_bytes(),
             Self::Plan(Plan::Expand(expand)) => {
                 size_of::<Plan>()
                     + expand.sets.iter().map(|set| size_of_val(set) + size_of_val(&set[..])).sum::<usize>()
             }
+            Self::Plan(Plan::Scan(scan)) => {
+                size_of::<Plan>() + size_of_val(&scan.columns[..]) + size_of_val(&scan.ranges[..])
+            }
             Self::Plan(_) => size_of::<Plan>(),
-            Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => size_of::<Expr>() + value.size_bytes(),
+            Self::Expr(Expr { kind: ExprKind::Record(fields), .. }) => {
+                size_of::<Expr>() + fields.iter().map(|(name, _)| size_of::<String>() + name.len()).sum::<usize>()
+            }
             Self::Expr(_) => size_of::<Expr>(),
-        };
-        self.descendants().map(bytes).sum()
+        }
     }
 
     /// Returns the variables that are used at or below this node, but produced outside it.
@@ -295,6 +328,21 @@ impl<'a> Node<'a> {
                 _ => Volatility::Immutable,
             },
         }
+    }
+}
+
+impl Expr {
+    /// Reserves the memory for a clone, and returns one. Use this wherever the number of clones depends on the input.
+    /// An optional rewrite may ignore the error, because the next check for cancellation reports it again.
+    pub(crate) fn try_clone(&self, env: &Environment) -> Result<Self> {
+        env.reserve_temporary(Node::Expr(self).copy_bytes()).map(|()| self.clone())
+    }
+}
+
+impl Plan {
+    /// Like [`Expr::try_clone`].
+    pub(crate) fn try_clone(&self, env: &Environment) -> Result<Self> {
+        env.reserve_temporary(Node::Plan(self).copy_bytes()).map(|()| self.clone())
     }
 }
 

@@ -13,6 +13,7 @@ use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{Header, Oid, Statistics};
 use flotilla_sql_types::value::BaseType;
 use flotilla_system::auth;
+use flotilla_types::budget::Reservation;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
@@ -26,6 +27,7 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
     let memory = job.budget.for_statement(settings.statement_memory);
     let (clock, turns) = (catalog.catalog().router().clock(), catalog.catalog().scheduler().turns(&table.owner));
     let (work, slice_start) = (WorkMeter::new(Arc::clone(&turns)), Mutex::new(clock.mono()));
+    let temporaries = Mutex::new(catalog.catalog().memory().temporaries.share(&job.budget.consumer()).reservation());
     // Index expressions are immutable, so they depend on no user, setting, time or random number. Those fields have
     // placeholder values.
     Environment {
@@ -45,7 +47,7 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
         memory: job.budget.clone(),
         statement_memory: memory,
         spill: catalog.catalog().memory().spill.account(&job.budget.consumer()),
-        caller: Arc::new(JobCaller { memory: job, clock: Arc::clone(clock), turns, slice_start }),
+        caller: Arc::new(JobCaller { memory: job, temporaries, clock: Arc::clone(clock), turns, slice_start }),
         work,
     }
 }
@@ -53,6 +55,8 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
 /// Accounts for the memory and the CPU time of a job.
 struct JobCaller {
     memory: Arc<JobMemory>,
+    /// The temporary memory reserved since the last check for cancellation. That of a job is not measured.
+    temporaries: Mutex<Reservation>,
     clock: Arc<dyn Clock>,
     turns: Arc<Turns>,
     /// When the step began, or last released its thread, on the monotonic clock.
@@ -64,7 +68,17 @@ impl Caller for JobCaller {
         None
     }
 
+    fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        // A step must not fail for a small amount while other statements of the owner hold the memory.
+        const SMALL_BYTES: usize = 128 << 10;
+        if self.temporaries.lock().try_grow(bytes).is_err() && bytes > SMALL_BYTES {
+            self.memory.evict();
+        }
+        self.memory.check()
+    }
+
     fn check_canceled(&self) -> Result<()> {
+        self.temporaries.lock().resize(0);
         let slice_end = *self.slice_start.lock() + TIME_SLICE;
         if self.clock.mono() >= slice_end {
             self.turns.release_thread(&|| self.memory.check().is_err());

@@ -123,7 +123,9 @@ pub(in crate::ddl) async fn select_into(editor: &mut Editor<'_>, statement: &Sel
 /// Plans a query without parameters, and returns it with its result columns.
 pub(in crate::ddl) fn bind_query(editor: &Editor<'_>, query: &NodeEnum) -> Result<(Arc<Statement>, Vec<OutputColumn>)> {
     let env = Environment { snapshot: editor.context.catalog.for_planning(), ..editor.env().clone() };
-    let statement = optimize(bind_statement(query, None, &env)?, &env)?;
+    let mut statement = optimize(bind_statement(query, None, &env)?, &env)?;
+    let bytes = statement.size_bytes();
+    statement.memory.resize_exactly(bytes)?;
     let columns = required(&statement.output)?.clone();
     Ok((Arc::new(statement), columns))
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_planner::bind::parse_stored;
 use flotilla_sql_planner::introspection::{VirtualTable, resolve_relation};
 use flotilla_sql_types::error::{Result, error};
@@ -42,6 +43,8 @@ pub(super) struct Like {
     table: Option<Arc<Table>>,
     /// The id in the new table of each column, by its id in the source.
     ids: BTreeMap<ColumnId, ColumnId>,
+    /// The memory of `columns`. A statement can name one source many times.
+    _memory: Reservation,
 }
 
 impl Like {
@@ -49,6 +52,7 @@ impl Like {
     pub(super) async fn resolve(editor: &Editor<'_>, clause: &TableLikeClause) -> Result<Self> {
         let name = required(&clause.relation)?;
         let id = resolve_relation(name, editor.env())?;
+        let memory = editor.env().memory.reserve_bytes(editor.snapshot().get(id).map_or(0, |it| it.size_bytes()))?;
         let plain = |(number, (name, ty)): (u16, (&str, DeclaredType))| Column::new(ColumnId(number), name, ty);
         let (columns, table) = match (editor.snapshot().relation(id), VirtualTable::by_id(id)) {
             (Some(Relation::Table(table)), _) => {
@@ -74,7 +78,7 @@ impl Like {
             editor.check_privilege(id, Privilege::Select)?;
             editor.lock(id, LockMode::AccessShare).await?;
         }
-        Ok(Self { included: clause.options, columns, table, ids: BTreeMap::new() })
+        Ok(Self { included: clause.options, columns, table, ids: BTreeMap::new(), _memory: memory })
     }
 
     const fn includes(&self, part: Part) -> bool {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::text::{self, is_space, trim_space, write_quoted};
-use super::{Array, Datum, FormatContext, ROW_BYTES_MAX, Type, check_value_size};
+use super::{Array, Datum, FormatContext, ROW_BYTES_MAX, Type, check_value_size, push_text, push_value};
 use crate::error::{Result, SqlError, error};
 
 /// Maximum number of elements. An element takes many times more memory than its text.
@@ -22,13 +22,12 @@ pub(super) struct ArrayBuilder {
 }
 
 impl ArrayBuilder {
-    pub(super) fn push(&mut self, element: Datum) -> Result<()> {
+    pub(super) fn push(&mut self, element: Datum, context: &dyn FormatContext) -> Result<()> {
         self.steps += element.work_steps() - size_of::<Datum>();
         if self.elements.len() == ELEMENTS_MAX || self.steps > ROW_BYTES_MAX {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "array size exceeds the maximum allowed"));
         }
-        self.elements.push(element);
-        Ok(())
+        push_value(&mut self.elements, element, context)
     }
 
     pub(super) fn finish(self, lower_bound: i32) -> Result<Datum> {
@@ -48,10 +47,14 @@ pub(super) fn check_name_count(count: usize, element: Type) -> Result<()> {
 }
 
 /// Converts each element, and keeps the subscripts.
-pub(super) fn map_elements(array: &Array, mut convert: impl FnMut(Datum) -> Result<Datum>) -> Result<Datum> {
+pub(super) fn map_elements(
+    array: &Array,
+    context: &dyn FormatContext,
+    mut convert: impl FnMut(Datum) -> Result<Datum>,
+) -> Result<Datum> {
     let mut builder = ArrayBuilder::default();
     for element in &array.elements {
-        builder.push(convert(element.clone())?)?;
+        builder.push(convert(element.clone())?, context)?;
     }
     Ok(Datum::Array(Arc::new(Array { elements: builder.elements, lower_bound: array.lower_bound })))
 }
@@ -79,7 +82,7 @@ pub(super) fn parse(text: &str, element: Type, context: &dyn FormatContext) -> R
         if !is_closed && !parser.accept(',') {
             return Err(parser.unexpected());
         }
-        builder.push(item.map_or(Ok(Datum::Null), |item| text::parse(&item, element, context))?)?;
+        builder.push(item.map_or(Ok(Datum::Null), |item| text::parse(&item, element, context))?, context)?;
     }
     if !trim_space(parser.rest).is_empty() {
         return Err(parser.malformed("Junk after closing right brace."));
@@ -93,7 +96,7 @@ pub(super) fn parse(text: &str, element: Type, context: &dyn FormatContext) -> R
 pub(super) fn parse_vector(text: &str, element: Type, context: &dyn FormatContext) -> Result<Datum> {
     let mut builder = ArrayBuilder::default();
     for item in text.split_ascii_whitespace() {
-        builder.push(text::parse(item, element, context)?)?;
+        builder.push(text::parse(item, element, context)?, context)?;
     }
     builder.finish(0)
 }
@@ -184,22 +187,21 @@ impl Parser<'_> {
 pub(super) fn write(array: &Array, ty: Type, context: &dyn FormatContext, out: &mut String) -> Result<()> {
     let element = ty.element().ok_or_else(|| SqlError::internal(format!("an array has the type {ty}")))?;
     if !ty.is_array && ty != Type::ANYARRAY {
-        return write_elements(array, element, ' ', context, out);
+        return write_elements(array, element, " ", context, out);
     }
     if array.lower_bound != 1 && !array.elements.is_empty() {
         let upper_bound = i64::from(array.lower_bound) + array.elements.len() as i64 - 1;
         out.push_str(&format!("[{}:{upper_bound}]=", array.lower_bound));
     }
     out.push('{');
-    write_elements(array, element, ',', context, out)?;
-    out.push('}');
-    Ok(())
+    write_elements(array, element, ",", context, out)?;
+    push_text(out, "}", context)
 }
 
 fn write_elements(
     array: &Array,
     element: Type,
-    separator: char,
+    separator: &str,
     context: &dyn FormatContext,
     out: &mut String,
 ) -> Result<()> {
@@ -207,19 +209,19 @@ fn write_elements(
     let mut item = String::new();
     for (position, value) in array.elements.iter().enumerate() {
         if position > 0 {
-            out.push(separator);
+            push_text(out, separator, context)?;
         }
         if value.is_null() {
-            out.push_str("NULL");
+            push_text(out, "NULL", context)?;
             continue;
         }
         item.clear();
         text::write_text(value, element, context, &mut item)?;
         let is_special = |c| is_space(c) || matches!(c, '"' | '\\' | '{' | '}' | ',');
         if item.is_empty() || item.eq_ignore_ascii_case("null") || item.contains(is_special) {
-            write_quoted(&item, |_| '\\', out);
+            write_quoted(&item, |_| '\\', out, context)?;
         } else {
-            out.push_str(&item);
+            push_text(out, &item, context)?;
         }
         check_value_size(out.len() - start)?;
     }

@@ -76,7 +76,7 @@ fn read(reader: &mut Reader<'_>, ty: Type, context: &dyn FormatContext) -> Resul
         B::Xid8 | B::PgLsn => super::system::from_bytes(&reader.array::<8>()?, ty.base),
         B::Aclitem | B::PgNodeTree => text::decode_utf8(reader.rest())?.into(),
         B::PgNdistinct | B::PgDependencies | B::PgMcvList | B::AnyArray => return Err(text::no_input(ty.base)),
-        B::Absent(_) if ty.is_bit() => super::bits::from_binary(reader.int()?, reader.rest())?,
+        B::Absent(_) if ty.is_bit() => super::bits::from_binary(reader.int()?, reader.rest(), context)?,
         B::Absent(_) => return Err(ty.unsupported()),
         B::Float4 => f64::from(f32::from_be_bytes(reader.array()?)).into(),
         B::Float8 => f64::from_be_bytes(reader.array()?).into(),
@@ -94,7 +94,7 @@ fn read(reader: &mut Reader<'_>, ty: Type, context: &dyn FormatContext) -> Resul
         B::Inet | B::Cidr => Inet::read_binary(reader, ty.base)?.into(),
         B::Enum(_) => text::parse(text::decode_utf8(reader.rest())?, ty, context)?,
         B::Jsonb => match reader.array()? {
-            [JSONB_VERSION] => text::parse(text::decode_utf8(reader.rest())?, ty, &DefaultFormat)?,
+            [JSONB_VERSION] => text::parse(text::decode_utf8(reader.rest())?, ty, context)?,
             [version] => {
                 return Err(error!(INVALID_BINARY_REPRESENTATION, "unsupported jsonb version number {version}"));
             }
@@ -133,7 +133,7 @@ fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool, context: 
         if is_vector && (value.is_null() || lower_bound != 0) {
             return Err(error!(INVALID_BINARY_REPRESENTATION, "invalid {}vector data", element.base.info().name));
         }
-        builder.push(value)?;
+        builder.push(value, context)?;
     }
     builder.finish(if length == 0 { i32::from(!is_vector) } else { lower_bound })
 }

@@ -3,7 +3,7 @@
 //! Tools use it to test flags, as in `tgtype::int::bit(7) & B'0000100'`, and to read hexadecimal numbers, as in
 //! `('x' || digits)::bit(32)::int`.
 
-use super::{BaseType, Category, Datum, Type, check_value_size};
+use super::{BaseType, Category, Datum, FormatContext, Type, reserve_value};
 use crate::error::{Result, error};
 
 /// Maximum length of a `bit(n)`, as in PostgreSQL.
@@ -24,13 +24,13 @@ pub(super) fn length_modifier(length: i32) -> Result<i32> {
 }
 
 /// Parses binary digits, which may follow a `b`, or hexadecimal digits that follow an `x`.
-pub(super) fn parse(text: &str) -> Result<Datum> {
+pub(super) fn parse(text: &str, context: &dyn FormatContext) -> Result<Datum> {
     let (digits, width, kind) = match text.strip_prefix(['x', 'X']) {
         Some(digits) => (digits, 4, "hexadecimal"),
         None => (text.strip_prefix(['b', 'B']).unwrap_or(text), 1, "binary"),
     };
-    check_value_size(digits.len() * width)?;
-    let mut bits = String::new();
+    reserve_value(digits.len() * width, context)?;
+    let mut bits = String::with_capacity(digits.len() * width);
     for digit in digits.chars() {
         let invalid = || error!(INVALID_TEXT_REPRESENTATION, "\"{digit}\" is not a valid {kind} digit");
         bits.extend(last_bits(digit.to_digit(1 << width).ok_or_else(invalid)?.into(), width));
@@ -44,17 +44,17 @@ fn last_bits(number: i64, length: usize) -> impl Iterator<Item = char> {
 }
 
 /// Truncates or pads a value on the right. Only an explicit cast can give a value a length.
-pub(super) fn fit(bits: &str, length: usize) -> Result<Datum> {
-    check_value_size(length)?;
+pub(super) fn fit(bits: &str, length: usize, context: &dyn FormatContext) -> Result<Datum> {
+    reserve_value(length, context)?;
     Ok(bits.chars().chain(std::iter::repeat('0')).take(length).collect::<String>().into())
 }
 
 /// Converts a value other than NULL between `bit` and a type that is not a string.
-pub(super) fn cast(value: &Datum, from: Type, to: Type) -> Result<Datum> {
+pub(super) fn cast(value: &Datum, from: Type, to: Type, context: &dyn FormatContext) -> Result<Datum> {
     match (from, to) {
         (Type::INT4 | Type::INT8, _) => {
             let length = usize::try_from(to.modifier).unwrap_or(1);
-            check_value_size(length)?;
+            reserve_value(length, context)?;
             Ok(last_bits(value.as_int()?, length).collect::<String>().into())
         }
         (_, Type::INT4 | Type::INT8) => {
@@ -82,10 +82,10 @@ pub(super) fn write_binary(bits: &str, out: &mut Vec<u8>) {
 }
 
 /// Reverses [`write_binary`], given the number of bits and the bytes that follow it.
-pub(super) fn from_binary(length: i32, bytes: &[u8]) -> Result<Datum> {
+pub(super) fn from_binary(length: i32, bytes: &[u8], context: &dyn FormatContext) -> Result<Datum> {
     let length = usize::try_from(length).ok().filter(|length| length.div_ceil(8) == bytes.len());
     let length =
         length.ok_or_else(|| error!(INVALID_BINARY_REPRESENTATION, "invalid length in external bit string"))?;
-    check_value_size(length)?;
+    reserve_value(length, context)?;
     Ok(bytes.iter().flat_map(|byte| last_bits((*byte).into(), 8)).take(length).collect::<String>().into())
 }

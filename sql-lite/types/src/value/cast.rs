@@ -127,7 +127,7 @@ pub fn cast(value: Datum, from: Type, to: Type, explicit: bool, context: &dyn Fo
     match (&value, to) {
         (Datum::Date(days), Type::TIMESTAMP) => datetime::midnight(*days, TimeZone::utc()).map(Datum::Timestamp),
         (Datum::Int(number), Type::NUMERIC) if from.is_integer() => Ok(Numeric::from(i128::from(*number)).into()),
-        _ => modifier::apply(convert(value, from, to, context)?, to, explicit),
+        _ => modifier::apply(convert(value, from, to, context)?, to, explicit, context),
     }
 }
 
@@ -140,10 +140,10 @@ fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> R
         if is_textual(from) {
             check_name_count(value.as_array()?.elements.len(), to)?;
         }
-        return map_elements(value.as_array()?, |element| convert(element, from, to, context));
+        return map_elements(value.as_array()?, context, |element| convert(element, from, to, context));
     }
     match (&value, to.base) {
-        _ if super::bits::has_cast(from, to) => super::bits::cast(&value, from, to),
+        _ if super::bits::has_cast(from, to) => super::bits::cast(&value, from, to, context),
         (_, B::Absent(_)) if !to.is_bit() => Err(to.unsupported()),
         (Datum::Array(array), _) if is_vector_of_oids(from, to) => {
             if array.elements.iter().any(Datum::is_null) {
@@ -159,7 +159,12 @@ fn convert(value: Datum, from: Type, to: Type, context: &dyn FormatContext) -> R
         (Datum::Bpchar(text), _) if is_textual(to) => text::parse(text.trim_end_matches(' '), to, context),
         (Datum::Text(text), B::Int4) if from.base == B::Char => Ok(i64::from(char_to_byte(text)).into()),
         (Datum::Text(text) | Datum::Bpchar(text), _) => text::parse(text, to, context),
-        _ if is_textual(to) => text::parse(&to_text(&value, from, context)?, to, context),
+        _ if is_textual(to) => {
+            let text = to_text(&value, from, context)?;
+            context.reserve_temporary(text.len())?;
+            text::parse(&text, to, context)
+        }
+        (Datum::Jsonb(_), B::Json) => super::text_value(&to_text(&value, from, context)?, context),
         (Datum::Bool(value), B::Int4) => Ok(i64::from(*value).into()),
         (Datum::Int(value), _) => convert_int(*value, from.base, to.base),
         (Datum::Float(value), _) => convert_float(*value, from.base, to.base),
@@ -214,7 +219,6 @@ fn convert_numeric(value: &Numeric, to: BaseType) -> Result<Datum> {
 
 fn convert_jsonb(value: &Json, to: BaseType) -> Result<Datum> {
     let kind = match (value, to) {
-        (_, BaseType::Json) => return Ok(value.to_string().into()),
         (Json::Bool(value), BaseType::Bool) => return Ok((*value).into()),
         (Json::Number(_), BaseType::Bool) => "numeric",
         (Json::Number(value), _) => return convert_numeric(value, to),

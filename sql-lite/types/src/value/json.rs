@@ -3,14 +3,13 @@
 //! `serde_json` checks the syntax and decodes strings. Numbers are parsed as `numeric`, so they keep all their digits.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::datum::all_pairs;
-use super::{Numeric, check_row_size, check_value_size};
+use super::{DefaultFormat, FormatContext, Numeric, check_row_size, check_value_size, reserve_items, truncate};
 use crate::error::{Result, SqlError, error};
 
 /// Maximum number of the arrays, objects and commas of a value.
@@ -34,9 +33,14 @@ impl Json {
 
     /// Parses the input of `jsonb`. Of several members with the same key, the last is kept.
     pub fn parse(text: &str) -> Result<Self> {
+        Self::parse_in(text, &DefaultFormat)
+    }
+
+    /// Like [`Self::parse`], but reserves the memory, which can be 16 times that of the text, or more for numbers.
+    pub fn parse_in(text: &str, context: &dyn FormatContext) -> Result<Self> {
         check_shape(text)?;
         Self::validate(text)?;
-        Parser { rest: text, number_steps: 0 }.value(0)
+        Parser { rest: text, number_steps: 0, context }.value(0)
     }
 
     /// Checks the input of `json`.
@@ -194,6 +198,7 @@ struct Parser<'a> {
     rest: &'a str,
     /// The work for the numbers so far, which is at least their length when written out. That of `1e100000` is large.
     number_steps: usize,
+    context: &'a dyn FormatContext,
 }
 
 impl<'a> Parser<'a> {
@@ -204,6 +209,7 @@ impl<'a> Parser<'a> {
 
     /// Reads the value that begins with `token`.
     fn value_from(&mut self, token: &str, depth: usize) -> Result<Json> {
+        self.context.reserve_temporary(size_of::<Json>() + token.len())?;
         Ok(match token.as_bytes().first() {
             Some(b'[' | b'{') if depth == Json::DEPTH_MAX => return Err(too_deep()),
             Some(b'[') => self.array(depth)?,
@@ -219,6 +225,7 @@ impl<'a> Parser<'a> {
     fn array(&mut self, depth: usize) -> Result<Json> {
         let mut elements = Vec::new();
         while let Some(token) = self.token_in_container() {
+            reserve_items(&mut elements, 1, self.context)?;
             elements.push(self.value_from(token, depth + 1)?);
         }
         // The estimate of a value's size counts no spare capacity, which would quadruple that of `[[[0]]]`.
@@ -227,13 +234,16 @@ impl<'a> Parser<'a> {
     }
 
     fn object(&mut self, depth: usize) -> Result<Json> {
-        let mut members = BTreeMap::new();
+        let mut members = Vec::new();
         while let Some(key) = self.token_in_container() {
-            members.insert(check_string(deserialize(key)?)?, self.value(depth + 1)?);
+            reserve_items(&mut members, 1, self.context)?;
+            members.push((check_string(deserialize(key)?)?, self.value(depth + 1)?));
         }
-        let mut members: Vec<_> = members.into_iter().collect();
-        // The sort is stable, so keys of one length stay in the order of their bytes.
-        members.sort_by_key(|(key, _)| key.len());
+        // The last value of a key counts. A stable sort keeps that one in front, and needs a buffer.
+        self.context.reserve_temporary(size_of_val(&members[..]) / 2)?;
+        members.reverse();
+        members.sort_by(|(a, _), (b, _)| (a.len(), a).cmp(&(b.len(), b)));
+        members.dedup_by(|(a, _), (b, _)| a == b);
         members.shrink_to_fit();
         Ok(Json::Object(members))
     }
@@ -266,7 +276,7 @@ impl<'a> Parser<'a> {
     }
 
     fn number(&mut self, text: &str) -> Result<Numeric> {
-        let number = Numeric::parse(text)?;
+        let number = super::text::parse_number(text, self.context)?;
         self.number_steps += number.work_steps();
         check_value_size(self.number_steps)?;
         Ok(number)
@@ -314,6 +324,15 @@ impl fmt::Display for Json {
     }
 }
 
-fn write_string(text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    f.write_str(&serde_json::to_string(text).map_err(|_| fmt::Error)?)
+fn write_string(mut text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    // Escaping can make a string six times as long, so the writer gets it in parts.
+    const PART_BYTES: usize = 4 << 10;
+    f.write_char('"')?;
+    while !text.is_empty() {
+        let part = truncate(text, PART_BYTES);
+        let quoted = serde_json::to_string(part).map_err(|_| fmt::Error)?;
+        f.write_str(&quoted[1..quoted.len() - 1])?;
+        text = &text[part.len()..];
+    }
+    f.write_char('"')
 }

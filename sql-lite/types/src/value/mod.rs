@@ -11,6 +11,7 @@ mod enums;
 pub mod float;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
+mod growth;
 mod inet;
 mod json;
 mod modifier;
@@ -28,6 +29,7 @@ pub use self::datetime::{Interval, TimeWithZone, TimeZone};
 pub(crate) use self::datum::canonical_float;
 pub use self::datum::{Array, Datum, Field, ROW_BYTES_MAX, check_row_size, check_value_size, collect_row, row_bytes};
 pub use self::enums::{EnumValue, enum_key_between, initial_enum_keys};
+pub use self::growth::{push_display, push_text, push_value, reserve_items, reserve_text, reserve_value, text_value};
 pub use self::inet::Inet;
 pub use self::json::Json;
 pub use self::modifier::with_modifiers;
@@ -37,7 +39,7 @@ pub use self::text::{NAME_BYTES_MAX, decode_utf8, from_text, hex_digits, parse_b
 pub use self::types::{BaseType, Category, Type};
 use crate::error::Result;
 
-/// The session state on which the text form of a value depends.
+/// The session state on which the text form of a value depends, and the memory in which values are built.
 pub trait FormatContext {
     fn time_zone(&self) -> &TimeZone;
     /// Returns the setting `extra_float_digits`. Above zero, floats are written in their shortest exact form.
@@ -49,6 +51,14 @@ pub trait FormatContext {
     fn object_name(&self, kind: BaseType, oid: u32) -> Option<String>;
     /// Returns the OID of the object that `name`, an input of the `reg` type `kind`, refers to.
     fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32>;
+    /// Reserves `bytes` that the caller is about to allocate, and will free or charge otherwise before it yields. The
+    /// next call replaces the reservation with what has really been allocated, so there is nothing to release.
+    ///
+    /// Fails with SQLSTATE 53200, and then the statement's next check for cancellation fails too. A context that
+    /// belongs to no statement accepts any amount.
+    fn reserve_temporary(&self, _bytes: usize) -> Result<()> {
+        Ok(())
+    }
     /// Returns the text of a value of the enum with the OID `id`. Without a catalog, that is its stored form.
     fn enum_label<'a>(&'a self, _id: u32, value: &'a EnumValue) -> Result<&'a str> {
         Ok(value.as_stored())

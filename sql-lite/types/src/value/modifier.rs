@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::array::map_elements;
-use super::{BaseType, Datum, Type, datetime};
+use super::{BaseType, Datum, FormatContext, Type, datetime};
 use crate::error::{Result, SqlError, error};
 
 /// The offset in the modifiers of strings and `numeric`.
@@ -195,17 +195,17 @@ pub(super) fn write_name(ty: Type, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 }
 
 /// Rounds, pads or checks a value of type `ty` as its modifier demands. Only an `explicit` cast may truncate a string.
-pub(super) fn apply(value: Datum, ty: Type, explicit: bool) -> Result<Datum> {
+pub(super) fn apply(value: Datum, ty: Type, explicit: bool, context: &dyn FormatContext) -> Result<Datum> {
     if ty.modifier < 0 {
         return Ok(value);
     }
     match value {
         Datum::Array(array) if ty.is_array => {
-            map_elements(&array, |element| apply(element, Type { is_array: false, ..ty }, explicit))
+            map_elements(&array, context, |element| apply(element, Type { is_array: false, ..ty }, explicit, context))
         }
-        Datum::Text(bits) if ty.is_bit() => super::bits::fit(&bits, ty.modifier.unsigned_abs() as usize),
-        Datum::Text(text) if ty.base == BaseType::Varchar => fit_string(text, ty, explicit).map(Datum::Text),
-        Datum::Bpchar(text) => fit_string(text, ty, explicit).map(Datum::Bpchar),
+        Datum::Text(bits) if ty.is_bit() => super::bits::fit(&bits, ty.modifier.unsigned_abs() as usize, context),
+        Datum::Text(text) if ty.base == BaseType::Varchar => fit_string(text, ty, explicit, context).map(Datum::Text),
+        Datum::Bpchar(text) => fit_string(text, ty, explicit, context).map(Datum::Bpchar),
         Datum::Numeric(number) => {
             let (precision, scale) = precision_and_scale(ty.modifier);
             number.constrain(precision.into(), scale.into()).map(Datum::from)
@@ -218,7 +218,7 @@ pub(super) fn apply(value: Datum, ty: Type, explicit: bool) -> Result<Datum> {
 }
 
 /// Fits a string to `varchar(n)` or `char(n)`. Excess spaces are always dropped.
-fn fit_string(text: Arc<str>, ty: Type, explicit: bool) -> Result<Arc<str>> {
+fn fit_string(text: Arc<str>, ty: Type, explicit: bool, context: &dyn FormatContext) -> Result<Arc<str>> {
     let length = usize::try_from(ty.modifier - OFFSET).map_err(SqlError::internal)?;
     if ty.base == BaseType::Varchar && text.len() <= length {
         return Ok(text);
@@ -229,7 +229,11 @@ fn fit_string(text: Arc<str>, ty: Type, explicit: bool) -> Result<Arc<str>> {
         None if ty.base == BaseType::Varchar => Ok(text),
         None => match length - text.chars().count() {
             0 => Ok(text),
-            padding => Ok([&*text, &" ".repeat(padding)].concat().into()),
+            padding => {
+                context.reserve_temporary(2 * (text.len() + padding))?;
+                let padded = [&*text, &" ".repeat(padding)].concat();
+                Ok(padded.into())
+            }
         },
     }
 }

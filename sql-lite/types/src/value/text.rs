@@ -7,7 +7,7 @@ use std::num::IntErrorKind;
 
 use super::{
     BaseType, Datum, Field, FormatContext, Inet, Json, Numeric, Type, array, check_value_size, datetime, float,
-    modifier,
+    modifier, push_display, push_text, reserve_text,
 };
 use crate::error::{Result, SqlError, error};
 
@@ -16,7 +16,7 @@ pub const NAME_BYTES_MAX: usize = 63;
 
 /// Parses PostgreSQL's text format, and applies the type's modifier as an assignment does.
 pub fn from_text(text: &str, ty: Type, context: &dyn FormatContext) -> Result<Datum> {
-    modifier::apply(parse(text, ty, context)?, ty, false)
+    modifier::apply(parse(text, ty, context)?, ty, false, context)
 }
 
 /// Parses the text format. The caller applies the modifier, which here only gives the unit of a bare interval.
@@ -27,7 +27,7 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Bool => parse_bool(trim_space(text)).ok_or_else(|| invalid_syntax(B::Bool, text))?.into(),
         B::Int2 | B::Int4 | B::Int8 => parse_int(text, ty.base)?.into(),
         B::Float4 | B::Float8 => float::parse(text, ty.base)?.into(),
-        B::Numeric => Numeric::parse(text)?.into(),
+        B::Numeric => parse_number(text, context)?.into(),
         B::Text | B::Varchar | B::Unknown => text.into(),
         B::Bpchar => Datum::Bpchar(text.into()),
         B::Name => truncate(text, NAME_BYTES_MAX).into(),
@@ -40,7 +40,7 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Uuid => Datum::Uuid(parse_uuid(text).ok_or_else(|| invalid_syntax(B::Uuid, text))?),
         B::Enum(id) => Datum::Enum(context.enum_value(id, text)?),
         B::Json => Json::validate(text).map(|()| text.into())?,
-        B::Jsonb => Json::parse(text)?.into(),
+        B::Jsonb => Json::parse_in(text, context)?.into(),
         B::Oid => parse_oid(text)?.into(),
         B::Regclass | B::Regtype | B::Regproc | B::Regprocedure | B::Regnamespace | B::Regrole => {
             parse_reg(text, ty.base, context)?.into()
@@ -51,7 +51,7 @@ pub(super) fn parse(text: &str, ty: Type, context: &dyn FormatContext) -> Result
         B::Xid | B::Xid8 | B::Cid | B::Tid | B::PgLsn => super::system::parse(text, ty.base)?,
         B::Aclitem | B::PgNodeTree => text.into(),
         B::PgNdistinct | B::PgDependencies | B::PgMcvList | B::AnyArray => return Err(no_input(ty.base)),
-        B::Absent(_) if ty.is_bit() => super::bits::parse(text)?,
+        B::Absent(_) if ty.is_bit() => super::bits::parse(text, context)?,
         B::Absent(_) => return Err(ty.unsupported()),
         B::Int2Vector => array::parse_vector(text, Type::INT2, context)?,
         B::OidVector => array::parse_vector(text, Type::OID, context)?,
@@ -74,16 +74,16 @@ pub fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, out: &mu
         Datum::Int(value) => append(value, out),
         Datum::Float(value) => float::write(*value, ty.base, context.extra_float_digits(), out),
         Datum::Numeric(value) => append(value, out),
-        Datum::Text(value) | Datum::Bpchar(value) => out.push_str(value),
-        Datum::Bytes(bytes) if context.style().is_bytea_escaped => write_escaped_bytea(bytes, out),
-        Datum::Bytes(bytes) => write_bytea(bytes, out),
+        Datum::Text(value) | Datum::Bpchar(value) => push_text(out, value, context)?,
+        Datum::Bytes(bytes) if context.style().is_bytea_escaped => write_escaped_bytea(bytes, out, context)?,
+        Datum::Bytes(bytes) => write_bytea(bytes, out, context)?,
         Datum::Date(_) | Datum::Time(_) | Datum::TimeWithZone(_) | Datum::Timestamp(_) | Datum::Interval(_) => {
             datetime::write_text(value, ty.base, context, out)?;
         }
         Datum::Uuid(bytes) => append(uuid::Uuid::from_bytes(*bytes), out),
         Datum::Inet(value) => out.push_str(&value.to_text(ty.base)),
         Datum::Enum(value) => out.push_str(context.enum_label(ty.oid(), value)?),
-        Datum::Jsonb(value) => append(value, out),
+        Datum::Jsonb(value) => push_display(out, value, context)?,
         Datum::Array(value) => array::write(value, ty, context, out)?,
         Datum::Record(fields) => write_record(fields, context, out)?,
     }
@@ -242,19 +242,23 @@ fn parse_hex(text: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn write_bytea(bytes: &[u8], out: &mut String) {
+fn write_bytea(bytes: &[u8], out: &mut String, context: &dyn FormatContext) -> Result<()> {
+    reserve_text(out, 2 + 2 * bytes.len(), context)?;
     out.push_str("\\x");
     out.extend(hex_digits(bytes));
+    Ok(())
 }
 
-fn write_escaped_bytea(bytes: &[u8], out: &mut String) {
+fn write_escaped_bytea(bytes: &[u8], out: &mut String, context: &dyn FormatContext) -> Result<()> {
     for byte in bytes {
+        reserve_text(out, 4, context)?;
         match byte {
             b'\\' => out.push_str("\\\\"),
             b' '..=b'~' => out.push(char::from(*byte)),
             _ => append(format_args!("\\{byte:03o}"), out),
         }
     }
+    Ok(())
 }
 
 /// Returns two lowercase hexadecimal digits for each byte.
@@ -283,26 +287,32 @@ fn write_record(fields: &[Field], context: &dyn FormatContext, out: &mut String)
     out.push('(');
     for (position, field) in fields.iter().enumerate() {
         if position > 0 {
-            out.push(',');
+            push_text(out, ",", context)?;
         }
         if field.value.is_null() {
             continue;
         }
         let text = to_text(&field.value, field.ty, context)?;
         if text.is_empty() || text.contains(|c| is_space(c) || matches!(c, '"' | '\\' | '(' | ')' | ',')) {
-            write_quoted(&text, |special| special, out);
+            write_quoted(&text, |special| special, out, context)?;
         } else {
-            out.push_str(&text);
+            push_text(out, &text, context)?;
         }
         // Each level of nesting doubles the quotes, so a small value can have a very long text.
         check_value_size(out.len() - start)?;
     }
-    out.push(')');
-    Ok(())
+    push_text(out, ")", context)
 }
 
 /// Writes `text` in double quotes. `escape` returns the character that precedes a quote or a backslash.
-pub(super) fn write_quoted(text: &str, escape: fn(char) -> char, out: &mut String) {
+pub(super) fn write_quoted(
+    text: &str,
+    escape: fn(char) -> char,
+    out: &mut String,
+    context: &dyn FormatContext,
+) -> Result<()> {
+    let escapes = text.bytes().filter(|byte| matches!(byte, b'"' | b'\\')).count();
+    reserve_text(out, text.len() + escapes + 2, context)?;
     out.push('"');
     for c in text.chars() {
         if matches!(c, '"' | '\\') {
@@ -311,4 +321,11 @@ pub(super) fn write_quoted(text: &str, escape: fn(char) -> char, out: &mut Strin
         out.push(c);
     }
     out.push('"');
+    Ok(())
+}
+
+/// Parses a number, and reserves the memory for another like it. A list of numbers such as `1e100000` is short.
+pub(super) fn parse_number(text: &str, context: &dyn FormatContext) -> Result<Numeric> {
+    let number = Numeric::parse(text)?;
+    context.reserve_temporary(number.heap_bytes()).map(|()| number)
 }

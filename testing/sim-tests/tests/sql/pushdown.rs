@@ -13,7 +13,7 @@ const LOCAL: [(&str, &str); 1] = [("flotilla.pushdown", "off")];
 const PUSHED: [(&str, &str); 2] = [("flotilla.pushdown", "always"), ("flotilla.scan_chunk_size", "64")];
 
 /// Moves the leaders of a table's ranges to `nodes`, in turn.
-fn place(sql: &mut SqlCluster, connection: &Connection, table: &str, nodes: &[u64]) {
+pub(super) fn place(sql: &mut SqlCluster, connection: &Connection, table: &str, nodes: &[u64]) {
     let oid = sql.run(connection, &format!("SELECT '{table}'::regclass::oid"));
     let span = data_span(&[oid[0].parse().unwrap()]);
     let start = span.start.clone();

@@ -13,6 +13,7 @@ use flotilla_sql_planner::plan::{
     Scan, SetOperator, SortKey, Statement, Var, Vars, display_expr,
 };
 use flotilla_sql_types::schema::{Index, KeyPart, Oid, Table, quote_identifier};
+use flotilla_sql_types::value::FormatContext;
 use flotilla_types::{Strength, Wait};
 use serde_json::Value;
 
@@ -239,7 +240,7 @@ impl<'a> Describer<'a> {
     }
 
     fn range(&self, table: &Table, index: &Index, range: &KeyRange) -> String {
-        let key = |position: usize| {
+        let key_text = |position: usize| {
             let name = index.keys.get(position).and_then(|key| match &key.part {
                 KeyPart::Column(id) => Some(quote_identifier(&table.column(*id).ok()?.name).into_owned()),
                 KeyPart::Expression(expr, _) => {
@@ -249,6 +250,7 @@ impl<'a> Describer<'a> {
             });
             name.unwrap_or_else(|| format!("key{}", position + 1))
         };
+        let key = |position: usize| self.counted(|| key_text(position));
         let mut conditions = Vec::new();
         for (position, values) in range.prefix.iter().enumerate() {
             conditions.push(match values {
@@ -326,15 +328,22 @@ impl<'a> Describer<'a> {
     }
 
     fn var(&self, var: &Var) -> String {
-        self.vars.get(*var).name.clone()
+        self.counted(|| self.vars.get(*var).name.clone())
     }
 
     fn expr(&self, expr: &Expr) -> String {
+        self.counted(|| display_expr(expr, self.vars, self.env))
+    }
+
+    /// Returns the text of an expression or a name, unless there has been too much text.
+    fn counted(&self, text: impl FnOnce() -> String) -> String {
         if self.expression_bytes.get() > EXPRESSION_BYTES_MAX {
             return "...".to_owned();
         }
-        let text = display_expr(expr, self.vars, self.env);
-        self.expression_bytes.set(self.expression_bytes.get() + text.len());
+        let text = text();
+        let bytes = self.expression_bytes.get() + text.len();
+        // Joining a list and enclosing it copies its items twice. The next check for cancellation reports a failure.
+        self.expression_bytes.set(self.env.reserve_temporary(2 * bytes).map_or(usize::MAX, |()| bytes));
         text
     }
 }

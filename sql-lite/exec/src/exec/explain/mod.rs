@@ -9,12 +9,13 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_planner::optimize::{Estimate, Estimates};
 use flotilla_sql_planner::plan::{ExprKind, Node, Plan, Statement};
-use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::Datum;
-use serde_json::{Map, Value, json};
+use flotilla_sql_types::error::Result;
+use flotilla_sql_types::value::{Datum, FormatContext, push_display};
+use serde_json::{Map, Value};
 
 use self::describe::{Describer, Item};
 use super::ExecContext;
@@ -62,7 +63,8 @@ pub async fn explain(
     let describer = Describer { vars, env, profile: &profile, estimates, options, expression_bytes: Cell::new(0) };
     let root = describer.item(&statement.plan);
     env.check_canceled()?;
-    if options.json { json_document(&root, totals, options) } else { Ok(text_lines(&root, totals, options)) }
+    env.reserve_temporary(text_bytes(&root, 0))?;
+    if options.json { json_document(&root, totals, options, env) } else { Ok(text_lines(&root, totals, options)) }
 }
 
 async fn analyze<'p>(plan: &'p Plan, context: &ExecContext, runtime: &mut Runtime<'p>) -> Result<Totals> {
@@ -112,6 +114,15 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }
 
+/// Estimates the memory of the lines of `item` at `depth`, in bytes. Their indentation can be most of it.
+fn text_bytes(item: &Item<'_>, depth: usize) -> usize {
+    const LINE_BYTES: usize = 256;
+    const INDENT_BYTES: usize = 8;
+    let values: usize = item.properties.iter().map(|(_, value)| value.as_str().map_or(0, str::len)).sum();
+    let children: usize = item.children.iter().map(|child| text_bytes(child, depth + 1)).sum();
+    (2 + item.properties.len()) * (LINE_BYTES + depth * INDENT_BYTES) + 2 * values + children
+}
+
 fn text_lines(root: &Item<'_>, totals: Option<Totals>, options: ExplainOptions) -> Vec<String> {
     let mut lines = Vec::new();
     write_item(root, 0, options, &mut lines);
@@ -156,8 +167,13 @@ fn write_item(item: &Item<'_>, mut indent: usize, options: ExplainOptions, lines
     }
 }
 
-fn json_document(root: &Item<'_>, totals: Option<Totals>, options: ExplainOptions) -> Result<Vec<String>> {
-    let mut document = json!({ "Plan": json_item(root, options) });
+fn json_document(
+    root: &Item<'_>,
+    totals: Option<Totals>,
+    options: ExplainOptions,
+    env: &Environment,
+) -> Result<Vec<String>> {
+    let mut document = Value::from_iter([("Plan", json_item(root, options))]);
     if let Some(totals) = totals {
         document["Round Trips"] = totals.round_trips.into();
         document["Peak Memory"] = totals.memory_kilobytes.into();
@@ -168,7 +184,11 @@ fn json_document(root: &Item<'_>, totals: Option<Totals>, options: ExplainOption
             document["Execution Time"] = milliseconds(totals.time).into();
         }
     }
-    Ok(vec![serde_json::to_string_pretty(&[document]).map_err(SqlError::internal)?])
+    let mut text = String::new();
+    push_display(&mut text, format_args!("{:#}", Value::Array(vec![document])), env)?;
+    // The caller copies the text into a value.
+    env.reserve_temporary(text.len())?;
+    Ok(vec![text])
 }
 
 fn json_item(item: &Item<'_>, options: ExplainOptions) -> Value {

@@ -17,6 +17,8 @@ use crate::exec::regions::regions;
 const COMBINATIONS_MAX: usize = 1 << 16;
 /// Maximum number of spans that `EXPLAIN` lists for one scan.
 const DESCRIBED_SPANS_MAX: usize = 8;
+/// The length at which `EXPLAIN` cuts off a key, in bytes. One long value can be in the keys of many scans.
+const DESCRIBED_KEY_BYTES_MAX: usize = 256;
 
 /// Returns disjoint spans in the order in which the scan reads them. A lookup of a unique key is a point span.
 ///
@@ -213,7 +215,12 @@ pub(super) fn merge(spans: &mut Vec<KeySpan>) {
 pub(in crate::exec) fn describe_spans(scan: &Scan, spans: &[KeySpan]) -> String {
     let index = &scan.table.indexes[scan.index];
     let whole = IndexCodec::new(&scan.table, index).span(&[], Bound::Unbounded, Bound::Unbounded).ok().flatten();
-    let key = |key| display_key(&scan.table, index, key);
+    let key = |key| match display_key(&scan.table, index, key) {
+        text if text.len() > DESCRIBED_KEY_BYTES_MAX => {
+            format!("{}...", flotilla_sql_types::value::truncate(&text, DESCRIBED_KEY_BYTES_MAX))
+        }
+        text => text,
+    };
     let mut parts = Vec::new();
     for span in spans.iter().take(DESCRIBED_SPANS_MAX) {
         parts.push(match span {

@@ -3,7 +3,9 @@
 
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{KeyPart, Relation, ReplicaIdentity, take_identifier};
-use flotilla_sql_types::value::{BaseType, Datum, Field, FormatContext, NAME_BYTES_MAX, Type, truncate, write_binary};
+use flotilla_sql_types::value::{
+    BaseType, Datum, Field, FormatContext, NAME_BYTES_MAX, Type, push_value, truncate, write_binary,
+};
 use pg_query::protobuf::{KeywordKind, Token};
 
 use super::super::declared::*;
@@ -302,7 +304,7 @@ fn parse_identifier(args: Args<'_>) -> Result<Datum> {
         };
         let (part, after) = take_identifier(&rest[..end], '.').filter(|(it, _)| !it.is_empty()).ok_or_else(invalid)?;
         rest = rest[end - after.len()..].trim_ascii_start();
-        parts.push(Datum::from(part));
+        push_value(&mut parts, Datum::from(part), args.env)?;
         flotilla_sql_types::value::check_value_size(parts.len() * size_of::<Datum>())?;
         match rest.strip_prefix('.') {
             Some(next) => rest = next.trim_ascii_start(),

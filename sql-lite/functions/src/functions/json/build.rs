@@ -4,7 +4,10 @@
 //! that text, which sorts the keys, drops duplicates and enforces the limit on nesting.
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::{BaseType, Datum, FormatContext, Json, Type, check_value_size, datetime, to_text};
+use flotilla_sql_types::value::{
+    BaseType, Datum, FormatContext, Json, Type, check_value_size, datetime, push_display, push_text, text_value,
+    to_text,
+};
 
 use crate::context::Environment;
 use crate::functions::aggregate::{aggregate, check_result_size};
@@ -16,8 +19,10 @@ macro_rules! builders {
     ($($prefix:literal $ty:ident)*) => {
         &[
             $(
-                Function::scalar(concat!("to_", $prefix), &[ANY], $ty, |args| finish(&convert(args)?, Type::$ty))
-                    .stable(),
+                Function::scalar(concat!("to_", $prefix), &[ANY], $ty, |args| {
+                    finish(&convert(args)?, Type::$ty, args.env)
+                })
+                .stable(),
                 Function::scalar(concat!($prefix, "_build_array"), &[ANY], $ty, |args| build_array(args, Type::$ty))
                     .variadic()
                     .stable()
@@ -33,16 +38,16 @@ macro_rules! builders {
                     .stable()
                     .called_on_null(),
             )*
-            Function::scalar("row_to_json", &[RECORD], JSON, |args| Ok(convert(args)?.into())).stable(),
-            Function::scalar("array_to_json", &[ARRAY], JSON, |args| Ok(convert(args)?.into())).stable(),
+            Function::scalar("row_to_json", &[RECORD], JSON, |args| text_value(&convert(args)?, args.env)).stable(),
+            Function::scalar("array_to_json", &[ARRAY], JSON, |args| text_value(&convert(args)?, args.env)).stable(),
         ]
     };
 }
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = builders!("json" JSON "jsonb" JSONB);
 
-pub(super) fn finish(text: &str, ty: Type) -> Result<Datum> {
-    let value = from_text(text, ty)?;
+pub(super) fn finish(text: &str, ty: Type, env: &Environment) -> Result<Datum> {
+    let value = from_text(text, ty, env)?;
     match &value {
         Datum::Jsonb(json) => json.check_size()?,
         other => check_value_size(other.size_bytes())?,
@@ -50,54 +55,59 @@ pub(super) fn finish(text: &str, ty: Type) -> Result<Datum> {
     Ok(value)
 }
 
-fn from_text(text: &str, ty: Type) -> Result<Datum> {
-    Ok(if ty == Type::JSONB { Json::parse(text)?.into() } else { Datum::from(text) })
+fn from_text(text: &str, ty: Type, env: &Environment) -> Result<Datum> {
+    if ty == Type::JSONB { Json::parse_in(text, env).map(Datum::from) } else { text_value(text, env) }
 }
 
 /// Appends `text` as a JSON string.
-pub fn write_string(text: &str, out: &mut String) -> Result<()> {
+pub fn write_string(text: &str, out: &mut String, env: &dyn FormatContext) -> Result<()> {
     // Most strings have nothing to escape, and then need no copies. A table watch writes several for each row.
     if text.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\') {
-        return ["\"", text, "\""].into_iter().try_for_each(|part| append(out, part));
+        return ["\"", text, "\""].into_iter().try_for_each(|part| append(out, part, env));
     }
-    append(out, &Json::String(text.to_owned()).to_string())
+    write_json(&Json::String(text.to_owned()), out, env)
+}
+
+pub(super) fn write_json(json: &Json, out: &mut String, env: &dyn FormatContext) -> Result<()> {
+    push_display(out, json, env)?;
+    check_value_size(out.len())
 }
 
 /// Appends `value` as `to_json` returns it.
 pub fn write_value(value: &Datum, ty: Type, env: &dyn FormatContext, out: &mut String) -> Result<()> {
     use BaseType::{Date, Int2, Int4, Int8, Timestamp, Timestamptz};
     match value {
-        Datum::Null => append(out, "null"),
-        Datum::Bool(value) => append(out, if *value { "true" } else { "false" }),
-        Datum::Int(value) if matches!(ty.base, Int2 | Int4 | Int8) => append(out, &value.to_string()),
-        Datum::Float(number) if number.is_finite() => append(out, &to_text(value, ty, env)?),
-        Datum::Numeric(number) if number.is_finite() => append(out, &number.to_string()),
-        Datum::Text(text) if ty.base == BaseType::Json => append(out, text),
-        Datum::Jsonb(json) => append(out, &json.to_string()),
+        Datum::Null => append(out, "null", env),
+        Datum::Bool(value) => append(out, if *value { "true" } else { "false" }, env),
+        Datum::Int(value) if matches!(ty.base, Int2 | Int4 | Int8) => append(out, &value.to_string(), env),
+        Datum::Float(number) if number.is_finite() => append(out, &to_text(value, ty, env)?, env),
+        Datum::Numeric(number) if number.is_finite() => append(out, &number.to_string(), env),
+        Datum::Text(text) if ty.base == BaseType::Json => append(out, text, env),
+        Datum::Jsonb(json) => write_json(json, out, env),
         Datum::Array(array) => {
-            append(out, "[")?;
+            append(out, "[", env)?;
             for (position, element) in array.elements.iter().enumerate() {
-                append(out, if position == 0 { "" } else { "," })?;
+                append(out, if position == 0 { "" } else { "," }, env)?;
                 write_value(element, ty.element().unwrap_or(ty), env, out)?;
             }
-            append(out, "]")
+            append(out, "]", env)
         }
         Datum::Record(fields) => {
-            append(out, "{")?;
+            append(out, "{", env)?;
             for (position, field) in fields.iter().enumerate() {
-                append(out, if position == 0 { "" } else { "," })?;
-                write_string(&field.name, out)?;
-                append(out, ":")?;
+                append(out, if position == 0 { "" } else { "," }, env)?;
+                write_string(&field.name, out, env)?;
+                append(out, ":", env)?;
                 write_value(&field.value, field.ty, env, out)?;
             }
-            append(out, "}")
+            append(out, "}", env)
         }
         _ if matches!(ty.base, Date | Timestamp | Timestamptz) => {
             let mut text = String::new();
             datetime::write_iso(value, ty.base, env, &mut text)?;
-            write_string(&text, out)
+            write_string(&text, out, env)
         }
-        _ => write_string(&to_text(value, ty, env)?, out),
+        _ => write_string(&to_text(value, ty, env)?, out, env),
     }
 }
 
@@ -114,11 +124,11 @@ fn write_member(args: Args<'_>, position: usize, out: &mut String) -> Result<()>
     let mut key = String::new();
     write_argument(args, position, &mut key)?;
     if key.starts_with('"') {
-        append(out, &key)?
+        append(out, &key, args.env)?
     } else {
-        write_string(&key, out)?
+        write_string(&key, out, args.env)?
     }
-    append(out, " : ")?;
+    append(out, " : ", args.env)?;
     write_argument(args, position + 1, out)
 }
 
@@ -131,10 +141,11 @@ fn convert(args: Args<'_>) -> Result<String> {
 fn build_array(args: Args<'_>, ty: Type) -> Result<Datum> {
     let mut out = String::from("[");
     for position in 0..args.values.len() {
-        append(&mut out, if position == 0 { "" } else { ", " })?;
+        append(&mut out, if position == 0 { "" } else { ", " }, args.env)?;
         write_argument(args, position, &mut out)?;
     }
-    finish(&(out + "]"), ty)
+    append(&mut out, "]", args.env)?;
+    finish(&out, ty, args.env)
 }
 
 fn build_object(args: Args<'_>, ty: Type) -> Result<Datum> {
@@ -151,10 +162,11 @@ fn build_object(args: Args<'_>, ty: Type) -> Result<Datum> {
                     .with_hint("Object keys should be text."),
             });
         }
-        append(&mut out, if position == 0 { "" } else { ", " })?;
+        append(&mut out, if position == 0 { "" } else { ", " }, args.env)?;
         write_member(args, position, &mut out)?;
     }
-    finish(&(out + "}"), ty)
+    append(&mut out, "}", args.env)?;
+    finish(&out, ty, args.env)
 }
 
 /// Collects the elements of an array from rows with one argument, or the members of an object from rows with two.
@@ -184,21 +196,16 @@ impl Accumulator for Collector {
             [Datum::Null, _] => return Err(error!(INVALID_PARAMETER_VALUE, "field name must not be null")),
             _ => write_member(args, 0, &mut element)?,
         }
-        let length = self.content.len();
-        check_result_size(length + element.len())?;
-        if length > 64 << 10 && self.content.capacity() - length < element.len() {
-            // The capacity is charged, so doubling it would halve the largest result that fits in memory.
-            self.content.reserve_exact(length / 4 + element.len());
-        }
-        self.content.push_str(&element);
-        Ok(())
+        check_result_size(self.content.len() + element.len())?;
+        push_text(&mut self.content, &element, args.env)
     }
 
-    fn result(&self, _: &Environment) -> Result<Datum> {
+    fn result(&self, env: &Environment) -> Result<Datum> {
         if self.content.is_empty() {
             return Ok(Datum::Null);
         }
-        let value = from_text(&[self.opening, &self.content, self.closing].concat(), self.ty)?;
+        env.reserve_temporary(self.content.len())?;
+        let value = from_text(&[self.opening, &self.content, self.closing].concat(), self.ty, env)?;
         check_result_size(value.size_bytes())?;
         Ok(value)
     }

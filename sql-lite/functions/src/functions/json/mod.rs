@@ -9,7 +9,7 @@ mod view;
 use std::collections::HashSet;
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::{Datum, Field, Json, Type, check_value_size};
+use flotilla_sql_types::value::{Datum, Field, Json, Type, check_value_size, push_value};
 
 use self::view::{Kind, View, find_key};
 use super::declared::*;
@@ -20,18 +20,18 @@ use super::{Args, Function, RowSet};
 macro_rules! readers {
     ($($prefix:literal $ty:ident)*) => {
         &[$(
-            Function::scalar("->", &[$ty, TEXT], $ty, |args| extract(member(args)?, View::to_json)),
-            Function::scalar("->", &[$ty, INT4], $ty, |args| extract(element(args)?, View::to_json)),
-            Function::scalar("->>", &[$ty, TEXT], TEXT, |args| extract(member(args)?, View::to_text)),
-            Function::scalar("->>", &[$ty, INT4], TEXT, |args| extract(element(args)?, View::to_text)),
-            Function::scalar("#>", &[$ty, TEXT_ARRAY], $ty, |args| extract(follow(args)?, View::to_json)),
-            Function::scalar("#>>", &[$ty, TEXT_ARRAY], TEXT, |args| extract(follow(args)?, View::to_text)),
+            Function::scalar("->", &[$ty, TEXT], $ty, |args| extract(member(args)?, Type::$ty, args)),
+            Function::scalar("->", &[$ty, INT4], $ty, |args| extract(element(args)?, Type::$ty, args)),
+            Function::scalar("->>", &[$ty, TEXT], TEXT, |args| extract(member(args)?, Type::TEXT, args)),
+            Function::scalar("->>", &[$ty, INT4], TEXT, |args| extract(element(args)?, Type::TEXT, args)),
+            Function::scalar("#>", &[$ty, TEXT_ARRAY], $ty, |args| extract(follow(args)?, Type::$ty, args)),
+            Function::scalar("#>>", &[$ty, TEXT_ARRAY], TEXT, |args| extract(follow(args)?, Type::TEXT, args)),
             Function::scalar(concat!($prefix, "_extract_path"), &[$ty, TEXT], $ty, |args| {
-                extract(follow(args)?, View::to_json)
+                extract(follow(args)?, Type::$ty, args)
             })
             .variadic(),
             Function::scalar(concat!($prefix, "_extract_path_text"), &[$ty, TEXT], TEXT, |args| {
-                extract(follow(args)?, View::to_text)
+                extract(follow(args)?, Type::TEXT, args)
             })
             .variadic(),
             Function::scalar(concat!($prefix, "_typeof"), &[$ty], TEXT, type_name),
@@ -61,8 +61,8 @@ pub(super) const PREDICATES: &[Function] = &[
     Function::scalar("?&", &[JSONB, TEXT_ARRAY], BOOL, has_all_keys),
 ];
 
-fn extract<'a>(part: Option<View<'a>>, convert: fn(View<'a>) -> Result<Datum>) -> Result<Datum> {
-    part.map_or(Ok(Datum::Null), convert)
+fn extract(part: Option<View<'_>>, ty: Type, args: Args<'_>) -> Result<Datum> {
+    part.map_or(Ok(Datum::Null), |part| convert(part, ty, args))
 }
 
 fn member(args: Args<'_>) -> Result<Option<View<'_>>> {
@@ -122,13 +122,17 @@ fn array_length(args: Args<'_>) -> Result<Datum> {
 
 /// Collects the rows that the parts of one value turn into. Each row has a fixed overhead, so many small parts need
 /// much more memory than the value did.
-fn rows(rows: impl Iterator<Item = Result<Datum>>) -> Result<RowSet> {
-    let checked = rows.enumerate().map(|(count, row)| check_value_size(count * size_of::<Datum>()).and(row));
-    Ok(Box::new(checked.collect::<Result<Vec<_>>>()?.into_iter().map(Ok)))
+fn rows(rows: impl Iterator<Item = Result<Datum>>, args: Args<'_>) -> Result<RowSet> {
+    let mut list: Vec<Datum> = Vec::new();
+    for row in rows {
+        check_value_size(size_of_val(&list[..]))?;
+        push_value(&mut list, row?, args.env)?;
+    }
+    Ok(Box::new(list.into_iter().map(Ok)))
 }
 
-fn convert(part: View<'_>, ty: Type) -> Result<Datum> {
-    if ty == Type::TEXT { part.to_text() } else { part.to_json() }
+fn convert(part: View<'_>, ty: Type, args: Args<'_>) -> Result<Datum> {
+    if ty == Type::TEXT { part.to_text(args.env) } else { part.to_json() }
 }
 
 /// Returns the end of the name of a function whose values have type `ty`.
@@ -139,7 +143,7 @@ fn suffix(ty: Type) -> &'static str {
 fn object_keys(args: Args<'_>) -> Result<RowSet> {
     let view = View::of(&args[0])?;
     let actual = match view.kind() {
-        Kind::Object => return rows(view.members().map(|member| Ok(Datum::text(member?.0)))),
+        Kind::Object => return rows(view.members().map(|member| Ok(Datum::text(member?.0))), args),
         Kind::Array => "an array",
         _ => "a scalar",
     };
@@ -149,11 +153,14 @@ fn object_keys(args: Args<'_>) -> Result<RowSet> {
 fn each(args: Args<'_>, ty: Type) -> Result<RowSet> {
     let view = View::of(&args[0])?;
     match (view, view.kind()) {
-        (_, Kind::Object) => rows(view.members().map(|member| {
-            let (key, value) = member?;
-            let key = Field { name: "key".into(), ty: Type::TEXT, value: Datum::text(key) };
-            Ok(Datum::Record([key, Field { name: "value".into(), ty, value: convert(value, ty)? }].into()))
-        })),
+        (_, Kind::Object) => rows(
+            view.members().map(|member| {
+                let (key, value) = member?;
+                let key = Field { name: "key".into(), ty: Type::TEXT, value: Datum::text(key) };
+                Ok(Datum::Record([key, Field { name: "value".into(), ty, value: convert(value, ty, args)? }].into()))
+            }),
+            args,
+        ),
         (View::Binary(_), _) => {
             Err(error!(INVALID_PARAMETER_VALUE, "cannot call jsonb_each{} on a non-object", suffix(ty)))
         }
@@ -165,7 +172,7 @@ fn each(args: Args<'_>, ty: Type) -> Result<RowSet> {
 fn array_elements(args: Args<'_>, ty: Type) -> Result<RowSet> {
     let view = View::of(&args[0])?;
     let action = match (view, view.kind()) {
-        (_, Kind::Array) => return rows(view.elements().map(|element| convert(element, ty))),
+        (_, Kind::Array) => return rows(view.elements().map(|element| convert(element, ty, args)), args),
         (View::Binary(_), Kind::Object) => "extract elements from an object".to_owned(),
         (View::Binary(_), _) => "extract elements from a scalar".to_owned(),
         (_, Kind::Object) => format!("call json_array_elements{} on a non-array", suffix(ty)),

@@ -3,9 +3,9 @@
 //! The recursion here is bounded, because no `jsonb` value is nested more deeply than the parser allows.
 
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
-use flotilla_sql_types::value::{Datum, Json};
+use flotilla_sql_types::value::{Datum, FormatContext, Json, text_value};
 
-use super::build::write_string;
+use super::build::{write_json, write_string};
 use super::view::find_key;
 use super::{as_string, is_scalar, parse_index, strings};
 use crate::functions::declared::*;
@@ -182,28 +182,28 @@ fn without_nulls(json: &Json) -> Json {
 
 fn pretty(args: Args<'_>) -> Result<Datum> {
     let mut out = String::new();
-    write_indented(args[0].as_jsonb()?, "\n", &mut out)?;
-    Ok(out.into())
+    write_indented(args[0].as_jsonb()?, "\n", &mut out, args.env)?;
+    text_value(&out, args.env)
 }
 
 /// Writes each element or member on its own line. `line_break` includes the indentation of `json` itself.
-fn write_indented(json: &Json, line_break: &str, out: &mut String) -> Result<()> {
+fn write_indented(json: &Json, line_break: &str, out: &mut String, env: &dyn FormatContext) -> Result<()> {
     let (opening, children, closing): (_, Vec<_>, _) = match json {
         Json::Array(elements) => ("[", elements.iter().map(|element| (None, element)).collect(), "]"),
         Json::Object(members) => ("{", members.iter().map(|(key, value)| (Some(key), value)).collect(), "}"),
-        scalar => return append(out, &scalar.to_string()),
+        scalar => return write_json(scalar, out, env),
     };
     let inner_break = format!("{line_break}    ");
-    append(out, opening)?;
+    append(out, opening, env)?;
     for (position, (key, value)) in children.into_iter().enumerate() {
-        append(out, if position == 0 { "" } else { "," })?;
-        append(out, &inner_break)?;
+        append(out, if position == 0 { "" } else { "," }, env)?;
+        append(out, &inner_break, env)?;
         if let Some(key) = key {
-            write_string(key, out)?;
-            append(out, ": ")?;
+            write_string(key, out, env)?;
+            append(out, ": ", env)?;
         }
-        write_indented(value, &inner_break, out)?;
+        write_indented(value, &inner_break, out, env)?;
     }
-    append(out, line_break)?;
-    append(out, closing)
+    append(out, line_break, env)?;
+    append(out, closing, env)
 }

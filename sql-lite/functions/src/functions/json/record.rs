@@ -5,11 +5,11 @@
 //! [`SCALAR_MEMBER`] or [`ARRAY_MEMBER`], and casts the text to the column's type.
 
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{Datum, Field, Type, collect_row, from_text};
+use flotilla_sql_types::value::{Datum, Field, Type, check_row_size, from_text, push_value};
 
 use super::build::write_string;
 use super::rows;
-use super::view::{Kind, View};
+use super::view::{Kind, View, json_text};
 use crate::functions::declared::*;
 use crate::functions::limit::append;
 use crate::functions::{Args, Function, RowSet};
@@ -65,10 +65,13 @@ fn to_recordset(args: Args<'_>) -> Result<RowSet> {
     if view.kind() != Kind::Array {
         return Err(wrong_kind("to_recordset", args, view.kind()));
     }
-    rows(view.elements().map(|element| match element.kind() {
-        Kind::Object => Ok(record(element.to_json()?, ty)),
-        _ => Err(error!(INVALID_PARAMETER_VALUE, "argument of {ty}_to_recordset must be an array of objects")),
-    }))
+    rows(
+        view.elements().map(|element| match element.kind() {
+            Kind::Object => Ok(record(element.to_json()?, ty)),
+            _ => Err(error!(INVALID_PARAMETER_VALUE, "argument of {ty}_to_recordset must be an array of objects")),
+        }),
+        args,
+    )
 }
 
 fn member(args: Args<'_>) -> Result<Option<View<'_>>> {
@@ -77,29 +80,35 @@ fn member(args: Args<'_>) -> Result<Option<View<'_>>> {
 }
 
 /// Returns the text from which a value of the column's type is parsed.
-fn input_text(part: View<'_>, keeps_quotes: bool) -> Result<Datum> {
+fn input_text(part: View<'_>, keeps_quotes: bool, args: Args<'_>) -> Result<Datum> {
     match part {
-        _ if part.kind() != Kind::String || !keeps_quotes => part.to_text(),
+        _ if part.kind() != Kind::String || !keeps_quotes => part.to_text(args.env),
         View::Text(text) => Ok(text.into()),
-        View::Binary(json) => Ok(json.to_string().into()),
+        View::Binary(json) => json_text(json, args.env),
     }
 }
 
 fn scalar_member(args: Args<'_>) -> Result<Datum> {
-    member(args)?.map_or(Ok(Datum::Null), |part| input_text(part, args[2].is_true()))
+    member(args)?.map_or(Ok(Datum::Null), |part| input_text(part, args[2].is_true(), args))
 }
 
 fn array_member(args: Args<'_>) -> Result<Datum> {
     let Some(part) = member(args)? else { return Ok(Datum::Null) };
     match part.kind() {
         Kind::Null => Ok(Datum::Null),
-        Kind::String => from_text(part.to_text()?.as_str()?, Type::TEXT.array(), args.env),
+        Kind::String => from_text(part.to_text(args.env)?.as_str()?, Type::TEXT.array(), args.env),
         Kind::Array if part.element(0).is_some_and(|first| first.kind() == Kind::Array) => {
             Err(SqlError::unsupported("a multidimensional array"))
         }
         Kind::Array => {
-            let texts = part.elements().map(|element| input_text(element, args[2].is_true()));
-            collect_row(texts).map(Datum::array)
+            let (mut texts, mut bytes) = (Vec::new(), 0);
+            for element in part.elements() {
+                let text = input_text(element, args[2].is_true(), args)?;
+                bytes += text.work_steps();
+                check_row_size(bytes)?;
+                push_value(&mut texts, text, args.env)?;
+            }
+            Ok(Datum::array(texts))
         }
         _ => Err(error!(INVALID_TEXT_REPRESENTATION, "expected JSON array")
             .with_hint(format!("See the value of key \"{}\".", args[1].as_str()?))),
@@ -120,12 +129,17 @@ fn object(args: Args<'_>, ty: Type) -> Result<Datum> {
         if key.is_null() {
             return Err(error!(NULL_VALUE_NOT_ALLOWED, "null value not allowed for object key"));
         }
-        append(&mut out, if position == 0 { "" } else { ", " })?;
-        write_string(key.as_str()?, &mut out)?;
-        append(&mut out, " : ")?;
-        if value.is_null() { append(&mut out, "null") } else { write_string(value.as_str()?, &mut out) }?;
+        append(&mut out, if position == 0 { "" } else { ", " }, args.env)?;
+        write_string(key.as_str()?, &mut out, args.env)?;
+        append(&mut out, " : ", args.env)?;
+        if value.is_null() {
+            append(&mut out, "null", args.env)
+        } else {
+            write_string(value.as_str()?, &mut out, args.env)
+        }?;
     }
-    super::build::finish(&(out + "}"), ty)
+    append(&mut out, "}", args.env)?;
+    super::build::finish(&out, ty, args.env)
 }
 
 /// Removes the whitespace and the members that are null. Keeps the order of the keys and the spelling of numbers.
@@ -141,7 +155,7 @@ fn strip_nulls(args: Args<'_>) -> Result<Datum> {
             '"' => {
                 length = string_length(rest);
                 member_start = out.strip_suffix(',').unwrap_or(&out).len();
-                write_string(View::Text(&rest[..length]).to_text()?.as_str()?, &mut out)?;
+                write_string(View::Text(&rest[..length]).to_text(args.env)?.as_str()?, &mut out, args.env)?;
             }
             ':' if rest[1..].trim_ascii_start().starts_with("null") => {
                 out.truncate(member_start);

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::value::{Datum, Json};
+use flotilla_sql_types::value::{Datum, FormatContext, Json, push_display, text_value};
 
 /// A JSON value, or a part of one.
 #[derive(Clone, Copy)]
@@ -40,6 +40,12 @@ impl Kind {
 }
 
 type Parts<'a, T> = Box<dyn Iterator<Item = T> + 'a>;
+
+pub(super) fn json_text(json: &Json, env: &dyn FormatContext) -> Result<Datum> {
+    let mut text = String::new();
+    push_display(&mut text, json, env)?;
+    text_value(&text, env)
+}
 
 impl<'a> View<'a> {
     pub(super) fn of(value: &'a Datum) -> Result<Self> {
@@ -117,13 +123,13 @@ impl<'a> View<'a> {
     }
 
     /// Returns this part as `text`. A string loses its quotes, and JSON's null becomes NULL.
-    pub(super) fn to_text(self) -> Result<Datum> {
+    pub(super) fn to_text(self, env: &dyn FormatContext) -> Result<Datum> {
         Ok(match (self, self.kind()) {
             (_, Kind::Null) => Datum::Null,
             (Self::Text(text), Kind::String) => Datum::text(unquote(text.trim_ascii_start())?),
             (Self::Text(text), _) => text.into(),
             (Self::Binary(Json::String(text)), _) => text.as_str().into(),
-            (Self::Binary(json), _) => json.to_string().into(),
+            (Self::Binary(json), _) => json_text(json, env)?,
         })
     }
 }

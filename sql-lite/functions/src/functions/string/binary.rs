@@ -3,17 +3,17 @@
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{Datum, Type, check_value_size, decode_utf8, from_text, hex_digits};
+use flotilla_sql_types::value::{Datum, Type, decode_utf8, from_text, hex_digits, reserve_text, reserve_value};
 
 use super::{Side, bit_length, octet_length, overlay_bounds, substring_range};
 use crate::functions::aggregate::content;
 use crate::functions::declared::*;
 use crate::functions::digest::Hash;
-use crate::functions::limit::WorkLimit;
+use crate::functions::limit::{WorkLimit, checked};
 use crate::functions::{Args, Function};
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = &[
-    Function::scalar("||", &[BYTEA, BYTEA], BYTEA, |args| join(&[args[0].as_bytes()?, args[1].as_bytes()?])),
+    Function::scalar("||", &[BYTEA, BYTEA], BYTEA, |args| join(&[args[0].as_bytes()?, args[1].as_bytes()?], args)),
     Function::scalar("length", &[BYTEA], INT4, octet_length),
     Function::scalar("octet_length", &[BYTEA], INT4, octet_length),
     Function::scalar("bit_length", &[BYTEA], INT4, bit_length),
@@ -41,8 +41,8 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("convert_from", &[BYTEA, NAME], TEXT, convert_from).stable(),
 ];
 
-fn join(parts: &[&[u8]]) -> Result<Datum> {
-    check_value_size(parts.iter().map(|part| part.len()).sum())?;
+fn join(parts: &[&[u8]], args: Args<'_>) -> Result<Datum> {
+    reserve_value(parts.iter().map(|part| part.len()).sum(), args.env)?;
     Ok(Datum::Bytes(parts.concat().into()))
 }
 
@@ -69,7 +69,7 @@ fn position(args: Args<'_>) -> Result<Datum> {
 fn overlay(args: Args<'_>) -> Result<Datum> {
     let (bytes, inserted) = (args[0].as_bytes()?, args[1].as_bytes()?);
     let (prefix, suffix) = overlay_bounds(args, inserted.len() as i64)?;
-    join(&[&bytes[..prefix.min(bytes.len())], inserted, &bytes[suffix.min(bytes.len())..]])
+    join(&[&bytes[..prefix.min(bytes.len())], inserted, &bytes[suffix.min(bytes.len())..]], args)
 }
 
 fn trim(args: Args<'_>, sides: &[Side]) -> Result<Datum> {
@@ -108,32 +108,35 @@ fn sha(args: Args<'_>, hash: Hash) -> Result<Datum> {
 
 fn encode(args: Args<'_>) -> Result<Datum> {
     let (bytes, format) = (args[0].as_bytes()?, args[1].as_str()?);
-    let text = match format.to_ascii_lowercase().as_str() {
-        "hex" => hex_digits(bytes).collect::<String>(),
-        "base64" => base64_lines(bytes),
-        "escape" => escape(bytes),
+    let mut text = String::new();
+    match format.to_ascii_lowercase().as_str() {
+        "hex" => {
+            reserve_text(&mut text, 2 * bytes.len(), args.env)?;
+            text.extend(hex_digits(bytes));
+        }
+        "base64" => base64_lines(bytes, &mut text, args)?,
+        "escape" => escape(bytes, &mut text, args)?,
         _ => return Err(unrecognized_encoding(format)),
-    };
-    check_value_size(text.len())?;
-    Ok(text.into())
+    }
+    checked(&text, args.env)
 }
 
 /// Encodes as in MIME: a line break follows every 76 characters.
-fn base64_lines(bytes: &[u8]) -> String {
+fn base64_lines(bytes: &[u8], out: &mut String, args: Args<'_>) -> Result<()> {
     const LINE_BYTES: usize = 57;
-    let mut out = String::new();
     for line in bytes.chunks(LINE_BYTES) {
-        STANDARD.encode_string(line, &mut out);
+        reserve_text(out, 2 * LINE_BYTES, args.env)?;
+        STANDARD.encode_string(line, out);
         if line.len() == LINE_BYTES {
             out.push('\n');
         }
     }
-    out
+    Ok(())
 }
 
-fn escape(bytes: &[u8]) -> String {
-    let mut out = String::new();
+fn escape(bytes: &[u8], out: &mut String, args: Args<'_>) -> Result<()> {
     for byte in bytes {
+        reserve_text(out, 4, args.env)?;
         match byte {
             b'\\' => out.push_str(r"\\"),
             0 | 128.. => {
@@ -142,7 +145,7 @@ fn escape(bytes: &[u8]) -> String {
             _ => out.push(char::from(*byte)),
         }
     }
-    out
+    Ok(())
 }
 
 fn decode(args: Args<'_>) -> Result<Datum> {

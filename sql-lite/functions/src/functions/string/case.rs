@@ -3,15 +3,16 @@
 use std::borrow::Cow;
 
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::value::{Datum, check_value_size};
+use flotilla_sql_types::value::Datum;
 
 use super::unicode::{self, Class};
 use crate::context::Environment;
 use crate::functions::declared::TEXT;
+use crate::functions::limit::checked;
 use crate::functions::{Args, Function};
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = &[
-    Function::scalar("lower", &[TEXT], TEXT, |args| checked(&lowercase(args[0].as_str()?, args.env))),
+    Function::scalar("lower", &[TEXT], TEXT, |args| checked(&lowercase(args[0].as_str()?, args.env), args.env)),
     Function::scalar("upper", &[TEXT], TEXT, upper),
     Function::scalar("initcap", &[TEXT], TEXT, |args| initcap(args, |_| true)),
     Function::scalar("lower", &[TEXT], TEXT, |args| Ok(args[0].as_str()?.to_ascii_lowercase().into())).for_ascii(),
@@ -21,11 +22,6 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
 
 /// The work of looking up the characters of a text, in steps for each byte.
 const LOOKUP_STEPS: usize = 4;
-
-/// Some letters take more bytes in their other case.
-fn checked(text: &str) -> Result<Datum> {
-    check_value_size(text.len()).map(|()| text.into())
-}
 
 fn convert(text: &str, map: impl FnMut(char) -> char, env: &Environment) -> String {
     env.work.add(LOOKUP_STEPS * text.len());
@@ -42,7 +38,10 @@ pub(super) fn lowercase<'a>(text: &'a str, env: &Environment) -> Cow<'a, str> {
 
 fn upper(args: Args<'_>) -> Result<Datum> {
     let text = args[0].as_str()?;
-    checked(&if text.is_ascii() { text.to_ascii_uppercase() } else { convert(text, unicode::upper, args.env) })
+    checked(
+        &if text.is_ascii() { text.to_ascii_uppercase() } else { convert(text, unicode::upper, args.env) },
+        args.env,
+    )
 }
 
 /// Capitalizes each word. Only the characters that satisfy `is_known` can belong to a word or have a case.
@@ -56,5 +55,5 @@ fn initcap(args: Args<'_>, is_known: fn(char) -> bool) -> Result<Datum> {
             false => unicode::upper(c),
         }
     };
-    checked(&convert(args[0].as_str()?, capitalize, args.env))
+    checked(&convert(args[0].as_str()?, capitalize, args.env), args.env)
 }

@@ -1,27 +1,23 @@
 //! Functions that write values of any type into a string: `concat`, `format` and the quoting functions.
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{quote_identifier, quote_literal};
-use flotilla_sql_types::value::{Datum, Type, cast, check_value_size, from_text, to_text};
+use flotilla_sql_types::schema::quote_identifier;
+use flotilla_sql_types::value::{Datum, FormatContext, Type, cast, check_value_size, from_text, reserve_text, to_text};
 
 use crate::functions::declared::*;
-use crate::functions::limit::{WorkLimit, append};
+use crate::functions::limit::{WorkLimit, append, checked};
 use crate::functions::{Args, Function};
 
 pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     Function::scalar("concat", &[ANY, ANY], TEXT, |args| concat(args, 0, "")).variadic().stable().called_on_null(),
     Function::scalar("concat_ws", &[TEXT, ANY, ANY], TEXT, concat_with_separator).variadic().stable().called_on_null(),
     Function::scalar("format", &[TEXT, ANY], TEXT, format).variadic().stable().called_on_null(),
-    Function::scalar("quote_ident", &[TEXT], TEXT, |args| checked(&quote_identifier(args[0].as_str()?))),
+    Function::scalar("quote_ident", &[TEXT], TEXT, |args| checked(&identifier(args[0].as_str()?, args)?, args.env)),
     Function::scalar("quote_literal", &[TEXT], TEXT, quote_nullable),
     Function::scalar("quote_literal", &[ANY], TEXT, quote_nullable).stable(),
     Function::scalar("quote_nullable", &[TEXT], TEXT, quote_nullable).called_on_null(),
     Function::scalar("quote_nullable", &[ANY], TEXT, quote_nullable).stable().called_on_null(),
 ];
-
-fn checked(text: &str) -> Result<Datum> {
-    check_value_size(text.len()).map(|()| text.into())
-}
 
 /// Returns the output format of an argument, or `None` for NULL.
 fn output(args: Args<'_>, position: usize) -> Result<Option<String>> {
@@ -31,10 +27,10 @@ fn output(args: Args<'_>, position: usize) -> Result<Option<String>> {
 fn concat(args: Args<'_>, first: usize, separator: &str) -> Result<Datum> {
     let mut out = String::new();
     for (count, text) in (first..args.values.len()).filter_map(|at| output(args, at).transpose()).enumerate() {
-        append(&mut out, if count == 0 { "" } else { separator })?;
-        append(&mut out, &text?)?;
+        append(&mut out, if count == 0 { "" } else { separator }, args.env)?;
+        append(&mut out, &text?, args.env)?;
     }
-    Ok(out.into())
+    checked(&out, args.env)
 }
 
 fn concat_with_separator(args: Args<'_>) -> Result<Datum> {
@@ -42,17 +38,30 @@ fn concat_with_separator(args: Args<'_>) -> Result<Datum> {
 }
 
 /// Returns a constant that means the same with either value of `standard_conforming_strings`.
-fn literal(text: Option<&str>) -> String {
-    match text {
-        None => "NULL".to_owned(),
-        Some(text) if text.contains('\\') => format!("E{}", quote_literal(&text.replace('\\', r"\\"))),
-        Some(text) => quote_literal(text),
+fn literal(text: Option<&str>, args: Args<'_>) -> Result<String> {
+    let Some(text) = text else { return Ok("NULL".to_owned()) };
+    let (mut out, escapes) = (String::new(), text.bytes().filter(|byte| matches!(byte, b'\'' | b'\\')).count());
+    reserve_text(&mut out, text.len() + escapes + "E''".len(), args.env)?;
+    out.push_str(if text.contains('\\') { "E'" } else { "'" });
+    for c in text.chars() {
+        if matches!(c, '\'' | '\\') {
+            out.push(c);
+        }
+        out.push(c);
     }
+    out.push('\'');
+    Ok(out)
+}
+
+fn identifier(name: &str, args: Args<'_>) -> Result<String> {
+    // Quoting copies the name once to double its quotes, and once more to enclose it.
+    args.env.reserve_temporary(2 * (name.len() + name.matches('"').count()))?;
+    Ok(quote_identifier(name).into_owned())
 }
 
 fn quote_nullable(args: Args<'_>) -> Result<Datum> {
     let text = cast(args[0].clone(), args.types[0], Type::TEXT, true, args.env)?;
-    checked(&literal((!text.is_null()).then(|| text.as_str()).transpose()?))
+    checked(&literal((!text.is_null()).then(|| text.as_str()).transpose()?, args)?, args.env)
 }
 
 fn format(args: Args<'_>) -> Result<Datum> {
@@ -63,11 +72,11 @@ fn format(args: Args<'_>) -> Result<Datum> {
     let mut formatter = Formatter { args, limit, rest: args[0].as_str()?, next_argument: 1, out: String::new() };
     while let Some((plain, rest)) = formatter.rest.split_once('%') {
         formatter.rest = rest;
-        append(&mut formatter.out, plain)?;
+        append(&mut formatter.out, plain, args.env)?;
         formatter.specifier()?;
     }
-    append(&mut formatter.out, formatter.rest)?;
-    Ok(formatter.out.into())
+    append(&mut formatter.out, formatter.rest, args.env)?;
+    checked(&formatter.out, args.env)
 }
 
 /// Expands specifiers of the form `%[position$][-][width]type` (PostgreSQL manual, section 9.4.1).
@@ -85,7 +94,7 @@ impl Formatter<'_> {
     /// Expands the specifier whose `%` has just been read.
     fn specifier(&mut self) -> Result<()> {
         if self.skip('%') {
-            return append(&mut self.out, "%");
+            return append(&mut self.out, "%", self.args.env);
         }
         let position = self.position()?;
         let mut is_left_aligned = false;
@@ -96,9 +105,10 @@ impl Formatter<'_> {
         let text = self.convert(position)?;
         let padding = (width.unsigned_abs() as usize).saturating_sub(text.chars().count());
         check_value_size(padding)?;
+        self.args.env.reserve_temporary(padding)?;
         let padding = " ".repeat(padding);
         let parts = if is_left_aligned || width < 0 { [text, padding] } else { [padding, text] };
-        parts.iter().try_for_each(|part| append(&mut self.out, part))
+        parts.iter().try_for_each(|part| append(&mut self.out, part, self.args.env))
     }
 
     fn skip(&mut self, expected: char) -> bool {
@@ -152,11 +162,11 @@ impl Formatter<'_> {
         if self.skip('s') {
             Ok(self.argument(position)?.unwrap_or_default())
         } else if self.skip('L') {
-            Ok(literal(self.argument(position)?.as_deref()))
+            literal(self.argument(position)?.as_deref(), self.args)
         } else if self.skip('I') {
             let name = self.argument(position)?;
-            name.map(|name| quote_identifier(&name).into_owned())
-                .ok_or_else(|| error!(NULL_VALUE_NOT_ALLOWED, "null values cannot be formatted as an SQL identifier"))
+            name.map(|name| identifier(&name, self.args))
+                .ok_or_else(|| error!(NULL_VALUE_NOT_ALLOWED, "null values cannot be formatted as an SQL identifier"))?
         } else {
             let error = match self.rest.chars().next() {
                 Some(c) => error!(INVALID_PARAMETER_VALUE, "unrecognized format() type specifier \"{c}\""),

@@ -4,13 +4,13 @@
 //! to `like_escape`.
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::{Datum, check_value_size};
+use flotilla_sql_types::value::{Datum, reserve_text};
 
 use super::case::lowercase;
 use crate::context::Environment;
 use crate::functions::aggregate::content;
 use crate::functions::declared::*;
-use crate::functions::limit::WorkLimit;
+use crate::functions::limit::{WorkLimit, checked};
 use crate::functions::{Args, Function};
 
 macro_rules! operators {
@@ -118,14 +118,14 @@ fn like_escape(args: Args<'_>) -> Result<Datum> {
     let escape = escape_character(args[1].as_str()?)?;
     let (mut out, mut characters) = (String::new(), args[0].as_str()?.chars());
     while let Some(c) = characters.next() {
+        reserve_text(&mut out, 2 * size_of::<char>(), args.env)?;
         match c {
             _ if Some(c) == escape => out.extend(std::iter::once('\\').chain(characters.next())),
             '\\' => out.push_str(r"\\"),
             _ => out.push(c),
         }
     }
-    check_value_size(out.len())?;
-    Ok(out.into())
+    checked(&out, args.env)
 }
 
 #[cfg(test)]

@@ -15,15 +15,15 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{BaseType, Datum, Type, cast, check_value_size};
+use flotilla_sql_types::value::{BaseType, Datum, Type, cast, check_value_size, reserve_text, reserve_value};
 
 use super::aggregate::content;
 use super::declared::*;
-use super::limit::{append, collect_values};
+use super::limit::{append, checked, collect_values};
 use super::{Args, Function, RowSet};
 
 pub(super) const FUNCTIONS: &[Function] = &[
-    Function::scalar("||", &[TEXT, TEXT], TEXT, |args| join(&[args[0].as_str()?, args[1].as_str()?])),
+    Function::scalar("||", &[TEXT, TEXT], TEXT, |args| join(&[args[0].as_str()?, args[1].as_str()?], args)),
     Function::scalar("||", &[TEXT, NON_ARRAY], TEXT, concatenate_casts).stable(),
     Function::scalar("||", &[NON_ARRAY, TEXT], TEXT, concatenate_casts).stable(),
     Function::scalar("length", &[TEXT], INT4, length),
@@ -97,15 +97,15 @@ fn split_at_char(text: &str, count: usize) -> (&str, &str) {
     text.split_at(text.char_indices().nth(count).map_or(text.len(), |(offset, _)| offset))
 }
 
-fn join(parts: &[&str]) -> Result<Datum> {
-    check_value_size(parts.iter().map(|part| part.len()).sum())?;
+fn join(parts: &[&str], args: Args<'_>) -> Result<Datum> {
+    reserve_value(parts.iter().map(|part| part.len()).sum(), args.env)?;
     Ok(parts.concat().into())
 }
 
 /// Concatenates the casts to text, which differ from the output format: `true` instead of `t`.
 fn concatenate_casts(args: Args<'_>) -> Result<Datum> {
     let text = |position: usize| cast(args[position].clone(), args.types[position], Type::TEXT, true, args.env);
-    join(&[text(0)?.as_str()?, text(1)?.as_str()?])
+    join(&[text(0)?.as_str()?, text(1)?.as_str()?], args)
 }
 
 fn length(args: Args<'_>) -> Result<Datum> {
@@ -158,7 +158,7 @@ fn overlay_bounds(args: Args<'_>, default_count: i64) -> Result<(usize, usize)> 
 fn overlay(args: Args<'_>) -> Result<Datum> {
     let (text, inserted) = (args[0].as_str()?, args[1].as_str()?);
     let (prefix, suffix) = overlay_bounds(args, char_count(inserted))?;
-    join(&[split_at_char(text, prefix).0, inserted, split_at_char(text, suffix).1])
+    join(&[split_at_char(text, prefix).0, inserted, split_at_char(text, suffix).1], args)
 }
 
 /// Accounts for a function that looks up each character of its arguments in a hash table.
@@ -180,11 +180,15 @@ fn pad(args: Args<'_>, side: Side) -> Result<Datum> {
     let width = clamp(args[1].as_int()?);
     check_value_size(width)?;
     let (text, _) = split_at_char(args[0].as_str()?, width);
-    let padding: String = text_or(args, 2, " ")?.chars().cycle().take(width - text.chars().count()).collect();
-    match side {
-        Side::Left => join(&[&padding, text]),
-        Side::Right => join(&[text, &padding]),
-    }
+    let (fill, missing) = (text_or(args, 2, " ")?, width - text.chars().count());
+    let fill_length = fill.chars().count().max(1);
+    let (copies, (rest, _)) = (missing / fill_length, split_at_char(fill, missing % fill_length));
+    reserve_value(text.len() + copies * fill.len() + rest.len(), args.env)?;
+    let padded = match side {
+        Side::Left => [fill.repeat(copies).as_str(), rest, text].concat(),
+        Side::Right => [text, fill.repeat(copies).as_str(), rest].concat(),
+    };
+    Ok(padded.into())
 }
 
 fn left(args: Args<'_>) -> Result<Datum> {
@@ -210,11 +214,11 @@ fn replace(args: Args<'_>) -> Result<Datum> {
     let mut out = String::new();
     for (position, field) in fields(args[0].as_str()?, args[1].as_str()?).enumerate() {
         if position > 0 {
-            append(&mut out, args[2].as_str()?)?;
+            append(&mut out, args[2].as_str()?, args.env)?;
         }
-        append(&mut out, field)?;
+        append(&mut out, field, args.env)?;
     }
-    Ok(out.into())
+    checked(&out, args.env)
 }
 
 fn translate(args: Args<'_>) -> Result<Datum> {
@@ -223,14 +227,17 @@ fn translate(args: Args<'_>) -> Result<Datum> {
     for source in args[1].as_str()?.chars() {
         replacements.entry(source).or_insert(targets.next());
     }
-    let out: String = args[0].as_str()?.chars().filter_map(|c| *replacements.get(&c).unwrap_or(&Some(c))).collect();
-    check_value_size(out.len())?;
-    Ok(out.into())
+    let mut out = String::new();
+    for c in args[0].as_str()?.chars().filter_map(|c| *replacements.get(&c).unwrap_or(&Some(c))) {
+        reserve_text(&mut out, c.len_utf8(), args.env)?;
+        out.push(c);
+    }
+    checked(&out, args.env)
 }
 
 fn repeat(args: Args<'_>) -> Result<Datum> {
     let (text, count) = (args[0].as_str()?, clamp(args[1].as_int()?));
-    check_value_size(text.len().saturating_mul(count))?;
+    reserve_value(text.len().saturating_mul(count), args.env)?;
     Ok(text.repeat(count).into())
 }
 
@@ -266,8 +273,8 @@ fn split(args: Args<'_>) -> Result<Vec<Datum>> {
     let field = |text: &str| if Some(text) == null_text { Datum::Null } else { text.into() };
     match if args[0].is_null() { "" } else { args[0].as_str()? } {
         "" => Ok(Vec::new()),
-        text if args[1].is_null() => collect_values(text.split_inclusive(|_| true).map(field)),
-        text => collect_values(fields(text, args[1].as_str()?).map(field)),
+        text if args[1].is_null() => collect_values(text.split_inclusive(|_| true).map(field), args.env),
+        text => collect_values(fields(text, args[1].as_str()?).map(field), args.env),
     }
 }
 

@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{Datum, check_value_size};
+use flotilla_sql_types::value::{Datum, check_value_size, push_value, reserve_items, reserve_text};
 
 use super::like::escape_character;
 use super::regex::{Flags, Search};
 use super::{char_count, clamp, text_or};
 use crate::functions::declared::*;
-use crate::functions::limit::{WorkLimit, append, collect_values};
+use crate::functions::limit::{WorkLimit, append, checked, collect_values};
 use crate::functions::{Args, Function, RowSet};
 
 /// Lists each function with its variant for the collation "C". The body gets the default flags of the variant.
@@ -130,10 +130,10 @@ fn nth_group(search: &mut Search<'_>, count: usize, group: usize) -> Result<Opti
 }
 
 /// Returns an array with the text of each group of the next match, or with the match if the pattern has no groups.
-fn next_groups(search: &mut Search<'_>, text: &str) -> Result<Option<Datum>> {
+fn next_groups(search: &mut Search<'_>, text: &str, args: Args<'_>) -> Result<Option<Datum>> {
     let Some(found) = search.next_match()? else { return Ok(None) };
     let groups = search.groups(found)?.into_iter().skip(usize::from(search.group_count() > 0));
-    Ok(Some(Datum::array(collect_values(groups.map(|group| group.map(|span| &text[span]).into()))?)))
+    Ok(Some(Datum::array(collect_values(groups.map(|group| group.map(|span| &text[span]).into()), args.env)?)))
 }
 
 fn regexp_like(args: Args<'_>, base: Flags) -> Result<Datum> {
@@ -172,18 +172,18 @@ fn regexp_substr(args: Args<'_>, base: Flags) -> Result<Datum> {
 }
 
 fn regexp_match(args: Args<'_>, base: Flags) -> Result<Datum> {
-    next_groups(&mut search_of("regexp_match", args, base, 2)?, args[0].as_str()?).map(Datum::from)
+    next_groups(&mut search_of("regexp_match", args, base, 2)?, args[0].as_str()?, args).map(Datum::from)
 }
 
 fn regexp_matches(args: Args<'_>, base: Flags) -> Result<RowSet> {
     let flags = base.with(text_or(args, 2, "")?)?;
     let (mut search, mut rows, mut bytes) = (search(args, flags)?, Vec::new(), 0);
     while (flags.is_global || rows.is_empty())
-        && let Some(row) = next_groups(&mut search, args[0].as_str()?)?
+        && let Some(row) = next_groups(&mut search, args[0].as_str()?, args)?
     {
         bytes += row.size_bytes();
         check_value_size(bytes)?;
-        rows.push(row);
+        push_value(&mut rows, row, args.env)?;
     }
     Ok(Box::new(rows.into_iter().map(Ok)))
 }
@@ -209,7 +209,7 @@ fn replace(args: Args<'_>, mut search: Search<'_>, count: usize) -> Result<Datum
     let (mut out, mut copied) = (String::new(), 0);
     let mut limit = WorkLimit::new("regexp_replace", args.env);
     while let Some(found) = nth_match(&mut search, count)? {
-        append(&mut out, &text[copied..found.start])?;
+        append(&mut out, &text[copied..found.start], args.env)?;
         copied = found.end;
         let groups = if uses_groups { &search.groups(found)?[..] } else { &[Some(found)] };
         let group = |number: u8| groups.get(usize::from(number)).cloned().flatten().map_or("", |span| &text[span]);
@@ -218,8 +218,8 @@ fn replace(args: Args<'_>, mut search: Search<'_>, count: usize) -> Result<Datum
             break;
         }
     }
-    append(&mut out, &text[copied..])?;
-    Ok(out.into())
+    append(&mut out, &text[copied..], args.env)?;
+    checked(&out, args.env)
 }
 
 /// Appends `template`, in which `\1` to `\9` stand for the groups and `\&` for the whole match.
@@ -238,10 +238,10 @@ fn expand<'a>(
             Some(b'\\') => ("\\", &rest[1..]),
             _ => ("\\", rest),
         };
-        append(out, plain)?;
-        append(out, expansion)?;
+        append(out, plain, limit.env)?;
+        append(out, expansion, limit.env)?;
     }
-    append(out, template)
+    append(out, template, limit.env)
 }
 
 /// Splits at the matches, except for empty ones at either end of the string or directly after another match.
@@ -250,11 +250,12 @@ fn split(function: &str, args: Args<'_>, base: Flags) -> Result<Vec<Datum>> {
     let mut search = search_of(function, args, base, 2)?;
     while let Some(found) = search.next_match()? {
         if found.end > start && found.start < text.len() {
+            reserve_items(&mut fields, 1, args.env)?;
             fields.push(&text[std::mem::replace(&mut start, found.end)..found.start]);
             check_value_size(fields.len() * size_of::<Datum>())?;
         }
     }
-    collect_values(fields.into_iter().chain([&text[start..]]).map(Datum::from))
+    collect_values(fields.into_iter().chain([&text[start..]]).map(Datum::from), args.env)
 }
 
 fn split_to_array(args: Args<'_>, base: Flags) -> Result<Datum> {
@@ -276,22 +277,23 @@ fn substring(args: Args<'_>, pattern: &str, flags: Flags) -> Result<Datum> {
 }
 
 fn similar_substring(args: Args<'_>, base: Flags) -> Result<Datum> {
-    substring(args, &similar_to_regex(args[1].as_str()?, args[2].as_str()?)?, base)
+    substring(args, &similar_to_regex(args[1].as_str()?, args[2].as_str()?, args)?, base)
 }
 
 fn similar_to_escape(args: Args<'_>) -> Result<Datum> {
-    Ok(similar_to_regex(args[0].as_str()?, text_or(args, 1, "\\")?)?.into())
+    checked(&similar_to_regex(args[0].as_str()?, text_or(args, 1, "\\")?, args)?, args.env)
 }
 
 /// Converts a pattern of `SIMILAR TO`. An escaped double quote starts or ends the only capturing group. The part before
 /// that group matches as little as possible, and the group as much as possible.
-fn similar_to_regex(pattern: &str, escape: &str) -> Result<String> {
+fn similar_to_regex(pattern: &str, escape: &str, args: Args<'_>) -> Result<String> {
     let escape = escape_character(escape)?;
     let (mut out, mut characters) = (String::from("^(?:"), pattern.chars());
     let (mut separators, mut open_brackets) = (0, 0_usize);
     // The length of `out` after the outermost `[`. A `]` there or after a `^` is a member of the set.
     let mut set_start = 0;
     while let Some(c) = characters.next() {
+        reserve_text(&mut out, "){1,1}(?:".len(), args.env)?;
         match c {
             _ if Some(c) == escape => match characters.next() {
                 Some('"') if open_brackets == 0 => {
@@ -318,7 +320,7 @@ fn similar_to_regex(pattern: &str, escape: &str) -> Result<String> {
             _ => out.push(c),
         }
     }
-    append(&mut out, ")$")?;
+    append(&mut out, ")$", args.env)?;
     Ok(out)
 }
 

@@ -18,17 +18,26 @@ pub(super) struct Text {
     pub(super) indent: usize,
     /// The margin of a line break that precedes the next text, unless that starts a line itself.
     pending_margin: Option<usize>,
+    bytes: usize,
     bytes_max: usize,
     memory: Reservation,
 }
 
 impl Text {
     pub(super) fn new(bytes_max: usize, env: &Environment) -> Self {
-        Self { fragments: Vec::new(), indent: 0, pending_margin: None, bytes_max, memory: env.memory.reserve() }
+        Self {
+            fragments: Vec::new(),
+            indent: 0,
+            pending_margin: None,
+            bytes: 0,
+            bytes_max,
+            memory: env.memory.reserve(),
+        }
     }
 
     fn grow(&mut self, bytes: usize) -> Result<()> {
-        if self.memory.bytes() + bytes > self.bytes_max {
+        self.bytes += bytes;
+        if self.bytes > self.bytes_max {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the definition is longer than {} bytes", self.bytes_max));
         }
         self.memory.grow(bytes)
@@ -54,6 +63,8 @@ impl Text {
             Fragment::Objects { ids, .. } => 1 + size_of_val(ids.as_slice()),
             _ => 1,
         })?;
+        // The text that follows needs a fragment too.
+        self.memory.grow(2 * size_of::<Fragment>())?;
         self.fragments.push(fragment);
         Ok(())
     }

@@ -122,7 +122,7 @@ impl Binder<'_> {
         let known = locals.iter().find(|(value, _)| *value == expr).map(|(_, var)| *var);
         let var = known.unwrap_or_else(|| self.vars.add_for("value", &expr));
         if known.is_none() && locals.len() < LOCALS_MAX && is_repeatable(&expr) {
-            locals.push((expr.clone(), var));
+            locals.extend(expr.try_clone(self.env).ok().map(|copy| (copy, var)));
         }
         lets.0.push((var, expr));
         self.vars.expr(var)

@@ -156,7 +156,9 @@ impl Binder<'_> {
         let size = crate::plan::Node::Expr(&record).descendants().count();
         self.limits.add_columns(fields.len().saturating_mul(size))?;
         let fields = fields.iter().enumerate();
-        Ok(fields.map(|(position, (name, ty))| (name.clone(), field(record.clone(), position, *ty))).collect())
+        fields
+            .map(|(position, (name, ty))| Ok((name.clone(), field(record.try_clone(self.env)?, position, *ty))))
+            .collect()
     }
 
     /// Binds the entries of a row constructor or of `VALUES`, which may still be unknown.

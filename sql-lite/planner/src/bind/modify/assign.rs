@@ -120,7 +120,7 @@ impl Binder<'_> {
     }
 
     pub(super) fn default_value(&mut self, target: &TargetTable<'_>, position: usize) -> Result<Expr> {
-        let mut expr = target.bound.defaults[position].clone();
+        let mut expr = target.bound.defaults[position].try_clone(self.env)?;
         self.adopt(&mut expr, &mut BTreeMap::new())?;
         Ok(expr)
     }

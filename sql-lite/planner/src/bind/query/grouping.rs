@@ -70,7 +70,7 @@ impl Binder<'_> {
         if node.over.is_some() {
             return Err(error!(FEATURE_NOT_SUPPORTED, "OVER is not supported for ordered-set aggregate {name}"));
         }
-        let order_by = vec![(key.clone(), *direction)];
+        let order_by = vec![(key.try_clone(self.env)?, *direction)];
         self.add_aggregate(call, ty, order_by, node)
     }
 
@@ -133,13 +133,13 @@ impl Binder<'_> {
         let (mut keys, mut sources, mut shared, mut copies) = (Vec::new(), Vec::new(), Vec::new(), BTreeMap::new());
         for (key, position) in clause.keys.iter().enumerate() {
             let Target { name, expr, .. } = &mut targets[*position];
-            let source = projection.var_for(name, expr.clone(), &mut self.vars);
+            let source = projection.var_for(name, expr.try_clone(self.env)?, &mut self.vars);
             let is_shared = clause.sets.iter().all(|set| set.contains(&key));
             let var = if is_shared { source } else { self.vars.add_for(name, expr) };
             copies.entry(source).or_insert(var);
             shared.extend(is_shared.then_some(var));
             sources.push(source);
-            keys.push((var, expr.clone()));
+            keys.push((var, expr.try_clone(self.env)?));
             if number.is_some() {
                 expr.kind = ExprKind::Var(var);
             }
@@ -186,10 +186,11 @@ impl Binder<'_> {
                 }
                 // The value is computed once, and only for the rows that the filter accepts.
                 if let Some(filter) = filter.clone().filter(|_| !matches!(key.kind, ExprKind::Var(_))) {
-                    let (branches, null) = (vec![(filter, key.clone())], Expr::constant(Datum::Null, key.ty));
+                    let (branches, null) =
+                        (vec![(filter, key.try_clone(self.env)?)], Expr::constant(Datum::Null, key.ty));
                     key.kind = ExprKind::Case { branches, otherwise: Box::new(null) };
                 }
-                key.kind = ExprKind::Var(projection.var_for("key", key.clone(), &mut self.vars));
+                key.kind = ExprKind::Var(projection.var_for("key", key.try_clone(self.env)?, &mut self.vars));
                 sorted.clone_from(key);
             }
             let sort_key =

@@ -135,8 +135,10 @@ impl Binder<'_> {
             let position = self.named_window(&node.refname)?;
             let base = &self.scope.current().deferred.windows[position].definition;
             check_inheritance(node, base)?;
-            partition_by = base.partition_by.clone();
-            order_by.extend(base.order_by.iter().cloned());
+            partition_by = base.partition_by.iter().map(|key| key.try_clone(self.env)).collect::<Result<_>>()?;
+            for (key, direction) in &base.order_by {
+                order_by.push((key.try_clone(self.env)?, *direction));
+            }
             let keys = partition_by.iter().chain(order_by.iter().map(|(key, _)| key));
             self.limits.add_columns(keys.map(|key| crate::plan::Node::Expr(key).descendants().count()).sum())?;
         }

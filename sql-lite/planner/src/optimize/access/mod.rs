@@ -15,7 +15,7 @@ use std::ops::Bound;
 
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{Index, KeyPart};
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{Datum, FormatContext};
 
 use self::ranges::{Matcher, depth, range_bytes};
 use super::estimate::{Estimate, Read, Source};
@@ -217,6 +217,9 @@ impl Planner<'_> {
         };
         if path.indexes.len() == 1 {
             return Ok(through(path.indexes.remove(0), scan.columns.clone()));
+        }
+        if let Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) = &regions {
+            self.env.reserve_temporary(path.indexes.len() * Node::Expr(value).copy_bytes())?;
         }
         let table = &scan.table;
         let key = table.primary_index().key_columns().map(|id| table.position(id)).collect::<Result<Vec<_>>>()?;

@@ -30,6 +30,7 @@ pub(super) struct Matcher<'a> {
     /// The variables that the scan produces. A key range is computed before the scan starts, so it cannot use them.
     own: &'a VarSet,
     estimator: &'a Estimator<'a>,
+    env: &'a Environment,
 }
 
 impl<'a> Matcher<'a> {
@@ -38,7 +39,7 @@ impl<'a> Matcher<'a> {
         scan: &'a Scan,
         own: &'a VarSet,
         estimator: &'a Estimator<'a>,
-        env: &Environment,
+        env: &'a Environment,
     ) -> Result<Vec<Self>> {
         let (mut matchers, mut memory) = (Vec::new(), env.memory.reserve());
         for (position, index) in scan.table.indexes.iter().enumerate() {
@@ -49,7 +50,7 @@ impl<'a> Matcher<'a> {
             {
                 let keys = bound.keys.into_iter().map(|key| in_scan(key, scan)).collect();
                 let predicate = conjuncts(bound.predicate).into_iter().map(|part| in_scan(part, scan)).collect();
-                matchers.push(Self { index, position, keys, predicate, own, estimator });
+                matchers.push(Self { index, position, keys, predicate, own, estimator, env });
             }
         }
         Ok(matchers)
@@ -153,14 +154,14 @@ impl<'a> Matcher<'a> {
             ExprKind::Quantified { op: QuantifiedOp::Compare(Comparison::Equal), all: false, left, array }
                 if is_key(key, left) && self.is_known_before_scan(array) =>
             {
-                Some(KeyValues::AnyOf((**array).clone()))
+                Some(KeyValues::AnyOf(array.try_clone(self.env).ok()?))
             }
             ExprKind::Not(operand) if is_key(key, operand) => Some(KeyValues::Equal(Expr::constant(false, Type::BOOL))),
             _ if key.ty == Type::BOOL && is_key(key, condition) => {
                 Some(KeyValues::Equal(Expr::constant(true, Type::BOOL)))
             }
             _ => match self.comparison(key, condition)? {
-                (Comparison::Equal, value) => Some(KeyValues::Equal(value.clone())),
+                (Comparison::Equal, value) => Some(KeyValues::Equal(value.try_clone(self.env).ok()?)),
                 _ => None,
             },
         }
@@ -181,7 +182,7 @@ impl<'a> Matcher<'a> {
     /// Returns `op` and `value` if `condition` implies `key op value`.
     fn limit(&self, key: &Expr, condition: &Expr) -> Option<(Comparison, Expr)> {
         if let Some((op, value)) = self.comparison(key, condition) {
-            return Some((op, value.clone()));
+            return Some((op, value.try_clone(self.env).ok()?));
         }
         // A date is compared with a timestamp as its midnight. The range then includes the day of that timestamp.
         let ExprKind::Compare { left, right, .. } = &condition.kind else { return None };
@@ -195,7 +196,8 @@ impl<'a> Matcher<'a> {
             Comparison::Greater | Comparison::GreaterOrEqual => Comparison::GreaterOrEqual,
             Comparison::Equal | Comparison::NotEqual => return None,
         };
-        let day = Expr::new(ExprKind::Cast { input: Box::new(value.clone()), explicit: true }, Type::DATE);
+        let day =
+            Expr::new(ExprKind::Cast { input: Box::new(value.try_clone(self.env).ok()?), explicit: true }, Type::DATE);
         (!has_subquery(value)).then_some((op, day))
     }
 
@@ -248,9 +250,9 @@ impl<'a> Matcher<'a> {
             let function = resolve(name, &types, CallKind::Function, &DefaultFormat).ok()?.function;
             Some(Expr::new(ExprKind::Call(Call::new(function, args)), Type::INET))
         };
-        let broadcast = call("broadcast", vec![network.clone()])?;
+        let broadcast = call("broadcast", vec![network.try_clone(self.env).ok()?])?;
         let last = call("set_masklen", vec![broadcast, Expr::constant(-1, Type::INT4)])?;
-        Some([call("network", vec![network.clone()])?, last])
+        Some([call("network", vec![network.try_clone(self.env).ok()?])?, last])
     }
 
     /// Returns whether `expr` can be used in a key range, which is evaluated before the scan starts.

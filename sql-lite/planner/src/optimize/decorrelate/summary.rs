@@ -9,6 +9,7 @@
 //! | `EXISTS` | `count(*)` | whether it is positive |
 //! | `IN`, `ANY` | the counts for which the test is true and NULL | true, NULL or false |
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::{CallKind, resolve};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::{Datum, DefaultFormat, Type};
@@ -49,20 +50,21 @@ impl Summary {
     }
 
     /// Lets only the outer rows that satisfy `guard` have matches, and evaluates nothing that can fail for the others.
-    fn restrict_to(&mut self, guard: &Expr) {
+    fn restrict_to(&mut self, guard: &Expr, env: &Environment) -> Result<()> {
         let inner_vars = outputs(&self.source);
-        let guarded = |expr: &Expr| case(vec![(guard.clone(), expr.clone())], expr.ty);
+        let guarded = |expr: &Expr| guard.try_clone(env).map(|guard| case(vec![(guard, expr.clone())], expr.ty));
         for condition in self.on.iter_mut().filter(|condition| !is_safe(condition)) {
             // An equality stays one, so that it can be the key of a hash join or a lookup.
             let key = equated(condition).find(|(inner, outer)| cannot_fail(inner) && !uses_any(outer, &inner_vars));
             let restricted = match key {
-                Some((inner, outer)) => Expr::compare(Comparison::Equal, inner.clone(), guarded(outer)),
-                None => guarded(condition),
+                Some((inner, outer)) => Expr::compare(Comparison::Equal, inner.clone(), guarded(outer)?),
+                None => guarded(condition)?,
             };
             *condition = restricted;
         }
         // The `CASE` keeps the parts of the guard together and in their order.
-        self.on.push(guarded(&Expr::constant(true, Type::BOOL)));
+        self.on.push(guarded(&Expr::constant(true, Type::BOOL))?);
+        Ok(())
     }
 }
 
@@ -106,7 +108,7 @@ impl Planner<'_> {
         };
         let Some(mut summary) = summary else { return Ok(None) };
         // A condition that can fail is applied only to the rows that match an outer row, as it was before.
-        pull_up(&mut summary.source, &|it| uses_any(it, outer_vars) || !is_safe(it), &mut summary.on);
+        pull_up(&mut summary.source, &|it| uses_any(it, outer_vars) || !is_safe(it), &mut summary.on, self.env);
         let exprs = || summary.on.iter().chain(summary.aggregated_exprs());
         let is_valid = Node::Plan(&summary.source).free_vars().is_disjoint(outer_vars)
             && !has_subquery(&summary.result)
@@ -115,7 +117,7 @@ impl Planner<'_> {
         let may_fail = summary.has_fallible_aggregate() || !exprs().all(is_safe);
         if is_valid && is_conditional && may_fail {
             let Some(guard) = guard else { return Ok(None) };
-            summary.restrict_to(&guard);
+            summary.restrict_to(&guard, self.env)?;
         }
         Ok(is_valid.then_some(summary))
     }

@@ -142,7 +142,7 @@ impl Graph {
             graph.conditions.extend(member.on.drain(..).map(|expr| producers.condition(expr, Some(position))));
         }
         graph.distribute(planner, conditions, &mut members, &producers)?;
-        graph.derive_equalities(&members, &producers);
+        graph.derive_equalities(planner, &members, &producers)?;
         // A limit applies to an input only if no join drops its rows.
         let keeps_rows = members[1..].iter().all(|member| member.kind == Some(JoinKind::Left));
         for member in members {
@@ -185,7 +185,7 @@ impl Graph {
     }
 
     /// Adds `a = c` for `a = b` and `b = c`, so that the inputs of `a` and `c` can be joined first.
-    fn derive_equalities(&mut self, members: &[Member], producers: &Producers) {
+    fn derive_equalities(&mut self, planner: &Planner<'_>, members: &[Member], producers: &Producers) -> Result<()> {
         let free_var = |expr: &Expr| {
             as_var(expr).filter(|var| producers.0.get(var).is_some_and(|position| members[*position].kind.is_none()))
         };
@@ -215,13 +215,14 @@ impl Graph {
                     if let Some(position) = given.get(&(*a, *b)) {
                         self.conditions[*position].class = Some(class);
                     } else if producers.0[a] != producers.0[b] {
-                        let derived =
-                            producers.condition(Expr::compare(Comparison::Equal, left.clone(), right.clone()), None);
+                        let (left, right) = (left.try_clone(planner.env)?, right.try_clone(planner.env)?);
+                        let derived = producers.condition(Expr::compare(Comparison::Equal, left, right), None);
                         self.conditions.push(Condition { class: Some(class), is_derived: true, ..derived });
                     }
                 }
             }
         }
+        Ok(())
     }
 
     fn add_input(

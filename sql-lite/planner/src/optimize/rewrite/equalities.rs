@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_types::error::Result;
+
 use crate::optimize::{VarSet, as_var, equated, is_invariant, outputs, parts};
 use crate::plan::{Comparison, Expr, JoinKind, Plan, Var};
 
@@ -14,7 +17,8 @@ pub(super) fn implied_for<'a>(
     side: &'a Plan,
     other: &'a Plan,
     conditions: impl Iterator<Item = &'a Expr>,
-) -> Vec<Expr> {
+    env: &Environment,
+) -> Result<Vec<Expr>> {
     let mut known: Vec<&Expr> = conditions.flat_map(parts).collect();
     append_conditions(side, &mut known);
     append_conditions(other, &mut known);
@@ -35,11 +39,11 @@ pub(super) fn implied_for<'a>(
             let Some(equal) = as_var(expr).filter(|equal| seen.insert(*equal)) else { continue };
             pending.push((equal, value));
             if own.contains(&equal) {
-                implied.push(Expr::compare(Comparison::Equal, expr.clone(), value.clone()));
+                implied.push(Expr::compare(Comparison::Equal, expr.clone(), value.try_clone(env)?));
             }
         }
     }
-    implied
+    Ok(implied)
 }
 
 /// Returns the variables that a condition in `plan` equates with a constant.

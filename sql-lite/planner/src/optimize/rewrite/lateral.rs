@@ -24,8 +24,8 @@ impl Rewriter<'_> {
             let plan = on_top_of(take(&mut join.left), take(&mut join.right), &mut self.vars.borrow_mut());
             return Some(plan.filter(join.condition.take().filter(|condition| !is_true(condition))));
         }
-        let (mut right, mut conditions) = (join.right.clone(), Vec::new());
-        pull_up(&mut right, &|condition| uses_any(condition, left_vars), &mut conditions);
+        let (mut right, mut conditions) = (join.right.try_clone(self.env).ok()?, Vec::new());
+        pull_up(&mut right, &|condition| uses_any(condition, left_vars), &mut conditions, self.env);
         if !depends(&right) {
             conditions.extend(join.condition.take());
             (join.right, join.condition) = (right, Expr::and(conditions));

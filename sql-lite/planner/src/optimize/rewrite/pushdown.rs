@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::ColumnId;
 
@@ -57,7 +58,7 @@ impl Rewriter<'_> {
         {
             if let Plan::Compute { exprs, .. } = &plan {
                 let computed: BTreeMap<Var, &Expr> = exprs.iter().map(|(var, expr)| (*var, expr)).collect();
-                conditions.iter_mut().for_each(|condition| inline_copies(condition, &computed));
+                conditions.iter_mut().try_for_each(|condition| inline_copies(condition, &computed, self.env))?;
             }
             let merged = merged_keys(&plan);
             let moves = |condition: &Expr| {
@@ -95,7 +96,8 @@ impl Rewriter<'_> {
         if let Plan::SetOperation { inputs, vars, .. } = &mut plan {
             for input in inputs {
                 let renaming: Renaming = vars.iter().copied().zip(input.columns.iter().copied()).collect();
-                let copies = below.iter().map(|condition| renamed(condition, &renaming)).collect();
+                let copies =
+                    below.iter().map(|condition| renamed(condition, &renaming, self.env)).collect::<Result<_>>()?;
                 input.plan = self.push_down(take(&mut input.plan), copies)?;
             }
         }
@@ -132,8 +134,8 @@ impl Rewriter<'_> {
         if join.kind != JoinKind::Full {
             let is_inner = join.kind == JoinKind::Inner;
             let known = || left.iter().chain(&right).chain(&on).chain(above.iter().filter(|_| is_inner));
-            let for_left = if is_inner { implied_for(&join.left, &join.right, known()) } else { Vec::new() };
-            let for_right = implied_for(&join.right, &join.left, known());
+            let for_left = if is_inner { implied_for(&join.left, &join.right, known(), self.env)? } else { Vec::new() };
+            let for_right = implied_for(&join.right, &join.left, known(), self.env)?;
             left.extend(for_left);
             right.extend(for_right);
             // The conditions that stay here can still make outer joins below unnecessary.
@@ -168,7 +170,7 @@ impl Rewriter<'_> {
             let left_vars = outputs(&plan);
             let (on, mut own): (Vec<_>, Vec<_>) =
                 conjuncts(join.condition).into_iter().partition(|condition| uses_any(condition, &left_vars));
-            own.extend(implied_for(&join.right, &plan, on.iter().chain(&own)));
+            own.extend(implied_for(&join.right, &plan, on.iter().chain(&own), self.env)?);
             let right = self.push_down(join.right, own)?;
             plan = Plan::Join(Box::new(Join { left: plan, right, condition: Expr::and(on), ..join }));
         }
@@ -249,7 +251,7 @@ fn merged_keys(plan: &Plan) -> VarSet {
 }
 
 /// Replaces the variables that copy another one, or are a function of one such as `lower`, which an index may have.
-fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>) {
+fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>, env: &Environment) -> Result<()> {
     let is_simple = |source: &Expr| match &source.kind {
         ExprKind::Var(_) => true,
         ExprKind::Call(call) => matches!(&call.args[..], [arg] if as_var(arg).is_some()) && is_safe(source),
@@ -259,9 +261,9 @@ fn inline_copies(expr: &mut Expr, computed: &BTreeMap<Var, &Expr>) {
         && let Some(source) = computed.get(&var)
         && is_simple(source)
     {
-        expr.kind = source.kind.clone();
+        expr.kind = source.try_clone(env)?.kind;
     }
-    expr.operands_mut().into_iter().for_each(|operand| inline_copies(operand, computed));
+    expr.operands_mut().into_iter().try_for_each(|operand| inline_copies(operand, computed, env))
 }
 
 /// Returns whether `condition` cannot be true when all of `vars` are NULL. It then removes the rows that an outer join

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_types::error::Result;
+
 use crate::optimize::plans_in;
 use crate::plan::{AggregateCall, Expr, ExprKind, Plan, Subquery, SubqueryKind, Var, Vars};
 
@@ -27,10 +30,10 @@ pub(crate) fn copy_subquery(subquery: &Subquery, vars: &mut Vars) -> Subquery {
 }
 
 /// Returns a copy of `expr` that uses the new variables.
-pub(super) fn renamed(expr: &Expr, renaming: &Renaming) -> Expr {
-    let mut copy = expr.clone();
+pub(super) fn renamed(expr: &Expr, renaming: &Renaming, env: &Environment) -> Result<Expr> {
+    let mut copy = expr.try_clone(env)?;
     rename_expr(&mut copy, renaming);
-    copy
+    Ok(copy)
 }
 
 /// Renames the variables that `plan` produces or uses. It must be unfinished, and neither lock nor modify rows.

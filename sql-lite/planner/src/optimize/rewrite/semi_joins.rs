@@ -2,6 +2,7 @@
 //!
 //! That is always done if it is possible. The join planner can still run the right side for each left row.
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_types::value::Type;
 
@@ -32,18 +33,18 @@ impl Rewriter<'_> {
         let depends = |plan: &Plan| !Node::Plan(plan).free_vars().is_disjoint(&outer_vars);
         let is_correlated = depends(&subquery.plan);
         let (mut right, test) = match &subquery.kind {
-            SubqueryKind::Exists if is_correlated => (existence_test(&subquery.plan).clone(), None),
+            SubqueryKind::Exists if is_correlated => (existence_test(&subquery.plan).try_clone(self.env).ok()?, None),
             SubqueryKind::Any(test) if has_subquery(test) => return None,
             SubqueryKind::Any(_) if self.is_rechecked && (is_correlated || kind == JoinKind::Anti) => return None,
-            SubqueryKind::Any(test) => (subquery.plan.clone(), Some(test)),
+            SubqueryKind::Any(test) => (subquery.plan.try_clone(self.env).ok()?, Some(test)),
             _ => return None,
         };
         let mut on = Vec::new();
         if is_correlated {
             if !self.is_rechecked {
-                join_nested(&mut right, &outer_vars);
+                join_nested(&mut right, &outer_vars, self.env);
             }
-            pull_up(&mut right, &|condition| uses_any(condition, &outer_vars), &mut on);
+            pull_up(&mut right, &|condition| uses_any(condition, &outer_vars), &mut on, self.env);
             if depends(&right) {
                 return None;
             }
@@ -65,17 +66,20 @@ impl Rewriter<'_> {
 
 /// Turns the `EXISTS` conditions at the top of `plan` into inner joins, if they refer both to its rows and to
 /// `outer_vars`, so that [`pull_up`] reaches their conditions. That repeats rows, which a semi join ignores.
-fn join_nested(plan: &mut Plan, outer_vars: &VarSet) {
+fn join_nested(plan: &mut Plan, outer_vars: &VarSet, env: &Environment) {
     match plan {
-        Plan::Compute { input, .. } => join_nested(input, outer_vars),
+        Plan::Compute { input, .. } => join_nested(input, outer_vars, env),
         Plan::Filter { input, predicate } if has_subquery(predicate) => {
             let (own, mut rest, mut joins) = (outputs(input), Vec::new(), 0);
-            for condition in conjuncts([predicate.clone()]) {
+            for condition in conjuncts([std::mem::replace(predicate, Expr::constant(true, Type::BOOL))]) {
                 let is_joined = joins < NESTED_MAX && uses_any(&condition, outer_vars) && uses_any(&condition, &own);
                 match &condition.kind {
                     ExprKind::Subquery(nested) if is_joined && matches!(nested.kind, SubqueryKind::Exists) => {
-                        let mut right = existence_test(&nested.plan).clone();
-                        join_nested(&mut right, outer_vars);
+                        let Ok(mut right) = existence_test(&nested.plan).try_clone(env) else {
+                            rest.push(condition);
+                            continue;
+                        };
+                        join_nested(&mut right, outer_vars, env);
                         let left = take(input);
                         **input = Plan::Join(Box::new(Join { left, ..join(JoinKind::Inner, right, None) }));
                         joins += 1;
@@ -141,7 +145,7 @@ fn is_not_null(plan: &Plan, var: Var) -> bool {
 
 /// Moves the conditions for which `is_pulled` holds from `plan` to `pulled`, as far as they can be applied to its rows
 /// afterwards with the same result. Conditions with subqueries stay. `plan` must have no volatile expressions.
-pub(crate) fn pull_up(plan: &mut Plan, is_pulled: &dyn Fn(&Expr) -> bool, pulled: &mut Vec<Expr>) {
+pub(crate) fn pull_up(plan: &mut Plan, is_pulled: &dyn Fn(&Expr) -> bool, pulled: &mut Vec<Expr>, env: &Environment) {
     let remaining = |condition: Option<Expr>, pulled: &mut Vec<Expr>| {
         let mut conditions = factored(condition);
         pulled.extend(conditions.extract_if(.., |condition| !has_subquery(condition) && is_pulled(condition)));
@@ -149,15 +153,15 @@ pub(crate) fn pull_up(plan: &mut Plan, is_pulled: &dyn Fn(&Expr) -> bool, pulled
     };
     match plan {
         Plan::Filter { input, predicate } => {
-            pull_up(input, is_pulled, pulled);
-            let predicate = remaining(Some(predicate.clone()), pulled);
+            pull_up(input, is_pulled, pulled, env);
+            let predicate = remaining(Some(std::mem::replace(predicate, Expr::constant(true, Type::BOOL))), pulled);
             *plan = take(input).filter(predicate);
         }
         // The expressions are then computed for more rows.
         Plan::Compute { input, exprs } if exprs.iter().all(|(_, expr)| is_safe(expr)) => {
-            pull_up(input, is_pulled, pulled);
+            pull_up(input, is_pulled, pulled, env);
         }
-        Plan::Distinct { input, on } => pull_through_groups(input, on, is_pulled, pulled),
+        Plan::Distinct { input, on } => pull_through_groups(input, on, is_pulled, pulled, env),
         // An aggregation without keys has a row even if its input has none. One that collects values, and so has no
         // stages, could fail for a group that is not needed.
         Plan::Aggregate { input, group_by, aggregates }
@@ -165,12 +169,12 @@ pub(crate) fn pull_up(plan: &mut Plan, is_pulled: &dyn Fn(&Expr) -> bool, pulled
                 && aggregates.iter().all(|(_, it)| it.call.function.stages.is_some())
                 && aggregates.iter().all(|(_, it)| it.call.args.iter().chain(&it.filter).all(is_safe)) =>
         {
-            pull_through_groups(input, group_by, is_pulled, pulled);
+            pull_through_groups(input, group_by, is_pulled, pulled, env);
         }
         Plan::Join(join) if join.kind != JoinKind::Full => {
-            pull_up(&mut join.left, is_pulled, pulled);
+            pull_up(&mut join.left, is_pulled, pulled, env);
             if join.kind == JoinKind::Inner {
-                pull_up(&mut join.right, is_pulled, pulled);
+                pull_up(&mut join.right, is_pulled, pulled, env);
                 join.condition = remaining(join.condition.take(), pulled);
             }
         }
@@ -185,9 +189,11 @@ fn pull_through_groups(
     keys: &mut Vec<Var>,
     is_pulled: &dyn Fn(&Expr) -> bool,
     pulled: &mut Vec<Expr>,
+    env: &Environment,
 ) {
-    let (mut rest, mut conditions) = (input.clone(), Vec::new());
-    pull_up(&mut rest, is_pulled, &mut conditions);
+    let Ok(mut rest) = input.try_clone(env) else { return };
+    let mut conditions = Vec::new();
+    pull_up(&mut rest, is_pulled, &mut conditions, env);
     let own = outputs(&rest);
     let key =
         |condition: &Expr| equated(condition).find(|(_, other)| !uses_any(other, &own)).and_then(|it| as_var(it.0));

@@ -6,6 +6,7 @@ mod depth;
 mod equal_values;
 mod expressions;
 mod generator;
+mod multipliers;
 mod optimizer;
 mod plan_cache;
 mod queries;

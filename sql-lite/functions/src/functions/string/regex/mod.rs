@@ -15,16 +15,19 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use flotilla_sql_types::error::Result;
+use flotilla_sql_types::value::FormatContext;
 
 use self::dfa::{Dfas, Failure};
 use self::groups::Part;
-use self::nfa::{Nfa, Simulation, Visits};
+use self::nfa::{Nfa, STATES_MAX, Simulation, Visits, estimate_states};
 pub(super) use self::syntax::Flags;
 use self::syntax::Preference;
 use crate::context::Environment;
 use crate::functions::limit::WorkLimit;
 
 const CACHED_PATTERNS_MAX: usize = 8;
+/// The memory for compiling a state of the NFA, or a byte of the pattern, in bytes.
+const STATE_BYTES: usize = 192;
 /// The steps that are counted for compiling one NFA state.
 const COMPILE_STEPS: usize = 128;
 /// The steps that are counted for reporting one match or group.
@@ -49,21 +52,27 @@ struct Pattern {
 }
 
 impl Pattern {
-    fn build(source: &str, flags: Flags) -> Result<Self> {
+    fn build(source: &str, flags: Flags, env: &dyn FormatContext) -> Result<Self> {
+        env.reserve_temporary(source.len().min(STATES_MAX) * STATE_BYTES)?;
         let (tree, group_count) = syntax::parse(source, flags)?;
+        env.reserve_temporary((source.len() + estimate_states(&tree)) * STATE_BYTES)?;
         let mut nfa = Nfa::default();
         let whole = Part::build(&tree, nfa.add_state()?, &mut nfa)?;
         Ok(Self { nfa, whole, group_count, dfas: Dfas::build(&tree).map(RefCell::new) })
     }
 
     /// Compiles a pattern, or finds it among those that this thread has used recently.
-    fn cached(source: &str, flags: Flags) -> Result<Rc<Self>> {
+    fn cached(source: &str, flags: Flags, env: &dyn FormatContext) -> Result<Rc<Self>> {
         CACHE.with_borrow_mut(|cache| {
             if let Some(position) = cache.iter().position(|entry| entry.0 == source && entry.1 == flags) {
                 cache[..=position].rotate_right(1);
             } else {
-                cache.insert(0, (source.to_owned(), flags, Rc::new(Self::build(source, flags)?)));
+                cache.insert(0, (source.to_owned(), flags, Rc::new(Self::build(source, flags, env)?)));
                 cache.truncate(CACHED_PATTERNS_MAX);
+                // No budget covers the cache, so all its patterns together have the size limit of one.
+                while cache.iter().map(|entry| entry.2.nfa.state_count()).sum::<usize>() > STATES_MAX {
+                    cache.pop();
+                }
             }
             Ok(cache[0].2.clone())
         })
@@ -93,7 +102,7 @@ pub(super) struct Search<'a> {
 impl<'a> Search<'a> {
     /// Fails with SQLSTATE 2201B if the pattern is invalid or too complex.
     pub(super) fn new(text: &'a str, source: &str, flags: Flags, env: &'a Environment) -> Result<Self> {
-        let pattern = Pattern::cached(source, flags)?;
+        let pattern = Pattern::cached(source, flags, env)?;
         // A cached pattern counts as compiled again, because the count must not depend on what the thread ran before.
         env.add_work(pattern.nfa.state_count() * COMPILE_STEPS)?;
         if let Some(dfas) = &pattern.dfas {
@@ -180,7 +189,7 @@ mod tests {
             flags in "n?",
         ) {
             let (env, flags) = (Environment::for_test(), Flags::default().with(&flags).unwrap());
-            let build = || Pattern::build(&source, flags).unwrap();
+            let build = || Pattern::build(&source, flags, &flotilla_sql_types::value::DefaultFormat).unwrap();
             prop_assert!(build().dfas.is_some());
             prop_assert_eq!(matches(build(), &text, &env), matches(Pattern { dfas: None, ..build() }, &text, &env));
         }

@@ -13,7 +13,7 @@ use super::set::CharacterSet;
 use super::syntax::{Anchor, Node, Quantifier, WordAnchor, too_complex};
 use crate::functions::limit::WorkLimit;
 
-const STATES_MAX: usize = 48 << 10;
+pub(super) const STATES_MAX: usize = 48 << 10;
 
 pub(super) type StateId = u32;
 
@@ -48,6 +48,19 @@ pub(super) struct Nfa {
     labels: Vec<Label>,
     /// The transitions of each state in each direction.
     states: Vec<[Transitions; 2]>,
+}
+
+/// Estimates the number of states for `node`, up to [`STATES_MAX`].
+pub(super) fn estimate_states(node: &Node) -> usize {
+    let inner = match node {
+        Node::Character(_) | Node::Anchor(_) => 0,
+        Node::Lookaround { body, .. } | Node::Group(_, body) => estimate_states(body),
+        Node::Sequence(items) | Node::Choice(items) => items.iter().map(estimate_states).sum::<usize>(),
+        Node::Repeat(body, Quantifier { min, max, .. }) => {
+            estimate_states(body) * usize::from(max.unwrap_or(*min).max(1))
+        }
+    };
+    STATES_MAX.min(1 + inner)
 }
 
 impl Nfa {
