@@ -15,6 +15,7 @@ import tempfile
 
 import mix
 import mixed_locks
+import version_16
 from cluster import BINARY, ROOT, require, run_script
 from harness import report, say
 from soak_cluster import FullCluster, Journal
@@ -50,7 +51,7 @@ def old_binary(old):
     return binary
 
 
-def replace_all(cluster, load, binary, nodes):
+def replace_all(cluster, load, binary, nodes, leases):
     """Restarts `nodes` with `binary`, one at a time. Every workload must make progress after each."""
     ids = {row["address"]: row["node"] for row in cluster.query("node", "ls")}
     for node in nodes:
@@ -68,6 +69,7 @@ def replace_all(cluster, load, binary, nodes):
             mixed_locks.check(cluster, nodes[0], nodes[1])
             mixed_locks.check(cluster, nodes[1], nodes[0])
             load.journal.say("the table locks and advisory locks of the two builds exclude each other")
+            version_16.check(cluster, leases)
     load.check()
 
 
@@ -81,17 +83,18 @@ def run(arguments, stores):
     with cluster, mix.Mix(cluster, arguments, journal) as load:
         version = lambda: cluster.query("version", "status")[0]["version"]
         load.wait_for_progress()
-        first = version()
+        first, leases = version(), [version_16.prepare(cluster)]
         # The rollback has the same order, so that it passes through other combinations of builds than the upgrade.
         for step, binary in (("upgrade", BINARY), ("rollback", old), ("second upgrade", BINARY)):
             journal.say(f"starting the {step}")
-            replace_all(cluster, load, binary, cluster.nodes)
+            replace_all(cluster, load, binary, cluster.nodes, leases)
             require(version() == first, f"the {step} has changed the cluster version without a finalization")
         (finalized,) = cluster.query("version", "finalize")
         (status,) = cluster.query("version", "status")
         newest = {node["version_max"] for node in status["nodes"]}
         require(newest == {status["version"]}, f"the finalization has not activated the newest version: {status}")
         require(finalized["changed"] == (newest != {first}), f"the finalization from {first} has returned {finalized}")
+        version_16.check(cluster, leases)
         load.wait_for_progress()
         figures, backups = load.finish(), load.backups()
         cluster.cli("backup", "verify", load.backup_directory)
