@@ -71,7 +71,9 @@ impl ScanThreads {
         let (Some(threads), Some(scan)) = (self.threads(class), LocalScan::new(request, local, clock)) else {
             return Ok(LocalScan::declined());
         };
-        let task = AbortOnDropHandle::new(threads.handle().spawn(self.processor.process(scan)));
+        let waiter = Arc::new(());
+        let program = self.processor.process(scan, Arc::downgrade(&waiter));
+        let task = AbortOnDropHandle::new(threads.handle().spawn(program));
         // On a busy machine, the task may not even run. Without a response, the gateway would suspect the whole node.
         match tokio::time::timeout(timeout, task).await {
             Ok(Ok(response)) => memory.charge_result(owner, response?),

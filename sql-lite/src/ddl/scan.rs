@@ -34,23 +34,24 @@ pub(super) struct RowBuffer {
 }
 
 impl RowBuffer {
-    pub(super) fn new(table: &Table, is_needed: &dyn Fn(&Column) -> bool) -> Result<Self> {
+    pub(super) fn new(table: &Table, is_needed: &dyn Fn(&Column) -> bool, env: &Environment) -> Result<Self> {
         let positions: Vec<usize> = (0..table.columns.len()).filter(|at| is_needed(&table.columns[*at])).collect();
-        let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions)?;
+        let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions, &env.statement_memory)?;
         Ok(Self { decoder, positions, row: vec![Datum::Null; table.columns.len()] })
     }
 
     /// Creates a buffer for the columns from which the entries of `index` are computed.
-    pub(super) fn for_index(table: &Table, index: &Index) -> Result<Self> {
+    pub(super) fn for_index(table: &Table, index: &Index, env: &Environment) -> Result<Self> {
         let computed: Vec<_> = index.expressions().flat_map(|expr| expr.columns()).collect();
-        Self::new(table, &|column| table.covers(index, column.id) || computed.contains(&column.id))
+        Self::new(table, &|column| table.covers(index, column.id) || computed.contains(&column.id), env)
     }
 
     /// Decodes an entry of the primary index.
     pub(super) fn decode(&mut self, key: &Key, value: &[u8], env: &Environment) -> Result<&[Datum]> {
         let Self { decoder, positions, row } = self;
         env.work.add(ENTRY_STEPS + value.len() + VALUE_STEPS * positions.len());
-        decoder.decode(key, value, |output, datum| row[positions[output]] = datum)?;
+        env.statement_memory.allow_for_row(value.len());
+        decoder.decode_into(key.as_bytes(), value, &env.statement_memory, row, |output| positions[output])?;
         Ok(&row[..])
     }
 }
@@ -145,13 +146,14 @@ pub(crate) fn decode_rows<'a>(
     table: &Table,
     entries: impl Iterator<Item = (&'a Key, &'a [u8])>,
     memory: &mut Reservation,
+    env: &Environment,
 ) -> Result<Vec<Vec<Datum>>> {
     let positions: Vec<usize> = (0..table.columns.len()).collect();
-    let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions)?;
+    let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions, &env.statement_memory)?;
     let mut rows = Vec::new();
     for (key, value) in entries {
         let mut row = vec![Datum::Null; positions.len()];
-        decoder.decode(key, value, |position, value| row[position] = value)?;
+        decoder.decode(key, value, &env.statement_memory, |position, value| row[position] = value)?;
         // The rows that are older than a column share one copy of its default.
         row.iter().try_for_each(|value| memory.hold_shared(value))?;
         rows.push(row);
@@ -209,7 +211,7 @@ pub(super) async fn compare_indexes(
     let mut secondary: Vec<usize> = positions.iter().copied().filter(|position| *position > 0).collect();
     secondary.sort_by_key(|position| table.indexes[*position].storage);
     let (progress, mut entry) = (Progress::new("CHECK TABLE", table.header.id), EntryBuffer::default());
-    let mut scan = Scan::new(txn, table, RowBuffer::new(table, &|_| true)?, progress, env);
+    let mut scan = Scan::new(txn, table, RowBuffer::new(table, &|_| true, env)?, progress, env);
     let mut regionless = RegionlessKeys::new(table, 0, env);
     while let Some((key, row)) = scan.next().await? {
         regionless.add(&key).await?;

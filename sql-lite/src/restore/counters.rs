@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_sql_functions::context::Subject;
-use flotilla_sql_types::codec::{IndexCodec, span_in_region, storage_span};
+use flotilla_sql_types::codec::{IndexCodec, Uncharged, span_in_region, storage_span};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{
     Column, ColumnDefault, Descriptor, Fragment, Index, KeyPart, Oid, Privilege, Sequence, Table, quote_identifier,
@@ -178,7 +178,9 @@ impl Reader<'_> {
         for span in spans {
             if let Some(row) = self.first_row(span).await? {
                 let mut value = Datum::Null;
-                codec.decoder(&[position])?.decode(&row.key, &row.value, |_, decoded| value = decoded)?;
+                codec
+                    .decoder(&[position], &Uncharged)?
+                    .decode(&row.key, &row.value, &Uncharged, |_, decoded| value = decoded)?;
                 return value.as_int().map(Some);
             }
         }

@@ -143,26 +143,23 @@ async fn copy_out(
     // An error in the first batch is reported before the client enters copy mode.
     let mut next = rows.next_batch(u64::MAX).await?;
     outbox.push(start);
-    let mut header = encoder.header();
+    let mut header = encoder.header()?;
     header.take_if(|_| !is_binary).into_iter().for_each(|line| outbox.push(Output::CopyData(line)));
     // Drivers expect the binary header in the same message as the first row, where PostgreSQL puts it.
-    let mut message = |data| {
-        Output::CopyData(match header.take() {
-            Some(header) => [header, data].concat().into(),
-            None => data,
-        })
-    };
+    let mut prefix = header.unwrap_or_default();
     while let Some(batch) = next {
         let (count, mut bytes) = (rows.position(), 0);
         for row in batch {
-            let data = encoder.row(&row, &env)?;
+            let data = encoder.row(&std::mem::take(&mut prefix), &row, &env)?;
             bytes += data.len() as u64;
-            outbox.send(message(data)).await?;
+            outbox.send(Output::CopyData(data)).await?;
         }
         env.report_progress(&|progress| (progress.rows_done, progress.bytes) = (count, progress.bytes + bytes));
         next = rows.next_batch(u64::MAX).await?;
     }
-    encoder.trailer().into_iter().for_each(|data| outbox.push(message(data)));
+    if let Some(trailer) = encoder.trailer() {
+        outbox.push(Output::CopyData([prefix, trailer].concat().into()));
+    }
     outbox.push(Output::CopyDone);
     Ok(rows.position())
 }

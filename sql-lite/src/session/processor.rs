@@ -33,12 +33,15 @@ pub struct ScanProcessor(pub(super) Weak<NodeState>);
 impl ScanProcessor {
     /// Returns the response to a request with a program. If that cannot be run to a result, the response declines it.
     /// The future needs a stack of [`STACK_BYTES`](crate::STACK_BYTES), and may be dropped at any time.
+    ///
+    /// Another thread cannot drop the future while it computes, which for one row can take minutes. The program
+    /// therefore also stops when the last strong reference of `waiter` is dropped.
     #[must_use]
-    pub fn process(&self, scan: LocalScan) -> BoxFuture<'static, Result<RangeReply, RangeError>> {
+    pub fn process(&self, scan: LocalScan, waiter: Weak<()>) -> BoxFuture<'static, Result<RangeReply, RangeError>> {
         let node = self.0.upgrade();
         Box::pin(async move {
             let Some(node) = node else { return Ok(LocalScan::declined()) };
-            let response = catch_panic(Box::pin(run(node, scan))).await;
+            let response = catch_panic(Box::pin(run(node, scan, waiter))).await;
             // The error's message may contain values of rows.
             if let Err(error) = &response {
                 tracing::debug!(state = error.state.code(), "declined the program of a scan");
@@ -50,7 +53,7 @@ impl ScanProcessor {
     }
 }
 
-async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply, RangeError>> {
+async fn run(node: Arc<NodeState>, scan: LocalScan, waiter: Weak<()>) -> Result<Result<RangeReply, RangeError>> {
     let ProgramHeader { user, statement_memory, extra_float_digits, time_zone, style, transaction_time } =
         ProgramHeader::decode(scan.program())?;
     let (memory, clock) = (node.memory.begin_job(&user), Arc::clone(node.router.clock()));
@@ -61,7 +64,7 @@ async fn run(node: Arc<NodeState>, scan: LocalScan) -> Result<Result<RangeReply,
     settings.time_zone = time_zone;
     let (cancel, temporaries) =
         (CancelHandle::new(Arc::clone(&turns)), Temporaries::new(Arc::clone(&node), budget.clone()));
-    let task = Arc::new(Task { cancel, temporaries, memory, clock: Arc::clone(&clock) });
+    let task = Arc::new(Task { cancel, temporaries, memory, waiter, clock: Arc::clone(&clock) });
     // The expressions depend only on the header, so the other fields have placeholder values.
     let env = Environment {
         snapshot: Snapshot::default(),
@@ -97,6 +100,7 @@ struct Task {
     cancel: CancelHandle,
     temporaries: Temporaries,
     memory: Arc<JobMemory>,
+    waiter: Weak<()>,
     clock: Arc<dyn Clock>,
 }
 
@@ -115,6 +119,9 @@ impl Caller for Task {
     fn check_canceled(&self) -> Result<()> {
         if self.temporaries.charge(0).is_err() || self.memory.check().is_err() {
             self.cancel.evict_statement();
+        }
+        if self.waiter.strong_count() == 0 {
+            self.cancel.cancel();
         }
         self.cancel.check_running(&*self.clock)
     }

@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{Bytes, BytesMut};
 use flotilla_sql_exec::exec::{ExecContext, Execution};
 use flotilla_sql_exec::spill::{RowReader, RowStore};
 use flotilla_sql_exec::transaction::{TimeLimits, Transaction};
-use flotilla_sql_functions::context::{Environment, MemoryBudget, Reservation, Settings};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, MemoryBudget, Reservation, Settings};
 use flotilla_sql_planner::plan::{Command, Statement};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{DomainUse, Oid};
-use flotilla_sql_types::value::{Datum, Type, row_bytes, set_binary_element_type, write_binary, write_text};
+use flotilla_sql_types::value::{
+    ByteSink, Datum, Limited, Type, put_text, row_bytes, set_binary_element_type, string_bytes, write_binary,
+};
 
 use super::request::Request;
 use super::shared::Shared;
@@ -109,11 +111,20 @@ impl Tag {
     }
 }
 
-/// The buffers in which one value is encoded.
-#[derive(Default)]
-struct Scratch {
-    text: String,
-    binary: Vec<u8>,
+fn check_result_size(bytes: usize) -> Result<()> {
+    if bytes > ROW_BYTES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
+/// Converts a list without allocating, which [`Bytes`] does only for one that has no spare capacity.
+fn into_bytes_mut(mut bytes: Vec<u8>) -> BytesMut {
+    let length = bytes.len();
+    bytes.resize(bytes.capacity(), 0);
+    let mut converted = BytesMut::from(Bytes::from(bytes));
+    converted.truncate(length);
+    converted
 }
 
 /// Rows that were computed before the client asked for them.
@@ -319,12 +330,12 @@ impl Rows {
 
     /// Sends at most `rows_max` rows, and returns their number.
     pub(super) async fn send(&mut self, rows_max: u64, formats: &[Format], request: &mut Request<'_>) -> Result<u64> {
-        let (start, mut scratch) = (self.position, Scratch::default());
+        let (start, mut scratch) = (self.position, String::new());
         while let Some(batch) = self.next_batch(rows_max - (self.position - start)).await? {
             for row in batch {
                 let message = self.encode(&row, formats, &mut scratch)?;
-                if scratch.text.capacity() + scratch.binary.capacity() > SCRATCH_BYTES_MAX {
-                    scratch = Scratch::default();
+                if scratch.capacity() > SCRATCH_BYTES_MAX {
+                    scratch = String::new();
                 }
                 request.outbox.send(message).await?;
             }
@@ -333,37 +344,31 @@ impl Rows {
         Ok(self.position - start)
     }
 
-    /// Returns the `DataRow` message for `row`.
-    fn encode(&self, row: &[Datum], formats: &[Format], scratch: &mut Scratch) -> Result<Output> {
-        let estimate = |value: &Datum| match value {
-            Datum::Text(text) | Datum::Bpchar(text) => size_of::<i32>() + text.len(),
-            _ => 16,
-        };
-        let capacity = row.iter().map(estimate).sum::<usize>().min(SCRATCH_BYTES_MAX);
-        let (mut data, Scratch { text, binary }) = (BytesMut::with_capacity(capacity), scratch);
+    /// Returns the `DataRow` message for `row`. The caller must account for it.
+    fn encode(&self, row: &[Datum], formats: &[Format], scratch: &mut String) -> Result<Output> {
+        const USUAL_COLUMN_BYTES: usize = 16;
+        let mut data = ChargedBytes::for_message(&self.env.memory);
+        let out = &mut Limited::new(&mut data, check_result_size);
+        out.reserve_for(row.iter().map(|value| USUAL_COLUMN_BYTES.max(size_of::<i32>() + string_bytes(value))).sum())?;
         for (position, (value, column)) in row.iter().zip(&*self.columns).enumerate() {
+            out.put(&(-1_i32).to_be_bytes())?;
             if value.is_null() {
-                data.put_i32(-1);
                 continue;
             }
-            text.clear();
-            binary.clear();
-            let bytes = match format_at(formats, position) {
-                Format::Text => write_text(value, column.ty, &self.env, text).map(|()| text.as_bytes())?,
+            let start = out.written().len();
+            match format_at(formats, position) {
+                Format::Text => put_text(value, column.ty, &self.env, scratch, out)?,
                 Format::Binary => {
-                    write_binary(value, column.ty, binary, &self.env)?;
+                    write_binary(value, column.ty, out, &self.env)?;
                     if let Some(domain) = column.array_of {
-                        set_binary_element_type(binary, domain.id.0);
+                        set_binary_element_type(&mut out.written()[start..], domain.id.0);
                     }
-                    &binary[..]
                 }
-            };
-            let length = i32::try_from(bytes.len()).ok().filter(|_| data.len() + bytes.len() <= ROW_BYTES_MAX);
-            let too_large = || error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes");
-            data.put_i32(length.ok_or_else(too_large)?);
-            data.put_slice(bytes);
-            self.env.add_work(bytes.len())?;
+            }
+            let length = out.written().len() - start;
+            out.written()[start - size_of::<i32>()..start].copy_from_slice(&(length as i32).to_be_bytes());
+            self.env.add_work(length)?;
         }
-        Ok(Output::DataRow { count: column_count(self.columns.len())?, data })
+        Ok(Output::DataRow { count: column_count(self.columns.len())?, data: into_bytes_mut(data.into_vec()) })
     }
 }

@@ -2,7 +2,7 @@
 
 use flotilla_kv::WatchEvent;
 use flotilla_sql_functions::functions::{write_json, write_json_string};
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, region_of};
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, Uncharged, region_of};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{Column, ColumnId, Oid, Table};
 use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, Type};
@@ -111,7 +111,15 @@ impl<'a> LineFormat<'a> {
         let key_columns = table.primary_index().key_columns().chain(region.map(|homing| homing.column));
         let key_columns = key_columns.map(|id| table.column(id)).collect::<Result<_>>()?;
         let (positions, columns): (Vec<_>, Vec<_>) = table.visible_columns().unzip();
-        Ok(Self { name, decoder: codec.decoder(&positions)?, codec, key_columns, columns, enums, previous_values })
+        Ok(Self {
+            name,
+            decoder: codec.decoder(&positions, &Uncharged)?,
+            codec,
+            key_columns,
+            columns,
+            enums,
+            previous_values,
+        })
     }
 
     /// Returns the part of the line for `event` that follows its first `offset` bytes. Fails with SQLSTATE 54000 once
@@ -133,7 +141,11 @@ impl<'a> LineFormat<'a> {
         // A deletion has only its key. Using the key for all changes gives 1.0 and 1.00, which are one row, one form.
         let mut key = self.codec.key_values(&change.key)?;
         key.extend(region_of(&change.key).map(Datum::from));
-        write_object(&self.key_columns, &key, self.enums, &mut line)?;
+        line.push("{");
+        for (position, (column, value)) in self.key_columns.iter().zip(&key).enumerate() {
+            write_member(position, column, value, self.enums, &mut line)?;
+        }
+        line.push("}");
         if self.previous_values {
             line.push(r#","before":"#);
             self.write_row(&change.key, previous.as_deref(), &mut line)?;
@@ -151,25 +163,30 @@ impl<'a> LineFormat<'a> {
             out.push("null");
             return Ok(());
         };
-        let mut row = vec![Datum::Null; self.columns.len()];
-        self.decoder.decode(key, value, |position, datum| row[position] = datum)?;
-        write_object(&self.columns, &row, self.enums, out)
+        // A decoded row can be 24 times as large as the stored one, so each value is written and dropped at once. Only
+        // the key columns arrive before their turn.
+        let (mut row, mut next, mut result) = (vec![None; self.columns.len()], 0, Ok(()));
+        out.push("{");
+        self.decoder.decode(key, value, &Uncharged, |position, datum| {
+            row[position] = Some(datum);
+            while let Some(datum) = row.get_mut(next).and_then(Option::take) {
+                if result.is_ok() {
+                    result = write_member(next, self.columns[next], &datum, self.enums, out);
+                }
+                next += 1;
+            }
+        })?;
+        out.push("}");
+        result
     }
 }
 
-fn write_object(columns: &[&Column], values: &[Datum], enums: &Enums, out: &mut LinePart) -> Result<()> {
-    out.push("{");
-    for (position, (column, value)) in columns.iter().zip(values).enumerate() {
-        out.push(if position == 0 { "" } else { "," });
-        out.push_string(if column.id == ColumnId::ROW_ID { "rowid" } else { &column.name })?;
-        out.push(":");
-        match column.ty.enum_id().and_then(|id| enums.get(&Oid(id))) {
-            Some(labels) => {
-                out.push_value(&labels.labels_as_text(value), Type { base: BaseType::Text, ..column.ty })?
-            }
-            None => out.push_value(value, column.ty)?,
-        }
+fn write_member(position: usize, column: &Column, value: &Datum, enums: &Enums, out: &mut LinePart) -> Result<()> {
+    out.push(if position == 0 { "" } else { "," });
+    out.push_string(if column.id == ColumnId::ROW_ID { "rowid" } else { &column.name })?;
+    out.push(":");
+    match column.ty.enum_id().and_then(|id| enums.get(&Oid(id))) {
+        Some(labels) => out.push_value(&labels.labels_as_text(value), Type { base: BaseType::Text, ..column.ty }),
+        None => out.push_value(value, column.ty),
     }
-    out.push("}");
-    Ok(())
 }

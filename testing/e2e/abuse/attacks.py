@@ -15,6 +15,7 @@ import etcd_resource_attacks
 import expansion_attacks
 import memory_attacks
 import privilege_attacks
+import repetition_attacks
 import stack_attacks
 import shared_state_attacks
 import starvation_attacks
@@ -25,6 +26,7 @@ MODULES = (
     privilege_attacks,
     memory_attacks,
     expansion_attacks,
+    repetition_attacks,
     stack_attacks,
     starvation_attacks,
     etcd_privilege_attacks,

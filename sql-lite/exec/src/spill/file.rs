@@ -78,7 +78,7 @@ pub(super) struct Block {
     /// The number by which the file's owner finds the block, such as that of its first row.
     pub(super) tag: u64,
     offset: u64,
-    bytes: usize,
+    pub(super) bytes: usize,
     checksum: u64,
 }
 

@@ -1,7 +1,7 @@
 //! A list of rows, whose first part stays in memory as values, and whose rest is encoded in a file.
 
-use flotilla_sql_functions::context::{Environment, Reservation};
-use flotilla_sql_types::codec::{read_datum, write_datum};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation};
+use flotilla_sql_types::codec::{read_datum, write_row};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::Datum;
 
@@ -36,7 +36,7 @@ struct Overflow {
     tail: RowBlock,
     block_bytes: usize,
     /// Scratch space for one row.
-    encoded: Vec<u8>,
+    encoded: ChargedBytes,
     memory: Reservation,
 }
 
@@ -127,7 +127,7 @@ impl RowStore {
                 file: SpillFile::new(workspace),
                 tail: RowBlock { first: self.len, ..RowBlock::default() },
                 block_bytes: io_bytes(self.bytes / 64),
-                encoded: Vec::new(),
+                encoded: ChargedBytes::new(&workspace.budget),
                 memory: workspace.budget.reserve(),
             }));
         }
@@ -204,6 +204,7 @@ impl RowStore {
         let position = file.blocks().partition_point(|block| block.tag <= index as u64) - 1;
         let cache = self.cache(reader);
         cache.block = RowBlock::default();
+        cache.memory.resize(file.blocks()[position].bytes)?;
         let data = file.read(position).await?;
         let ends = Record::all(&data).map(|record| record.end).filter(|end| *end < data.len());
         let starts = std::iter::once(0).chain(ends).collect();
@@ -215,30 +216,24 @@ impl RowStore {
 impl Overflow {
     fn push(&mut self, row: &[Datum]) -> Result<()> {
         self.encoded.clear();
-        for value in row {
-            write_datum(value, &mut self.encoded);
-            // A row can refer to one large value many times.
-            self.charge()?;
-        }
+        write_row(row, &mut self.encoded)?;
+        self.memory.resize(self.tail.data.len() + self.encoded.len())?;
         self.tail.starts.push(self.tail.data.len());
         write_record(&[], &self.encoded, &mut self.tail.data);
-        if self.encoded.capacity() > self.block_bytes {
-            self.encoded = Vec::new();
+        if self.encoded.len() > self.block_bytes {
+            self.encoded.release();
         }
-        self.charge()
-    }
-
-    fn charge(&mut self) -> Result<()> {
-        self.memory.resize(self.tail.size_bytes() + self.encoded.capacity())
+        self.memory.resize(self.tail.size_bytes())
     }
 
     async fn write_tail(&mut self) -> Result<()> {
+        self.memory.resize(self.tail.size_bytes() + self.tail.data.len())?;
         // If this does not complete, the rows stay in the tail. They are then written to a later block with the same
         // tag, which is the one that a reader finds.
         self.file.append(self.tail.data.clone(), &[(0, self.tail.first as u64)]).await?;
         // The list of the blocks stays in memory, so they grow with the file.
         self.block_bytes = self.block_bytes.max(io_bytes(self.file.bytes() / 1024));
         self.tail = RowBlock { first: self.tail.first + self.tail.starts.len(), ..RowBlock::default() };
-        self.memory.resize_exactly(self.encoded.capacity())
+        self.memory.resize_exactly(0)
     }
 }

@@ -98,7 +98,7 @@ impl KeySet {
 
     /// Adds `key`, and returns whether it is new.
     pub(crate) async fn insert(&mut self, key: &[u8]) -> Result<bool> {
-        if self.is_on_disk(key).await? || !self.table.insert(key).1 {
+        if self.is_on_disk(key).await? || !self.table.insert(key, &mut self.allowance.memory)?.1 {
             return Ok(false);
         }
         let bytes = self.table.size_bytes();

@@ -82,7 +82,13 @@ impl Sorter {
 
     /// Adds a record. Call [`Self::flush`] after it, or after a small batch.
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        let (start, bytes) = (self.chunk.len(), key.len() + value.len());
+        let bytes = key.len() + value.len();
+        self.allowance.memory.grow(bytes)?;
+        // Sorting a chunk copies it, which a chunk of one record avoids.
+        if bytes >= CHUNK_BYTES {
+            self.end_chunk();
+        }
+        let start = self.chunk.len();
         self.chunk.reserve(HEADER_BYTES_MAX + bytes);
         write_record(key, value, &mut self.chunk);
         self.entries.push(Entry { prefix: Prefix::of(key), start: start as u32, end: self.chunk.len() as u32 });
@@ -98,18 +104,21 @@ impl Sorter {
 
     /// Turns the chunk into a run.
     fn end_chunk(&mut self) {
-        let (chunk, mut entries) = (std::mem::take(&mut self.chunk), std::mem::take(&mut self.entries));
+        let (mut chunk, mut entries) = (std::mem::take(&mut self.chunk), std::mem::take(&mut self.entries));
         if entries.is_empty() {
             return;
         }
-        let key = |entry: &Entry| Record::at(&chunk, entry.start as usize).key(&chunk);
-        entries.sort_by(|a, b| a.prefix.compare(b.prefix, || key(a).cmp(key(b))));
-        let mut run = Vec::with_capacity(chunk.len());
-        for entry in &entries {
-            run.extend_from_slice(&chunk[entry.start as usize..entry.end as usize]);
+        if entries.len() > 1 {
+            let key = |entry: &Entry| Record::at(&chunk, entry.start as usize).key(&chunk);
+            entries.sort_by(|a, b| a.prefix.compare(b.prefix, || key(a).cmp(key(b))));
+            let mut run = Vec::with_capacity(chunk.len());
+            for entry in &entries {
+                run.extend_from_slice(&chunk[entry.start as usize..entry.end as usize]);
+            }
+            chunk = run;
         }
-        self.run_bytes += run.capacity();
-        self.runs.push(Run::Memory(run));
+        self.run_bytes += chunk.capacity();
+        self.runs.push(Run::Memory(chunk));
     }
 
     /// Returns whether [`Self::flush`] has something to write.

@@ -1,5 +1,8 @@
-//! Compact collections of keys in memory. Their owners account for them.
+//! Compact collections of keys in memory. They reserve each key before they copy it, and their owners
+//! account for the rest.
 
+use flotilla_sql_functions::context::Reservation;
+use flotilla_sql_types::error::Result;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A list of byte strings in one allocation, of less than 4 GiB.
@@ -18,13 +21,15 @@ impl ByteStrings {
         self.bytes.capacity() + self.ends.capacity() * size_of::<u32>()
     }
 
-    pub(crate) fn push(&mut self, string: &[u8]) {
+    pub(crate) fn push(&mut self, string: &[u8], memory: &mut Reservation) -> Result<()> {
+        memory.grow(string.len())?;
         // Doubling would leave up to half of a container's memory unused.
         if self.bytes.capacity() - self.bytes.len() < string.len() {
             self.bytes.reserve_exact(string.len() + (self.bytes.len() / 4).max(128));
         }
         self.bytes.extend_from_slice(string);
         self.ends.push(u32::try_from(self.bytes.len()).expect("a container is full long before it has 4 GiB"));
+        Ok(())
     }
 
     #[inline]
@@ -80,17 +85,17 @@ impl KeyTable {
     }
 
     /// Returns the number of `key`, and whether the key is new.
-    pub(crate) fn insert(&mut self, key: &[u8]) -> (usize, bool) {
+    pub(crate) fn insert(&mut self, key: &[u8], memory: &mut Reservation) -> Result<(usize, bool)> {
         if 3 * self.len() >= 2 * self.capacity {
             self.grow();
         }
         let hash = self.hash(key);
         match self.search(key, hash) {
-            Ok(number) => (number, false),
+            Ok(number) => Ok((number, false)),
             Err(position) => {
-                self.keys.push(key);
+                self.keys.push(key, memory)?;
                 self.fill(position, (u64::from(hash) << 32) | self.len() as u64);
-                (self.len() - 1, true)
+                Ok((self.len() - 1, true))
             }
         }
     }

@@ -14,8 +14,8 @@ use flotilla_kv::{
     Condition, ConditionCache, GetManyRequest, KeyWrite, KvError, LockGrant, Owner, Projection, RetryReason, Router,
     Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions, WaitHandle,
 };
-use flotilla_sql_functions::context::{MemoryBudget, Reservation, STORED_ROW_BYTES_MAX};
-use flotilla_sql_types::codec::storage_of;
+use flotilla_sql_functions::context::{MemoryBudget, Reservation};
+use flotilla_sql_types::codec::{KEY_BYTES_MAX, check_entry_size, check_size, storage_of};
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{Oid, StorageId};
 use flotilla_system::policies::derived;
@@ -46,8 +46,6 @@ const COVERED_KEYS: usize = 256;
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// The limit of a step that reads one key, in bytes. No stored value reaches it.
 const SINGLE_ROW_BYTES: u64 = 64 << 20;
-/// Maximum size of an encoded index key, in bytes. PostgreSQL's limit is 2,704.
-const KEY_BYTES_MAX: usize = 16 << 10;
 
 /// The time limits of a statement.
 #[derive(Debug, Clone, Copy, Default)]
@@ -946,18 +944,8 @@ fn check_write_size(key: &Key, value: Option<&Bytes>) -> Result<()> {
     check_entry_size(key.as_bytes().len(), value.map_or(0, Bytes::len))
 }
 
-/// Like [`check_write_size`], for the sizes of the key and the value in bytes.
-pub(crate) fn check_entry_size(key_bytes: usize, value_bytes: usize) -> Result<()> {
-    check_size("index key", key_bytes, KEY_BYTES_MAX)?;
-    check_size("row", value_bytes, STORED_ROW_BYTES_MAX)
-}
-
 pub(super) fn check_key_size(key: &Key) -> Result<()> {
     check_size("index key", key.as_bytes().len(), KEY_BYTES_MAX)
-}
-
-fn check_size(what: &str, bytes: usize, max: usize) -> Result<()> {
-    if bytes <= max { Ok(()) } else { Err(error!(PROGRAM_LIMIT_EXCEEDED, "{what} size {bytes} exceeds maximum {max}")) }
 }
 
 fn mismatch() -> SqlError {

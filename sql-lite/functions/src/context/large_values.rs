@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 
 /// The size from which a value is tracked, in bytes. The number of smaller ones that an evaluation keeps is bounded by
 /// the size of its plan.
-pub(super) const LARGE_BYTES: usize = 1 << 10;
+pub const LARGE_BYTES: usize = 1 << 10;
 /// The memory of one entry of the set, and that of the header of an array or record, in bytes.
 const ENTRY_BYTES: usize = 64;
 /// The least growth, in bytes, after which a sweep is worthwhile.

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use flotilla_sql_types::codec::{STORED_ROW_BYTES_MAX, ValueBudget};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::value::Datum;
 use flotilla_system::auth::{ADMIN, ROOT};
@@ -28,8 +29,6 @@ const GRANULE_BYTES: usize = 4 << 10;
 /// The initial size of a reservation is a multiple of this. A session can keep thousands of small reservations that
 /// never grow.
 const INITIAL_GRANULE_BYTES: usize = 512;
-/// Maximum size of an encoded row, in bytes.
-pub const STORED_ROW_BYTES_MAX: usize = 8 << 20;
 /// The size of a stored row from which a statement gets further memory, in bytes.
 pub const LARGE_ROW_BYTES: usize = 1 << 20;
 /// That memory, as a multiple of the row's size. Each scan, sort or join has several copies of its current row, which
@@ -487,6 +486,13 @@ impl MemoryBudget {
     fn give_back(&self, bytes: usize) {
         self.0.used.fetch_sub(bytes, Ordering::Relaxed);
         self.0.kind.give_back(bytes);
+    }
+}
+
+impl ValueBudget for MemoryBudget {
+    fn charge(&self, bytes: usize, build: &dyn Fn() -> Result<Datum>) -> Result<Datum> {
+        let value = self.reserve_bytes(bytes).and_then(|_memory| build())?;
+        self.track(&value).map(|()| value)
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a statement runs in: its view of the catalog and the session, and its memory budget.
 
+mod buffer;
 mod caller;
 mod environment;
 #[cfg(any(test, feature = "testing"))]
@@ -14,11 +15,11 @@ mod work;
 
 use std::task::Poll;
 
+pub use self::buffer::ChargedBytes;
 pub use self::caller::{Caller, CatalogRow, SessionState, SessionTable};
 pub use self::environment::Environment;
-pub use self::memory::{
-    JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, STORED_ROW_BYTES_MAX, evicted, owner_consumer,
-};
+pub use self::large_values::LARGE_BYTES;
+pub use self::memory::{JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer};
 pub use self::privileges::Login;
 pub use self::privileges::{LaterCatalog, Subject};
 pub use self::progress::{Phase, Progress};

@@ -100,10 +100,11 @@ impl ValueRows {
         let packed = self.packed.get_or_insert_default();
         let (bytes_before, mut expr_bytes) = (packed.size_bytes(), 0);
         for expr in row {
+            let start = packed.constants.len();
             let code = if let Some(value) = constant_value(&expr, env)
                 && reserve_items(&mut packed.constants, value.size_bytes(), env).is_ok()
+                && write_datum(&value, &mut packed.constants).inspect_err(|_| packed.constants.truncate(start)).is_ok()
             {
-                write_datum(&value, &mut packed.constants);
                 let position = packed.types.iter().position(|ty| *ty == expr.ty).unwrap_or(packed.types.len());
                 if position == packed.types.len() {
                     packed.types.push(expr.ty);

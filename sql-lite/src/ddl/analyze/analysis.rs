@@ -105,7 +105,7 @@ impl<'a> Analysis<'a> {
         Ok(Self {
             env,
             target: bind_table(table, env)?,
-            decoder: IndexCodec::new(table, table.primary_index()).decoder(&positions)?,
+            decoder: IndexCodec::new(table, table.primary_index()).decoder(&positions, &env.statement_memory)?,
             source,
             rest: storage_span(table.header.id, table.primary_index().storage),
             began: env.clock.now().map_err(KvError::from)?,
@@ -163,7 +163,10 @@ impl<'a> Analysis<'a> {
 
     /// Adds an entry of the primary index. `row` and `hashes` are buffers with one element for each column.
     fn add(&mut self, entry: &Row, row: &mut [Datum], hashes: &mut [u64]) -> Result<()> {
-        self.decoder.decode(&entry.key, &entry.value, |position, value| row[position] = value)?;
+        let budget = &self.env.statement_memory;
+        budget.allow_for_row(entry.value.len());
+        row.fill(Datum::Null);
+        self.decoder.decode(&entry.key, &entry.value, budget, |position, value| row[position] = value)?;
         self.env.work.add_values(row);
         self.rows += 1;
         self.bytes += entry.size_bytes();

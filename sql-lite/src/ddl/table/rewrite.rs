@@ -38,7 +38,7 @@ async fn lock_for_scan(editor: &Editor<'_>, table: &Table, mode: LockMode) -> Re
 /// Starts a scan for `ALTER TABLE` that decodes the columns that `is_needed` selects.
 fn scan_columns<'a>(editor: &'a Editor<'_>, table: &Table, is_needed: &dyn Fn(&Column) -> bool) -> Result<Scan<'a>> {
     let progress = Progress::new("ALTER TABLE", table.header.id);
-    Ok(Scan::new(editor.txn(), table, RowBuffer::new(table, is_needed)?, progress, editor.env()))
+    Ok(Scan::new(editor.txn(), table, RowBuffer::new(table, is_needed, editor.env())?, progress, editor.env()))
 }
 
 /// Checks all rows against the `NOT NULL` and `CHECK` constraints, except those marked `NOT VALID`.
@@ -156,7 +156,7 @@ pub(super) async fn add_index(editor: &mut Editor<'_>, id: Oid, index: Index) ->
     }
     Box::pin(place_new_storage(editor)).await?;
     let (position, context) = (table.indexes.len() - 1, &editor.context);
-    let buffer = RowBuffer::for_index(&table, &table.indexes[position])?;
+    let buffer = RowBuffer::for_index(&table, &table.indexes[position], &context.env)?;
     let mut scan = Scan::new(context.txn(), &table, buffer, progress, &context.env);
     let mut loader = BulkLoader::new(Arc::new(bind_table(&table, &context.env)?), vec![position], context.clone());
     while let Some((_, row)) = scan.next().await? {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::corrupt;
 use super::value::{ValueReader, decode, text, write_field, write_varint};
 use crate::error::Result;
-use crate::value::{Array, BaseType, Datum, Field, Json, Type, check_row_size};
+use crate::value::{Array, BaseType, ByteSink, Datum, Field, Json, Type, string_bytes};
 
 const NULL: u8 = 0;
 const FIELD: u8 = 1;
@@ -28,25 +28,22 @@ const JSON_OBJECT: u8 = 12;
 /// Maximum nesting in decoded input. It bounds recursion, and is far above that of any value.
 const DEPTH_MAX: usize = 2048;
 
-/// Appends `values`. Fails with SQLSTATE 54000 if they are too large for one row.
-pub fn write_row<'a>(values: impl IntoIterator<Item = &'a Datum>, out: &mut Vec<u8>) -> Result<()> {
-    let start = out.len();
-    values.into_iter().try_for_each(|value| {
-        write_datum(value, out);
-        check_row_size(out.len() - start)
-    })
+/// Appends `values`.
+pub fn write_row<'a>(values: impl IntoIterator<Item = &'a Datum>, out: &mut impl ByteSink) -> Result<()> {
+    values.into_iter().try_for_each(|value| write_datum(value, out))
 }
 
 /// Passes each value in `bytes` to `each`.
-pub fn read_row(mut bytes: &[u8], mut each: impl FnMut(Datum)) -> Result<()> {
+pub fn read_row(mut bytes: &[u8], mut each: impl FnMut(Datum) -> Result<()>) -> Result<()> {
     while !bytes.is_empty() {
-        each(read_datum(&mut bytes)?);
+        each(read_datum(&mut bytes)?)?;
     }
     Ok(())
 }
 
 /// Appends `value`.
-pub fn write_datum(value: &Datum, out: &mut Vec<u8>) {
+pub fn write_datum(value: &Datum, sink: &mut impl ByteSink) -> Result<()> {
+    let out = sink.reserve_for(string_bytes(value))?;
     match value {
         Datum::Null => out.push(NULL),
         Datum::Int(number) => write_tagged(INT, zigzag(*number), out),
@@ -56,50 +53,56 @@ pub fn write_datum(value: &Datum, out: &mut Vec<u8>) {
         Datum::Array(array) => {
             write_tagged(ARRAY, array.elements.len() as u64, out);
             write_varint(zigzag(array.lower_bound.into()), out);
-            array.elements.iter().for_each(|element| write_datum(element, out));
+            array.elements.iter().try_for_each(|element| write_datum(element, sink))?;
         }
         Datum::Record(fields) => {
             write_tagged(RECORD, fields.len() as u64, out);
             for field in fields.iter() {
+                let out = sink.reserve_for(field.name.len())?;
                 write_varint(field.ty.base.id().into(), out);
                 write_varint(field.name.len() as u64, out);
                 out.extend_from_slice(field.name.as_bytes());
                 write_tagged(field.ty.is_array.into(), zigzag(field.ty.modifier.into()), out);
-                write_datum(&field.value, out);
+                write_datum(&field.value, sink)?;
             }
         }
         Datum::Jsonb(json) => {
             out.push(JSONB);
-            write_json(json, out);
+            write_json(json, sink)?;
         }
-        scalar => write_scalar(FIELD, scalar, out),
+        scalar => {
+            out.push(FIELD);
+            write_field(scalar, sink)?;
+        }
     }
+    Ok(())
 }
 
-fn write_scalar(tag: u8, value: &Datum, out: &mut Vec<u8>) {
-    out.push(tag);
-    write_field(value, out).expect("every scalar has a field encoding");
-}
-
-fn write_json(json: &Json, out: &mut Vec<u8>) {
+fn write_json(json: &Json, sink: &mut impl ByteSink) -> Result<()> {
+    let out = sink.reserve_for(if let Json::String(string) = json { string.len() } else { 0 })?;
     match json {
         Json::Null => out.push(NULL),
         Json::Bool(value) => out.push(if *value { JSON_TRUE } else { JSON_FALSE }),
         Json::String(string) => write_bytes(TEXT, string.as_bytes(), out),
-        Json::Number(number) => write_scalar(JSON_NUMBER, &number.clone().into(), out),
+        Json::Number(number) => {
+            out.push(JSON_NUMBER);
+            write_field(&number.clone().into(), sink)?;
+        }
         Json::Array(elements) => {
             write_tagged(ARRAY, elements.len() as u64, out);
-            elements.iter().for_each(|element| write_json(element, out));
+            elements.iter().try_for_each(|element| write_json(element, sink))?;
         }
         Json::Object(members) => {
             write_tagged(JSON_OBJECT, members.len() as u64, out);
             for (key, value) in members {
+                let out = sink.reserve_for(key.len())?;
                 write_varint(key.len() as u64, out);
                 out.extend_from_slice(key.as_bytes());
-                write_json(value, out);
+                write_json(value, sink)?;
             }
         }
     }
+    Ok(())
 }
 
 const fn zigzag(number: i64) -> u64 {

@@ -35,7 +35,9 @@ use smallvec::SmallVec;
 use super::corrupt;
 use crate::error::{Result, SqlError, error};
 use crate::schema::IndexKey;
-use crate::value::{Array, BaseType, Datum, EnumValue, Inet, Interval, Numeric, TimeWithZone, Type, canonical_float};
+use crate::value::{
+    Array, BaseType, ByteSink, Datum, EnumValue, Inet, Interval, Numeric, TimeWithZone, Type, canonical_float,
+};
 
 /// Terminates the digits of a number and the elements of an array. Sorts before every digit pair and every tag.
 const END: u8 = 0x01;
@@ -115,33 +117,34 @@ pub(super) const fn is_lossy(ty: Type) -> bool {
 }
 
 /// Appends the encoding of `value`.
-pub(super) fn encode(value: &Datum, order: Order, out: &mut Vec<u8>) -> Result<()> {
-    let start = out.len();
+pub(super) fn encode(value: &Datum, order: Order, out: &mut impl ByteSink) -> Result<()> {
+    let start = out.written().len();
     match value {
-        Datum::Null => out.push(order.null_tag()),
+        Datum::Null => out.put(&[order.null_tag()])?,
         Datum::Array(array) => {
-            out.push(ARRAY);
+            out.put(&[ARRAY])?;
             array.elements.iter().try_for_each(|element| encode_scalar(element, out))?;
-            encode_tagged_int(END, array.lower_bound.into(), out);
+            encode_tagged_int(END, array.lower_bound.into(), out.reserve_for(0)?);
         }
         scalar => encode_scalar(scalar, out)?,
     }
     if order.descending {
-        invert(&mut out[start..]);
+        invert(&mut out.written()[start..]);
     }
     Ok(())
 }
 
-fn encode_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
+fn encode_scalar(value: &Datum, sink: &mut impl ByteSink) -> Result<()> {
+    let out = sink.reserve_for(0)?;
     match value {
         Datum::Null => out.push(NULL_HIGH),
         Datum::Bool(value) => out.push(if *value { TRUE } else { FALSE }),
         Datum::Int(number) => encode_int(*number, out),
         Datum::Float(number) => encode_float(*number, out),
         Datum::Numeric(number) => encode_numeric(number, out),
-        Datum::Text(text) => encode_bytes(TEXT, text.as_bytes(), out),
-        Datum::Bpchar(text) => encode_bytes(BPCHAR, text.trim_end_matches(' ').as_bytes(), out),
-        Datum::Bytes(bytes) => encode_bytes(BYTES, bytes, out),
+        Datum::Text(text) => encode_bytes(TEXT, text.as_bytes(), sink)?,
+        Datum::Bpchar(text) => encode_bytes(BPCHAR, text.trim_end_matches(' ').as_bytes(), sink)?,
+        Datum::Bytes(bytes) => encode_bytes(BYTES, bytes, sink)?,
         Datum::Date(days) => encode_tagged_int(DATE, (*days).into(), out),
         Datum::Time(micros) => encode_tagged_int(TIME, *micros, out),
         Datum::Timestamp(micros) => encode_tagged_int(TIMESTAMP, *micros, out),
@@ -167,7 +170,7 @@ fn encode_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
             out.push(UUID);
             out.extend_from_slice(uuid);
         }
-        Datum::Enum(value) => encode_bytes(ENUM, value.key().as_bytes(), out),
+        Datum::Enum(value) => encode_bytes(ENUM, value.key().as_bytes(), sink)?,
         Datum::Jsonb(_) | Datum::Array(_) | Datum::Record(_) => {
             return Err(SqlError::unsupported("a jsonb value, record or nested array in an index key"));
         }
@@ -234,10 +237,12 @@ fn encode_numeric(number: &Numeric, out: &mut Vec<u8>) {
     }
 }
 
-pub(super) fn encode_bytes(tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
-    out.reserve(bytes.len() + 3);
+pub(super) fn encode_bytes(tag: u8, bytes: &[u8], sink: &mut impl ByteSink) -> Result<()> {
+    let zeros = if bytes.contains(&0) { bytes.iter().filter(|byte| **byte == 0).count() } else { 0 };
+    let out = sink.reserve_for(bytes.len() + zeros)?;
+    out.reserve(bytes.len() + zeros + 3);
     out.push(tag);
-    if bytes.contains(&0) {
+    if zeros > 0 {
         for byte in bytes {
             out.push(*byte);
             if *byte == 0 {
@@ -248,6 +253,7 @@ pub(super) fn encode_bytes(tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(bytes);
     }
     out.extend_from_slice(&[0x00, 0x01]);
+    Ok(())
 }
 
 fn invert(bytes: &mut [u8]) {

@@ -27,13 +27,52 @@ use super::corrupt;
 use super::key::{self, KeyReader, Order, is_lossy};
 use super::region::{split_region, write_region};
 use super::value::{self, ValueReader};
-use crate::error::{Result, SqlError};
+use crate::error::{Result, SqlError, error};
 use crate::schema::{Column, ColumnId, Index, IndexKey, KeyPart, Oid, StorageId, Table};
-use crate::value::{Datum, DefaultFormat, Type, from_text, hex_digits, to_text};
+use crate::value::{ByteSink, Datum, DefaultFormat, Limited, Type, from_text, hex_digits, to_text};
 
 const FORMAT_VERSION: u8 = 1;
 /// The capacity with which a key is allocated, in bytes. Most keys fit.
 const KEY_CAPACITY: usize = 32;
+/// Maximum size of an encoded index key, in bytes. PostgreSQL's limit is 2,704.
+pub const KEY_BYTES_MAX: usize = 16 << 10;
+/// Maximum size of an encoded row, in bytes.
+pub const STORED_ROW_BYTES_MAX: usize = 8 << 20;
+/// The encoded size from which a value that may expand is charged, and that from which it is reserved first, in bytes.
+const CHARGED_BYTES_MIN: usize = 64;
+const RESERVED_BYTES_MIN: usize = 4 << 10;
+
+/// Fails with SQLSTATE 54000 if `bytes` exceeds `max`. `what` begins the message.
+#[inline]
+pub fn check_size(what: &str, bytes: usize, max: usize) -> Result<()> {
+    if bytes <= max { Ok(()) } else { Err(error!(PROGRAM_LIMIT_EXCEEDED, "{what} size {bytes} exceeds maximum {max}")) }
+}
+
+/// Fails with SQLSTATE 54000 if the key or the value of an entry is too large. The encoders stop at about these sizes.
+#[inline]
+pub fn check_entry_size(key_bytes: usize, value_bytes: usize) -> Result<()> {
+    check_size("index key", key_bytes, KEY_BYTES_MAX)?;
+    check_size("row", value_bytes, STORED_ROW_BYTES_MAX)
+}
+
+fn key_sink(key: &mut Vec<u8>) -> Limited<'_, Vec<u8>> {
+    Limited::new(key, |bytes| check_entry_size(bytes, 0))
+}
+
+/// The budget for decoded values that can be far larger than their row: arrays, `jsonb` and missing values.
+pub trait ValueBudget {
+    /// Reserves `bytes`, calls `build`, and charges its result for as long as that is in use.
+    fn charge(&self, bytes: usize, build: &dyn Fn() -> Result<Datum>) -> Result<Datum>;
+}
+
+/// The budget of a caller that decodes only key columns, or drops each value before the next.
+pub struct Uncharged;
+
+impl ValueBudget for Uncharged {
+    fn charge(&self, _: usize, build: &dyn Fn() -> Result<Datum>) -> Result<Datum> {
+        build()
+    }
+}
 
 /// Returns the span of all data of a table or sequence.
 pub fn relation_span(relation: Oid) -> KeySpan {
@@ -145,7 +184,7 @@ impl<'a> IndexCodec<'a> {
         let order = Order::of(column);
         let entries_with = |value: &Datum| {
             let mut bytes = bytes.clone();
-            key::encode(value, order, &mut bytes).map(|()| prefix_span(bytes))
+            key::encode(value, order, &mut key_sink(&mut bytes)).map(|()| prefix_span(bytes))
         };
         let (first, last) = if order.descending { (upper, lower) } else { (lower, upper) };
         let start = match first {
@@ -167,7 +206,8 @@ impl<'a> IndexCodec<'a> {
     pub fn entry(&self, key_values: &[Datum], row: &[Datum]) -> Result<(Key, Bytes)> {
         // The value of a row would otherwise be reallocated several times.
         let columns = if self.is_primary() { row.iter().map(estimated_column_bytes).sum::<usize>() } else { 0 };
-        let (mut key, mut value) = (Vec::with_capacity(KEY_CAPACITY), Vec::with_capacity(2 + columns));
+        let capacity = STORED_ROW_BYTES_MAX.min(2 + columns);
+        let (mut key, mut value) = (Vec::with_capacity(KEY_CAPACITY), Vec::with_capacity(capacity));
         self.write_entry(key_values, row, &mut key, &mut value)?;
         Ok((Key::new(key), value.into()))
     }
@@ -197,11 +237,12 @@ impl<'a> IndexCodec<'a> {
         value::write_varint((key.len() - key_end) as u64, value);
         value.extend_from_slice(&key[key_end..]);
         key.truncate(key_end);
+        let value = &mut Limited::new(value, |bytes| check_entry_size(0, bytes));
         for (column, datum) in self.table.columns.iter().zip(row) {
             let is_implied = datum.is_null() && column.missing_value.is_none();
             let is_stored = !is_implied && (is_primary || self.table.covers(self.index, column.id));
             if is_stored && self.key_slot(column).is_none() && self.table.region_column() != Some(column.id) {
-                value::write_varint(column.id.0.into(), value);
+                value::write_varint(column.id.0.into(), value.reserve_for(0)?);
                 value::write_field(datum, value)?;
             }
         }
@@ -242,7 +283,7 @@ impl<'a> IndexCodec<'a> {
     }
 
     /// Returns a decoder for the columns at `positions`, all of which the index must cover (see [`Table::covers`]).
-    pub fn decoder(&self, positions: &[usize]) -> Result<RowDecoder> {
+    pub fn decoder(&self, positions: &[usize], budget: &dyn ValueBudget) -> Result<RowDecoder> {
         let mut keys: Vec<_> = self.all_keys().map(|key| (Order::of(key), Outputs::new())).collect();
         let (mut fields, mut region) = (Vec::<FieldDecoder>::new(), Outputs::new());
         for (output, position) in positions.iter().enumerate() {
@@ -254,8 +295,12 @@ impl<'a> IndexCodec<'a> {
                 (Some(slot), _) => keys[slot].1.push(output),
                 (None, Ok(found)) => fields[found].outputs.push(output),
                 (None, Err(place)) => {
-                    let missing = column.missing_value.as_ref().map(|text| from_text(text, column.ty, &DefaultFormat));
-                    let missing = missing.transpose()?.unwrap_or_default();
+                    let parse = |text: &str| from_text(text, column.ty, &DefaultFormat);
+                    let missing = match &column.missing_value {
+                        Some(text) if text.len() < CHARGED_BYTES_MIN => parse(text)?,
+                        Some(text) => budget.charge(text.len(), &|| parse(text))?,
+                        None => Datum::Null,
+                    };
                     fields.insert(place, FieldDecoder { id, missing, outputs: Outputs::from_buf([output]) });
                 }
             }
@@ -294,11 +339,12 @@ impl<'a> IndexCodec<'a> {
     }
 
     fn write_key_values(&self, values: &[Datum], out: &mut Vec<u8>) -> Result<()> {
+        let out = &mut key_sink(out);
         values.iter().zip(&self.index.keys).try_for_each(|(value, column)| key::encode(value, Order::of(column), out))
     }
 
     fn write_primary_key(&self, row: &[Datum], out: &mut Vec<u8>) -> Result<()> {
-        let primary = self.table.primary_index();
+        let (primary, out) = (self.table.primary_index(), &mut key_sink(out));
         for (id, column) in primary.key_columns().zip(&primary.keys) {
             key::encode(&row[self.table.position(id)?], Order::of(column), out)?;
         }
@@ -350,6 +396,18 @@ struct FieldDecoder {
     id: u64,
     missing: Datum,
     outputs: Outputs,
+}
+
+impl FieldDecoder {
+    /// Returns the value of the field, whose `contents` are `None` if the entry lacks it.
+    fn decode(&self, contents: Option<&[u8]>, budget: &dyn ValueBudget) -> Result<Datum> {
+        let Some(contents) = contents else { return Ok(self.missing.clone()) };
+        if contents.len() < CHARGED_BYTES_MIN || !value::may_expand(contents) {
+            return value::decode(contents);
+        }
+        let bytes = if contents.len() < RESERVED_BYTES_MIN { 0 } else { value::decoded_bytes(contents)? };
+        budget.charge(bytes, &|| value::decode(contents))
+    }
 }
 
 /// Returns the projection of a read that uses only the keys of entries, and the primary keys that they refer to.
@@ -429,12 +487,19 @@ impl RowDecoder {
     }
 
     /// Calls `set(i, value)` once for each `i`, with the value of the column `positions[i]`.
-    pub fn decode(&self, key: &Key, value: &[u8], mut set: impl FnMut(usize, Datum)) -> Result<()> {
-        let columns = self.decode_keys(key.as_bytes(), value, &mut set)?;
-        self.for_each_field(columns, |output, field, contents| {
-            set(output, contents.map_or_else(|| Ok(field.missing.clone()), value::decode)?);
-            Ok(())
-        })
+    pub fn decode(
+        &self,
+        key: &Key,
+        value: &[u8],
+        budget: &dyn ValueBudget,
+        mut set: impl FnMut(usize, Datum),
+    ) -> Result<()> {
+        let mut columns = self.decode_keys(key.as_bytes(), value, &mut set)?;
+        for field in &self.fields {
+            let datum = field.decode(columns.find_field(field.id)?, budget)?;
+            field.outputs.iter().for_each(|output| set(*output, datum.clone()));
+        }
+        Ok(())
     }
 
     /// Like [`Self::decode`], but writes the value of `positions[i]` to `slots[slot(i)]`. That is faster if the slots
@@ -444,17 +509,25 @@ impl RowDecoder {
         &self,
         key: &[u8],
         value: &[u8],
+        budget: &dyn ValueBudget,
         slots: &mut [Datum],
         slot: impl Fn(usize) -> usize,
     ) -> Result<()> {
-        let columns = self.decode_keys(key, value, |output, datum| slots[slot(output)] = datum)?;
-        self.for_each_field(columns, |output, field, contents| {
-            match contents {
-                Some(contents) => value::decode_into(contents, &mut slots[slot(output)])?,
-                None => slots[slot(output)] = field.missing.clone(),
+        let mut columns = self.decode_keys(key, value, |output, datum| slots[slot(output)] = datum)?;
+        for field in &self.fields {
+            match (columns.find_field(field.id)?, &field.outputs[..]) {
+                (Some(contents), [output]) if !value::may_expand(contents) => {
+                    value::decode_into(contents, &mut slots[slot(*output)])?;
+                }
+                (contents, outputs) => {
+                    // The budget need not hold the previous row's value too.
+                    outputs.iter().for_each(|output| slots[slot(*output)] = Datum::Null);
+                    let datum = field.decode(contents, budget)?;
+                    outputs.iter().for_each(|output| slots[slot(*output)] = datum.clone());
+                }
             }
-            Ok(())
-        })
+        }
+        Ok(())
     }
 
     /// Decodes the chosen key columns, and returns the columns of the value.
@@ -485,22 +558,6 @@ impl RowDecoder {
             }
         }
         Ok(columns)
-    }
-
-    /// Calls `each` for each output of each chosen field, with the field's contents if `columns` has them.
-    #[inline]
-    fn for_each_field(
-        &self,
-        mut columns: ValueReader<'_>,
-        mut each: impl FnMut(usize, &FieldDecoder, Option<&[u8]>) -> Result<()>,
-    ) -> Result<()> {
-        for field in &self.fields {
-            let contents = columns.find_field(field.id)?;
-            for output in &field.outputs {
-                each(*output, field, contents)?;
-            }
-        }
-        Ok(())
     }
 }
 

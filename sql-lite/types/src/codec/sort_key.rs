@@ -6,7 +6,7 @@
 
 use super::key::{self, Order, encode_int};
 use crate::error::Result;
-use crate::value::{Datum, Json};
+use crate::value::{ByteSink, Datum, Json};
 
 /// Terminates the parts of an array or a record. It sorts before every tag.
 const END: u8 = 0x01;
@@ -15,57 +15,57 @@ const COMPOSITE: u8 = 0x60;
 const ASCENDING: Order = Order { descending: false, nulls_first: false };
 
 /// Appends the key of `value`. The first byte of an ascending key is never `ff`.
-pub fn write_sort_key(value: &Datum, descending: bool, nulls_first: bool, out: &mut Vec<u8>) -> Result<()> {
-    let start = out.len();
+pub fn write_sort_key(value: &Datum, descending: bool, nulls_first: bool, out: &mut impl ByteSink) -> Result<()> {
+    let start = out.written().len();
     match value {
         Datum::Array(array) => {
             write_parts(array.elements.iter(), out)?;
-            encode_int(array.lower_bound.into(), out);
+            encode_int(array.lower_bound.into(), out.reserve_for(0)?);
         }
         Datum::Record(fields) => write_parts(fields.iter().map(|field| &field.value), out)?,
         Datum::Jsonb(json) => {
             // At the top level, an empty array sorts before everything else.
-            out.extend([COMPOSITE, u8::from(!matches!(&**json, Json::Array(elements) if elements.is_empty()))]);
+            out.put(&[COMPOSITE, u8::from(!matches!(&**json, Json::Array(elements) if elements.is_empty()))])?;
             write_json(json, out)?;
         }
         scalar => return key::encode(scalar, Order { descending, nulls_first }, out),
     }
     if descending {
-        out[start..].iter_mut().for_each(|byte| *byte = !*byte);
+        out.written()[start..].iter_mut().for_each(|byte| *byte = !*byte);
     }
     Ok(())
 }
 
-fn write_parts<'a>(parts: impl Iterator<Item = &'a Datum>, out: &mut Vec<u8>) -> Result<()> {
-    out.push(COMPOSITE);
+fn write_parts<'a>(parts: impl Iterator<Item = &'a Datum>, out: &mut impl ByteSink) -> Result<()> {
+    out.put(&[COMPOSITE])?;
     for part in parts {
         write_sort_key(part, false, false, out)?;
     }
-    out.push(END);
-    Ok(())
+    out.put(&[END])
 }
 
 /// Follows `Json::cmp`: the kind decides first, and then the size of an array or an object.
-fn write_json(json: &Json, out: &mut Vec<u8>) -> Result<()> {
+fn write_json(json: &Json, sink: &mut impl ByteSink) -> Result<()> {
+    let out = sink.reserve_for(0)?;
     match json {
         Json::Null => out.push(0),
-        Json::String(string) => key::encode_bytes(1, string.as_bytes(), out),
+        Json::String(string) => key::encode_bytes(1, string.as_bytes(), sink)?,
         Json::Number(number) => {
             out.push(2);
-            key::encode(&number.clone().into(), ASCENDING, out)?;
+            key::encode(&number.clone().into(), ASCENDING, sink)?;
         }
         Json::Bool(value) => out.extend([3, u8::from(*value)]),
         Json::Array(elements) => {
             out.push(4);
             encode_int(elements.len() as i64, out);
-            elements.iter().try_for_each(|element| write_json(element, out))?;
+            elements.iter().try_for_each(|element| write_json(element, sink))?;
         }
         Json::Object(members) => {
             out.push(5);
             encode_int(members.len() as i64, out);
             for (name, value) in members {
-                key::encode_bytes(1, name.as_bytes(), out);
-                write_json(value, out)?;
+                key::encode_bytes(1, name.as_bytes(), sink)?;
+                write_json(value, sink)?;
             }
         }
     }
@@ -111,7 +111,7 @@ mod tests {
     fn composite_values_are_spilled_exactly() {
         for value in samples().concat() {
             let mut bytes = Vec::new();
-            write_datum(&value, &mut bytes);
+            write_datum(&value, &mut bytes).unwrap();
             let mut rest = &bytes[..];
             assert_eq!(format!("{:?}", read_datum(&mut rest).unwrap()), format!("{value:?}"));
             assert!(rest.is_empty() && (0..bytes.len()).all(|length| read_datum(&mut &bytes[..length]).is_err()));

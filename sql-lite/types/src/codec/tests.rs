@@ -142,7 +142,8 @@ proptest! {
             let mut positions = wanted.clone();
             positions.retain(|at| table.covers(index, table.columns[*at].id));
             let mut decoded = vec![Datum::Bool(false); positions.len()];
-            codec.decoder(&positions).unwrap().decode(&key, &value, |at, datum| decoded[at] = datum).unwrap();
+            let decoder = codec.decoder(&positions, &Uncharged).unwrap();
+            decoder.decode(&key, &value, &Uncharged, |at, datum| decoded[at] = datum).unwrap();
             let expected: Vec<_> = positions.iter().map(|at| &row[*at]).collect();
             prop_assert_eq!(format!("{decoded:?}"), format!("{expected:?}"));
         }
@@ -156,10 +157,10 @@ fn rows_outlive_added_and_dropped_columns() {
     let dropped = table.columns.remove(2);
     table.columns.push(Column { id: ColumnId(5), missing_value: Some("9".to_owned()), ..dropped });
     let new = entry(&table, table.primary_index(), &["a".into(), numeric("1"), Datum::Null, Datum::Null]);
-    let decoder = IndexCodec::new(&table, table.primary_index()).decoder(&[2, 3]).unwrap();
+    let decoder = IndexCodec::new(&table, table.primary_index()).decoder(&[2, 3], &Uncharged).unwrap();
     for ((key, value), expected) in [(old, ["b".into(), 9.into()]), (new, [Datum::Null, Datum::Null])] {
-        decoder.decode(&key, &value, |at, datum| assert_eq!(datum, expected[at])).unwrap();
-        let truncated = decoder.decode(&key, &value[..value.len() - 1], |_, _| {});
+        decoder.decode(&key, &value, &Uncharged, |at, datum| assert_eq!(datum, expected[at])).unwrap();
+        let truncated = decoder.decode(&key, &value[..value.len() - 1], &Uncharged, |_, _| {});
         assert_eq!(truncated.unwrap_err().state, SqlState::DATA_CORRUPTED);
     }
 }

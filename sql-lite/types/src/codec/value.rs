@@ -28,7 +28,9 @@ use bigdecimal::num_bigint::BigInt;
 use super::corrupt;
 use super::key::EXPONENT_MAX;
 use crate::error::{Result, SqlError};
-use crate::value::{Array, Datum, EnumValue, Inet, Interval, Json, Numeric, TimeWithZone};
+use crate::value::{
+    Array, ByteSink, Datum, EnumValue, Inet, Interval, Json, Numeric, TimeWithZone, put_display, string_bytes,
+};
 
 const FALSE: u8 = 0x01;
 const TRUE: u8 = 0x02;
@@ -56,17 +58,25 @@ const ENUM: u8 = 0x1c;
 const REUSED_TEXT_BYTES_MAX: usize = 64;
 
 /// Appends `value` as a field.
-pub(super) fn write_field(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
+pub(super) fn write_field(value: &Datum, sink: &mut impl ByteSink) -> Result<()> {
+    let out = sink.reserve_for(string_bytes(value))?;
     // Most lengths take one byte, so the contents are written in place, and moved only if the length is longer.
     let start = out.len();
     out.push(0);
     match value {
         Datum::Array(array) if array.elements.iter().all(|element| !matches!(element, Datum::Array(_))) => {
             write_ints(ARRAY, &[array.lower_bound.into()], out);
-            array.elements.iter().try_for_each(|element| write_field(element, out))?;
+            array.elements.iter().try_for_each(|element| write_field(element, sink))?;
+        }
+        Datum::Jsonb(json) => {
+            out.push(JSONB);
+            put_display(json, sink)?;
+            // A value that was built by functions may be nested more deeply than the parser accepts.
+            Json::parse(str::from_utf8(&sink.written()[start + 2..]).map_err(SqlError::internal)?)?;
         }
         scalar => write_scalar(scalar, out)?,
     }
+    let out = sink.reserve_for(0)?;
     match out.len() - start - 1 {
         length @ ..0x80 => out[start] = length as u8,
         length => {
@@ -113,13 +123,9 @@ fn write_scalar(value: &Datum, out: &mut Vec<u8>) -> Result<()> {
         Datum::Inet(value) => out.extend([INET, value.prefix()].into_iter().chain(value.octets())),
         Datum::TimeWithZone(time) => write_ints(TIME_WITH_ZONE, &[time.micros, time.offset.into()], out),
         Datum::Enum(value) => write_bytes(ENUM, value.as_stored().as_bytes(), out),
-        Datum::Jsonb(json) => {
-            // A value that was built by functions may be nested more deeply than the parser accepts.
-            let text = json.to_string();
-            Json::parse(&text)?;
-            write_bytes(JSONB, text.as_bytes(), out);
+        Datum::Jsonb(_) | Datum::Array(_) | Datum::Record(_) => {
+            return Err(SqlError::unsupported("storing a record or nested array"));
         }
-        Datum::Array(_) | Datum::Record(_) => return Err(SqlError::unsupported("storing a record or nested array")),
     }
     Ok(())
 }
@@ -214,12 +220,37 @@ impl<'a> ValueReader<'a> {
     }
 }
 
+/// Returns whether a field is of a kind that can take many times its stored size once it is decoded.
+#[inline]
+pub(super) const fn may_expand(contents: &[u8]) -> bool {
+    matches!(contents, [ARRAY | JSONB, ..])
+}
+
+/// Estimates the memory of a field once it is decoded, in bytes.
+pub(super) fn decoded_bytes(contents: &[u8]) -> Result<usize> {
+    let scalar_bytes = |contents: &[u8]| match contents {
+        [JSONB, text @ ..] => Json::parsed_bytes(text),
+        [TEXT | BPCHAR | BYTES, string @ ..] => string.len(),
+        _ => 0,
+    };
+    let [ARRAY, payload @ ..] = contents else { return Ok(scalar_bytes(contents)) };
+    let (mut reader, mut bytes) = (ValueReader(payload), 0);
+    reader.int32()?;
+    while !reader.is_empty() {
+        bytes += size_of::<Datum>() + scalar_bytes(reader.field()?);
+    }
+    Ok(bytes)
+}
+
 /// Decodes the contents of a field.
 #[inline]
 pub(super) fn decode(contents: &[u8]) -> Result<Datum> {
     let [ARRAY, payload @ ..] = contents else { return decode_scalar(contents) };
     let mut reader = ValueReader(payload);
     let mut array = Array { lower_bound: reader.int32()?, elements: Vec::new() };
+    // Unused capacity would not be charged.
+    let mut rest = ValueReader(reader.0);
+    array.elements.reserve_exact(std::iter::from_fn(|| (!rest.is_empty()).then(|| rest.field().ok())?).count());
     while !reader.is_empty() {
         array.elements.push(decode_scalar(reader.field()?)?);
     }

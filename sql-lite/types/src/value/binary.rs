@@ -6,7 +6,10 @@
 use super::array::{ArrayBuilder, multidimensional};
 use super::text::{self, NAME_BYTES_MAX, anonymous_record, char_from_byte, char_to_byte};
 use super::types::FIRST_USER_OID;
-use super::{Array, BaseType, Datum, DefaultFormat, FormatContext, Inet, Numeric, Type, datetime};
+use super::{
+    Array, BaseType, ByteSink, Datum, DefaultFormat, FormatContext, Inet, Numeric, Type, datetime, put_display,
+    string_bytes,
+};
 use crate::error::{Result, SqlError, error};
 
 /// The byte that precedes the text of a `jsonb` value.
@@ -139,7 +142,8 @@ fn read_array(reader: &mut Reader<'_>, element: Type, is_vector: bool, context: 
 }
 
 /// Appends a value, which must not be NULL, in PostgreSQL's binary format.
-pub fn write_binary(value: &Datum, ty: Type, out: &mut Vec<u8>, context: &dyn FormatContext) -> Result<()> {
+pub fn write_binary(value: &Datum, ty: Type, sink: &mut impl ByteSink, context: &dyn FormatContext) -> Result<()> {
+    let out = sink.reserve_for(string_bytes(value))?;
     match value {
         Datum::Null => return Err(SqlError::internal("NULL has no binary format")),
         Datum::Bool(value) => out.push(u8::from(*value)),
@@ -164,21 +168,22 @@ pub fn write_binary(value: &Datum, ty: Type, out: &mut Vec<u8>, context: &dyn Fo
         Datum::Enum(value) => out.extend_from_slice(context.enum_label(ty.oid(), value)?.as_bytes()),
         Datum::Jsonb(value) => {
             out.push(JSONB_VERSION);
-            out.extend_from_slice(value.to_string().as_bytes());
+            put_display(value, sink)?;
         }
-        Datum::Array(array) => write_array(array, ty, out, context)?,
+        Datum::Array(array) => write_array(array, ty, sink, context)?,
         Datum::Record(fields) => {
             out.extend(encode_length(fields.len())?);
             for field in fields.iter() {
-                out.extend(field.ty.oid().to_be_bytes());
-                write_element(&field.value, field.ty, out, context)?;
+                sink.put(&field.ty.oid().to_be_bytes())?;
+                write_element(&field.value, field.ty, sink, context)?;
             }
         }
     }
     Ok(())
 }
 
-fn write_array(array: &Array, ty: Type, out: &mut Vec<u8>, context: &dyn FormatContext) -> Result<()> {
+fn write_array(array: &Array, ty: Type, sink: &mut impl ByteSink, context: &dyn FormatContext) -> Result<()> {
+    let out = sink.reserve_for(0)?;
     let element = ty.element().ok_or_else(|| SqlError::internal(format!("an array has the type {ty}")))?;
     // An empty array has no dimensions, but an empty vector has one.
     let has_dimension = !array.elements.is_empty() || !ty.is_array;
@@ -188,7 +193,7 @@ fn write_array(array: &Array, ty: Type, out: &mut Vec<u8>, context: &dyn FormatC
         out.extend(encode_length(array.elements.len())?);
         out.extend(array.lower_bound.to_be_bytes());
     }
-    array.elements.iter().try_for_each(|value| write_element(value, element, out, context))
+    array.elements.iter().try_for_each(|value| write_element(value, element, sink, context))
 }
 
 /// Replaces the OID of the element type in the binary format of an array.
@@ -196,14 +201,14 @@ pub fn set_binary_element_type(array: &mut [u8], oid: u32) {
     array[8..12].copy_from_slice(&oid.to_be_bytes());
 }
 
-fn write_element(value: &Datum, ty: Type, out: &mut Vec<u8>, context: &dyn FormatContext) -> Result<()> {
-    let header = out.len();
-    out.extend((-1_i32).to_be_bytes());
+/// Appends the length of a value, or -1 for NULL, and its binary format.
+pub fn write_element(value: &Datum, ty: Type, out: &mut impl ByteSink, context: &dyn FormatContext) -> Result<()> {
+    out.put(&(-1_i32).to_be_bytes())?;
     if !value.is_null() {
-        let start = out.len();
+        let start = out.written().len();
         write_binary(value, ty, out, context)?;
-        let length = encode_length(out.len() - start)?;
-        out[header..start].copy_from_slice(&length);
+        let length = encode_length(out.written().len() - start)?;
+        out.written()[start - length.len()..start].copy_from_slice(&length);
     }
     Ok(())
 }

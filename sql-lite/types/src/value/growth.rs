@@ -49,18 +49,22 @@ pub fn push_value(list: &mut Vec<Datum>, value: Datum, context: &dyn FormatConte
 
 /// Appends the text of `value`, which must write it in small parts.
 pub fn push_display(out: &mut String, value: impl Display, context: &dyn FormatContext) -> Result<()> {
-    struct Writer<'a> {
-        out: &'a mut String,
-        context: &'a dyn FormatContext,
+    display_parts(value, |text| push_text(out, text, context))
+}
+
+/// Passes the parts of the text of `value` to `put`, until that fails.
+pub(super) fn display_parts(value: impl Display, put: impl FnMut(&str) -> Result<()>) -> Result<()> {
+    struct Writer<F> {
+        put: F,
         error: Option<SqlError>,
     }
-    impl Write for Writer<'_> {
+    impl<F: FnMut(&str) -> Result<()>> Write for Writer<F> {
         fn write_str(&mut self, text: &str) -> fmt::Result {
-            self.error = push_text(self.out, text, self.context).err();
+            self.error = (self.put)(text).err();
             if self.error.is_some() { Err(fmt::Error) } else { Ok(()) }
         }
     }
-    let mut writer = Writer { out, context, error: None };
+    let mut writer = Writer { put, error: None };
     let written = write!(writer, "{value}");
     written.map_err(|cause| writer.error.unwrap_or_else(|| SqlError::internal(cause)))
 }

@@ -43,6 +43,11 @@ impl Json {
         Parser { rest: text, number_steps: 0, context }.value(0)
     }
 
+    /// Estimates the memory of the value that `text` stands for, in bytes.
+    pub(crate) fn parsed_bytes(text: &[u8]) -> usize {
+        text.len() + shape(text).0 * size_of::<Self>()
+    }
+
     /// Checks the input of `json`.
     pub(crate) fn validate(text: &str) -> Result<()> {
         deserialize::<&RawValue>(text).map(drop)
@@ -166,8 +171,17 @@ fn check_shape(text: &str) -> Result<()> {
     if text.len() <= PARTS_MAX {
         return Ok(());
     }
+    let (parts, scanned) = shape(text.as_bytes());
+    if parts > PARTS_MAX || scanned > SCANNED_BYTES_MAX {
+        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "jsonb value has too many parts, or is too long for its nesting"));
+    }
+    Ok(())
+}
+
+/// Returns the number of the arrays, objects and commas in `text`, and the sum of the depths of its bytes.
+fn shape(text: &[u8]) -> (usize, usize) {
     let (mut depth, mut parts, mut scanned, mut is_in_string, mut is_escaped) = (0_usize, 0, 0, false, false);
-    for byte in text.bytes() {
+    for byte in text {
         match byte {
             _ if std::mem::take(&mut is_escaped) => {}
             b'\\' => is_escaped = true,
@@ -180,10 +194,7 @@ fn check_shape(text: &str) -> Result<()> {
         }
         scanned += depth;
     }
-    if parts > PARTS_MAX || scanned > SCANNED_BYTES_MAX {
-        return Err(error!(PROGRAM_LIMIT_EXCEEDED, "jsonb value has too many parts, or is too long for its nesting"));
-    }
-    Ok(())
+    (parts, scanned)
 }
 
 fn deserialize<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {

@@ -16,6 +16,7 @@ mod inet;
 mod json;
 mod modifier;
 mod numeric;
+mod sink;
 mod style;
 pub mod system;
 #[cfg(test)]
@@ -23,7 +24,7 @@ mod tests;
 mod text;
 mod types;
 
-pub use self::binary::{from_binary, set_binary_element_type, write_binary};
+pub use self::binary::{from_binary, set_binary_element_type, write_binary, write_element};
 pub use self::cast::{CastContext, cast, cast_context, common_type, is_noop_cast, is_stable_cast, listed_context};
 pub use self::datetime::{Interval, TimeWithZone, TimeZone};
 pub(crate) use self::datum::canonical_float;
@@ -34,8 +35,12 @@ pub use self::inet::Inet;
 pub use self::json::Json;
 pub use self::modifier::with_modifiers;
 pub use self::numeric::{Numeric, NumericSum, Rounding};
+pub(crate) use self::sink::put_display;
+pub use self::sink::{ByteSink, Limited, string_bytes};
 pub use self::style::{DateFormat, DateOrder, IntervalStyle, TextStyle};
-pub use self::text::{NAME_BYTES_MAX, decode_utf8, from_text, hex_digits, parse_bool, to_text, truncate, write_text};
+pub use self::text::{
+    NAME_BYTES_MAX, decode_utf8, from_text, hex_digits, parse_bool, put_text, to_text, truncate, write_text,
+};
 pub use self::types::{BaseType, Category, Type};
 use crate::error::Result;
 

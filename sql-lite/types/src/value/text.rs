@@ -6,8 +6,8 @@ use std::fmt::{Display, Write};
 use std::num::IntErrorKind;
 
 use super::{
-    BaseType, Datum, Field, FormatContext, Inet, Json, Numeric, Type, array, check_value_size, datetime, float,
-    modifier, push_display, push_text, reserve_text,
+    BaseType, ByteSink, Datum, Field, FormatContext, Inet, Json, Numeric, Type, array, check_value_size, datetime,
+    float, modifier, push_display, push_text, put_display, reserve_text,
 };
 use crate::error::{Result, SqlError, error};
 
@@ -88,6 +88,41 @@ pub fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, out: &mu
         Datum::Record(fields) => write_record(fields, context, out)?,
     }
     Ok(())
+}
+
+/// Like [`write_text`], for a sink. Only values whose text has a maximum size pass through `scratch` as a whole.
+pub fn put_text(
+    value: &Datum,
+    ty: Type,
+    context: &dyn FormatContext,
+    scratch: &mut String,
+    out: &mut impl ByteSink,
+) -> Result<()> {
+    const STEP_BYTES: usize = 2 << 10;
+    match value {
+        Datum::Text(text) | Datum::Bpchar(text) => out.put(text.as_bytes()),
+        Datum::Jsonb(json) => put_display(json, out),
+        Datum::Bytes(bytes) => {
+            let is_escaped = context.style().is_bytea_escaped;
+            if !is_escaped {
+                out.reserve_for(2 * bytes.len())?.extend(b"\\x");
+            }
+            bytes.chunks(STEP_BYTES).try_for_each(|step| {
+                scratch.clear();
+                if is_escaped {
+                    write_escaped_bytea(step, scratch, context)?
+                } else {
+                    scratch.extend(hex_digits(step))
+                }
+                out.put(scratch.as_bytes())
+            })
+        }
+        _ => {
+            scratch.clear();
+            write_text(value, ty, context, scratch)?;
+            out.put(scratch.as_bytes())
+        }
+    }
 }
 
 /// Returns what [`write_text`] appends.

@@ -9,7 +9,7 @@ use crate::allocator::{peak_growth, thread_bytes};
 const MIB: usize = 1 << 20;
 
 /// Returns `item(0)`, `item(1)` and so on, with `separator` between them.
-fn numbered(count: usize, separator: &str, item: impl Fn(usize) -> String) -> String {
+pub(super) fn numbered(count: usize, separator: &str, item: impl Fn(usize) -> String) -> String {
     (0..count).map(item).collect::<Vec<_>>().join(separator)
 }
 
@@ -48,7 +48,7 @@ fn large_values_are_charged_wherever_a_statement_keeps_them() {
             let state = result.map_err(|error| error.state.code());
             assert!(state == Err("53200") && peak < 32 * MIB, "{state:?} after {peak} bytes: {text:.100}");
         }
-        // The few keys that fit into the memory are then rejected as too long.
+        // The keys are rejected as too long before they are copied.
         let insert = "INSERT INTO u SELECT generate_series(1, 100) ON CONFLICT DO NOTHING";
         let (state, peak) = peak_growth(|| sql.error(&a, insert));
         assert!(state == "54000" && peak < 32 * MIB, "{state} after {peak} bytes");
@@ -179,9 +179,12 @@ fn an_index_build_that_needs_too_much_memory_fails_and_is_not_repeated() {
         let mut sql = SqlCluster::new(1);
         let a = sql.connect(1);
         sql.run(&a, "CREATE TABLE t AS SELECT a FROM generate_series(1, 100) a");
-        let (state, peak) = peak_growth(|| sql.error(&a, "CREATE INDEX i ON t (repeat(a::text, 2000000))"));
-        assert!(state == "53200" && peak < 192 * MIB, "{state} after {peak} bytes");
-        assert_eq!(sql.run(&a, "SELECT to_regclass('i')"), ["NULL"]);
+        let many = list("repeat('x', 15000000 + a)", 32);
+        for (keys, expected, peak_max) in [("repeat(a::text, 2000000)", "54000", 32), (&many, "53200", 256)] {
+            let (state, peak) = peak_growth(|| sql.error(&a, &format!("CREATE INDEX i ON t ({keys})")));
+            assert!(state == expected && peak < peak_max * MIB, "{state} after {peak} bytes");
+            assert_eq!(sql.run(&a, "SELECT to_regclass('i')"), ["NULL"]);
+        }
     });
 }
 

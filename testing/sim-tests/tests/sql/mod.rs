@@ -34,6 +34,7 @@ mod races;
 mod random;
 mod read_only;
 mod rechecks;
+mod repeated_values;
 mod restore;
 mod revocation;
 mod roles;

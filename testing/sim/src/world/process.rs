@@ -40,7 +40,8 @@ impl World {
         });
         let (Some(processor), Some(scan)) = (processor, LocalScan::new(request, local, clock)) else { return };
         self.executor.spawn(store, async move {
-            let result = Box::new(processor.process(scan).await.map_err(SendError::Range));
+            let waiter = Arc::new(());
+            let result = Box::new(processor.process(scan, Arc::downgrade(&waiter)).await.map_err(SendError::Range));
             outbox.push(TaskOutput::Relayed { relay: store, gateway, call, result });
         });
     }

@@ -201,7 +201,7 @@ impl CopyDecoder {
             };
             if is_null { Ok(Datum::Null) } else { from_text(decode_utf8(&field.text)?, *ty, env) }
         };
-        collect_row(self.columns.iter().enumerate().map(parse))
+        charged_row(self.columns.iter().enumerate().map(parse), env)
     }
 
     fn next_binary_row(&mut self, at_end: bool, env: &Environment) -> Result<Option<Vec<Datum>>> {
@@ -231,8 +231,13 @@ impl CopyDecoder {
             Some(bytes) => cast(from_binary(bytes, *ty, env)?, ty.without_modifier(), *ty, false, env),
             None => Ok(Datum::Null),
         };
-        collect_row(fields?.into_iter().zip(&self.columns).map(parse)).map(Some)
+        charged_row(fields?.into_iter().zip(&self.columns).map(parse), env).map(Some)
     }
+}
+
+/// Collects the values of a row, and charges each before the next is built. Padding makes a short field large.
+fn charged_row(values: impl Iterator<Item = Result<Datum>>, env: &Environment) -> Result<Vec<Datum>> {
+    collect_row(values.map(|value| value.and_then(|value| env.statement_memory.track(&value).map(|()| value))))
 }
 
 /// Returns the position of the first byte of `input` that is one of `wanted`, or its length if there is none.

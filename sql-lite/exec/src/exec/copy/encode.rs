@@ -1,9 +1,11 @@
 //! Writes rows for `COPY TO`.
 
 use bytes::Bytes;
-use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::context::{ChargedBytes, Environment};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::{Datum, Type, check_row_size, write_binary, write_text};
+use flotilla_sql_types::value::{
+    ByteSink, Datum, Limited, Type, check_row_size, put_text, string_bytes, write_element,
+};
 
 use super::options::{CopyOptions, Format, Header};
 use super::{END_MARKER, ESCAPES, SIGNATURE};
@@ -20,37 +22,35 @@ impl CopyEncoder {
     }
 
     /// Returns what precedes the first row.
-    pub fn header(&self) -> Option<Bytes> {
+    pub fn header(&self) -> Result<Option<Bytes>> {
         if self.options.is_binary() {
-            return Some([SIGNATURE, &[0; 8]].concat().into());
+            return Ok(Some([SIGNATURE, &[0; 8]].concat().into()));
         }
-        (self.options.header != Header::Absent).then(|| {
-            let mut line = Vec::new();
-            for (position, (name, _)) in self.columns.iter().enumerate() {
-                self.write_field(position, Some(name), false, &mut line);
-            }
-            line.push(b'\n');
-            line.into()
-        })
+        if self.options.header == Header::Absent {
+            return Ok(None);
+        }
+        let mut line = Vec::new();
+        for (position, (name, _)) in self.columns.iter().enumerate() {
+            let start = self.begin_field(position, &mut line)?;
+            line.put(name.as_bytes())?;
+            self.end_field(start, false, &mut line)?;
+        }
+        line.push(b'\n');
+        Ok(Some(line.into()))
     }
 
-    pub fn row(&self, row: &[Datum], env: &Environment) -> Result<Bytes> {
+    /// Returns `prefix`, followed by the encoding of `row`. The caller must account for the result.
+    pub fn row(&self, prefix: &[u8], row: &[Datum], env: &Environment) -> Result<Bytes> {
+        let mut line = ChargedBytes::for_message(&env.memory);
+        let out = &mut Limited::new(&mut line, check_row_size);
+        out.reserve_for(prefix.len() + row.iter().map(string_bytes).sum::<usize>())?.extend_from_slice(prefix);
         if self.options.is_binary() {
-            return self.binary_row(row, env);
-        }
-        let (mut line, mut text) = (Vec::new(), String::new());
-        for (position, (value, (_, ty))) in row.iter().zip(&self.columns).enumerate() {
-            text.clear();
-            if !value.is_null() {
-                write_text(value, *ty, env, &mut text)?;
-            }
-            self.write_field(position, (!value.is_null()).then_some(&text), self.force_quote[position], &mut line);
-            // One large value, or a long string for NULL, can be repeated in every column.
-            check_row_size(line.len())?;
+            self.binary_row(row, env, out)?
+        } else {
+            self.text_row(row, env, out)?
         }
         env.add_work(line.len())?;
-        line.push(b'\n');
-        Ok(line.into())
+        Ok(line.into_vec().into())
     }
 
     /// Returns what follows the last row.
@@ -58,42 +58,49 @@ impl CopyEncoder {
         self.options.is_binary().then_some(Bytes::from_static(&[0xff, 0xff]))
     }
 
-    fn binary_row(&self, row: &[Datum], env: &Environment) -> Result<Bytes> {
+    fn binary_row(&self, row: &[Datum], env: &Environment, out: &mut impl ByteSink) -> Result<()> {
         let too_large = |_| error!(PROGRAM_LIMIT_EXCEEDED, "row is too large for COPY");
-        let mut out = i16::try_from(self.columns.len()).map_err(too_large)?.to_be_bytes().to_vec();
-        for (value, (_, ty)) in row.iter().zip(&self.columns) {
-            out.extend((-1_i32).to_be_bytes());
-            if !value.is_null() {
-                let start = out.len();
-                write_binary(value, *ty, &mut out, env)?;
-                check_row_size(out.len())?;
-                let length = i32::try_from(out.len() - start).map_err(too_large)?;
-                out[start - 4..start].copy_from_slice(&length.to_be_bytes());
-            }
-        }
-        Ok(out.into())
+        out.put(&i16::try_from(self.columns.len()).map_err(too_large)?.to_be_bytes())?;
+        row.iter().zip(&self.columns).try_for_each(|(value, (_, ty))| write_element(value, *ty, out, env))
     }
 
-    fn write_field(&self, position: usize, text: Option<&str>, force_quote: bool, out: &mut Vec<u8>) {
+    fn text_row(&self, row: &[Datum], env: &Environment, out: &mut impl ByteSink) -> Result<()> {
+        let mut scratch = String::new();
+        for (position, (value, (_, ty))) in row.iter().zip(&self.columns).enumerate() {
+            let start = self.begin_field(position, out)?;
+            if value.is_null() {
+                out.put(self.options.null.as_bytes())?;
+            } else {
+                put_text(value, *ty, env, &mut scratch, out)?;
+                self.end_field(start, self.force_quote[position], out)?;
+            }
+        }
+        out.put(b"\n")
+    }
+
+    /// Appends the delimiter before the field at `position`, if it has one. Returns where the field starts.
+    fn begin_field(&self, position: usize, out: &mut impl ByteSink) -> Result<usize> {
         if position > 0 {
-            out.push(self.options.delimiter);
+            out.put(&[self.options.delimiter])?;
         }
-        match text.map(str::as_bytes) {
-            None => out.extend_from_slice(self.options.null.as_bytes()),
-            Some(text) if self.options.format == Format::Text => self.write_escaped(text, out),
-            Some(text) if force_quote || self.needs_quotes(text) => self.write_quoted(text, out),
-            Some(text) => out.extend_from_slice(text),
-        }
+        Ok(out.written().len())
     }
 
-    fn write_escaped(&self, text: &[u8], out: &mut Vec<u8>) {
-        for &byte in text {
-            match ESCAPES.iter().find(|(control, _)| *control == byte) {
-                Some((_, letter)) => out.extend([b'\\', *letter]),
-                None if byte == b'\\' || byte == self.options.delimiter => out.extend([b'\\', byte]),
-                None => out.push(byte),
-            }
+    /// Escapes or quotes the field that has been written from `start` on.
+    fn end_field(&self, start: usize, force_quote: bool, out: &mut impl ByteSink) -> Result<()> {
+        let CopyOptions { delimiter, quote, escape, .. } = self.options;
+        if self.options.format == Format::Text {
+            return escape_in_place(start, out, |byte| match ESCAPES.iter().find(|(control, _)| *control == byte) {
+                Some((_, letter)) => Some([b'\\', *letter]),
+                None => (byte == b'\\' || byte == delimiter).then_some([b'\\', byte]),
+            });
         }
+        if force_quote || self.needs_quotes(&out.written()[start..]) {
+            escape_in_place(start, out, |byte| (byte == quote || byte == escape).then_some([escape, byte]))?;
+            out.put(&[quote, quote])?;
+            out.written()[start..].rotate_right(1);
+        }
+        Ok(())
     }
 
     fn needs_quotes(&self, text: &[u8]) -> bool {
@@ -102,16 +109,22 @@ impl CopyEncoder {
             || (text == END_MARKER && self.columns.len() == 1)
             || text.iter().any(|byte| special.contains(byte))
     }
+}
 
-    fn write_quoted(&self, text: &[u8], out: &mut Vec<u8>) {
-        let CopyOptions { quote, escape, .. } = self.options;
-        out.push(quote);
-        for &byte in text {
-            if byte == quote || byte == escape {
-                out.push(escape);
-            }
-            out.push(byte);
+/// Replaces each byte from `start` on by the pair that `escaped` returns for it, if any. This needs no second buffer.
+fn escape_in_place(start: usize, sink: &mut impl ByteSink, escaped: impl Fn(u8) -> Option<[u8; 2]>) -> Result<()> {
+    let added = sink.written()[start..].iter().filter(|byte| escaped(**byte).is_some()).count();
+    let out = sink.reserve_for(added)?;
+    let (mut from, mut to) = (out.len(), out.len() + added);
+    out.resize(to, 0);
+    while from < to {
+        (from, to) = (from - 1, to - 1);
+        if let Some(pair) = escaped(out[from]) {
+            to -= 1;
+            out[to..to + 2].copy_from_slice(&pair);
+        } else {
+            out[to] = out[from];
         }
-        out.push(quote);
     }
+    Ok(())
 }

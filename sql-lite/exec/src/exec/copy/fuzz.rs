@@ -56,8 +56,8 @@ fn columns(types: &[Type]) -> Vec<(String, Type)> {
 pub(super) fn encode(clause: &str, types: &[Type], rows: &[Vec<Datum>]) -> Vec<u8> {
     let encoder = CopyEncoder::new(options(clause).expect("the options are valid"), columns(types));
     let env = Environment::for_test();
-    let lines = rows.iter().map(|row| encoder.row(row, &env).expect("the values are short"));
-    encoder.header().into_iter().chain(lines).chain(encoder.trailer()).flatten().collect()
+    let lines = rows.iter().map(|row| encoder.row(&[], row, &env).expect("the values are short"));
+    encoder.header().expect("the names are short").into_iter().chain(lines).chain(encoder.trailer()).flatten().collect()
 }
 
 pub(super) fn decode(clause: &str, types: &[Type], data: &[u8], piece: usize) -> Result<Vec<Vec<Datum>>> {

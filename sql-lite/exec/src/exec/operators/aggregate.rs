@@ -11,12 +11,12 @@
 //! An ordered-set aggregate needs the number of its rows before the first one. Its sorter therefore also has records
 //! with counts, which precede the rows of their group.
 
-use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation};
 use flotilla_sql_functions::functions::{Args, Body, States};
 use flotilla_sql_planner::plan::{AggregateCall, Call, Expr, Plan, Var};
 use flotilla_sql_types::codec::read_datum;
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{ByteSink, Datum};
 
 use super::encoder::{Encoder, decode_into};
 use super::{Demand, Node, Operator, Runtime};
@@ -61,7 +61,8 @@ pub(super) fn accumulate(
     if is_ignored(call, values) {
         return Ok(());
     }
-    env.work.add_values(values);
+    // One row can pass a large value to hundreds of aggregates.
+    env.add_work(values.iter().map(Datum::work_steps).sum())?;
     states.add(group, Args { values, types: &call.types, env }, memory)
 }
 
@@ -121,7 +122,7 @@ struct OrderedArguments {
     allowance: Allowance,
     encoder: Encoder,
     /// For an ordered-set aggregate, the key of the last row's group, and its rows that no record counts yet.
-    counted_group: Vec<u8>,
+    counted_group: ChargedBytes,
     uncounted_rows: i64,
 }
 
@@ -129,7 +130,7 @@ impl OrderedArguments {
     fn new(runtime: &Runtime<'_>) -> Self {
         let (env, encoder) = (runtime.env(), Encoder::new(runtime));
         let (sorter, seen) = (Sorter::new(env), KeyTable::new(env.spill.hash_seed()));
-        let (allowance, counted_group) = (Allowance::new(env), Vec::new());
+        let (allowance, counted_group) = (Allowance::new(env), ChargedBytes::new(runtime.memory()));
         Self { sorter, sorted: None, seen, is_seen_full: false, allowance, encoder, counted_group, uncounted_rows: 0 }
     }
 
@@ -139,7 +140,8 @@ impl OrderedArguments {
             return Ok(());
         }
         self.encoder.clear();
-        self.encoder.key.extend(self.counted_group.iter().chain(&[MARKER]));
+        self.encoder.key.put(&self.counted_group)?;
+        self.encoder.key.put(&[MARKER])?;
         self.encoder.add_value(&Datum::Int(std::mem::take(&mut self.uncounted_rows)))?;
         self.sorter.push(&self.encoder.key, &self.encoder.value)
     }
@@ -151,21 +153,25 @@ impl OrderedArguments {
             if values.last().is_some_and(Datum::is_null) {
                 return Ok(());
             }
-            if self.counted_group != group {
+            if *self.counted_group != *group {
                 self.push_count()?;
-                group.clone_into(&mut self.counted_group);
+                self.counted_group.set(group)?;
             }
             self.uncounted_rows += 1;
         }
         let encoder = &mut self.encoder;
         encoder.clear();
-        encoder.key.extend_from_slice(group);
-        encoder.key.extend(is_ordered_set.then_some(ROW));
+        encoder.key.put(group)?;
+        encoder.key.put(is_ordered_set.then_some(ROW).as_slice())?;
         encoder.add_sort_keys(&aggregate.order_by, runtime)?;
         if aggregate.distinct {
             values.iter().try_for_each(|value| encoder.add_key(value))?;
             let key = &encoder.key;
-            let is_new = if self.is_seen_full { self.seen.get(key).is_none() } else { self.seen.insert(key).1 };
+            let is_new = if self.is_seen_full {
+                self.seen.get(key).is_none()
+            } else {
+                self.seen.insert(key, &mut self.allowance.memory)?.1
+            };
             if !is_new {
                 return Ok(());
             }
@@ -291,8 +297,8 @@ impl<'p> Aggregates<'p> {
                 {
                     if call.function.is_ordered_set && key.get(group_key.len()) == Some(&MARKER) {
                         column.states.get(group).expect_rows(read_datum(&mut bytes)?.as_int()?.cast_unsigned());
-                    } else if !distinct || key != previous.as_slice() {
-                        key.clone_into(previous);
+                    } else if !distinct || *key != **previous {
+                        previous.set(key)?;
                         read_values(&mut bytes, call.args.len(), &mut self.values)?;
                         accumulate(&mut *column.states, group, call, &self.values, env, &mut self.memory)?;
                     }
@@ -312,7 +318,7 @@ impl<'p> Aggregates<'p> {
                 column.states.start(group, &mut self.memory)?;
                 self.memory.resize_exactly(self.memory.bytes())?;
             }
-            runtime.set(column.var, result);
+            runtime.set(column.var, result)?;
         }
         Ok(())
     }
@@ -356,7 +362,7 @@ struct Groups {
     /// The value of a row starts with the grouping columns, and that of a marker is the number of the group.
     sorted: Option<Sorted>,
     /// The key of the current group.
-    key: Vec<u8>,
+    key: ChargedBytes,
 }
 
 pub(super) struct Aggregate<'p> {
@@ -473,7 +479,8 @@ impl<'p> Aggregate<'p> {
             values: ByteStrings::default(),
             allowance: Allowance::new(env),
         };
-        let (mut overflow, mut encoder, mut key) = (Sorter::new(env), Encoder::new(runtime), Vec::new());
+        let (mut overflow, mut encoder, mut key) =
+            (Sorter::new(env), Encoder::new(runtime), ChargedBytes::new(runtime.memory()));
         // A full table takes no further groups, and a closed one no further rows.
         let (mut is_full, mut is_closed, mut checked_bytes) = (false, false, 0);
         while self.input.next(runtime).await? {
@@ -481,20 +488,23 @@ impl<'p> Aggregate<'p> {
             let found = match (is_closed, is_full) {
                 (true, _) => None,
                 (false, true) => table.keys.get(&encoder.key).map(|group| (group, false)),
-                (false, false) => Some(table.keys.insert(&encoder.key)),
+                (false, false) => Some(table.keys.insert(&encoder.key, &mut table.allowance.memory)?),
             };
             let Some((group, is_new)) = found else {
                 encoder.add_values(self.group_by, runtime)?;
-                key.clone_from(&encoder.key);
+                // Only the aggregates that sort their arguments use the key.
+                if self.aggregates.has_ordered {
+                    key.set(&encoder.key)?;
+                }
                 self.aggregates.add_row(&key, Target::Record(&mut encoder), runtime).await?;
-                encoder.key.push(ROW);
+                encoder.key.put(&[ROW])?;
                 overflow.push(&encoder.key, &encoder.value)?;
                 overflow.flush().await?;
                 continue;
             };
             if is_new {
                 encoder.add_values(self.group_by, runtime)?;
-                table.values.push(&encoder.value);
+                table.values.push(&encoder.value, &mut table.allowance.memory)?;
                 self.aggregates.start_group(group)?;
             }
             self.aggregates.add_row(&encoder.key, Target::Group(group), runtime).await?;
@@ -513,14 +523,14 @@ impl<'p> Aggregate<'p> {
         let has_markers = is_closed || self.aggregates.has_ordered;
         let marker_count = if has_markers { table.keys.len() } else { 0 };
         for group in 0..marker_count {
-            key.clear();
-            key.extend_from_slice(table.keys.key(group));
-            key.push(MARKER);
             encoder.clear();
+            encoder.key.put(table.keys.key(group))?;
+            encoder.key.put(&[MARKER])?;
             encoder.add_value(&Datum::Int(group as i64))?;
-            overflow.push(&key, &encoder.value)?;
+            overflow.push(&encoder.key, &encoder.value)?;
             overflow.flush().await?;
         }
+        drop(encoder);
         table.keys.clear();
         table.allowance.memory.resize_exactly(table.values.size_bytes())?;
         let sorted = if overflow.is_empty() { None } else { Some(overflow.finish().await?) };
@@ -533,10 +543,10 @@ impl<'p> Aggregate<'p> {
         let (Some(sorted), group_key) = (&mut groups.sorted, &mut groups.key) else { return Ok(false) };
         let Some((key, mut bytes)) = sorted.peek() else { return Ok(false) };
         let (aggregates, env) = (&mut self.aggregates, runtime.env());
-        key[..key.len() - 1].clone_into(group_key);
+        group_key.set(&key[..key.len() - 1])?;
         // The results of the last group may be large, and would stay in memory beside those of this one.
         for column in &aggregates.columns {
-            runtime.set(column.var, Datum::Null);
+            runtime.put(column.var, Datum::Null);
         }
         // All groups that are not in the table reuse the first number after those of the table.
         let mut group = groups.table.as_ref().map_or(0, |table| table.values.len());
@@ -551,7 +561,7 @@ impl<'p> Aggregate<'p> {
         while let Some((key, mut bytes)) = sorted.peek()
             && key.starts_with(group_key)
         {
-            read_values(&mut bytes, self.group_by.len(), &mut aggregates.values)?;
+            self.group_by.iter().try_for_each(|_| read_datum(&mut bytes).map(drop))?;
             aggregates.add_record(group, bytes, env)?;
             sorted.advance().await?;
         }

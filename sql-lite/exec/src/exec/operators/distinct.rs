@@ -6,6 +6,7 @@
 use flotilla_sql_functions::context::{Environment, Reservation};
 use flotilla_sql_planner::plan::{Plan, Var};
 use flotilla_sql_types::error::Result;
+use flotilla_sql_types::value::ByteSink;
 
 use super::encoder::Encoder;
 use super::sort::try_load_next;
@@ -86,24 +87,24 @@ impl<'p, I: Operator<'p>> Distinct<'p, I> {
             return Ok(false);
         }
         self.encoder.start(self.on, runtime)?;
-        let key = &self.encoder.key;
+        let key = &*self.encoder.key;
         if self.is_grouped {
-            let is_new = self.previous.as_ref() != Some(key);
+            let is_new = self.previous.as_deref() != Some(key);
             if is_new {
                 self.allowance.memory.resize(key.len())?;
-                self.previous.get_or_insert_default().clone_from(key);
+                key.clone_into(self.previous.get_or_insert_default());
             }
             return Ok(is_new);
         }
         if let Some(deferred) = &mut self.deferred {
             if self.seen.get(key).is_none() {
-                self.encoder.value.extend(deferred.len().to_be_bytes());
+                self.encoder.value.put(&deferred.len().to_be_bytes())?;
                 self.encoder.add_values(&self.vars, runtime)?;
                 deferred.push(&self.encoder.key, &self.encoder.value)?;
             }
             return Ok(false);
         }
-        let (_, is_new) = self.seen.insert(key);
+        let (_, is_new) = self.seen.insert(key, &mut self.allowance.memory)?;
         if is_new {
             let bytes = self.seen.size_bytes();
             self.allowance.memory.resize(bytes)?;
@@ -123,8 +124,10 @@ impl<'p, I: Operator<'p>> Distinct<'p, I> {
 /// Returns the first row for each key of `deferred`, in the order of the input.
 async fn first_rows(deferred: Sorter, env: &Environment) -> Result<Sorted> {
     let (mut by_key, mut by_position, mut previous) = (deferred.finish().await?, Sorter::new(env), None::<Vec<u8>>);
+    let mut memory = env.statement_memory.reserve();
     while let Some((key, value)) = by_key.peek() {
         if previous.as_deref() != Some(key) {
+            memory.resize(key.len())?;
             key.clone_into(previous.get_or_insert_default());
             let (position, row) = value.split_at(POSITION_BYTES);
             by_position.push(position, row)?;
@@ -132,7 +135,7 @@ async fn first_rows(deferred: Sorter, env: &Environment) -> Result<Sorted> {
         }
         by_key.advance().await?;
     }
-    drop(by_key);
+    drop((by_key, previous, memory));
     by_position.finish().await
 }
 

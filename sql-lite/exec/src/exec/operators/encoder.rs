@@ -1,6 +1,6 @@
 //! Converts rows in the slots to the keys and values of hash tables and sorters, and back.
 
-use flotilla_sql_functions::context::{Reservation, WorkMeter};
+use flotilla_sql_functions::context::{ChargedBytes, WorkMeter};
 use flotilla_sql_planner::plan::{SortKey, Var};
 use flotilla_sql_types::codec::{read_datum, write_datum, write_sort_key};
 use flotilla_sql_types::error::Result;
@@ -8,21 +8,17 @@ use flotilla_sql_types::value::Datum;
 
 use super::Runtime;
 
-/// The size up to which the buffers are part of the fixed charge for an operator, in bytes.
-const UNCHARGED_BYTES: usize = 512;
-
 /// The buffers for one record.
 pub(super) struct Encoder {
-    pub(super) key: Vec<u8>,
-    pub(super) value: Vec<u8>,
-    memory: Reservation,
+    pub(super) key: ChargedBytes,
+    pub(super) value: ChargedBytes,
     work: WorkMeter,
 }
 
 impl Encoder {
     pub(super) fn new(runtime: &Runtime<'_>) -> Self {
-        let (memory, work) = (runtime.memory().reserve(), runtime.env().work.clone());
-        Self { key: Vec::new(), value: Vec::new(), memory, work }
+        let (memory, work) = (runtime.memory(), runtime.env().work.clone());
+        Self { key: ChargedBytes::new(memory), value: ChargedBytes::new(memory), work }
     }
 
     /// Starts a record.
@@ -33,10 +29,8 @@ impl Encoder {
 
     /// Frees the buffers if they are large.
     pub(super) fn release(&mut self) {
-        if self.memory.bytes() > 0 {
-            (self.key, self.value) = (Vec::new(), Vec::new());
-            self.memory.clear();
-        }
+        self.key.release();
+        self.value.release();
     }
 
     /// Starts a record whose key is the current values of `vars`, in ascending order.
@@ -47,35 +41,27 @@ impl Encoder {
 
     /// Appends a column in ascending order to the key.
     pub(super) fn add_key(&mut self, value: &Datum) -> Result<()> {
-        write_sort_key(value, false, false, &mut self.key)?;
-        self.charge(value)
+        self.work.add(value.work_steps());
+        write_sort_key(value, false, false, &mut self.key)
     }
 
     /// Appends the current values of `keys` to the key.
     pub(super) fn add_sort_keys(&mut self, keys: &[SortKey], runtime: &Runtime<'_>) -> Result<()> {
         keys.iter().try_for_each(|key| {
             let value = runtime.get(key.var);
-            write_sort_key(value, key.descending, key.nulls_first, &mut self.key)?;
-            self.charge(value)
+            self.work.add(value.work_steps());
+            write_sort_key(value, key.descending, key.nulls_first, &mut self.key)
         })
     }
 
     pub(super) fn add_value(&mut self, value: &Datum) -> Result<()> {
-        write_datum(value, &mut self.value);
-        self.charge(value)
+        self.work.add(value.work_steps());
+        write_datum(value, &mut self.value)
     }
 
     /// Appends the current values of `vars` to the value.
     pub(super) fn add_values(&mut self, vars: &[Var], runtime: &Runtime<'_>) -> Result<()> {
         vars.iter().try_for_each(|var| self.add_value(runtime.get(*var)))
-    }
-
-    /// Accounts for having appended `value`. This is done for each one, because a row can repeat a large value.
-    #[inline]
-    fn charge(&mut self, value: &Datum) -> Result<()> {
-        self.work.add(value.work_steps());
-        let bytes = self.key.len() + self.value.len();
-        if bytes > UNCHARGED_BYTES.max(self.memory.bytes()) { self.memory.resize(bytes) } else { Ok(()) }
     }
 }
 
@@ -83,7 +69,7 @@ impl Encoder {
 pub(super) fn decode_into(mut bytes: &[u8], vars: &[Var], runtime: &mut Runtime<'_>) -> Result<()> {
     runtime.env().work.add(bytes.len());
     for var in vars {
-        runtime.set(*var, read_datum(&mut bytes)?);
+        runtime.set(*var, read_datum(&mut bytes)?)?;
     }
     Ok(())
 }

@@ -50,9 +50,9 @@ impl<'p> Expand<'p> {
         let mut members = set.iter().copied().peekable();
         for (key, (var, source)) in plan.keys.iter().enumerate() {
             let value = if members.next_if_eq(&key).is_some() { runtime.get(*source).clone() } else { Datum::Null };
-            runtime.set(*var, value);
+            runtime.put(*var, value);
         }
-        runtime.set(plan.number, Datum::Int(self.position as i64));
+        runtime.put(plan.number, Datum::Int(self.position as i64));
         true
     }
 }

@@ -22,6 +22,7 @@ use smallvec::SmallVec;
 
 use super::recheck::Recheck;
 use super::rows::Spool;
+use super::scan::decoder_of;
 use super::{BATCH_BYTES, BATCH_ROWS, Demand, Operator, Runtime};
 use crate::exec::moves::Moves;
 use crate::exec::output::Mode;
@@ -61,6 +62,7 @@ struct Target<'p> {
     scan: &'p Scan,
     /// Decodes the columns of `scan` from the primary index.
     decoder: RowDecoder,
+    _memory: Reservation,
     /// The statement's transaction, in which a locking read depends only on those columns.
     txn: Transaction,
     /// The keys of the newer versions that have been yielded, each alone and followed by the key that has led to it.
@@ -174,16 +176,14 @@ async fn lock_by_strength(
 }
 
 impl<'p> Target<'p> {
-    fn new(lock: &'p LockTarget, input: &'p Plan, txn: &Transaction) -> Result<Self> {
+    fn new(lock: &'p LockTarget, input: &'p Plan, runtime: &Runtime<'_>) -> Result<Self> {
         let scan = Node::Plan(input).descendants().find_map(|node| match node {
             Node::Plan(Plan::Scan(scan)) if scan.columns.iter().any(|(_, var)| lock.key.contains(var)) => Some(&**scan),
             _ => None,
         });
         let scan = scan.ok_or_else(|| SqlError::internal("a locked table has no scan"))?;
-        let positions: Vec<_> = scan.columns.iter().map(|(position, _)| *position).collect();
-        let decoder = IndexCodec::new(&scan.table, scan.table.primary_index()).decoder(&positions)?;
-        let projection = (positions.len() < scan.table.columns.len()).then(|| decoder.projection()).transpose()?;
-        Ok(Self { lock, scan, decoder, txn: txn.projected(projection), yielded: None })
+        let (decoder, projection, _memory) = decoder_of(scan, 0, runtime)?;
+        Ok(Self { lock, scan, decoder, _memory, txn: runtime.context.txn().projected(projection), yielded: None })
     }
 
     /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
@@ -220,13 +220,15 @@ impl<'p> Target<'p> {
 
     /// Writes `row` to the slots. Returns whether that has changed any.
     fn load(&self, row: &Row, runtime: &mut Runtime<'p>) -> Result<bool> {
-        let mut is_changed = false;
-        self.decoder.decode(&row.key, &row.value, |column, value| {
+        let (mut is_changed, mut charged) = (false, Ok(()));
+        self.decoder.decode(&row.key, &row.value, runtime.memory(), |column, value| {
             let var = self.scan.columns[column].1;
             is_changed |= !runtime.get(var).is_identical(&value);
-            runtime.set(var, value);
+            if charged.is_ok() {
+                charged = runtime.set(var, value);
+            }
         })?;
-        Ok(is_changed)
+        charged.map(|()| is_changed)
     }
 }
 
@@ -238,7 +240,7 @@ impl<'p> Lock<'p> {
         runtime: &Runtime<'p>,
     ) -> Result<Self> {
         let txn = runtime.context.txn();
-        let mut targets = locks.iter().map(|lock| Target::new(lock, source, txn)).collect::<Result<Vec<_>>>()?;
+        let mut targets = locks.iter().map(|lock| Target::new(lock, source, runtime)).collect::<Result<Vec<_>>>()?;
         targets.retain(|target| target.scan.lock_at(txn.isolation()) < Some(target.lock.strength));
         // A search reads more of the input than will be yielded, and that must not lock anything.
         let may_search = matches!(locks, [lock] if lock.wait == Wait::Skip)

@@ -202,7 +202,6 @@ impl<'p> Node<'p> {
         }
         let start = runtime.start_timer();
         let has_row = self.operator.try_next_dyn(runtime)?;
-        runtime.check_memory()?;
         runtime.record_call(self.plan, start, has_row == Some(true));
         self.is_exhausted = has_row == Some(false);
         Ok(has_row)
@@ -219,7 +218,6 @@ impl<'p> Node<'p> {
         }
         let start = runtime.start_timer();
         let has_row = self.operator.next_dyn(runtime).await?;
-        runtime.check_memory()?;
         runtime.record_call(self.plan, start, has_row);
         self.is_exhausted = !has_row;
         Ok(has_row)

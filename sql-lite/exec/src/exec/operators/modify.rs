@@ -160,7 +160,7 @@ async fn upsert<'p>(
     // `excluded` includes the generated columns.
     for (position, expr) in &modify.target.generated {
         row[*position] = expr.evaluate_for_storage(&row, runtime.env())?;
-        runtime.set(new[*position], row[*position].clone());
+        runtime.set(new[*position], row[*position].clone())?;
     }
     let writes = runtime.writes();
     let existing =

@@ -110,7 +110,7 @@ impl<'p> Recheck<'p> {
                 }
                 Step::Compute(var, expr) => {
                     let value = runtime.eval(expr).await?;
-                    runtime.set(var, value);
+                    runtime.set(var, value)?;
                 }
                 Step::Filter(predicate) => {
                     if !runtime.holds(Some(predicate)).await? {

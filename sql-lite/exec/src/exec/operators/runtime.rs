@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_sql_functions::context::{Environment, LARGE_ROW_BYTES, MemoryBudget, Reservation};
+use flotilla_sql_functions::context::{Environment, LARGE_BYTES, LARGE_ROW_BYTES, MemoryBudget, Reservation};
 use flotilla_sql_functions::functions::Effect;
 use flotilla_sql_planner::plan::{
     Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Scan, Statement, Var, Vars, Work,
@@ -25,6 +25,8 @@ use crate::exec::write::StatementWrites;
 
 /// The work of passing a row through an operator, apart from its values.
 const ROW_STEPS: usize = 2048;
+/// The number of slots from which their small values are charged too. The budget only tracks large ones.
+const CHARGED_SLOTS_MIN: usize = 512;
 /// The longest wait for the memory for large rows, and the interval between two attempts to get it.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(60);
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,8 +40,8 @@ pub(in crate::exec) struct Runtime<'p> {
     changed_env: Option<Box<Environment>>,
     parameters: &'p [Datum],
     slots: Vec<Datum>,
-    /// The error for a value that was written to a slot although it exceeds the budget.
-    overflow: Option<SqlError>,
+    /// Set if there are at least [`CHARGED_SLOTS_MIN`] slots.
+    slot_memory: Option<Box<SlotMemory>>,
     in_lists: InLists,
     liveness: Liveness<'p>,
     pub(super) subqueries: Subqueries<'p>,
@@ -61,6 +63,24 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) delivery: Option<Delivery<'p>>,
     /// Set for `EXPLAIN ANALYZE`.
     pub(in crate::exec) profile: Option<Profile>,
+}
+
+/// The memory of the small values in the slots.
+struct SlotMemory {
+    /// For each slot, the most that such a value has allocated, in bytes.
+    sizes: Vec<u16>,
+    memory: Reservation,
+}
+
+impl SlotMemory {
+    fn charge(&mut self, var: Var, value: &Datum) -> Result<()> {
+        let (bytes, charged) = (value.size_bytes() - size_of::<Datum>(), usize::from(self.sizes[var.0]));
+        if charged < bytes && bytes < LARGE_BYTES {
+            self.memory.grow(bytes - charged)?;
+            self.sizes[var.0] = bytes as u16;
+        }
+        Ok(())
+    }
 }
 
 /// The statistics of the plan nodes, by their address, and the sum of their `spilled_bytes`.
@@ -109,7 +129,9 @@ impl<'p> Runtime<'p> {
             changed_env: None,
             parameters,
             slots: vec![Datum::Null; statement.vars.count()],
-            overflow: None,
+            slot_memory: (statement.vars.count() >= CHARGED_SLOTS_MIN).then(|| {
+                Box::new(SlotMemory { sizes: vec![0; statement.vars.count()], memory: context.memory.reserve() })
+            }),
             in_lists: InLists::default(),
             liveness: Liveness::new(statement),
             subqueries: Subqueries::default(),
@@ -213,11 +235,25 @@ impl<'p> Runtime<'p> {
 
     /// Writes a slot. The value is charged to the statement, because the slot keeps it after its operator has ended.
     #[inline]
-    pub(super) fn set(&mut self, var: Var, value: Datum) {
+    pub(super) fn set(&mut self, var: Var, value: Datum) -> Result<()> {
         self.slots[var.0] = value;
-        if let Err(error) = self.context.memory.track(&self.slots[var.0]) {
-            self.overflow = Some(error);
+        self.charge_slot(var)
+    }
+
+    /// Writes a value that has no allocation, or has been charged already.
+    #[inline]
+    pub(super) fn put(&mut self, var: Var, value: Datum) {
+        self.slots[var.0] = value;
+    }
+
+    #[inline]
+    fn charge_slot(&mut self, var: Var) -> Result<()> {
+        let value = &self.slots[var.0];
+        if value.is_inline() {
+            return Ok(());
         }
+        self.context.memory.track(value)?;
+        self.slot_memory.as_mut().map_or(Ok(()), |memory| memory.charge(var, value))
     }
 
     /// Writes the `columns` of an index entry, for which `decoder` was made, to their slots, and charges them.
@@ -229,14 +265,8 @@ impl<'p> Runtime<'p> {
         value: &[u8],
     ) -> Result<()> {
         self.context.memory.allow_for_row(value.len());
-        decoder.decode_into(key, value, &mut self.slots, |column| columns[column].1.0)?;
-        columns.iter().try_for_each(|(_, var)| self.context.memory.track(&self.slots[var.0]))
-    }
-
-    /// Fails if the values that were passed to [`Self::set`] exceed the budget.
-    #[inline]
-    pub(super) fn check_memory(&mut self) -> Result<()> {
-        self.overflow.take().map_or(Ok(()), Err)
+        decoder.decode_into(key, value, &self.context.memory, &mut self.slots, |column| columns[column].1.0)?;
+        columns.iter().try_for_each(|(_, var)| self.charge_slot(*var))
     }
 
     pub(in crate::exec) fn values(&self, vars: &[Var]) -> impl Iterator<Item = Datum> {
@@ -258,7 +288,7 @@ impl<'p> Runtime<'p> {
 
     pub(super) fn set_null(&mut self, vars: &[Var]) {
         for var in vars {
-            self.set(*var, Datum::Null);
+            self.put(*var, Datum::Null);
         }
     }
 
@@ -346,7 +376,7 @@ impl<'p> Runtime<'p> {
     /// The future is boxed because subqueries evaluate expressions in turn, and to keep that of `eval` small.
     fn compute(&mut self, request: Request<'p>) -> BoxFuture<'_, Result<Datum>> {
         for (var, value) in request.locals {
-            self.set(var, value);
+            self.put(var, value);
         }
         match request.work {
             Work::Subquery(subquery) => Box::pin(subquery::evaluate(subquery, self)),

@@ -5,6 +5,7 @@
 
 use flotilla_sql_planner::plan::{Branch, SetOperator, Var};
 use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::value::ByteSink;
 
 use super::distinct::Distinct;
 use super::encoder::{Encoder, decode_into};
@@ -69,7 +70,7 @@ impl<'p> SetOperation<'p> {
                 overflow.push(&encoder.key, &[])?;
                 overflow.flush().await?;
             } else {
-                rows.insert(&encoder.key);
+                rows.insert(&encoder.key, &mut allowance.memory)?;
                 counts.push(1);
                 let bytes = rows.size_bytes() + counts.capacity() * size_of::<usize>();
                 allowance.memory.resize(bytes)?;
@@ -93,7 +94,7 @@ impl<'p> SetOperation<'p> {
             second.encoder.start(columns, runtime)?;
             let number = second.rows.get(&second.encoder.key);
             if let (None, Some(overflow)) = (number, &mut second.overflow) {
-                second.encoder.value.push(0);
+                second.encoder.value.put(&[0])?;
                 second.encoder.add_values(columns, runtime)?;
                 overflow.push(&second.encoder.key, &second.encoder.value)?;
                 overflow.flush().await?;

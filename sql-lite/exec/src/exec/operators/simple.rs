@@ -32,7 +32,7 @@ impl<'p> Values<'p> {
             };
             runtime.env().work.add(value.work_steps());
             self.memory.hold_shared(&value)?;
-            runtime.set(*var, value);
+            runtime.set(*var, value)?;
         }
         Ok(true)
     }
@@ -52,7 +52,7 @@ impl<'p> Operator<'p> for Values<'p> {
         for (var, expr) in self.vars.iter().zip(row) {
             let value = runtime.eval(expr).await?;
             self.memory.hold_shared(&value)?;
-            runtime.set(*var, value);
+            runtime.set(*var, value)?;
         }
         Ok(true)
     }
@@ -147,7 +147,7 @@ impl<'p> Compute<'p> {
             none => none.insert(runtime.memory().reserve_bytes(1)?),
         };
         memory.hold_shared(&value)?;
-        runtime.set(self.remaining[0].0, value);
+        runtime.set(self.remaining[0].0, value)?;
         self.remaining = &self.remaining[1..];
         Ok(())
     }
@@ -221,13 +221,13 @@ impl<'p> ProjectSet<'p> {
             let value = set.next().transpose()?;
             has_row |= value.is_some();
             runtime.env().work.add_values(value.as_slice());
-            runtime.set(*var, value.unwrap_or_default());
+            runtime.set(*var, value.unwrap_or_default())?;
         }
         if has_row {
             runtime.env().work.add(self.row_steps);
             self.count += 1;
             if let Some(var) = self.ordinality {
-                runtime.set(var, self.count.into());
+                runtime.put(var, self.count.into());
             }
         }
         Ok(has_row)

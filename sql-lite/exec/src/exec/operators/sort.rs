@@ -49,7 +49,7 @@ impl<'p> Sort<'p> {
         while self.input.next(runtime).await? {
             encoder.clear();
             encoder.add_sort_keys(self.keys, runtime)?;
-            if bound.as_ref().is_some_and(|bound| encoder.key >= *bound) {
+            if bound.as_ref().is_some_and(|bound| *encoder.key >= **bound) {
                 continue;
             }
             encoder.add_values(&self.vars, runtime)?;

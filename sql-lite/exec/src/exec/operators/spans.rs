@@ -15,6 +15,8 @@ use crate::exec::regions::regions;
 
 /// Maximum size of the cross product of several lists of key values. Beyond it, the later keys are left to the filter.
 const COMBINATIONS_MAX: usize = 1 << 16;
+/// The size up to which the spans of a statement are kept even if no memory is spare, in bytes.
+const UNCHECKED_BYTES: usize = 1 << 20;
 /// Maximum number of spans that `EXPLAIN` lists for one scan.
 const DESCRIBED_SPANS_MAX: usize = 8;
 /// The length at which `EXPLAIN` cuts off a key, in bytes. One long value can be in the keys of many scans.
@@ -69,14 +71,19 @@ async fn evaluate_regions<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Resu
 pub(super) fn statement_spans<'a>(runtime: &'a mut Runtime<'_>) -> BoxFuture<'a, Vec<KeySpan>> {
     Box::pin(async move {
         let nodes: Vec<_> = Node::Plan(runtime.root).descendants().collect();
-        let mut spans = Vec::new();
+        let (mut spans, mut bytes) = (Vec::new(), 0);
         for node in nodes {
+            let known = spans.len();
             match node {
                 Node::Plan(plan @ Plan::Scan(scan)) => {
                     spans.extend(possible_spans(plan, scan, runtime).await.unwrap_or_else(|_| vec![KeySpan::ALL]));
                 }
                 Node::Plan(Plan::Modify(modify)) => spans.extend(checked_spans(modify, runtime)),
                 _ => {}
+            }
+            bytes += spans[known..].iter().map(span_bytes).sum::<usize>();
+            if bytes > UNCHECKED_BYTES && bytes > runtime.memory().spare_bytes() / 4 {
+                return vec![KeySpan::ALL];
             }
         }
         spans
@@ -102,6 +109,7 @@ async fn possible_spans<'p>(plan: &'p Plan, scan: &'p Scan, runtime: &mut Runtim
     };
     let (mut stored, regionless): (Vec<_>, Vec<_>) =
         spans.into_iter().partition(|span| region_of(&span.start).is_some());
+    let _memory = runtime.memory().reserve_bytes(regions.len() * regionless.iter().map(span_bytes).sum::<usize>())?;
     for span in &regionless {
         stored.extend(regions.iter().map(|region| span_in_region(span, region)));
     }

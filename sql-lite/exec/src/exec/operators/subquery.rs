@@ -9,7 +9,7 @@ use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_planner::plan::{Comparison, CteId, Expr, ExprKind, Node, Plan, Subquery, SubqueryKind, Var};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::{Datum, check_row_size, check_value_size};
+use flotilla_sql_types::value::{ByteSink, Datum, check_row_size, check_value_size};
 
 use super::encoder::Encoder;
 use super::rows::Spool;
@@ -109,12 +109,15 @@ impl<'p> State<'p> {
                 Ok(value)
             }
             SubqueryKind::Array(var) => {
-                let (mut elements, mut bytes) = (Vec::new(), 0);
+                // The input may evaluate further such subqueries while these elements are kept.
+                let (mut elements, mut bytes, mut memory) = (Vec::new(), 0, runtime.memory().reserve());
                 while input.next(runtime).await? {
                     bytes += runtime.get(*var).size_bytes();
                     check_value_size(bytes)?;
+                    memory.hold_shared(runtime.get(*var))?;
                     elements.push(runtime.get(*var).clone());
                 }
+                elements.shrink_to_fit();
                 Ok(Datum::array(elements))
             }
             SubqueryKind::Any(_) => {
@@ -275,7 +278,7 @@ fn encode_key(encoder: &mut Encoder, row: &[Datum], outer_mask: Mask, inner_mask
         encoder.add_key(if is_omitted { &null } else { value })?;
     }
     if outer_mask != 0 {
-        encoder.key.extend_from_slice(&outer_mask.to_be_bytes());
+        encoder.key.put(&outer_mask.to_be_bytes())?;
     }
     Ok(())
 }

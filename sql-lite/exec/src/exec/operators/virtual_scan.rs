@@ -85,7 +85,7 @@ impl<'p> Operator<'p> for WholeScan<'p> {
             return Ok(false);
         }
         for (column, var) in self.columns {
-            runtime.set(*var, runtime.virtual_tables[&self.table].get(self.position)[*column].clone());
+            runtime.set(*var, runtime.virtual_tables[&self.table].get(self.position)[*column].clone())?;
         }
         self.position += 1;
         Ok(true)
@@ -177,7 +177,7 @@ impl<'p> RelationScan<'p> {
         }
         for (property, var) in &self.properties {
             let value = property.of(relation, self.env(runtime));
-            runtime.set(*var, value);
+            runtime.put(*var, value);
         }
         runtime.tick().await;
         // The relation may have no rows, or another condition may keep this one from failing. If not, the filter above
@@ -226,7 +226,7 @@ impl<'p> Operator<'p> for RelationScan<'p> {
             Box::pin(self.read_more(runtime)).await?;
         }
         for ((_, var), value) in self.columns.iter().zip(self.rows.get(self.position)) {
-            runtime.set(*var, value.clone());
+            runtime.set(*var, value.clone())?;
         }
         self.position += 1;
         Ok(true)

@@ -17,7 +17,7 @@ use flotilla_sql_types::value::Datum;
 use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
 
 use super::ELEMENT_BYTES;
-use super::row::{Entry, has_row_id, index_codec, row_decoder};
+use super::row::{Entry, has_row_id, index_codec};
 use super::unique::{Claim, claim_in_order, needs_claim, table_of};
 use crate::exec::{ExecContext, moves};
 use crate::transaction::{KeyLock, Transaction};
@@ -143,12 +143,9 @@ impl Batch {
     ) -> Result<()> {
         let target = change.target;
         let entry = |row: Option<&[Datum]>| row.map_or(Ok(None), |row| Entry::of(target, position, row, env));
-        let (old, mut new) = (entry(change.old)?, entry(change.new)?);
         let state = target.table.indexes[position].state;
         let is_public = state == IndexState::Public;
-        if state == IndexState::DeleteOnly {
-            new = None;
-        }
+        let (old, mut new) = (entry(change.old)?, entry(change.new.filter(|_| state != IndexState::DeleteOnly))?);
         if is_public && old == new {
             return Ok(());
         }
@@ -190,13 +187,13 @@ impl Batch {
         Ok(())
     }
 
-    /// Returns the rows of a batch that only inserts into `table`, in their order.
-    pub(super) fn inserted_rows(&self, table: &Table) -> Result<Vec<Vec<Datum>>> {
-        let (rows, decode) = (storage_span(table.header.id, table.primary_index().storage), row_decoder(table)?);
+    /// Returns the primary index entries of a batch that only inserts into `table`, in their order.
+    pub(super) fn inserted_rows(&self, table: &Table) -> Vec<(&Key, &Bytes)> {
+        let rows = storage_span(table.header.id, table.primary_index().storage);
         let locked = self.insertions.iter().map(|write| (&write.key, &write.value));
         let writes = locked.chain(self.covered.iter().map(|(key, value)| (key, value)));
         let writes = writes.filter(|(key, _)| rows.contains(key));
-        writes.filter_map(|(key, value)| Some(decode(key, value.as_ref()?))).collect()
+        writes.filter_map(|(key, value)| Some((key, value.as_ref()?))).collect()
     }
 
     /// Writes the only batch of a statement: locks its keys in order, and leaves the values in the transaction's write

@@ -161,7 +161,7 @@ impl Cascade<'_> {
     /// Locks and changes the children with the primary index keys `keys`. Returns whether all are still children.
     async fn change_page(&mut self, action: &mut Action<'_>, chunk: &Chunk, keys: &[Key]) -> Result<bool> {
         let (context, reference) = (self.context, action.reference);
-        let (target, decode) = (self.bind(reference).await?, row_decoder(&reference.child)?);
+        let (target, decode) = (self.bind(reference).await?, row_decoder(&reference.child, &context.env)?);
         let as_owner = ExecContext { env: context.env.as_owner_of(&reference.child.header), ..context.clone() };
         // The user needs no privilege on the children, so an expression that fails must not quote them.
         let is_readable = may_read(&reference.child, &context.env);
@@ -246,6 +246,7 @@ impl Action<'_> {
                 ReferentialAction::SetDefault => context.evaluate_on_row(&target.defaults[pair.child], child).await?,
                 _ => Datum::Null,
             };
+            context.memory.track(&row[pair.child])?;
         }
         complete_row(target, Some(child), &mut row, context)?;
         Ok(Some(row))

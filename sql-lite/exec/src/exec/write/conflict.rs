@@ -326,13 +326,14 @@ impl Conflicts {
         let Some(rows) = lock_all(context.txn(), row_keys, KeyLock::Present(strength), may_divide, wait).await? else {
             return Ok(Read::TooLarge);
         };
-        let decode = row_decoder(&target.table)?;
+        let decode = row_decoder(&target.table, &context.env)?;
         for (at, row) in positions.into_iter().zip(rows) {
             let (Some(row), Some((row_key, value)), arbiter) = (row, &mut found[at], &keys[at]) else {
                 return Ok(Read::Changed);
             };
             if arbiter.0 > 0 {
-                let current = arbiter_keys(target, &[arbiter.0], &decode(row_key, &row.value)?, &context.env)?;
+                let (row, mut memory) = (decode(row_key, &row.value)?, context.memory.reserve());
+                let current = arbiter_keys(target, &[arbiter.0], &row, &context.env, &mut memory)?;
                 if current.first().map(|(_, key)| without_region(key)) != Some(without_region(&arbiter.1)) {
                     return Ok(Read::Changed);
                 }
@@ -411,17 +412,20 @@ async fn lock_all(
 }
 
 /// Returns the stored keys that `row` needs in the indexes at the positions `arbiters`, each with its position.
+/// Charges them to `memory`.
 pub(super) fn arbiter_keys(
     target: &BoundTable,
     arbiters: &[usize],
     row: &[Datum],
     env: &Environment,
+    memory: &mut Reservation,
 ) -> Result<Vec<ArbiterKey>> {
     let (mut keys, region) = (Vec::new(), target.table.region_position().map(|at| row[at].as_str()).transpose()?);
     for &position in arbiters {
         if let Some(values) = key_values(target, position, row, env)?
             && let Some(key) = index_codec(&target.table, position).unique_key(&values)?
         {
+            memory.grow(key.as_bytes().len())?;
             keys.push((position, region.map(|region| in_region(&key, region)).unwrap_or(key)));
         }
     }

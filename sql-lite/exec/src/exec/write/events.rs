@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use flotilla_sql_functions::context::{Environment, Reservation};
-use flotilla_sql_types::codec::{read_datum, write_datum, write_sort_key};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation};
+use flotilla_sql_types::codec::{read_datum, write_row, write_sort_key};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{ForeignKey, Oid, Snapshot, Table};
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{ByteSink, Datum};
 
 use super::reference::{Reference, Values};
-use super::{ELEMENT_BYTES, batch_bytes, element_bytes};
+use super::{ELEMENT_BYTES, batch_bytes};
 use crate::exec::ExecContext;
 use crate::spill::{Sorted, Sorter};
 
@@ -72,9 +72,20 @@ impl Group {
 #[derive(Default)]
 pub(super) struct Events {
     /// The key of a record is its group and its values in sortable form. Its value has the values and the details.
-    records: Option<Box<Sorter>>,
-    last_key: Vec<u8>,
-    scratch: Vec<u8>,
+    records: Option<Box<Records>>,
+}
+
+struct Records {
+    sorter: Sorter,
+    last_key: ChargedBytes,
+    scratch: ChargedBytes,
+}
+
+impl Records {
+    fn new(env: &Environment) -> Box<Self> {
+        let buffer = || ChargedBytes::new(&env.statement_memory);
+        Box::new(Self { sorter: Sorter::new(env), last_key: buffer(), scratch: buffer() })
+    }
 }
 
 impl Events {
@@ -91,42 +102,40 @@ impl Events {
         details: &dyn Fn() -> Result<Vec<Datum>>,
         env: &Environment,
     ) -> Result<()> {
-        let key = &mut self.scratch;
-        key.clear();
-        key.extend(reference.key.id.0.to_be_bytes());
-        key.extend(reference.child.header.id.0.to_be_bytes());
-        key.push(kind as u8);
-        values.iter().try_for_each(|value| write_sort_key(value, false, false, key))?;
-        if *key == self.last_key {
+        let Records { sorter, last_key, scratch } = &mut **self.records.get_or_insert_with(|| Records::new(env));
+        scratch.set(&reference.key.id.0.to_be_bytes())?;
+        scratch.put(&reference.child.header.id.0.to_be_bytes())?;
+        scratch.put(&[kind as u8])?;
+        values.iter().try_for_each(|value| write_sort_key(value, false, false, scratch))?;
+        if **scratch == **last_key {
             return Ok(());
         }
-        std::mem::swap(key, &mut self.last_key);
-        let encoded = &mut self.scratch;
-        encoded.clear();
-        values.iter().chain(&details()?).for_each(|value| write_datum(value, encoded));
-        self.records.get_or_insert_with(|| Box::new(Sorter::new(env))).push(&self.last_key, encoded)
+        std::mem::swap(scratch, last_key);
+        scratch.clear();
+        write_row(values.iter().chain(&details()?), scratch)?;
+        sorter.push(last_key, scratch)
     }
 
     /// Adds an event in the form that [`EventReader::record`] returns.
     pub(super) fn add_record(&mut self, key: &[u8], value: &[u8], env: &Environment) -> Result<()> {
-        self.records.get_or_insert_with(|| Box::new(Sorter::new(env))).push(key, value)
+        self.records.get_or_insert_with(|| Records::new(env)).sorter.push(key, value)
     }
 
     pub(super) fn is_flush_due(&self) -> bool {
-        self.records.as_ref().is_some_and(|records| records.is_flush_due())
+        self.records.as_ref().is_some_and(|records| records.sorter.is_flush_due())
     }
 
     /// Moves the events to disk if there are too many. Call this after adding those of a row.
     pub(super) async fn flush(&mut self) -> Result<()> {
         match &mut self.records {
-            Some(records) => records.flush().await,
+            Some(records) => records.sorter.flush().await,
             None => Ok(()),
         }
     }
 
     pub(super) async fn into_reader(self, env: &Environment) -> Result<EventReader> {
-        let records = self.records.map_or_else(|| Sorter::new(env), |records| *records);
-        Ok(EventReader { sorted: records.finish().await?, last_key: self.last_key })
+        let Records { sorter, last_key, .. } = *self.records.unwrap_or_else(|| Records::new(env));
+        Ok(EventReader { sorted: sorter.finish().await?, last_key })
     }
 }
 
@@ -134,7 +143,7 @@ impl Events {
 pub(super) struct EventReader {
     sorted: Sorted,
     /// The key of the record that [`Self::advance`] has last passed.
-    last_key: Vec<u8>,
+    last_key: ChargedBytes,
 }
 
 /// Consecutive events of one group.
@@ -159,9 +168,8 @@ impl EventReader {
 
     /// Moves past the next event and its duplicates.
     pub(super) async fn advance(&mut self) -> Result<()> {
-        self.last_key.clear();
-        self.last_key.extend_from_slice(self.sorted.peek().map_or(&[][..], |(key, _)| key));
-        while self.sorted.peek().is_some_and(|(key, _)| key == self.last_key.as_slice()) {
+        self.last_key.set(self.sorted.peek().map_or(&[][..], |(key, _)| key))?;
+        while self.sorted.peek().is_some_and(|(key, _)| *key == *self.last_key) {
             self.sorted.advance().await?;
         }
         Ok(())
@@ -183,9 +191,11 @@ impl EventReader {
             let mut details = Vec::new();
             while !encoded.is_empty() {
                 let list = if values.len() < reference.columns.len() { &mut values } else { &mut details };
-                list.push(read_datum(&mut encoded)?);
+                let value = read_datum(&mut encoded)?;
+                memory.grow(value.size_bytes())?;
+                list.push(value);
             }
-            memory.grow(element_bytes(&values) + element_bytes(&details) - ELEMENT_BYTES)?;
+            memory.grow(ELEMENT_BYTES)?;
             events.push((values, details));
             self.advance().await?;
         }

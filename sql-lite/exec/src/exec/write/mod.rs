@@ -27,8 +27,6 @@ mod unique;
 mod validate;
 mod writer;
 
-use flotilla_sql_types::value::Datum;
-
 pub use self::bulk::{
     BulkLoader, Rejected, Run, RunWriter, TableUse, is_empty, publish_staged_loads, request_error, split_bytes,
     write_staged_loads,
@@ -50,9 +48,4 @@ const BATCH_BYTES_MIN: usize = 64 << 10;
 /// Returns the size of a batch, in bytes. This takes a lock, so it is not for each row.
 fn batch_bytes(context: &ExecContext) -> usize {
     context.env.settings.write_batch_size.min((context.memory.spare_bytes() / 4).max(BATCH_BYTES_MIN))
-}
-
-/// Estimates the memory of a row as an element of a collection, in bytes.
-fn element_bytes(row: &[Datum]) -> usize {
-    ELEMENT_BYTES + row.iter().map(Datum::size_bytes).sum::<usize>()
 }

@@ -31,7 +31,7 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use flotilla_kv::{ChunkLimits, SpanScan};
-use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation};
 use flotilla_sql_types::codec::{
     IndexCodec, RowDecoder, existence, in_region, span_in_region, storage_span, write_sort_key,
 };
@@ -115,7 +115,10 @@ impl Reference {
         if self.columns.iter().any(|pair| row[pair.child].is_null()) {
             return Ok(None);
         }
-        let values = self.columns.iter().map(|pair| convert(&row[pair.child], pair.child_type, pair.parent_type, env));
+        let values = self.columns.iter().map(|pair| {
+            let value = convert(&row[pair.child], pair.child_type, pair.parent_type, env)?;
+            env.statement_memory.track(&value).map(|()| value)
+        });
         // The parent's owner chooses the target type, and the error of a cast quotes the child's value.
         let hide = |error: SqlError| if may_read(&self.child, env) { error } else { error.without_values() };
         values.collect::<Result<_>>().map(Some).map_err(hide)
@@ -247,7 +250,7 @@ impl Reference {
             None => context.txn().get_some(&[key], Wait::Block).await?,
         };
         let Some(row) = rows.pop().flatten() else { return Ok(false) };
-        let row = row_decoder(&self.child)?(&row.key, &row.value)?;
+        let row = row_decoder(&self.child, &context.env)?(&row.key, &row.value)?;
         Ok(self.child_values(&row, &context.env)?.as_ref() == Some(values))
     }
 
@@ -280,7 +283,7 @@ impl Reference {
     /// Returns the primary index keys of all children, each under its values in sortable form.
     async fn sort_children(&self, context: &ExecContext) -> Result<Box<Sorted>> {
         let mut scan = self.scan_children(None, 1, context).await?;
-        let (mut sorter, mut sort_key) = (Sorter::new(&context.env), Vec::new());
+        let (mut sorter, mut sort_key) = (Sorter::new(&context.env), ChargedBytes::new(&context.memory));
         loop {
             let page = scan.next_page(usize::MAX, context).await?;
             if page.is_empty() {
@@ -304,7 +307,7 @@ impl Reference {
         let (position, spans) = self.child_spans(wanted, &context.env)?;
         protect_search(&spans, guards_max, self.parent.locality.is_global, context).await?;
         let columns: Vec<usize> = self.columns.iter().map(|pair| pair.child).collect();
-        let decoder = index_codec(&self.child, position).decoder(&columns)?;
+        let decoder = index_codec(&self.child, position).decoder(&columns, &context.memory)?;
         let txn = context.txn().projected(Some(decoder.projection()?));
         let (scan, memory) = (span_scan(spans.into(), false, None)?, context.memory.reserve());
         Ok(Box::new(ChildScan { reference: self, wanted, position, scan, memory, decoder, txn }))
@@ -439,14 +442,14 @@ impl ChildSearch<'_> {
             Self::Scan(scan) => return scan.next_page(limit, context).await,
             Self::Merge { children, wanted } => (children, wanted),
         };
-        let (mut found, mut bytes, mut sort_key) = (Vec::new(), 0, Vec::new());
+        let (mut found, mut bytes, mut sort_key) = (Vec::new(), 0, ChargedBytes::new(&context.memory));
         while let Some(values) = wanted.front().copied() {
             set_sort_key(values, &mut sort_key)?;
-            while let Some((other, key)) = children.peek().filter(|(other, _)| *other <= sort_key.as_slice()) {
+            while let Some((other, key)) = children.peek().filter(|(other, _)| *other <= &*sort_key) {
                 if found.len() == limit.min(PAGE_ROWS as usize) || bytes >= PAGE_BYTES as usize {
                     return Ok(found);
                 }
-                if other == sort_key.as_slice() {
+                if other == &*sort_key {
                     bytes += key.len();
                     found.push((Key::new(key.to_vec()), values.clone()));
                 }
@@ -459,7 +462,7 @@ impl ChildSearch<'_> {
 }
 
 /// Replaces the contents of `key` with bytes that sort like `values`.
-fn set_sort_key(values: &[Datum], key: &mut Vec<u8>) -> Result<()> {
+fn set_sort_key(values: &[Datum], key: &mut ChargedBytes) -> Result<()> {
     key.clear();
     values.iter().try_for_each(|value| write_sort_key(value, false, false, key))
 }
@@ -498,7 +501,8 @@ impl ChildScan<'_> {
             };
             self.memory.resize_exactly(self.scan.memory_bytes() as usize)?;
             for (key, value) in rows.entries() {
-                self.decoder.decode(&key, &value, |at, value| row[reference.columns[at].child] = value)?;
+                self.decoder
+                    .decode(&key, &value, &context.memory, |at, value| row[reference.columns[at].child] = value)?;
                 let is_wanted = |values: &Values| self.wanted.is_none_or(|wanted| wanted.contains(values));
                 let Some(values) = reference.child_values(&row, &context.env)?.filter(is_wanted) else { continue };
                 found.push((codec.primary_key(&key, &value)?.detached(), values));

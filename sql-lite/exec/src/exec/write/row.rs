@@ -6,16 +6,17 @@ use bytes::Bytes;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::definitions;
 use flotilla_sql_planner::plan::BoundTable;
-use flotilla_sql_types::codec::{IndexCodec, storage_span};
+use flotilla_sql_types::codec::{
+    IndexCodec, KEY_BYTES_MAX, STORED_ROW_BYTES_MAX, Uncharged, check_entry_size, storage_span,
+};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{ColumnId, KeyPart, Privilege, Table, quote_identifier};
-use flotilla_sql_types::value::{Datum, Type, to_text, truncate};
+use flotilla_sql_types::value::{Datum, FormatContext, Type, string_bytes, to_text, truncate};
 use flotilla_types::Key;
 use smallvec::SmallVec;
 
 use crate::exec::ExecContext;
 use crate::spill::Sorter;
-use crate::transaction::check_entry_size;
 
 /// Maximum length of one value in the description of a failing row, in bytes.
 const SHOWN_BYTES_MAX: usize = 64;
@@ -110,6 +111,14 @@ fn push_key_values(
     Ok(true)
 }
 
+/// Reserves the memory for the strings in the entry of `row` in the index at `position`, until a container takes it.
+fn reserve_entry(table: &Table, position: usize, row: &[Datum], env: &Environment) -> Result<()> {
+    if position > 0 && table.indexes[position].include.is_empty() {
+        return Ok(());
+    }
+    env.reserve_temporary(row.iter().map(string_bytes).sum::<usize>().min(STORED_ROW_BYTES_MAX))
+}
+
 /// The values of the keys of one entry. Most indexes have few.
 type KeyValues = SmallVec<[Datum; 4]>;
 
@@ -134,6 +143,7 @@ impl EntryBuffer {
         if !push_key_values(target, position, row, env, &mut |value| values.push(value))? {
             return Ok(());
         }
+        reserve_entry(&target.table, position, row, env)?;
         index_codec(&target.table, position).write_entry(&values, row, &mut self.key, &mut self.value)?;
         check_entry_size(self.key.len(), self.value.len())?;
         sorter.push(&self.key, &self.value)?;
@@ -162,6 +172,7 @@ impl Entry {
             return Ok(None);
         }
         let codec = index_codec(&target.table, position);
+        reserve_entry(&target.table, position, row, env)?;
         let (key, value) = codec.entry(&values, row)?;
         let is_row_id = position == 0 && has_row_id(&target.table);
         Ok(Some(Self { key, value, may_collide: !is_row_id && codec.is_unique(&values) }))
@@ -188,12 +199,16 @@ pub(super) fn has_row_id(table: &Table) -> bool {
 }
 
 /// Returns a function that decodes all columns of an entry of the primary index.
-pub(super) fn row_decoder(table: &Table) -> Result<impl Fn(&Key, &[u8]) -> Result<Vec<Datum>> + use<>> {
-    let width = table.columns.len();
-    let decoder = index_codec(table, 0).decoder(&(0..width).collect::<Vec<_>>())?;
+pub(super) fn row_decoder(
+    table: &Table,
+    env: &Environment,
+) -> Result<impl Fn(&Key, &[u8]) -> Result<Vec<Datum>> + use<>> {
+    let (width, budget) = (table.columns.len(), env.statement_memory.clone());
+    let decoder = index_codec(table, 0).decoder(&(0..width).collect::<Vec<_>>(), &budget)?;
     Ok(move |key: &Key, value: &[u8]| {
+        budget.allow_for_row(value.len());
         let mut row = vec![Datum::Null; width];
-        decoder.decode(key, value, |position, datum| row[position] = datum).map(|()| row)
+        decoder.decode(key, value, &budget, |position, datum| row[position] = datum).map(|()| row)
     })
 }
 
@@ -222,7 +237,7 @@ fn stored_key_values(table: &Table, position: usize, key: &Key, value: &[u8]) ->
             columns.push(table.position(id)?);
         }
     }
-    codec.decoder(&columns)?.decode(key, value, |at, datum| values[slots[at]] = datum)?;
+    codec.decoder(&columns, &Uncharged)?.decode(key, value, &Uncharged, |at, datum| values[slots[at]] = datum)?;
     Ok(values)
 }
 
@@ -274,7 +289,16 @@ pub(super) fn may_read(table: &Table, env: &Environment) -> bool {
     env.has_privilege(env.client_role(), &table.header, Privilege::Select)
 }
 
-/// Formats a value for the detail of an error.
+/// Formats a value for the detail of an error, which can list one large value many times. The result is not longer than
+/// a key.
 pub(super) fn show(value: &Datum, ty: Type, env: &Environment) -> String {
-    if value.is_null() { "null".to_owned() } else { to_text(value, ty, env).unwrap_or_else(|_| "?".to_owned()) }
+    let shortened = |text: &str| truncate(text, KEY_BYTES_MAX).to_owned();
+    match value {
+        Datum::Null => "null".to_owned(),
+        Datum::Text(text) | Datum::Bpchar(text) => shortened(text),
+        _ => {
+            let text = env.add_work(value.work_steps()).and_then(|()| to_text(value, ty, env));
+            shortened(text.as_deref().unwrap_or("?"))
+        }
+    }
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_planner::plan::BoundTable;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::value::Datum;
@@ -89,12 +90,13 @@ impl StatementWrites {
         row: &[Datum],
         lock: Option<Strength>,
     ) -> Result<Option<Vec<Datum>>> {
-        let (keys, context) = (self.proposed_keys(target, arbiters, row)?, &self.context);
+        let (context, mut memory) = (&self.context, self.context.memory.reserve());
+        let keys = self.proposed_keys(target, arbiters, row, &mut memory)?;
         let conflicts = self.conflicts.get_or_insert_with(|| Conflicts::new(context));
         match conflicts.holder(Clause { target, lock, context }, keys, &self.writer.batch).await? {
             None => Ok(None),
             Some(_) if lock.is_none() => Ok(Some(Vec::new())),
-            Some(Holder::Stored(key, value)) => row_decoder(&target.table)?(&key, &value).map(Some),
+            Some(Holder::Stored(key, value)) => row_decoder(&target.table, &context.env)?(&key, &value).map(Some),
             Some(Holder::Pending) => Err(affected_twice()),
         }
     }
@@ -112,9 +114,7 @@ impl StatementWrites {
         while let Some(row) = rows.get(keys.len()).filter(|_| memory.bytes() < bytes_max) {
             context.env.work.yield_if_due().await;
             // `find_conflict` reports an invalid row when its turn comes.
-            let own = self.proposed_keys(target, arbiters, row).unwrap_or_default();
-            memory.grow(own.iter().map(|(_, key)| key.as_bytes().len()).sum())?;
-            keys.push(own);
+            keys.push(self.proposed_keys(target, arbiters, row, &mut memory).unwrap_or_default());
         }
         let conflicts = self.conflicts.get_or_insert_with(|| Conflicts::new(context));
         conflicts.prefetch(Clause { target, lock, context }, &keys, bytes_max, &self.writer.batch).await
@@ -122,13 +122,19 @@ impl StatementWrites {
 
     /// Returns the arbiter keys of a row that is proposed for insertion. As in PostgreSQL, the row must be valid even
     /// if it conflicts.
-    fn proposed_keys(&self, target: &BoundTable, arbiters: &[usize], row: &[Datum]) -> Result<Vec<ArbiterKey>> {
+    fn proposed_keys(
+        &self,
+        target: &BoundTable,
+        arbiters: &[usize],
+        row: &[Datum],
+        memory: &mut Reservation,
+    ) -> Result<Vec<ArbiterKey>> {
         let mut row = row.to_vec();
         if has_row_id(&target.table) {
             row[0] = Datum::Null;
         }
         complete_row(target, None, &mut row, &self.context)?;
-        arbiter_keys(target, arbiters, &row, &self.context.env)
+        arbiter_keys(target, arbiters, &row, &self.context.env, memory)
     }
 
     /// Returns the final row, or `None` if the statement has already changed `old`, which the caller has locked. That
@@ -180,8 +186,10 @@ impl StatementWrites {
                 && let Some(mut load) = TableLoad::begin(target, context).await?
             {
                 let batch = std::mem::replace(&mut self.writer.batch, Batch::new(context));
-                for row in batch.inserted_rows(&target.table)? {
-                    load.add(&row).await?;
+                // The rows are decoded one at a time, because a NULL takes no space in the batch.
+                let decode = row_decoder(&target.table, &context.env)?;
+                for (key, value) in batch.inserted_rows(&target.table) {
+                    load.add(&decode(key, value)?).await?;
                 }
                 self.load = Some(Box::new(load));
                 return Ok(());

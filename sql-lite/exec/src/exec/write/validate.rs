@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use flotilla_sql_functions::context::Phase;
+use flotilla_sql_functions::context::{ChargedBytes, Phase};
 use flotilla_sql_types::codec::{existence, in_region, read_row, region_of, write_row};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{ForeignKey, Table};
@@ -32,21 +32,28 @@ pub struct ParentCheck<'a> {
     /// The values of recent rows. Most parents have several children, and need to be sorted only once.
     seen: KeyTable,
     allowance: Allowance,
-    buffer: Vec<u8>,
+    buffer: ChargedBytes,
 }
 
 impl<'a> ParentCheck<'a> {
     pub fn new(table: &Arc<Table>, key: &ForeignKey, context: &'a ExecContext) -> Result<Self> {
         let reference = Reference::new(table, key, &context.catalog.snapshot())?;
         let (seen, allowance) = (KeyTable::new(context.env.spill.hash_seed()), Allowance::new(&context.env));
-        Ok(Self { reference, context, sorter: Sorter::new(&context.env), seen, allowance, buffer: Vec::new() })
+        Ok(Self {
+            reference,
+            context,
+            sorter: Sorter::new(&context.env),
+            seen,
+            allowance,
+            buffer: ChargedBytes::new(&context.memory),
+        })
     }
 
     /// Adds a row, of which only the columns of the foreign key are used.
     pub async fn add(&mut self, row: &[Datum]) -> Result<()> {
         self.buffer.clear();
         write_row(self.reference.columns.iter().map(|pair| &row[pair.child]), &mut self.buffer)?;
-        let (_, is_new) = self.seen.insert(&self.buffer);
+        let (_, is_new) = self.seen.insert(&self.buffer, &mut self.allowance.memory)?;
         if !is_new {
             return Ok(());
         }
@@ -84,7 +91,7 @@ impl<'a> ParentCheck<'a> {
             }
             if let Some(position) = first_missing(&self.reference.parent, &keys, context).await? {
                 let mut values = Vec::new();
-                read_row(&encoded[position], |value| values.push(value))?;
+                read_row(&encoded[position], |value| context.memory.track(&value).map(|()| values.push(value)))?;
                 return Err(self.reference.missing_parent(&values, env));
             }
             env.report_progress(&|progress| progress.entries_done = done);

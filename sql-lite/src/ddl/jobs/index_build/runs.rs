@@ -191,7 +191,8 @@ impl Build<'_> {
         counts: &Mutex<Counts>,
     ) -> Result<(Sorter, usize)> {
         let (env, table, clock) = (&step.env, &*step.target.table, self.router.clock());
-        let (mut buffer, mut sorter) = (RowBuffer::for_index(table, &table.indexes[step.position])?, Sorter::new(env));
+        let (mut buffer, mut sorter) =
+            (RowBuffer::for_index(table, &table.indexes[step.position], env)?, Sorter::new(env));
         let bytes = (env.statement_memory.spare_bytes() / (8 * PARTITIONS_MAX)).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         // One chunk of each span is decoded while the next is read.
         let _memory = env.statement_memory.reserve_bytes(2 * bytes * spans.len())?;

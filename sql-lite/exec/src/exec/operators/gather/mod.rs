@@ -110,10 +110,17 @@ impl<'p> Gather<'p> {
             reader.divide(scan, runtime);
         }
         // The transaction depends on all columns that the program reads, although it receives none of them.
-        let (txn, _memory) =
-            (runtime.context.txn().projected(decoder_of(scan)?.1), runtime.memory().reserve_bytes(bytes)?);
-        self.state =
-            State::Remote(Box::new(Remote { reader, txn, output: Bytes::new(), rows: 0, full_requests: 0, _memory }));
+        let (_, projection, mut memory) = decoder_of(scan, scan.index, runtime)?;
+        let txn = runtime.context.txn().projected(projection);
+        memory.resize_exactly(memory.bytes() + bytes)?;
+        self.state = State::Remote(Box::new(Remote {
+            reader,
+            txn,
+            output: Bytes::new(),
+            rows: 0,
+            full_requests: 0,
+            _memory: memory,
+        }));
         self.pipeline.nodes.iter().for_each(|node| runtime.record(node, |statistics| statistics.loops += 1));
         Ok(())
     }
@@ -206,7 +213,7 @@ impl<'p> Operator<'p> for Gather<'p> {
             State::Remote(remote) if remote.rows > 0 => {
                 let mut rest = &remote.output[..];
                 for var in self.pipeline.columns {
-                    runtime.set(*var, read_datum(&mut rest)?);
+                    runtime.set(*var, read_datum(&mut rest)?)?;
                 }
                 let length = remote.output.len() - rest.len();
                 runtime.env().work.add(length);

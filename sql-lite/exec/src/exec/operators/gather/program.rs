@@ -11,9 +11,9 @@ use bytes::Bytes;
 use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_functions::functions::{Function, function_by_id, function_id};
 use flotilla_sql_planner::plan::{Call, Comparison, Expr, ExprKind, Plan, QuantifiedOp, SortKey, Var};
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, read_datum, write_datum};
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, check_size, read_datum, write_datum};
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::{BaseType, Datum, TextStyle, TimeZone, Type};
+use flotilla_sql_types::value::{BaseType, Datum, Limited, TextStyle, TimeZone, Type};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::super::Runtime;
@@ -122,7 +122,7 @@ pub(super) struct PartialAggregate {
 /// Returns the program for `pipeline` with the current slots, or `None` if it is too large or a constant fails.
 pub(super) fn encode(pipeline: &Pipeline<'_>, runtime: &Runtime<'_>) -> Option<Bytes> {
     let own = pipeline.nodes.iter().flat_map(|node| node.produced_vars()).collect();
-    let mut writer = Writer { out: Vec::new(), own, slots: FxHashMap::default(), runtime };
+    let mut writer = Writer { out: Vec::new(), is_too_large: false, own, slots: FxHashMap::default(), runtime };
     let env = runtime.env();
     writer.number(VERSION);
     writer.value(&Datum::Text(Arc::clone(&env.session_user)));
@@ -153,13 +153,16 @@ pub(super) fn encode(pipeline: &Pipeline<'_>, runtime: &Runtime<'_>) -> Option<B
         let columns = pipeline.scan.columns.iter().filter(|(_, var)| is_wanted(var));
         let (positions, vars): (Vec<usize>, Vec<Var>) = columns.copied().unzip();
         writer.vars(&vars);
-        writer.value(&IndexCodec::new(table, &table.indexes[index]).decoder(&positions).ok()?.to_datum());
+        writer.value(
+            &IndexCodec::new(table, &table.indexes[index]).decoder(&positions, runtime.memory()).ok()?.to_datum(),
+        );
     }
-    (writer.out.len() <= PROGRAM_BYTES_MAX).then(|| writer.out.into())
+    (!writer.is_too_large).then(|| writer.out.into())
 }
 
 struct Writer<'a, 'p> {
     out: Vec<u8>,
+    is_too_large: bool,
     /// The variables that the pipeline produces. The others belong to enclosing plans.
     own: FxHashSet<Var>,
     slots: FxHashMap<Var, usize>,
@@ -168,7 +171,9 @@ struct Writer<'a, 'p> {
 
 impl Writer<'_, '_> {
     fn value(&mut self, value: &Datum) {
-        write_datum(value, &mut self.out);
+        let mut out = Limited::new(&mut self.out, |bytes| check_size("program", bytes, PROGRAM_BYTES_MAX));
+        self.is_too_large =
+            self.is_too_large || write_datum(value, &mut out).is_err() || self.out.len() > PROGRAM_BYTES_MAX;
     }
 
     fn number(&mut self, number: usize) {
@@ -286,7 +291,7 @@ impl Writer<'_, '_> {
     }
 
     fn expr(&mut self, expr: &Expr, depth: usize) -> Option<()> {
-        if depth >= DEPTH_MAX || self.out.len() > PROGRAM_BYTES_MAX {
+        if depth >= DEPTH_MAX || self.is_too_large {
             return None;
         }
         let (depth, position) = (depth + 1, |op: &Comparison| COMPARISONS.iter().position(|other| other == op));
@@ -302,7 +307,7 @@ impl Writer<'_, '_> {
             | ExprKind::Literal(_)
             | ExprKind::Parameter(_)
             | ExprKind::Folded { .. } => {
-                let value = self.runtime.eval_now(expr).ok().filter(|it| it.size_bytes() <= 16 * PROGRAM_BYTES_MAX)?;
+                let value = self.runtime.eval_now(expr).ok()?;
                 self.number(tag::CONSTANT);
                 self.value(&value);
                 Some(())

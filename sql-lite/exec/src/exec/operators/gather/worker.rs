@@ -4,12 +4,12 @@
 //! up to that one: their results, the states of their groups, or the first of them in the sort order.
 
 use flotilla_kv::LocalScan;
-use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, LARGE_BYTES, Reservation};
 use flotilla_sql_functions::functions::States;
 use flotilla_sql_planner::plan::{InLists, Inputs, SortKey, Var};
 use flotilla_sql_types::codec::{write_row, write_sort_key};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{ByteSink, Datum, Limited};
 use flotilla_types::{RangeError, RangeReply, RowPacker};
 
 use super::super::aggregate::{accumulate, new_states};
@@ -20,6 +20,7 @@ use crate::spill::KeyTable;
 /// A request is declined if the node's spare memory does not allow chunks of this size, in bytes.
 const CHUNK_BYTES_MIN: usize = 16 << 10;
 /// Maximum size of an output, which must fit in a message, in bytes. Only a single large row comes close to it.
+/// The limit applies to the key of a row too.
 const OUTPUT_BYTES_MAX: usize = 10 << 20;
 /// The work of one row, apart from its expressions.
 const ROW_STEPS: usize = 512;
@@ -40,6 +41,8 @@ pub async fn run_program(mut scan: LocalScan, env: &Environment) -> Result<Resul
     // This covers the chunk that is being read, and the output that will be built from the one before.
     let mut memory = env.statement_memory.reserve_bytes(2 * bytes_max)?;
     let program = Program::decode(scan.program(), &mut memory)?;
+    // The budget only tracks the large values in the slots.
+    memory.grow(program.slots * LARGE_BYTES)?;
     let mut worker = Worker::new(&program, env)?;
     let (mut growth, mut rows_read) = (None, 0);
     loop {
@@ -91,7 +94,7 @@ struct Worker<'a> {
     in_lists: InLists,
     /// The number of rows that have passed each step.
     passed: Vec<u64>,
-    output: Vec<u8>,
+    output: ChargedBytes,
     output_rows: u64,
     entries: RowPacker,
     /// Numbers the groups. `group_values` has the keys of each in turn, and `states` a list for each aggregate.
@@ -102,9 +105,9 @@ struct Worker<'a> {
     top: Vec<(Vec<u8>, Vec<u8>)>,
     /// Whether `top` begins with as many sorted rows as are wanted, the last of which other rows have to beat.
     has_cutoff: bool,
-    /// The memory of the output, the groups or `top`.
+    /// The memory of `entries`, the groups or `top`.
     memory: Reservation,
-    key: Vec<u8>,
+    key: ChargedBytes,
     arguments: Vec<Datum>,
 }
 
@@ -116,7 +119,7 @@ impl<'a> Worker<'a> {
             slots: vec![Datum::Null; program.slots],
             in_lists: InLists::default(),
             passed: vec![0; program.steps.len()],
-            output: Vec::new(),
+            output: ChargedBytes::new(&env.statement_memory),
             output_rows: 0,
             entries: RowPacker::default(),
             groups: KeyTable::new(env.spill.hash_seed()),
@@ -125,7 +128,7 @@ impl<'a> Worker<'a> {
             top: Vec::new(),
             has_cutoff: false,
             memory: env.statement_memory.reserve(),
-            key: Vec::new(),
+            key: ChargedBytes::new(&env.statement_memory),
             arguments: Vec::new(),
         };
         if let Sink::Groups { group_by, aggregates } = &program.sink {
@@ -143,7 +146,8 @@ impl<'a> Worker<'a> {
             // A single group does not grow with its rows.
             Sink::Groups { group_by, .. } if group_by.is_empty() => 0,
             Sink::Groups { .. } => self.memory.bytes() / GROUP_MEMORY_FACTOR,
-            Sink::Rows | Sink::Top { .. } | Sink::Entries => self.memory.bytes(),
+            Sink::Rows => self.output.len(),
+            Sink::Top { .. } | Sink::Entries => self.memory.bytes(),
         }
     }
 
@@ -161,7 +165,7 @@ impl<'a> Worker<'a> {
         if vars.is_empty() {
             return Ok(());
         }
-        decoder.decode_into(key, value, &mut self.slots, |column| vars[column].0)?;
+        decoder.decode_into(key, value, &self.env.statement_memory, &mut self.slots, |column| vars[column].0)?;
         vars.iter().try_for_each(|var| self.env.statement_memory.track(&self.slots[var.0]))
     }
 
@@ -189,10 +193,7 @@ impl<'a> Worker<'a> {
             }
         }
         match sink {
-            Sink::Rows => {
-                self.write_row()?;
-                self.memory.resize(self.output.len())?;
-            }
+            Sink::Rows => self.write_row()?,
             Sink::Groups { group_by, aggregates } => self.aggregate(group_by, aggregates)?,
             Sink::Top { keys, count } => self.sort(keys, *count)?,
             Sink::Entries => {
@@ -204,27 +205,40 @@ impl<'a> Worker<'a> {
     }
 
     fn write_entry(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        self.memory.grow(size_of::<u64>() + key.len() + value.len())?;
         self.entries.push(key, value);
-        self.memory.grow(size_of::<u64>() + key.len() + value.len())
+        Ok(())
     }
 
     fn write_row(&mut self) -> Result<()> {
         self.output_rows += 1;
-        write_row(self.program.output.iter().map(|var| &self.slots[var.0]), &mut self.output)
+        self.encode_row()
+    }
+
+    fn encode_row(&mut self) -> Result<()> {
+        let values = self.program.output.iter().map(|var| &self.slots[var.0]);
+        write_row(values, &mut Limited::new(&mut self.output, check_output_size))
+    }
+
+    /// Replaces `key` by that of the current row.
+    fn encode_key(&mut self, keys: impl Iterator<Item = (Var, bool, bool)>) -> Result<()> {
+        self.key.clear();
+        let mut out = Limited::new(&mut self.key, check_output_size);
+        for (var, descending, nulls_first) in keys {
+            write_sort_key(&self.slots[var.0], descending, nulls_first, &mut out)?;
+        }
+        self.env.work.add(self.key.len());
+        Ok(())
     }
 
     /// Returns the number of the current row's group, which is created if it is new.
     fn group(&mut self, group_by: &[Var]) -> Result<usize> {
-        self.key.clear();
-        for var in group_by {
-            write_sort_key(&self.slots[var.0], false, false, &mut self.key)?;
-        }
-        let (number, is_new) = self.groups.insert(&self.key);
+        self.encode_key(group_by.iter().map(|var| (*var, false, false)))?;
+        let (number, is_new) = self.groups.insert(&self.key, &mut self.memory)?;
         if is_new {
             self.group_values.extend(group_by.iter().map(|var| self.slots[var.0].clone()));
             let values = &self.group_values[number * group_by.len()..];
-            self.memory
-                .grow(size_of::<Datum>() + self.key.len() + values.iter().map(Datum::size_bytes).sum::<usize>())?;
+            self.memory.grow(size_of::<Datum>() + values.iter().map(Datum::size_bytes).sum::<usize>())?;
             for states in &mut self.states {
                 states.start(number, &mut self.memory)?;
             }
@@ -249,17 +263,14 @@ impl<'a> Worker<'a> {
 
     /// Keeps the current row if it may be among the first `count`. Of equal rows the earlier wins, as in a stable sort.
     fn sort(&mut self, keys: &[SortKey], count: usize) -> Result<()> {
-        self.key.clear();
-        for key in keys {
-            write_sort_key(&self.slots[key.var.0], key.descending, key.nulls_first, &mut self.key)?;
-        }
-        if self.has_cutoff && self.key >= self.top[count - 1].0 {
+        self.encode_key(keys.iter().map(|key| (key.var, key.descending, key.nulls_first)))?;
+        if self.has_cutoff && *self.key >= *self.top[count - 1].0 {
             return Ok(());
         }
-        let mut row = Vec::new();
-        write_row(self.program.output.iter().map(|var| &self.slots[var.0]), &mut row)?;
-        self.memory.grow(TOP_ROW_BYTES + self.key.len() + row.len())?;
-        self.top.push((self.key.clone(), row));
+        self.encode_row()?;
+        self.memory.grow(TOP_ROW_BYTES + self.key.len() + self.output.len())?;
+        self.top.push((self.key.to_vec(), self.output.to_vec()));
+        self.output.clear();
         if self.top.len() >= 2 * count {
             self.truncate_top(count);
         }
@@ -297,11 +308,11 @@ impl<'a> Worker<'a> {
             Sink::Top { count, .. } => {
                 self.truncate_top(*count);
                 self.output_rows = self.top.len() as u64;
-                self.top.iter().for_each(|(_, row)| self.output.extend_from_slice(row));
+                self.top.iter().try_for_each(|(_, row)| self.output.put(row))?;
             }
         }
-        self.output.extend(self.passed.iter().chain([&self.output_rows]).flat_map(|count| count.to_le_bytes()));
-        check_output_size(self.output.len()).map(|()| self.output)
+        self.passed.iter().chain([&self.output_rows]).try_for_each(|count| self.output.put(&count.to_le_bytes()))?;
+        check_output_size(self.output.len()).map(|()| self.output.into_vec())
     }
 }
 

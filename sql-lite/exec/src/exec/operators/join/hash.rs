@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use flotilla_sql_functions::context::Reservation;
+use flotilla_sql_functions::context::{ChargedBytes, Reservation};
 use flotilla_sql_planner::plan::{self, Expr, Join, JoinKind, Plan, Var};
 use flotilla_sql_types::codec::read_row;
 use flotilla_sql_types::error::Result;
@@ -85,7 +85,7 @@ impl<'p> Side<'p> {
 fn encode_key(values: &[Datum], encoder: &mut Encoder) -> Result<bool> {
     encoder.clear();
     if values.iter().any(Datum::is_null) {
-        encoder.key.extend_from_slice(NULL_KEY);
+        encoder.key.set(NULL_KEY)?;
         return Ok(false);
     }
     values.iter().try_for_each(|value| encoder.add_key(value)).map(|()| true)
@@ -123,7 +123,7 @@ impl HashTable {
     fn insert(&mut self, build: &Side<'_>, dedups_keys: bool, runtime: &Runtime<'_>) -> Result<()> {
         let row = self.next_row.len() as u32;
         assert!(row < MOVED, "a hash table has {row} rows, although its memory is limited");
-        match self.keys.insert(&build.encoder.key) {
+        match self.keys.insert(&build.encoder.key, &mut self.allowance.memory)? {
             (_, true) => self.chains.push((row, row)),
             _ if dedups_keys => return Ok(()),
             (number, false) => self.next_row[std::mem::replace(&mut self.chains[number].1, row) as usize] = row,
@@ -252,7 +252,7 @@ struct Merge {
     reader: RowReader,
     /// The number of the first of `rows` among all build rows.
     first_number: usize,
-    key: Vec<u8>,
+    key: ChargedBytes,
     /// The positions in `rows` that have `key`, or `None` once all have been read and have become the candidates.
     matches: Option<Range<usize>>,
     candidates: Candidates,
@@ -267,8 +267,8 @@ impl Merge {
             return Ok(None);
         }
         let Some((key, row)) = self.probe.peek() else { return Ok(Some(false)) };
-        if key != self.key {
-            key.clone_into(&mut self.key);
+        if *key != *self.key {
+            self.key.set(key)?;
             if !keeps_all {
                 self.first_number += self.rows.len();
                 self.rows.clear();
@@ -286,7 +286,7 @@ impl Merge {
             };
             let is_match = other_key == key;
             if is_match || keeps_all {
-                read_row(other, |value| self.values.push(value))?;
+                read_row(other, |value| runtime.memory().track(&value).map(|()| self.values.push(value)))?;
                 self.rows.push(self.values.drain(..))?;
             }
             matches.end = self.rows.len();
@@ -429,14 +429,15 @@ impl<'p> HashJoin<'p> {
         }
         let Some(overflow) = overflow.filter(|it| self.keeps_build || !it.probe.is_empty()) else { return Ok(()) };
         let (probe, build) = (overflow.probe.finish().await?, overflow.build.finish().await?);
-        let memory = runtime.memory().reserve();
+        let (memory, mut key) = (runtime.memory().reserve(), ChargedBytes::new(runtime.memory()));
+        key.set(NULL_KEY)?;
         self.merge = Some(Box::new(Merge {
             probe,
             build,
             rows: RowStore::new(self.build.vars.len(), runtime.env()),
             reader: RowReader::default(),
             first_number,
-            key: NULL_KEY.to_vec(),
+            key,
             matches: None,
             candidates: Candidates { runs: VecDeque::new(), unvisited: 0, rest: 0..0, memory },
             values: Vec::new(),

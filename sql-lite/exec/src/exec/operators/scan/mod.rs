@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use flotilla_kv::Projection;
-use flotilla_sql_functions::context::Reservation;
+use flotilla_sql_functions::context::{LARGE_BYTES, Reservation};
 use flotilla_sql_planner::plan::{Plan, Scan};
 use flotilla_sql_types::codec::{IndexCodec, RowDecoder, existence, region_of};
 use flotilla_sql_types::error::{Result, error};
@@ -47,15 +47,21 @@ fn values_of(rows: Vec<Option<Row>>, runtime: &Runtime<'_>) -> Vec<Option<Bytes>
     rows.into_iter().map(|row| row.map(|row| row.value)).collect()
 }
 
-/// Returns the decoder for the columns of `scan`, and the projection of its reads. That is `None` if the scan uses the
-/// whole row, which may then be written back.
-pub(super) fn decoder_of(scan: &Scan) -> Result<(RowDecoder, Option<Projection>)> {
+/// Returns the decoder for the columns of `scan` in the index at position `index`, the projection of its reads, and
+/// their memory. The projection is `None` if the scan uses the whole row, which may then be written back.
+pub(super) fn decoder_of(
+    scan: &Scan,
+    index: usize,
+    runtime: &Runtime<'_>,
+) -> Result<(RowDecoder, Option<Projection>, Reservation)> {
     let table = &*scan.table;
     let positions: Vec<usize> = scan.columns.iter().map(|(position, _)| *position).collect();
-    let decoded = if scan.is_covering() { &table.indexes[scan.index] } else { table.primary_index() };
-    let decoder = IndexCodec::new(table, decoded).decoder(&positions)?;
+    // Both have a copy of each missing value. The decoder charges the large ones itself.
+    let missing = positions.iter().filter_map(|position| table.columns[*position].missing_value.as_ref());
+    let memory = runtime.memory().reserve_bytes(missing.map(|text| text.len() + text.len().min(LARGE_BYTES)).sum())?;
+    let decoder = IndexCodec::new(table, &table.indexes[index]).decoder(&positions, runtime.memory())?;
     let projection = (positions.len() < table.columns.len()).then(|| decoder.projection()).transpose()?;
-    Ok((decoder, projection))
+    Ok((decoder, projection, memory))
 }
 
 /// Evaluates the ranges of the scan node `plan` on the current slots, and records them for `EXPLAIN ANALYZE`.
@@ -100,6 +106,7 @@ pub(super) struct IndexScan<'p> {
     is_covering: bool,
     decoder: RowDecoder,
     projection: Option<Projection>,
+    _decoder_memory: Reservation,
     demand: Demand,
     /// Whether the ranges have been evaluated.
     has_started: bool,
@@ -124,13 +131,16 @@ pub(super) struct IndexScan<'p> {
 
 impl<'p> IndexScan<'p> {
     pub(super) fn new(plan: &'p Plan, scan: &'p Scan, runtime: &Runtime<'p>) -> Result<Self> {
-        let (decoder, projection) = decoder_of(scan)?;
+        let is_covering = scan.is_covering();
+        let (decoder, projection, _decoder_memory) =
+            decoder_of(scan, if is_covering { scan.index } else { 0 }, runtime)?;
         Ok(Self {
             plan,
             scan,
-            is_covering: scan.is_covering(),
+            is_covering,
             decoder,
             projection,
+            _decoder_memory,
             demand: Demand::All,
             has_started: false,
             chunk: Default::default(),

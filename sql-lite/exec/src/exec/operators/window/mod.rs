@@ -125,8 +125,8 @@ impl<'p> State<'p> {
             if is_first {
                 encoder.start(&window.partition_by, runtime)?;
             }
-            if self.needs_groups && (is_first || key != encoder.value) {
-                key.clone_into(&mut encoder.value);
+            if self.needs_groups && (is_first || *key != *encoder.value) {
+                encoder.value.set(key)?;
                 partition.start_group(self.searched.map_or(Datum::Null, |var| runtime.get(var).clone()))?;
                 partition.groups.flush().await?;
             }
@@ -153,7 +153,7 @@ impl<'p> State<'p> {
         }
         for (index, function) in self.functions.iter_mut().enumerate() {
             let value = function.compute(partition, frame.clone(), runtime).await?;
-            runtime.set(window.calls[index].0, value);
+            runtime.set(window.calls[index].0, value)?;
         }
         partition.position += 1;
         Ok(())

@@ -74,7 +74,7 @@ impl<'p> Ranking<'p> {
                 Body::Window(WindowFunction::DenseRank) => self.dense_rank,
                 _ => self.number,
             };
-            runtime.set(*var, Datum::Int(result));
+            runtime.put(*var, Datum::Int(result));
         }
     }
 
@@ -90,8 +90,8 @@ impl<'p> Ranking<'p> {
             self.encoder.start(&self.window.partition_by, runtime)?;
             (self.number, self.dense_rank) = (0, 0);
         }
-        if self.needs_peers && key != self.encoder.value {
-            key.clone_into(&mut self.encoder.value);
+        if self.needs_peers && *key != *self.encoder.value {
+            self.encoder.value.set(key)?;
             (self.rank, self.dense_rank) = (self.number + 1, self.dense_rank + 1);
         }
         sorted.step();

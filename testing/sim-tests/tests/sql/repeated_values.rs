@@ -1,0 +1,130 @@
+//! Statements that refer to one value many times, wherever the executor copies, encodes or decodes it (ADR 0111).
+
+use super::harness::{Connection, SqlCluster, with_stack};
+use super::limits::list;
+use super::memory::numbered;
+use super::pushdown::place;
+use crate::allocator::peak_growth;
+
+const MIB: usize = 1 << 20;
+const SUCCESS: &str = "00000";
+
+fn columns(count: usize, definition: &str) -> String {
+    numbered(count, ", ", |n| format!("c{n} {definition}"))
+}
+
+/// Runs each statement with 8 MiB of memory. It must end with its SQLSTATE, and all nodes together must allocate less
+/// than three times as much.
+#[track_caller]
+fn check(sql: &mut SqlCluster, connection: &Connection, statements: &[(String, &str)]) {
+    sql.run(connection, "SET statement_memory = '8MB'");
+    let mut failures = Vec::new();
+    for (text, expected) in statements {
+        let (result, peak) = peak_growth(|| sql.try_run(connection, text).map(drop));
+        let state = result.as_ref().map_or_else(|error| error.state.code(), |()| SUCCESS);
+        if state != *expected || peak >= 24 * MIB {
+            failures.push(format!("{state} after {peak} bytes: {text:.100}"));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn rows_and_keys_are_rejected_before_they_are_copied() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let (key, from) = (columns(32, ""), "FROM repeat('x', 2000000) v");
+        sql.run(&a, &format!("CREATE TABLE wide (k int NOT NULL, {})", columns(100, "text")));
+        sql.run(&a, &format!("CREATE TABLE parent ({}, PRIMARY KEY ({key}))", columns(32, "text")));
+        sql.run(&a, "INSERT INTO wide VALUES (1); CREATE TABLE t AS SELECT repeat('x', 900000) v");
+        let (values, aliases) = (list("v", 100), numbered(100, ", ", |n| format!("v c{n}")));
+        let (added, key_values) = (numbered(32, ", ", |n| format!("ADD c{n} text")), list("v", 32));
+        sql.run(&a, &format!("ALTER TABLE t {added}"));
+        let conversions = numbered(32, ", ", |n| format!("ALTER c{n} TYPE varchar USING v"));
+        let statements = [
+            (format!("CREATE TEMP TABLE u AS SELECT {aliases} {from}"), "54000"),
+            (format!("INSERT INTO wide SELECT 2, {values} {from}"), "54000"),
+            (format!("INSERT INTO wide SELECT NULL, {values} {from}"), "23502"),
+            (format!("UPDATE wide SET {} {from}", columns(100, "= v")), "54000"),
+            (format!("INSERT INTO parent SELECT {key_values} {from}"), "54000"),
+            (format!("SELECT (SELECT 1 FROM parent WHERE ({key}) = ({key_values}) OFFSET 0) {from}"), "54000"),
+            (format!("CREATE INDEX ON t ({key_values})"), "54000"),
+            (format!("ALTER TABLE t {conversions}"), "54000"),
+            (format!("SELECT {values} {from}"), "54000"),
+            (format!("COPY (SELECT {values} {from}) TO STDOUT"), "54000"),
+            (format!("COPY (SELECT {values} {from}) TO STDOUT (FORMAT binary)"), "54000"),
+        ];
+        check(&mut sql, &a, &statements);
+    });
+}
+
+#[test]
+fn operators_reserve_first_at_the_gateway_and_at_the_leaseholder() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, v text); INSERT INTO t VALUES (1, repeat('x', 500000))");
+        place(&mut sql, &a, "t", &[2]);
+        let each = |pattern: &str| numbered(200, ", ", |n| pattern.replace('#', &format!("coalesce(v, '{n}')")));
+        let keys = each("#");
+        let statements = [
+            format!("SELECT k FROM t ORDER BY {keys} LIMIT 1"),
+            format!("SELECT count(*) FROM t GROUP BY {keys}"),
+            format!("SELECT DISTINCT {keys} FROM t"),
+            format!("SELECT {keys} FROM t EXCEPT SELECT {keys} FROM t"),
+            format!("SELECT rank() OVER (PARTITION BY {keys}) FROM t"),
+            format!("SELECT {} FROM t", each("max(#)")),
+            format!("SELECT {} FROM t", each("string_agg(#, '')")),
+            format!("SELECT {} FROM t GROUP BY v", each("mode() WITHIN GROUP (ORDER BY length(#))")),
+        ];
+        for pushdown in ["always", "off"] {
+            sql.run(&a, &format!("SET flotilla.pushdown = '{pushdown}'"));
+            check(&mut sql, &a, &statements.clone().map(|text| (text, "53200")));
+            // These columns are computed after the sort, so only the result row would copy them.
+            check(&mut sql, &a, &[(format!("SELECT {keys} FROM t ORDER BY -k LIMIT 1"), "54000")]);
+        }
+    });
+}
+
+/// A NULL in an array takes one byte when it is encoded, and 24 bytes when it is decoded.
+#[test]
+fn values_that_expand_are_charged_as_they_are_decoded() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let from = "FROM (SELECT array_agg(NULL::int) v FROM generate_series(1, 25000)) s";
+        sql.run(&a, &format!("CREATE TABLE t ({})", columns(40, "int[]")));
+        sql.run(&a, &format!("INSERT INTO t SELECT {} {from}", list("v", 40)));
+        let copies = numbered(60, ", ", |n| format!("coalesce(v, '{{{n}}}')"));
+        let statements = [
+            ("TABLE t".to_owned(), "53200"),
+            ("ANALYZE t".to_owned(), "53200"),
+            ("CHECK TABLE t".to_owned(), "53200"),
+            ("SELECT cardinality(c39) FROM t".to_owned(), SUCCESS),
+            (format!("SELECT * FROM (SELECT {copies} {from} OFFSET 0) c ORDER BY random()"), "53200"),
+        ];
+        check(&mut sql, &a, &statements);
+    });
+}
+
+#[test]
+fn what_each_of_many_scans_and_subqueries_keeps_is_charged() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE TABLE added (k int); ALTER TABLE added ADD v text DEFAULT repeat('x', 500000)");
+        sql.run(&a, &format!("CREATE TABLE medium ({})", columns(100, "text DEFAULT repeat('x', 950)")));
+        sql.run(&a, &format!("INSERT INTO medium DEFAULT VALUES; CREATE TABLE sparse ({})", columns(1500, "int")));
+        let union = |query: &str| numbered(100, " UNION ALL ", |_| query.to_owned());
+        let open = "cardinality(ARRAY(SELECT CASE WHEN g < 2000 THEN repeat('x', 900 + g % 2) ELSE ";
+        let close = "::text END FROM generate_series(1, 2000) g))";
+        let statements = [
+            (union("SELECT v FROM added"), "53200"),
+            (format!("{} OFFSET 100", union("TABLE medium")), "53200"),
+            (format!("SELECT {}0{}", open.repeat(20), close.repeat(20)), "53200"),
+            ("INSERT INTO sparse (c0) SELECT generate_series(1, 1000)".to_owned(), SUCCESS),
+        ];
+        check(&mut sql, &a, &statements);
+    });
+}
