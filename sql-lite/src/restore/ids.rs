@@ -292,7 +292,10 @@ fn visit_expr(StoredExpr(fragments): &mut StoredExpr, visitor: Visitor<'_>) {
             Fragment::Objects { ids, kind: _, lower_bound: _ } => {
                 ids.iter_mut().flatten().for_each(|id| visitor(&mut id.0))
             }
-            Fragment::Sql(_) | Fragment::Column(_) => {}
+            Fragment::Routines { names, lower_bound: _ } => {
+                names.iter_mut().flatten().filter_map(|(id, _)| id.as_mut()).for_each(|id| visitor(&mut id.0));
+            }
+            Fragment::Sql(_) | Fragment::Column(_) | Fragment::Row => {}
         }
     }
 }

@@ -167,12 +167,17 @@ impl ConstantLists {
 /// Returns the most nodes that a token adds to the tree, on average over a statement.
 const fn nodes(token: Token) -> usize {
     use Token::{Ascii40 as Open, Ascii41 as Close, Ascii44 as Comma, Ascii46 as Dot, Ascii59 as Semicolon};
+    use Token::{Ascii91 as OpenSquare, Ascii93 as CloseSquare};
     match token {
-        Close | Comma | Dot | Semicolon | Token::SqlComment | Token::CComment => 0,
+        Close | CloseSquare | Comma | Dot | Semicolon | Token::SqlComment | Token::CComment => 0,
         Token::Iconst | Token::Fconst | Token::Sconst | Token::Param | Token::NullP => 3,
         // Each operand has been counted as an item of a select list, which covers a part of the operator's nodes.
         Token::And | Token::Or => 2,
         Open | Token::Ascii60 | Token::Ascii61 | Token::Ascii62 => 4,
+        // A node for the operand and a list of subscripts.
+        OpenSquare => 5,
+        // The name that follows has been counted with a list of its own.
+        Token::Typecast => 1,
         _ => WORD_NODES,
     }
 }

@@ -51,13 +51,19 @@ impl Binder<'_> {
             (NodeEnum::CollateClause(clause), _) => {
                 Collation { is_explicit: true, rules: CaseRules::of_collation(ast::strings(&clause.collname).pop()) }
             }
-            (NodeEnum::ColumnRef(_), ExprKind::Var(var)) => return implicit(self.vars.case_rules(*var)),
+            (NodeEnum::ColumnRef(_) | NodeEnum::AIndirection(_), ExprKind::Var(var)) => {
+                return implicit(self.vars.case_rules(*var));
+            }
             (NodeEnum::SubLink(_), ExprKind::Subquery(subquery)) => match subquery.kind {
                 SubqueryKind::Scalar(var) | SubqueryKind::Array(var) => implicit(self.vars.case_rules(var)),
                 _ => Collation::default(),
             },
-            (NodeEnum::TypeCast(_), ExprKind::Domain { domain, .. }) => {
-                self.collations.operands.max(implicit(self.declared_case_rules(None, Some(domain.used))))
+            (NodeEnum::TypeCast(_) | NodeEnum::FuncCall(_), ExprKind::Domain { .. } | ExprKind::Array(_)) => {
+                self.collations.operands.max(implicit(self.declared_case_rules(None, self.vars.domain_of(expr))))
+            }
+            // This includes an argument that the call has converted, such as the encoding of `convert_from`.
+            (_, ExprKind::Call(call)) if call.types.contains(&Type::NAME) => {
+                self.collations.operands.max(implicit(CaseRules::Ascii))
             }
             _ => self.collations.operands,
         };

@@ -105,6 +105,8 @@ pub(crate) struct Level {
     pub(super) deferred: Deferred,
     /// The values of recent `Let` expressions, with their variables.
     pub(super) locals: Vec<(Expr, Var)>,
+    /// The number of references to the columns of `items` so far, including those in subqueries.
+    pub(super) column_uses: usize,
 }
 
 impl Level {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use flotilla_sql_functions::context::{Environment, Reservation};
-use flotilla_sql_functions::functions::{AVAILABLE_EXTENSIONS, NEXT_IDENTITY};
+use flotilla_sql_functions::functions::{NEXT_IDENTITY, Volatility};
 use flotilla_sql_functions::parse::{parse_expr, reserve_memory};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Column, ColumnDefault, Index, KeyPart, Oid, StoredExpr, Table};
@@ -15,6 +15,7 @@ use pg_query::NodeEnum;
 
 use super::Binder;
 use super::deparse::to_stored_with_alias;
+use super::objects::extension_schemas;
 use super::query::table_item;
 use super::scope::Clause;
 use crate::introspection::type_name_by_oid;
@@ -92,13 +93,15 @@ pub fn bind_table(table: &Arc<Table>, env: &Environment) -> Result<BoundTable> {
     let defaults = defaults.collect::<Result<_>>()?;
     let checks = table.checks.iter().map(|check| bind_stored(&check.expr, table, Type::BOOL, env, &mut memory));
     let checks = checks.collect::<Result<_>>()?;
-    let indexes =
+    let indexes: Vec<_> =
         table.indexes.iter().map(|index| bind_index(index, table, env, &mut memory)).collect::<Result<_>>()?;
     let (mut binder, mut domains) = (Binder::new(None, env), Vec::new());
     for (position, column) in table.columns.iter().enumerate() {
         domains.extend(column.domain.map(|used| binder.domain(used)).transpose()?.map(|domain| (position, domain)));
     }
     memory.grow(binder.limits.bytes())?;
+    let of_columns = generated.iter().flat_map(|(_, expr)| Node::Expr(expr).descendants());
+    let uses_formats = of_columns.chain(indexes.iter().flat_map(computed_nodes)).any(may_use_formats);
     Ok(BoundTable {
         domains,
         table: Arc::clone(table),
@@ -107,6 +110,7 @@ pub fn bind_table(table: &Arc<Table>, env: &Environment) -> Result<BoundTable> {
         checks,
         indexes,
         random_columns: Vec::new(),
+        uses_formats,
         memory,
     })
 }
@@ -143,6 +147,32 @@ fn bind_index(index: &Index, table: &Table, env: &Environment, memory: &mut Rese
     Ok(BoundIndex { keys, predicate: predicate.transpose()? })
 }
 
+/// Returns the nodes of the predicate and the keys of an index, except for plain columns.
+fn computed_nodes(index: &BoundIndex) -> impl Iterator<Item = Node<'_>> {
+    let computed = index.keys.iter().chain(&index.predicate).filter(|it| !matches!(it.kind, ExprKind::Var(_)));
+    computed.flat_map(|expr| Node::Expr(expr).descendants())
+}
+
+/// Returns whether `node` converts a value to text whose type satisfies `test`. For floats and `bytea`, that counts as
+/// immutable, as in PostgreSQL. For all other types with formats, it is stable.
+fn converts_to_text(node: Node<'_>, test: impl Fn(&Type) -> bool) -> bool {
+    match node {
+        Node::Expr(expr) if expr.ty.base.info().category == Category::String => match &expr.kind {
+            ExprKind::Cast { input, .. } => test(&input.ty),
+            ExprKind::Call(call) => call.function.name == "||" && call.types.iter().any(test),
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
+/// The checks of a domain need not be immutable, and neither does a generated column whose type 0.1 has changed.
+fn may_use_formats(node: Node<'_>) -> bool {
+    matches!(node, Node::Expr(Expr { kind: ExprKind::Domain { .. }, .. }))
+        || node.own_volatility() != Volatility::Immutable
+        || converts_to_text(node, |ty| matches!(ty.base, BaseType::Float4 | BaseType::Float8 | BaseType::Bytea))
+}
+
 /// Binds an index for a query. Returns `None` if the query must not read it: the session would compute other values
 /// than its entries have, or an earlier release has stored a definition that is no longer valid.
 pub(crate) fn bind_readable_index(
@@ -156,19 +186,7 @@ pub(crate) fn bind_readable_index(
         BaseType::Bytea => env.settings.style.is_bytea_escaped,
         _ => false,
     };
-    // These conversions to text count as immutable, as in PostgreSQL. Those of all other types with formats are stable.
-    let differs = |node: Node<'_>| match node {
-        Node::Expr(expr) if expr.ty.base.info().category == Category::String => match &expr.kind {
-            ExprKind::Cast { input, .. } => has_other_format(&input.ty),
-            ExprKind::Call(call) => call.function.name == "||" && call.types.iter().any(has_other_format),
-            _ => false,
-        },
-        _ => false,
-    };
-    let is_usable = |bound: &BoundIndex| {
-        let mut computed = bound.keys.iter().chain(&bound.predicate).filter(|it| !matches!(it.kind, ExprKind::Var(_)));
-        !computed.any(|expr| Node::Expr(expr).descendants().any(differs))
-    };
+    let is_usable = |bound: &BoundIndex| !computed_nodes(bound).any(|node| converts_to_text(node, has_other_format));
     match bind_index(index, table, env, memory) {
         Err(error) if is_invalid_definition(&error) => Ok(None),
         bound => Ok(Some(bound?).filter(is_usable)),
@@ -190,11 +208,9 @@ pub struct ParsedExpr {
 
 /// Returns the environment in which stored expressions are bound. No schema in its path can hide a built-in name.
 pub(super) fn stored_environment(env: &Environment) -> Environment {
-    // Release 0.1 stored `regproc` constants without the schema of their extension.
-    let installed = AVAILABLE_EXTENSIONS.iter().filter_map(|extension| env.extension(extension.name));
-    let schemas = installed.filter_map(|extension| env.schema_name(extension.schema));
-    // Error messages need not qualify the types in `public`.
-    env.for_stored_text(&schemas.chain(["public"]).collect::<Vec<_>>())
+    // Release 0.1 stored `regproc` constants without the schema of their extension. Error messages need not qualify the
+    // types in `public`.
+    env.for_stored_text(&extension_schemas(env).chain(["public"]).collect::<Vec<_>>())
 }
 
 /// Parses a stored expression of `table`.

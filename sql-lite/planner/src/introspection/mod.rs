@@ -47,6 +47,7 @@ pub use self::keys::{NamePrefix, RelationProperty};
 pub use self::names::{check_collation, find_relation, resolve_relation, resolve_type};
 pub(crate) use self::names::{relation_of_row_type, resolve_absent_type, resolve_user_type};
 use self::objects::Class;
+pub(crate) use self::oid_aliases::split_signature;
 pub use self::oid_aliases::{object_name, object_oid};
 pub use self::type_names::NamedType;
 pub(crate) use self::type_names::type_name_by_oid;

@@ -147,7 +147,7 @@ fn routine_name(kind: BaseType, oid: u32, env: &Environment) -> Option<String> {
     let is_plain = is_in_path(schema, env) && (has_signature || !routine.is_overloaded);
     let prefix = env.schema_name(schema).filter(|_| !is_plain).map(|name| format!("{}.", quote_identifier(name)));
     let name = if is_operator(kind) { routine.name.as_str().into() } else { quote_identifier(&routine.name) };
-    let signature = has_signature.then(|| routine.signature(is_operator(kind)));
+    let signature = has_signature.then(|| env.qualify_types(routine.signature(is_operator(kind))));
     Some(format!("{}{name}{}", prefix.unwrap_or_default(), signature.unwrap_or_default()))
 }
 
@@ -173,11 +173,22 @@ fn routine_oid(kind: BaseType, text: &str, env: &Environment) -> Result<u32> {
     }
 }
 
+/// Splits `name(type, ...)` before the parenthesis, if it has one. The name may be quoted.
+pub(crate) fn split_signature(text: &str) -> (&str, &str) {
+    let mut is_quoted = false;
+    let start = text.bytes().position(|byte| {
+        is_quoted ^= byte == b'"';
+        byte == b'(' && !is_quoted
+    });
+    text.split_at(start.unwrap_or(text.len()))
+}
+
 /// Resolves `name(type, ...)`. The missing operand of a prefix operator is `NONE`.
 fn overload_oid(kind: BaseType, text: &str, env: &Environment) -> Result<u32> {
     // No function has more, and each type name has to be parsed.
     const PARAMETERS_MAX: usize = 8;
-    let Some((name, types)) = text.trim_end().strip_suffix(')').and_then(|text| text.split_once('(')) else {
+    let (name, signature) = split_signature(text);
+    let Some(types) = signature.trim_end().strip_suffix(')').and_then(|text| text.strip_prefix('(')) else {
         return Err(error!(INVALID_TEXT_REPRESENTATION, "expected a name with its argument types in parentheses"));
     };
     let names = types.splitn(PARAMETERS_MAX, ',').map(str::trim);

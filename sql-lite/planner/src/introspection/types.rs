@@ -185,7 +185,9 @@ impl<'a> TypeEntry<'a> {
     /// Returns the output of `regtype`, which has the schema unless the search path leads to this type.
     pub(super) fn sql_name(self, env: &Environment) -> String {
         let (schema, name, is_array) = match self {
-            Self::BuiltIn(ty, is_array) => return format!("{}{}", ty.sql_name(), if is_array { "[]" } else { "" }),
+            Self::BuiltIn(ty, is_array) => {
+                return env.qualify_types(format!("{}{}", ty.sql_name(), if is_array { "[]" } else { "" }));
+            }
             Self::Standard(domain, is_array) => (Oid::INFORMATION_SCHEMA, domain.name, is_array),
             Self::User(NamedType { descriptor, is_array }) => {
                 (descriptor.header.parent, descriptor.header.name.as_str(), is_array)

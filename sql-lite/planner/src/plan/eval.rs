@@ -135,15 +135,6 @@ impl Expr {
     pub fn evaluate_on_row(&self, row: &[Datum], env: &Environment) -> Result<Datum> {
         self.evaluate_now(Inputs { slots: row, parameters: &[], env, in_lists: None })
     }
-
-    /// Like [`Self::evaluate_on_row`], for a part of an index or a generated column. No setting may change those,
-    /// although casts of floats and `bytea` to text count as immutable.
-    pub fn evaluate_for_storage(&self, row: &[Datum], env: &Environment) -> Result<Datum> {
-        match self.kind {
-            ExprKind::Var(_) => self.evaluate_on_row(row, env),
-            _ => self.evaluate_on_row(row, &env.with_default_formats()),
-        }
-    }
 }
 
 struct Evaluator<'a> {

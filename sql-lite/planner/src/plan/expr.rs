@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use flotilla_sql_functions::functions::Function;
-use flotilla_sql_types::value::{Datum, Type};
+use flotilla_sql_types::value::{BaseType, Datum, Type};
 
 use super::{BoundDomain, Literal, Plan, Var};
 
@@ -241,6 +241,15 @@ impl Expr {
     /// Returns the operands that an execution evaluates if no row has to be checked again.
     pub fn usual_operands(&self) -> Vec<&Self> {
         if let ExprKind::Decorrelated { value, .. } = &self.kind { vec![&**value] } else { self.operands() }
+    }
+
+    /// Skips the outermost casts that change no value: those that only remove a domain or a modifier, and those from
+    /// `varchar` to `text`.
+    pub(crate) fn without_relabeling(&self) -> &Self {
+        let ExprKind::Cast { input, .. } = &self.kind else { return self };
+        let plain = input.ty.without_modifier();
+        let is_to_text = plain.base == BaseType::Varchar && self.ty == Type { base: BaseType::Text, ..plain };
+        if is_to_text || [input.ty, plain].contains(&self.ty) { input.without_relabeling() } else { self }
     }
 
     pub(crate) fn negate(self) -> Self {

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use flotilla_sql_functions::context::Reservation;
+use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::Table;
+use flotilla_sql_types::value::Datum;
 
-use super::{BoundDomain, Expr, Plan, Var};
+use super::{BoundDomain, Expr, ExprKind, Plan, Var};
 
 /// Changes one table row for each input row. No part of the statement sees the changes, as in PostgreSQL.
 ///
@@ -72,8 +74,20 @@ pub struct BoundTable {
     /// The positions of the columns that get a random UUID in each row that the statement inserts. No other region
     /// needs to be checked for a unique key that has one of them.
     pub random_columns: Vec<usize>,
+    /// Whether a time zone or a text format could affect a generated column or a part of an index.
+    pub uses_formats: bool,
     /// The memory of the expressions.
     pub memory: Reservation,
+}
+
+impl BoundTable {
+    /// Evaluates a generated column or a part of an index, which no setting may change.
+    pub fn compute(&self, expr: &Expr, row: &[Datum], env: &Environment) -> Result<Datum> {
+        if self.uses_formats && !matches!(expr.kind, ExprKind::Var(_)) {
+            return expr.evaluate_on_row(row, &env.with_default_formats());
+        }
+        expr.evaluate_on_row(row, env)
+    }
 }
 
 /// The expressions follow from the descriptor.

@@ -176,7 +176,7 @@ impl<'a> Analysis<'a> {
         for index in &mut self.indexes {
             let bound = &self.target.indexes[index.position];
             if let Some(predicate) = &bound.predicate
-                && !predicate.evaluate_for_storage(row, self.env)?.is_true()
+                && !self.target.compute(predicate, row, self.env)?.is_true()
             {
                 continue;
             }
@@ -186,7 +186,7 @@ impl<'a> Analysis<'a> {
             for ((values, sketch), expr) in index.keys.iter_mut().zip(&bound.keys) {
                 let hash = match values {
                     KeyValues::Column(position) => hashes[*position],
-                    KeyValues::Expression(distribution) => distribution.add(&expr.evaluate_for_storage(row, self.env)?),
+                    KeyValues::Expression(distribution) => distribution.add(&self.target.compute(expr, row, self.env)?),
                 };
                 prefix = mix(prefix ^ hash);
                 sketch.add(prefix);

@@ -16,7 +16,7 @@ use flotilla_sql_functions::context::Progress;
 use flotilla_sql_planner::bind::bind_table;
 use flotilla_sql_planner::plan::{BoundTable, Expr};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{Column, ColumnId, ForeignKey, Index, IndexState, Oid, Table};
+use flotilla_sql_types::schema::{Column, ColumnId, ForeignKey, Fragment, Index, IndexState, Oid, Table};
 use flotilla_sql_types::value::Datum;
 
 use crate::ddl::editor::Editor;
@@ -98,7 +98,8 @@ pub(super) async fn validate_constraint(
 async fn check_rows(editor: &Editor<'_>, table: &Arc<Table>) -> Result<()> {
     let target = bind_table(table, editor.env())?;
     let checked: Vec<ColumnId> = table.checks.iter().flat_map(|check| check.expr.columns()).collect();
-    let mut scan = scan_columns(editor, table, &|column| column.not_null || checked.contains(&column.id))?;
+    let reads_all = table.checks.iter().any(|check| check.expr.0.contains(&Fragment::Row));
+    let mut scan = scan_columns(editor, table, &|column| reads_all || column.not_null || checked.contains(&column.id))?;
     while let Some((_, row)) = scan.next().await? {
         validate_row(&target, row, &editor.context)?;
     }
@@ -209,7 +210,7 @@ pub(super) async fn rewrite(
             row[0] = new.row_id(allocated).into();
         }
         for (position, expr) in &target.generated {
-            row[*position] = expr.evaluate_for_storage(&row, &context.env)?;
+            row[*position] = target.compute(expr, &row, &context.env)?;
         }
         for (position, domain) in &target.domains {
             if matches!(sources[*position], Source::Compute(_)) {

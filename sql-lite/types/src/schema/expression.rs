@@ -44,6 +44,35 @@ pub enum Fragment {
         ids: Vec<Option<Oid>>,
         lower_bound: Option<i32>,
     },
+    /// Like `Objects`, for a `regproc` or `regprocedure` constant that names a function of an extension. Such a name
+    /// has the id of the extension in place of its schema. Needs `ClusterVersion::V0_2`.
+    Routines {
+        names: Vec<Option<(Option<Oid>, String)>>,
+        lower_bound: Option<i32>,
+    },
+    /// The whole row in a check, with the columns that the table has at the time. Needs `ClusterVersion::V0_2`.
+    Row,
+}
+
+impl Fragment {
+    /// Estimates the memory of the text or the list that the fragment owns, in bytes.
+    pub fn content_bytes(&self) -> usize {
+        match self {
+            Self::Sql(text) | Self::Enum { value: text, .. } => text.len(),
+            Self::Objects { ids, .. } => size_of_val(ids.as_slice()),
+            Self::Routines { names, .. } => {
+                size_of_val(names.as_slice()) + names.iter().flatten().map(|(_, name)| name.len()).sum::<usize>()
+            }
+            _ => 0,
+        }
+    }
+}
+
+/// Returns the literal for one name, or for an array of them if it has a `lower_bound`.
+fn quoted_names(names: impl Iterator<Item = Option<String>>, lower_bound: Option<i32>) -> Result<String> {
+    let Some(lower_bound) = lower_bound else { return Ok(quote_literal(&names.flatten().collect::<String>())) };
+    let array = Array { elements: names.map(Datum::from).collect(), lower_bound };
+    Ok(quote_literal(&to_text(&Datum::Array(Arc::new(array)), Type::TEXT.array(), &DefaultFormat)?))
 }
 
 impl StoredExpr {
@@ -51,6 +80,13 @@ impl StoredExpr {
     /// text for a relation (`Regclass`), a type (`Regtype`) or a schema (`Regnamespace`): a name or the OID. For an
     /// extension (`Regproc`), it returns an empty text if the functions of that are found without their schema.
     pub fn to_sql(&self, table: &Table, snapshot: &Snapshot, name: impl Fn(BaseType, Oid) -> String) -> Result<String> {
+        let function = |extension: Option<Oid>, text: &str| match extension {
+            // The function of this name in `pg_catalog` would otherwise be found first.
+            Some(id) if text.starts_with("gen_random_uuid") || !name(BaseType::Regproc, id).is_empty() => {
+                format!("{}.{text}", quote_identifier(snapshot.schema_of_extension(id)))
+            }
+            _ => text.to_owned(),
+        };
         let mut sql = String::new();
         for fragment in &self.0 {
             match fragment {
@@ -58,12 +94,11 @@ impl StoredExpr {
                 Fragment::Column(id) => sql.push_str(&quote_identifier(&table.column(*id)?.name)),
                 Fragment::Relation(oid) => sql.extend([&quote_literal(&name(BaseType::Regclass, *oid)), "::regclass"]),
                 Fragment::Type(oid) => sql.push_str(&name(BaseType::Regtype, *oid)),
-                Fragment::Function { extension, name: function } => {
-                    // The function of this name in `pg_catalog` would otherwise be found first.
-                    if function == "gen_random_uuid" || !name(BaseType::Regproc, *extension).is_empty() {
-                        sql.extend([&quote_identifier(snapshot.schema_of_extension(*extension)), "."]);
-                    }
-                    sql.push_str(function);
+                Fragment::Row => sql.extend([&quote_identifier(&table.header.name), ".*"]),
+                Fragment::Function { extension, name } => sql.push_str(&function(Some(*extension), name)),
+                Fragment::Routines { names, lower_bound } => {
+                    let names = names.iter().map(|it| it.as_ref().map(|(extension, name)| function(*extension, name)));
+                    sql.push_str(&quoted_names(names, *lower_bound)?);
                 }
                 Fragment::TypeLiteral { id, is_array } => {
                     let brackets = if *is_array { "[]" } else { "" };
@@ -71,14 +106,7 @@ impl StoredExpr {
                 }
                 Fragment::Objects { kind, ids, lower_bound } => {
                     let names = ids.iter().map(|id| id.map(|id| name(*kind, snapshot.listed_oid(id))));
-                    let text = match *lower_bound {
-                        Some(lower_bound) => {
-                            let array = Array { elements: names.map(Datum::from).collect(), lower_bound };
-                            to_text(&Datum::Array(Arc::new(array)), Type::TEXT.array(), &DefaultFormat)?
-                        }
-                        None => names.flatten().collect::<String>(),
-                    };
-                    sql.push_str(&quote_literal(&text));
+                    sql.push_str(&quoted_names(names, *lower_bound)?);
                 }
                 Fragment::Enum { ty, value } => {
                     let user_type = ty.enum_id().and_then(|id| snapshot.user_type(Oid(id)));
@@ -92,6 +120,7 @@ impl StoredExpr {
         Ok(sql)
     }
 
+    /// Returns the columns that the expression names. [`Fragment::Row`] reads all, but depends on none.
     pub fn columns(&self) -> impl Iterator<Item = ColumnId> {
         self.0.iter().filter_map(|fragment| if let Fragment::Column(id) = fragment { Some(*id) } else { None })
     }
@@ -104,11 +133,13 @@ impl StoredExpr {
         })
     }
 
-    /// Returns the extensions whose functions the expression calls.
+    /// Returns the extensions whose functions the expression calls or names.
     pub fn extensions(&self) -> impl Iterator<Item = Oid> {
-        self.0
-            .iter()
-            .filter_map(|it| if let Fragment::Function { extension, .. } = it { Some(*extension) } else { None })
+        self.0.iter().flat_map(|fragment| match fragment {
+            Fragment::Function { extension, .. } => vec![*extension],
+            Fragment::Routines { names, .. } => names.iter().flatten().filter_map(|(id, _)| *id).collect(),
+            _ => Vec::new(),
+        })
     }
 
     /// Returns the relations that constants name, and the types and schemas of [`Fragment::Objects`].

@@ -213,7 +213,8 @@ impl ViewColumn {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ViewSource {
     /// The name as the query writes it, with its schema if it has one. For a `regclass` constant, an empty schema and
-    /// the constant's text. A `regtype` or `regnamespace` constant has that word as a third part.
+    /// the constant's text. A `regtype` or `regnamespace` constant has that word as a third part. Empty if the query
+    /// selects fields of rows that another view reads.
     pub name: Vec<String>,
     /// The relation, or the type or schema that a constant names.
     pub relation: Oid,

@@ -27,12 +27,7 @@ fn text_bytes(text: Option<&str>) -> usize {
 }
 
 fn expr_bytes(expr: &StoredExpr) -> usize {
-    let text = |fragment: &Fragment| match fragment {
-        Fragment::Sql(text) | Fragment::Enum { value: text, .. } => text.len(),
-        Fragment::Objects { ids, .. } => size_of_val(ids.as_slice()),
-        _ => 0,
-    };
-    expr.0.iter().map(|fragment| size_of::<Fragment>() + text(fragment)).sum()
+    expr.0.iter().map(|fragment| size_of::<Fragment>() + fragment.content_bytes()).sum()
 }
 
 fn table_bytes(table: &Table) -> usize {

@@ -146,6 +146,31 @@ fn a_syntax_tree_is_charged_for_as_long_as_it_is_kept() {
 }
 
 #[test]
+fn subscripts_and_casts_are_charged_about_what_they_take() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        for (suffix, nodes) in [("[1]", 3), ("::jsonb", 5)] {
+            sql.run(&a, &format!("DECLARE c CURSOR WITH HOLD FOR SELECT ('1'::jsonb){}", suffix.repeat(400)));
+            let charged = memory_bytes(&a) / (400 * 608);
+            assert!((nodes..10).contains(&charged), "{suffix}: {charged} nodes");
+            sql.run(&a, "CLOSE c");
+        }
+    });
+}
+
+#[test]
+fn the_long_lists_of_a_new_view_are_read_back_in_parts() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        // In the definition, each of these has the cast `::timestamp without time zone`.
+        let rows = list("('epoch', 'epoch', 'epoch', 'epoch')", 2000);
+        sql.run(&a, &format!("CREATE VIEW v AS VALUES {rows}, ({})", list("localtimestamp", 4)));
+    });
+}
+
+#[test]
 fn a_session_without_memory_can_still_release_it() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);

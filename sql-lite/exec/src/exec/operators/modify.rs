@@ -159,7 +159,7 @@ async fn upsert<'p>(
     let mut row: Vec<Datum> = runtime.values(new).collect();
     // `excluded` includes the generated columns.
     for (position, expr) in &modify.target.generated {
-        row[*position] = expr.evaluate_for_storage(&row, runtime.env())?;
+        row[*position] = modify.target.compute(expr, &row, runtime.env())?;
         runtime.set(new[*position], row[*position].clone())?;
     }
     let writes = runtime.writes();

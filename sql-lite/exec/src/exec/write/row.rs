@@ -31,7 +31,7 @@ pub(super) fn complete_row(
     context: &ExecContext,
 ) -> Result<()> {
     for (position, expr) in &target.generated {
-        row[*position] = expr.evaluate_for_storage(row, &context.env)?;
+        row[*position] = target.compute(expr, row, &context.env)?;
     }
     for (position, domain) in &target.domains {
         // A value that stays may violate a constraint that is `NOT VALID`, or that depends on the time.
@@ -101,12 +101,12 @@ fn push_key_values(
 ) -> Result<bool> {
     let index = &target.indexes[position];
     if let Some(predicate) = &index.predicate
-        && !predicate.evaluate_for_storage(row, env)?.is_true()
+        && !target.compute(predicate, row, env)?.is_true()
     {
         return Ok(false);
     }
     for key in &index.keys {
-        push(key.evaluate_for_storage(row, env)?);
+        push(target.compute(key, row, env)?);
     }
     Ok(true)
 }
@@ -214,7 +214,7 @@ pub(super) fn row_decoder(
 
 /// Returns the error (23505) for `row` being a duplicate in the index at `position`.
 pub fn unique_violation(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> SqlError {
-    let values = target.indexes[position].keys.iter().map(|key| key.evaluate_for_storage(row, env)).collect();
+    let values = target.indexes[position].keys.iter().map(|key| target.compute(key, row, env)).collect();
     duplicate_values(&target.table, position, values, env)
 }
 

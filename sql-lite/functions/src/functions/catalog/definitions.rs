@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{
-    Check, ColumnId, Deferral, Descriptor, Domain, ForeignKey, Index, IndexKey, KeyPart, Oid, ReferentialAction,
-    Relation, StoredExpr, Table, View, quote_identifier, quote_literal,
+    Check, ColumnId, Deferral, Descriptor, Domain, ForeignKey, Fragment, Index, IndexKey, KeyPart, Oid,
+    ReferentialAction, Relation, StoredExpr, Table, View, quote_identifier, quote_literal,
 };
 use flotilla_sql_types::value::{BaseType, FormatContext};
 
@@ -257,7 +257,7 @@ fn include_clause(table: &Table, index: &Index) -> Result<String> {
 }
 
 /// Returns the numbers and the names of the columns of a table or a view.
-pub(super) fn column_names(relation: Relation<'_>) -> Vec<(ColumnId, &str)> {
+pub fn column_names(relation: Relation<'_>) -> Vec<(ColumnId, &str)> {
     match relation {
         Relation::Table(table) => {
             table.visible_columns().map(|(_, column)| (column.id, column.name.as_str())).collect()
@@ -284,11 +284,48 @@ pub(super) fn rule(view: &Arc<View>, env: &Environment) -> Result<String> {
 
 /// Returns the text of a stored expression, with the current names of its columns and relations.
 pub fn expression(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<String> {
-    expr.to_sql(table, &env.snapshot, |kind, id| match env.snapshot.get(id) {
+    let qualified = env.may_hide_types().then(|| with_qualified_types(expr, env)).transpose()?;
+    qualified.as_ref().unwrap_or(expr).to_sql(table, &env.snapshot, |kind, id| match env.snapshot.get(id) {
         Some(Descriptor::Extension(extension)) if env.is_in_search_path(extension) => String::new(),
         Some(Descriptor::Extension(extension)) => extension.header.name.clone(),
         _ => env.object_name(kind, id.0).unwrap_or_else(|| id.to_string()),
     })
+}
+
+/// Returns a copy of `expr` whose built-in types have their schema where the search path hides them.
+fn with_qualified_types(expr: &StoredExpr, env: &Environment) -> Result<StoredExpr> {
+    let qualify =
+        |text: &str| env.add_work(env.settings.search_path.len()).map(|()| env.qualify_types(text.to_owned()));
+    let mut fragments = Vec::new();
+    for fragment in &expr.0 {
+        let mut fragment = fragment.clone();
+        match &mut fragment {
+            Fragment::Sql(text) => {
+                // Every second part lies within a string constant.
+                let (mut parts, mut qualified) = (text.split('\'').enumerate().peekable(), String::new());
+                while let Some((position, part)) = parts.next() {
+                    let next = parts.peek().map(|(_, next)| *next);
+                    let casts = ["::regtype", "::regprocedure", "::regoperator"];
+                    let has_types = position % 2 == 0 || casts.iter().any(|it| next.unwrap_or("").starts_with(it));
+                    qualified.push_str(&if has_types { qualify(part)? } else { part.to_owned() });
+                    qualified.extend(next.map(|_| '\''));
+                }
+                *text = qualified;
+            }
+            Fragment::Routines { names, .. } => {
+                for (_, name) in names.iter_mut().flatten() {
+                    *name = qualify(name)?;
+                }
+            }
+            &mut Fragment::Relation(id) => {
+                fragments.push(Fragment::Objects { kind: BaseType::Regclass, ids: vec![Some(id)], lower_bound: None });
+                fragment = Fragment::Sql(qualify("::regclass")?);
+            }
+            _ => {}
+        }
+        fragments.push(fragment);
+    }
+    Ok(StoredExpr(fragments))
 }
 
 fn styled(expr: &StoredExpr, table: &Table, pretty: bool, env: &Environment) -> Result<String> {

@@ -161,12 +161,13 @@ fn format_type(args: Args<'_>) -> Result<Datum> {
         }
         .into());
     };
-    Ok(match args[1] {
+    let name = match args[1] {
         // `character` would be read back as `character(1)`.
-        Datum::Int(..0) if ty.base == BaseType::Bpchar => if ty.is_array { "bpchar[]" } else { "bpchar" }.into(),
-        Datum::Int(modifier) => Type { modifier: modifier as i32, ..ty }.to_string().into(),
-        _ => ty.to_string().into(),
-    })
+        Datum::Int(..0) if ty.base == BaseType::Bpchar => if ty.is_array { "bpchar[]" } else { "bpchar" }.to_owned(),
+        Datum::Int(modifier) => Type { modifier: modifier as i32, ..ty }.to_string(),
+        _ => ty.to_string(),
+    };
+    Ok(args.env.qualify_types(name).into())
 }
 
 /// The catalogs hold the SQL text where PostgreSQL has a `pg_node_tree`.

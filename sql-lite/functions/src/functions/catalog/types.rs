@@ -2,10 +2,14 @@
 //!
 //! Drivers look types up by name when they connect, and tools exclude them by name, so every name has to resolve.
 
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
+use flotilla_sql_types::schema::Oid;
 use flotilla_sql_types::value::Type;
 use rustc_hash::FxHashMap;
+
+use crate::context::Environment;
 
 /// A built-in type other than an array.
 #[derive(Clone, Copy)]
@@ -205,6 +209,33 @@ impl BuiltInType {
 /// Returns the SQL name of the built-in type or array type with this OID.
 pub(crate) fn built_in_type_name(oid: u32) -> Option<String> {
     BuiltInType::by_id(oid).map(|(ty, is_array)| format!("{}{}", ty.sql_name(), if is_array { "[]" } else { "" }))
+}
+
+impl Environment {
+    /// Returns whether the search path has a schema before `pg_catalog`.
+    pub(super) fn may_hide_types(&self) -> bool {
+        self.settings.search_path.iter().skip(1).any(|schema| schema == "pg_catalog")
+    }
+
+    /// Adds the schema to each built-in type in `sql` that the search path hides. `sql` must have no string constants
+    /// and no names that users have chosen.
+    pub fn qualify_types(&self, sql: String) -> String {
+        /// The grammar adds the schema to these.
+        const KEYWORDS: [&str; 5] = ["bit", "interval", "numeric", "time", "timestamp"];
+        if !self.may_hide_types() {
+            return sql;
+        }
+        let earlier: BTreeSet<Oid> = self.search_path().into_iter().take_while(|id| *id != Oid::PG_CATALOG).collect();
+        let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"_.\"\\".contains(c);
+        let words = sql.split_inclusive(is_separator).flat_map(|word| {
+            let name = word.trim_end_matches(is_separator).trim_matches('"');
+            let has_name =
+                |id: &Oid| self.snapshot.lookup_type(*id, name).is_some() || self.snapshot.lookup(*id, name).is_some();
+            let is_name = BuiltInType::by_name(name).is_some() && !KEYWORDS.contains(&name);
+            [if is_name && earlier.iter().any(has_name) { "pg_catalog." } else { "" }, word]
+        });
+        words.collect()
+    }
 }
 
 #[cfg(test)]

@@ -66,7 +66,9 @@ impl<'a> Deparser<'a, '_> {
             if name != "pg_typeof" && (result.user_type().is_some() || !is_function_cast(from, result.ty)) {
                 return self.cast(input, result, casts);
             }
-            return self.enclosed(&format!("{}(", quote_identifier(name)), ")", |this| this.term(input, Casts::Shown));
+            let open = format!("{}(", quote_identifier(name));
+            let open = if matches!(self.purpose, Purpose::View) { self.binder.env.qualify_types(open) } else { open };
+            return self.enclosed(&open, ")", |this| this.term(input, Casts::Shown));
         };
         let argument = |(position, term)| Ok((term, self.target_type(function, types, position, term)?));
         let args = args.into_iter().enumerate().map(argument).collect::<Result<Vec<Argument<'a>>>>()?;

@@ -12,10 +12,10 @@ use pg_query::protobuf::{
 
 use super::text::ENTRY_INDENT;
 use super::trace::TracedExpr;
-use super::{Casts, Deparser, Purpose};
+use super::{Casts, Deparser, Purpose, built_in_type, type_in_view};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::expr::is_star;
-use crate::bind::objects::{check_storable, object_ids};
+use crate::bind::objects::{extensions_in, lower_bound, object_ids, routines_fragment};
 use crate::introspection::NamedType;
 use crate::plan::Var;
 
@@ -212,10 +212,13 @@ impl<'a> Deparser<'a, '_> {
     /// Appends a cast to the list entry that was just written, if that is a whole row. Without it, `t.*` would stand
     /// for the columns of `t` when the text is read again.
     pub(super) fn keep_row_whole(&mut self, entry: Term<'a>) -> Result<()> {
-        let (Term::Node(node), Purpose::View) = (entry, self.purpose) else { return Ok(()) };
+        let (Term::Node(node), true) = (entry, self.keeps_rows) else { return Ok(()) };
         match node {
             NodeEnum::ColumnRef(reference) if self.trace.value(node)?.var.is_none() => {
-                let name = self.whole_row_range(reference, node)?.row_type_name(self.binder.env);
+                let name = match self.purpose {
+                    Purpose::View => self.whole_row_range(reference, node)?.row_type_name(self.binder.env),
+                    Purpose::Stored(_) => "record".to_owned(),
+                };
                 self.text(&format!("::{name}"))
             }
             // Such a cast is not written.
@@ -239,6 +242,7 @@ impl<'a> Deparser<'a, '_> {
                 let text = format!("{}.*", quote_identifier(name));
                 self.text(&text)
             }
+            (None, Purpose::Stored(_)) if self.keeps_rows => self.out.push_fragment(Fragment::Row),
             (None, Purpose::Stored(table)) => self.enclosed("ROW(", ")", |this| {
                 this.separated(table.visible_columns(), ", ", |this, (position, _)| this.column(Var(position)))
             }),
@@ -390,11 +394,8 @@ impl<'a> Deparser<'a, '_> {
                 self.out.push_fragment(Fragment::Type(id))?;
                 self.text(if is_array { "[]" } else { "" })
             }
-            // `character` would mean `character(1)`.
-            (None, _) if declared.ty.base == BaseType::Bpchar && declared.ty.modifier < 0 => {
-                self.text(if is_array { "bpchar[]" } else { "bpchar" })
-            }
-            _ => self.text(&declared.name(self.binder.env)),
+            (None, Purpose::Stored(_)) => self.text(&built_in_type(declared.ty)),
+            (_, Purpose::View) => self.text(&type_in_view(declared, self.binder.env)),
         }
     }
 
@@ -424,9 +425,14 @@ impl<'a> Deparser<'a, '_> {
             (Some(value), Purpose::Stored(_))
                 if ty.base.names_user_objects() && env.session()?.cluster_version() >= ClusterVersion::V0_2 =>
             {
-                let lower_bound = if let Datum::Array(array) = &value { Some(array.lower_bound) } else { None };
-                let ids = object_ids(&value, ty.base, env);
+                let (ids, lower_bound) = (object_ids(&value, ty.base, env), lower_bound(&value));
                 self.out.push_fragment(Fragment::Objects { kind: ty.base, ids, lower_bound })?;
+            }
+            (Some(value), Purpose::Stored(_))
+                if extensions_in(&value, ty.base, env).next().is_some()
+                    && env.session()?.cluster_version() >= ClusterVersion::V0_2 =>
+            {
+                self.out.push_fragment(routines_fragment(&value, ty.base, env)?)?;
             }
             (Some(value), purpose) => {
                 // In a descriptor, only a built-in object can have its name, which never changes.
@@ -434,10 +440,7 @@ impl<'a> Deparser<'a, '_> {
                 let has_names =
                     ty.base.is_reg() && object_ids(&value, ty.base, env).into_iter().flatten().all(is_built_in);
                 let text = match purpose {
-                    Purpose::Stored(_) if has_names => {
-                        check_storable(&value, ty.base, env)?;
-                        to_text(&value, ty, &env.for_stored_text(&[]))?
-                    }
+                    Purpose::Stored(_) if has_names => to_text(&value, ty, &env.for_stored_text(&[]))?,
                     Purpose::Stored(_) => to_text(&value, ty, &DefaultFormat)?,
                     Purpose::View => to_text(&value, ty, env)?,
                 };

@@ -27,9 +27,10 @@
 //! | `range_table` | the aliases of the entries of `FROM` and of their columns |
 //! | `query`, `from` | queries and their clauses |
 //! | `expr`, `operator`, `call` | expressions |
-//! | `verify` | checks that the text is read back as what it was written from |
+//! | `verify`, `digest` | check that the text is read back as what it was written from |
 
 mod call;
+mod digest;
 mod expr;
 mod from;
 mod operator;
@@ -45,7 +46,8 @@ use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::parse::{parse_one, reserve_memory};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{DeclaredType, StoredExpr, Table, View, quote_identifier, quote_literal};
-use flotilla_sql_types::value::Type;
+use flotilla_sql_types::value::{BaseType, Type};
+use flotilla_types::ClusterVersion;
 use pg_query::NodeEnum;
 
 use self::query::OutputNames;
@@ -53,9 +55,10 @@ use self::range_table::QueryLevel;
 use self::text::Text;
 pub(super) use self::trace::{Columns, Trace};
 pub use self::verify::check_view;
+use super::columns::vars_of;
 use super::stored::is_invalid_definition;
 use super::{Binder, ast};
-use crate::plan::Expr;
+use crate::plan::{Expr, ExprKind, Node, Plan, Var};
 
 /// Maximum length of a stored expression, in bytes. Nested `BETWEEN`s make the text grow exponentially.
 const EXPRESSION_BYTES_MAX: usize = 1 << 20;
@@ -89,6 +92,8 @@ struct Deparser<'a, 'b> {
     out: Text,
     /// Whether `out` is only going to be compared with another text.
     is_comparing: bool,
+    /// Whether a whole row is written as `t.*`, and not as `ROW(...)` with the columns that it has now.
+    keeps_rows: bool,
 }
 
 /// Returns the stored form of an expression that [`bind_standalone`](super::bind_standalone) has accepted for `table`
@@ -96,7 +101,7 @@ struct Deparser<'a, 'b> {
 pub fn to_stored(node: &NodeEnum, table: &Table, ty: impl Into<DeclaredType>, env: &Environment) -> Result<StoredExpr> {
     let declared: DeclaredType = ty.into();
     let (stored, original) = to_stored_with_alias(node, table, None, declared, env)?;
-    verify::check_expression(&stored, &original, table, declared.ty, env).map(|()| stored)
+    verify::check_expression(&stored, &original, table, declared, env).map(|()| stored)
 }
 
 /// Returns the stored form, unchecked, and the bound form of an expression that may refer to the table by an alias.
@@ -113,8 +118,16 @@ pub(super) fn to_stored_with_alias(
     let bound = binder.standalone(node, Some(ty), "stored expressions")?;
     let (trace, out) = (binder.trace.take().unwrap_or_default(), Text::new(EXPRESSION_BYTES_MAX, env));
     let purpose = Purpose::Stored(table);
-    let mut deparser =
-        Deparser { binder: &mut binder, trace: &trace, purpose, levels: Vec::new(), out, is_comparing: false };
+    let keeps_rows = reads_field_names(&bound) && env.session()?.cluster_version() >= ClusterVersion::V0_2;
+    let mut deparser = Deparser {
+        binder: &mut binder,
+        trace: &trace,
+        purpose,
+        levels: Vec::new(),
+        out,
+        is_comparing: false,
+        keeps_rows,
+    };
     if domain.is_some_and(|domain| domain.is_array) && matches!(node, NodeEnum::AConst(_)) {
         deparser.cast(node.into(), declared, Casts::Hidden)?;
     } else {
@@ -123,35 +136,64 @@ pub(super) fn to_stored_with_alias(
     Ok((deparser.out.into_stored(), bound))
 }
 
+/// Returns whether an expression converts a record to JSON. No such function is immutable, so neither an index entry
+/// nor a generated value depends on the names of columns.
+fn reads_field_names(expr: &Expr) -> bool {
+    Node::Expr(expr).descendants().any(|node| {
+        let Node::Expr(Expr { kind: ExprKind::Call(call), ty }) = node else { return false };
+        matches!(*ty, Type::JSON | Type::JSONB) && call.types.iter().any(|ty| ty.base == BaseType::Record)
+    })
+}
+
 /// Returns the result of `pg_get_viewdef`.
 pub fn view_definition(view: &Arc<View>, env: &Environment) -> Result<String> {
-    match write_view(view, env) {
+    match write_view(view, env, |_, _| Ok(())) {
         // One user's view must not make every dump of the database fail.
         Err(error) if is_invalid_definition(&error) => Ok(failing_definition(view, &error, env)),
-        written => written,
+        written => written.map(|(text, ())| text),
     }
 }
 
 /// Returns a definition for a view that cannot be bound. It can be restored, has the same columns, and fails when it is
 /// read, with a message that contains the view's text.
 fn failing_definition(view: &View, error: &SqlError, env: &Environment) -> String {
-    let columns = view.columns.iter().map(|column| {
-        let is_unlimited = column.domain.is_none() && column.ty == Type::BPCHAR;
-        let ty = if is_unlimited { "bpchar".to_owned() } else { column.declared().name(env) };
-        format!("NULL::{ty} AS {}", quote_identifier(&column.name))
-    });
+    let columns = view
+        .columns
+        .iter()
+        .map(|column| format!("NULL::{} AS {}", type_in_view(column.declared(), env), quote_identifier(&column.name)));
     let message = quote_literal(&format!("this view is invalid ({error}), so replace it: {}", view.query));
-    format!(" SELECT {}\n  WHERE ({message}::text)::boolean;", columns.collect::<Vec<_>>().join(",\n    "))
+    let text = type_in_view(Type::TEXT.into(), env);
+    format!(" SELECT {}\n  WHERE ({message}::{text})::boolean;", columns.collect::<Vec<_>>().join(",\n    "))
 }
 
-/// Binds a view and writes its query. Fails with SQLSTATE 54000 if that is longer than 16 MiB.
-fn write_view(view: &Arc<View>, env: &Environment) -> Result<String> {
+/// Returns the name of a built-in type in a cast.
+fn built_in_type(ty: Type) -> String {
+    match (ty.base, ty.modifier) {
+        // `character` would mean `character(1)`.
+        (BaseType::Bpchar, ..0) => if ty.is_array { "bpchar[]" } else { "bpchar" }.to_owned(),
+        _ => ty.to_string(),
+    }
+}
+
+/// Returns the name that means a type under the session's search path.
+fn type_in_view(declared: DeclaredType, env: &Environment) -> String {
+    if declared.user_type().is_some() { declared.name(env) } else { env.qualify_types(built_in_type(declared.ty)) }
+}
+
+/// Binds a view, passes its plan and its columns to `inspect`, and writes its query. Fails with SQLSTATE 54000 if that
+/// is longer than 16 MiB.
+fn write_view<T>(
+    view: &Arc<View>,
+    env: &Environment,
+    inspect: impl FnOnce(&Plan, &[Var]) -> Result<T>,
+) -> Result<(String, T)> {
     let _memory = reserve_memory(&view.query, &env.memory)?;
     let node = parse_one(&view.query)?;
     let NodeEnum::SelectStmt(select) = &node else { return Err(ast::malformed()) };
     let mut binder = Binder { trace: Some(Trace::default()), ..Binder::new(None, env) };
     binder.relations.enter_view(view);
-    binder.subquery(&node).map_err(|error| error.with(|fields| fields.offset = None))?;
+    let (plan, columns) = binder.subquery(&node).map_err(|error| error.with(|fields| fields.offset = None))?;
+    let inspected = inspect(&plan, &vars_of(&columns))?;
 
     let (trace, out) = (binder.trace.take().unwrap_or_default(), Text::new(VIEW_BYTES_MAX, env));
     let mut deparser = Deparser {
@@ -161,10 +203,11 @@ fn write_view(view: &Arc<View>, env: &Environment) -> Result<String> {
         levels: Vec::new(),
         out,
         is_comparing: false,
+        keeps_rows: true,
     };
     deparser.query(select, OutputNames { of_view: &view.columns, are_visible: true }, &[])?;
     deparser.text(";")?;
-    Ok(deparser.out.into_string())
+    Ok((deparser.out.into_string(), inspected))
 }
 
 impl Deparser<'_, '_> {

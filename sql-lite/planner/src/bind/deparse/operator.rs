@@ -266,11 +266,15 @@ impl<'a> Deparser<'a, '_> {
     fn compared_subquery(&mut self, name: &str, keywords: &str, left: Term<'a>, link: &'a SubLink) -> Result<()> {
         let values = self.fields(left)?.unwrap_or_else(|| vec![left]);
         let columns = self.trace.columns(ast::child(&link.subselect)?, Columns::Subquery)?;
-        self.text("(")?;
-        self.parenthesized_if(values.len() > 1, |this| {
+        // Without the keyword, a row of one field would be a plain value.
+        let needs_keyword = values.len() == 1 && link.sub_link_type() == SubLinkType::ExprSublink;
+        let is_row = needs_keyword || values.len() > 1;
+        self.text(if needs_keyword { "(ROW" } else { "(" })?;
+        self.parenthesized_if(is_row, |this| {
             this.separated(values.iter().zip(columns), ", ", |this, (value, column)| {
                 let (ty, _) = this.operand_types(name, this.type_of(*value)?.ty, this.binder.vars.ty(column.var))?;
-                this.converted(*value, ty, Casts::Shown)
+                this.converted(*value, ty, Casts::Shown)?;
+                if is_row { this.keep_row_whole(*value) } else { Ok(()) }
             })
         })?;
         self.enclosed(&format!(" {keywords} ("), "))", |this| this.subquery(link))

@@ -163,7 +163,9 @@ impl<'a> Deparser<'a, '_> {
                 self.out.next_entry();
             }
             let name = names.of_view.get(position).map_or(*name, |column| &column.name);
-            let literal_type = result.get(position).map_or(Type::TEXT, |column| self.binder.vars.ty(column.var));
+            // A literal by which the query sorts or groups has already become `text`.
+            let column = result.get(position).filter(|_| self.trace.is_untyped(select, position));
+            let literal_type = column.map_or(Type::TEXT, |column| self.binder.vars.ty(column.var));
             self.target(*term, name, names.are_visible, literal_type)?;
         }
         if is_values {

@@ -58,11 +58,7 @@ impl Text {
 
     /// Appends a reference to an object.
     pub(super) fn push_fragment(&mut self, fragment: Fragment) -> Result<()> {
-        self.grow(match &fragment {
-            Fragment::Enum { value, .. } => 1 + value.len(),
-            Fragment::Objects { ids, .. } => 1 + size_of_val(ids.as_slice()),
-            _ => 1,
-        })?;
+        self.grow(1 + fragment.content_bytes())?;
         // The text that follows needs a fragment too.
         self.memory.grow(2 * size_of::<Fragment>())?;
         self.fragments.push(fragment);

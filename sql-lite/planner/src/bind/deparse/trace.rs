@@ -10,7 +10,7 @@ use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{DeclaredType, Oid};
 use flotilla_sql_types::value::Type;
 use pg_query::NodeEnum;
-use pg_query::protobuf::{FuncCall, RangeVar};
+use pg_query::protobuf::{FuncCall, RangeVar, SelectStmt};
 
 use crate::bind::Binder;
 use crate::bind::columns::Column;
@@ -31,6 +31,8 @@ pub(in crate::bind) struct Trace {
     calls: BTreeMap<usize, (&'static Function, Vec<Type>)>,
     items: BTreeMap<usize, TracedItem>,
     relations: BTreeMap<usize, Oid>,
+    /// The positions of the output columns of each query whose types are left to its context.
+    untyped: BTreeSet<(usize, usize)>,
     columns: BTreeMap<(usize, Columns), Vec<Column>>,
 }
 
@@ -94,6 +96,10 @@ impl Trace {
         self.reference_ranges.get(&address(node)).is_some_and(|range| self.references[range.clone()].contains(&None))
     }
 
+    pub(super) fn is_untyped(&self, select: &SelectStmt, position: usize) -> bool {
+        self.untyped.contains(&(address(select), position))
+    }
+
     pub(super) fn fields(&self, node: &NodeEnum) -> Result<&[String]> {
         self.fields.get(&address(node)).map(Vec::as_slice).ok_or_else(untraced)
     }
@@ -154,6 +160,11 @@ impl Binder<'_> {
 
     pub(in crate::bind) fn trace_fields<'n>(&mut self, node: &NodeEnum, names: impl Iterator<Item = &'n String>) {
         self.record_in_trace(|trace| trace.fields.insert(address(node), names.cloned().collect()));
+    }
+
+    pub(in crate::bind) fn trace_output(&mut self, select: &SelectStmt, types: impl Iterator<Item = Type>) {
+        let untyped = types.enumerate().filter(|(_, ty)| *ty == Type::UNKNOWN);
+        self.record_in_trace(|trace| trace.untyped.extend(untyped.map(|(position, _)| (address(select), position))));
     }
 
     pub(in crate::bind) fn trace_call(&mut self, node: &FuncCall, call: &Call) {

@@ -13,6 +13,7 @@ mod subquery;
 
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{DeclaredType, DomainUse};
 use flotilla_sql_types::value::{CastContext, Category, Datum, Type};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
@@ -156,6 +157,11 @@ impl Binder<'_> {
         let ty = declared.ty;
         if let (NodeEnum::AArrayExpr(array), true, Some(element)) = (node, ty.is_array, ty.element()) {
             let elements = self.array_elements(array)?;
+            if let Some(used) = declared.domain.filter(|used| used.is_array && !elements.is_empty()) {
+                let to = DeclaredType { ty: element, domain: Some(DomainUse { is_array: false, ..used }) };
+                let elements = elements.into_iter().map(|value| self.cast_to(value, to)).collect::<Result<_>>()?;
+                return Ok(Expr::new(ExprKind::Array(elements), ty));
+            }
             let array = Expr::new(ExprKind::Array(self.coerce_all(elements, element, CastContext::Explicit)?), ty);
             return self.with_domain(array, declared.domain);
         }

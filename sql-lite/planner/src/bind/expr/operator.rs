@@ -66,8 +66,10 @@ impl Binder<'_> {
     /// A comparison with a literal NULL needs no equality operator, so it works for `json` too.
     fn distinct_from(&mut self, left: Operand, right: &NodeEnum) -> Result<Expr> {
         match (left, self.operand(right)?) {
-            (Operand::Value(left), Operand::Value(right)) if right == Expr::constant(Datum::Null, Type::UNKNOWN) => {
-                Ok(is_null(self.known(left)?).negate())
+            (Operand::Value(value), Operand::Value(null)) | (Operand::Value(null), Operand::Value(value))
+                if null == Expr::constant(Datum::Null, Type::UNKNOWN) =>
+            {
+                Ok(is_null(self.known(value)?).negate())
             }
             (left, right) => self.distinct(left, right),
         }
@@ -112,14 +114,19 @@ impl Binder<'_> {
     /// Binds `IN`, for which `name` is `=`, or `NOT IN`, for which it is `<>`.
     fn in_list(&mut self, name: &str, left: Operand, list: &[Node]) -> Result<Expr> {
         let op = comparison(name).ok_or_else(ast::malformed)?;
-        let mut items = self.items(list, |binder, item| binder.operand(ast::content(item)?))?;
+        let mut items = self.items(list, |binder, item| {
+            let uses = binder.scope.current().column_uses;
+            let operand = binder.operand(ast::content(item)?)?;
+            Ok(ListItem { operand, uses_column: binder.scope.current().column_uses > uses })
+        })?;
         if items.len() == 1 {
-            return self.apply(name, left, items.remove(0));
+            return self.apply(name, left, items.remove(0).operand);
         }
-        if let Some(common) = common_list_type(&left, &items) {
+        let common = common_list_type(&left, &items);
+        if let Some(common) = common.filter(|_| items.iter().all(ListItem::is_independent)) {
             let left = self.operand_value(left)?;
             let (left_type, item_type) = operand_types(op, left.ty, common, self.env)?;
-            let items = items.into_iter().map(|item| self.operand_value(item)).collect::<Result<_>>()?;
+            let items = items.into_iter().map(|item| self.operand_value(item.operand)).collect::<Result<_>>()?;
             let items = self.coerce_all(items, common, CastContext::Implicit)?;
             let items = self.coerce_all(items, item_type, CastContext::Implicit)?;
             let array = list_array(items, item_type.array());
@@ -131,7 +138,14 @@ impl Binder<'_> {
         // Only an `OR` of equalities is evaluated through a hash table.
         let negates = op == Comparison::NotEqual && items.len() >= plan::INDEXED_BRANCHES_MIN;
         let name = if negates { "=" } else { name };
-        let tests = items.into_iter().map(|item| self.apply(name, left.clone(), item)).collect::<Result<_>>()?;
+        let tests = items.into_iter().map(|item| {
+            let operand = match (item.operand, common.filter(|_| !item.uses_column)) {
+                (Operand::Value(value), Some(ty)) => Operand::Value(self.coerce(value, ty, CastContext::Implicit)?),
+                (operand, _) => operand,
+            };
+            self.apply(name, left.clone(), operand)
+        });
+        let tests = tests.collect::<Result<_>>()?;
         let test = if negates || op == Comparison::Equal { any(tests) } else { all(tests) };
         let test = lets.around(if negates { test.negate() } else { test }, &self.limits)?;
         self.single_valued(test, "argument of IN")
@@ -175,17 +189,26 @@ fn list_array(items: Vec<Expr>, ty: Type) -> Expr {
     Expr::new(ExprKind::Array(items), ty)
 }
 
-/// Returns the element type of the array that can replace an `IN` list. There is none if an item uses a column, or if
-/// the items can only be compared one by one.
-fn common_list_type(left: &Operand, items: &[Operand]) -> Option<Type> {
-    let Operand::Value(left) = left else { return None };
-    let mut types = vec![left.ty];
-    for item in items {
-        match item {
-            Operand::Value(item) if plan::Node::Expr(item).free_vars().is_empty() => types.push(item.ty),
-            _ => return None,
-        }
+/// An item of an `IN` list.
+struct ListItem {
+    operand: Operand,
+    /// Whether it refers to a column of the innermost query.
+    uses_column: bool,
+}
+
+impl ListItem {
+    /// Returns whether the item depends on no row of any query.
+    fn is_independent(&self) -> bool {
+        !self.uses_column && matches!(&self.operand, Operand::Value(it) if plan::Node::Expr(it).free_vars().is_empty())
     }
+}
+
+/// Returns the type to which PostgreSQL converts the items of an `IN` list that use no column. It does so if there are
+/// several, and they can form an array.
+fn common_list_type(left: &Operand, items: &[ListItem]) -> Option<Type> {
+    let operands = [left].into_iter().chain(items.iter().filter(|item| !item.uses_column).map(|item| &item.operand));
+    let types = operands.map(|operand| if let Operand::Value(value) = operand { Some(value.ty) } else { None });
+    let types = types.collect::<Option<Vec<_>>>().filter(|types| types.len() > 2)?;
     let common = common_type(&types, "IN", &DefaultFormat).ok()?.without_modifier();
     let is_usable = common != Type::RECORD
         && array_of(common).is_ok()

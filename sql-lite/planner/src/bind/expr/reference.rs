@@ -42,7 +42,7 @@ impl Binder<'_> {
             unique_column(item.columns.iter().chain(&item.system_columns), name)?.map(|var| (level, var))
         };
         match (found, qualifier.last()) {
-            (Some((level, var)), _) => Ok(self.reference(var, level, node.location)),
+            (Some((level, var)), _) => Ok(self.column_use(var, level, node.location)),
             (None, None) if self.scope.find_item(None, name)?.is_some() => self.whole_row(&path, node.location),
             _ if ["ctid", "xmin", "xmax", "cmin", "cmax", "tableoid"].contains(name) => {
                 Err(SqlError::unsupported(format_args!("system column \"{name}\"")))
@@ -50,6 +50,12 @@ impl Binder<'_> {
             (None, None) => Err(error!(UNDEFINED_COLUMN, "column \"{name}\" does not exist")),
             (None, Some(table)) => Err(error!(UNDEFINED_COLUMN, "column {table}.{name} does not exist")),
         }
+    }
+
+    /// Like [`Self::reference`], for a column that the text names.
+    fn column_use(&mut self, var: Var, level: usize, location: i32) -> Expr {
+        self.scope.levels[level].column_uses += 1;
+        self.reference(var, level, location)
     }
 
     /// Returns the expression for a use of `var`, which belongs to the query at `level`.
@@ -77,7 +83,7 @@ impl Binder<'_> {
 
     fn references(&mut self, columns: Vec<Column>, level: usize, location: i32) -> Result<Vec<(String, Expr)>> {
         self.limits.add_columns(columns.len())?;
-        Ok(columns.into_iter().map(|column| (column.name, self.reference(column.var, level, location))).collect())
+        Ok(columns.into_iter().map(|column| (column.name, self.column_use(column.var, level, location))).collect())
     }
 
     /// Returns whether `node` is `t.*` for a relation whose row type is `name`. Such a cast changes nothing, and the
@@ -93,7 +99,7 @@ impl Binder<'_> {
     fn whole_row(&mut self, qualifier: &[&str], location: i32) -> Result<Expr> {
         let (level, item) = self.item(qualifier)?;
         if item.is_scalar {
-            return Ok(self.reference(item.columns[0].var, level, location));
+            return Ok(self.column_use(item.columns[0].var, level, location));
         }
         let marker = item.marker.or(item.key.first().copied()).filter(|_| item.is_nullable);
         let relation = item.relation.filter(|_| self.relations.current_view().is_some());
@@ -113,7 +119,7 @@ impl Binder<'_> {
             NodeEnum::AIndirection(path) => {
                 let steps = &path.indirection[..path.indirection.len() - 1];
                 let record = self.indirection(ast::child(&path.arg)?, steps)?;
-                old_names = self.fields_at_creation(&record);
+                old_names = self.fields_at_creation(&record, None)?;
                 self.expand_record(record)
             }
             _ => Err(ast::malformed()),
@@ -231,7 +237,8 @@ impl Binder<'_> {
             return Err(error!(WRONG_OBJECT_TYPE, "{message}"));
         }
         let fields = self.vars.fields_of(&record).unwrap_or_default();
-        let position = self.fields_at_creation(&record).and_then(|names| names.iter().position(|old| old == name));
+        let old_names = self.fields_at_creation(&record, Some(name))?;
+        let position = old_names.and_then(|names| names.iter().position(|old| old == name));
         let position = position
             .or_else(|| fields.iter().position(|(field, _)| field == name))
             .ok_or_else(|| error!(UNDEFINED_COLUMN, "could not identify column \"{name}\" in record data type"))?;

@@ -50,7 +50,14 @@ fn is_conversion_of(expr: &Expr, original: &Expr) -> bool {
 
 impl Binder<'_> {
     pub(crate) fn aggregate_call(&mut self, call: Call, ty: Type, node: &FuncCall) -> Result<Expr> {
-        let order_by = self.sort_exprs(&node.agg_order)?;
+        let mut order_by = self.sort_exprs(&node.agg_order)?;
+        // As in PostgreSQL, a key that repeats an argument is converted like that argument.
+        for (key, _) in &mut order_by {
+            let arg = call.args.iter().find(|arg| is_conversion_of(arg, key));
+            if let Some(arg) = arg.filter(|arg| arg.without_relabeling().ty != key.without_relabeling().ty) {
+                *key = arg.try_clone(self.env)?;
+            }
+        }
         self.add_aggregate(call, ty, order_by, node)
     }
 
@@ -185,7 +192,8 @@ impl Binder<'_> {
                     }
                 }
                 // The value is computed once, and only for the rows that the filter accepts.
-                if let Some(filter) = filter.clone().filter(|_| !matches!(key.kind, ExprKind::Var(_))) {
+                let is_column = matches!(key.without_relabeling().kind, ExprKind::Var(_));
+                if let Some(filter) = filter.clone().filter(|_| !is_column) {
                     let (branches, null) =
                         (vec![(filter, key.try_clone(self.env)?)], Expr::constant(Datum::Null, key.ty));
                     key.kind = ExprKind::Case { branches, otherwise: Box::new(null) };
@@ -267,7 +275,31 @@ fn replace_keys(expr: &mut Expr, keys: &[(Var, Expr)], env: &Environment) -> Res
         // A constant keeps its value even in a grouping set that lacks it as a key.
         Some(_) if free_vars([&*expr]).is_empty() && is_repeatable(expr) => {}
         Some((var, _)) => expr.kind = ExprKind::Var(*var),
-        None => expr.operands_mut().into_iter().try_for_each(|operand| replace_keys(operand, keys, env))?,
+        None => {
+            replace_leading_key(expr, keys);
+            expr.operands_mut().into_iter().try_for_each(|operand| replace_keys(operand, keys, env))?;
+        }
     }
     Ok(())
+}
+
+/// Replaces the first operands of `AND` or `OR` if they make up a key, and are not valid otherwise. The grammar turns
+/// `(a AND b) AND c` into one list, and that is how the definition of a view writes `x BETWEEN 1 AND 2 AND c`.
+fn replace_leading_key(expr: &mut Expr, keys: &[(Var, Expr)]) {
+    fn is_grouped(expr: &Expr, keys: &[(Var, Expr)]) -> bool {
+        keys.iter().any(|(_, key)| key == expr)
+            || (!matches!(expr.kind, ExprKind::Var(_)) && expr.operands().into_iter().all(|it| is_grouped(it, keys)))
+    }
+    let is_and = matches!(expr.kind, ExprKind::And(_));
+    let (ExprKind::And(operands) | ExprKind::Or(operands)) = &mut expr.kind else { return };
+    let candidates = keys.iter().filter_map(|(var, key)| match (&key.kind, is_and) {
+        (ExprKind::And(parts), true) | (ExprKind::Or(parts), false) if operands.starts_with(parts) => {
+            Some((parts.len(), *var))
+        }
+        _ => None,
+    });
+    let longest = candidates.max();
+    if let Some((count, var)) = longest.filter(|(count, _)| !operands[..*count].iter().all(|it| is_grouped(it, keys))) {
+        operands.splice(..count, [Expr::var(var, Type::BOOL)]);
+    }
 }

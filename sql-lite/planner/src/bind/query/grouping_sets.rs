@@ -222,7 +222,7 @@ impl Binder<'_> {
             let (ty, null) = (arg.ty, Expr::constant(Datum::Null, arg.ty));
             let mut value = std::mem::replace(arg, null.clone());
             // An argument must not fail for a row that the filter rejects.
-            if let Some(filter) = filter {
+            if let Some(filter) = filter.filter(|_| !matches!(value.without_relabeling().kind, ExprKind::Var(_))) {
                 let branches = vec![(self.vars.expr(filter), value)];
                 value = Expr::new(ExprKind::Case { branches, otherwise: Box::new(null) }, ty);
             }

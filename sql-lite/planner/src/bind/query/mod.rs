@@ -203,6 +203,7 @@ impl Binder<'_> {
         let (plan, keys) = self.plan_ordering(plan, &ordering, &mut targets);
         let plan = function::plan_sets(plan, level.deferred.sets);
         targets.truncate(width);
+        self.trace_output(select, targets.iter().map(|target| target.expr.ty));
         let plan = self.plan_limit(locking::lock(plan, locks), limit, &keys, &mut targets);
         Ok(Query { plan, targets, ctes: Vec::new(), lockable })
     }

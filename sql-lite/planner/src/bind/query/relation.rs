@@ -7,10 +7,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_sql_functions::functions::definitions::column_names;
 use flotilla_sql_functions::parse::{Ast, Parsed, parse, reserve_memory};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{ColumnId, Index, Oid, Privilege, Relation, Table, View, ViewSource};
 use flotilla_sql_types::value::Type;
+use flotilla_types::ClusterVersion;
 use pg_query::protobuf::RangeVar;
 
 use super::Lockable;
@@ -33,6 +35,8 @@ pub(crate) struct Relations {
     reads: Vec<(Access, Vec<(ColumnId, Var)>)>,
     /// The relations that the statement's own text names.
     named: Vec<Named>,
+    /// The relations of whose rows that text selects fields, although only a view names them.
+    rows: Vec<ViewSource>,
     /// The views that are being expanded. The innermost comes last.
     views: Vec<Arc<View>>,
     /// The columns that a grouped query uses only because it groups by their table's primary key.
@@ -106,7 +110,7 @@ impl Relations {
 
     /// Returns the sources of a view whose query is this statement, given the variables that it refers to.
     pub(crate) fn view_sources(&self, used: &BTreeSet<Var>) -> Vec<ViewSource> {
-        let mut sources: Vec<ViewSource> = Vec::new();
+        let mut sources = self.rows.clone();
         for Named { name, relation, columns } in &self.named {
             let used = columns.iter().filter(|(_, column)| used.contains(&column.var)).map(|(id, _)| *id);
             let needs_primary_key = columns.iter().any(|(_, it)| self.functionally_dependent.contains(&it.var));
@@ -179,12 +183,41 @@ impl Binder<'_> {
         self.relations.current_view().is_some() || name == self.env.database_name()
     }
 
-    /// Returns the names by which the current view knows the fields of `record`, if that is a whole row of one of its
-    /// relations. The positions still agree, because no column of such a relation can be dropped.
-    pub(crate) fn fields_at_creation(&self, record: &Expr) -> Option<Vec<String>> {
-        let (view, relation) = (self.relations.current_view()?, self.vars.relation_of_row(record)?);
-        let source = view.sources.iter().find(|source| source.is_read() && source.relation == relation)?;
-        Some(source.columns.iter().take(self.vars.fields_of(record)?.len()).map(|(_, name)| name.clone()).collect())
+    /// Returns the names by which the current view knows the fields of `record`, if that is a whole row of a relation.
+    /// The positions still agree, because none of those columns can be dropped. For a new view, records the names
+    /// up to the field `last`, or all of them.
+    pub(crate) fn fields_at_creation(&mut self, record: &Expr, last: Option<&str>) -> Result<Option<Vec<String>>> {
+        let (Some(id), Some(fields)) = (self.vars.relation_of_row(record), self.vars.fields_of(record)) else {
+            return Ok(None);
+        };
+        let Some(view) = self.relations.current_view() else {
+            let position = fields.iter().position(|(name, _)| Some(name.as_str()) == last);
+            return self.record_row(id, position.map_or(fields.len(), |position| position + 1)).map(|()| None);
+        };
+        let sources = view.sources.iter().filter(|source| source.relation == id && !source.columns.is_empty());
+        // The source from `record_row` may have only the first columns.
+        let source = sources.max_by_key(|source| source.columns.len());
+        Ok(source.map(|source| source.columns.iter().take(fields.len()).map(|(_, name)| name.clone()).collect()))
+    }
+
+    /// Records the first `count` columns of the relation `id`, whose rows a new view gets from another view.
+    fn record_row(&mut self, id: Oid, count: usize) -> Result<()> {
+        if let Some(relation) = self.env.snapshot.relation(id).filter(|_| self.view_literals.is_some())
+            && self.relations.rows.iter().all(|source| source.relation != id || source.columns.len() < count)
+            && self.env.session()?.cluster_version() >= ClusterVersion::V0_2
+        {
+            let mut columns = column_names(relation);
+            columns.truncate(count);
+            self.relations.rows.retain(|source| source.relation != id);
+            self.relations.rows.push(ViewSource {
+                name: Vec::new(),
+                relation: id,
+                used: columns.iter().map(|(id, _)| *id).collect(),
+                columns: columns.into_iter().map(|(id, name)| (id, name.to_owned())).collect(),
+                needs_primary_key: false,
+            });
+        }
+        Ok(())
     }
 
     /// Returns the columns of a relation as a view saw them. The view does not use those that have been dropped since,

@@ -195,11 +195,13 @@ impl Binder<'_> {
     }
 
     fn range_offset(&mut self, node: &NodeEnum, key_type: Type) -> Result<Expr> {
-        let offset = self.row_independent(node, "RANGE")?;
+        let mut offset = self.row_independent(node, "RANGE")?;
+        if key_type.is_integer() && offset.ty == Type::UNKNOWN {
+            offset = self.coerce(offset, key_type, CastContext::Implicit)?;
+        }
         let (from, column) = (offset.ty.without_modifier(), key_type.name(self.env));
         let unsupported = format!("{RANGE} is not supported for column type {column}");
         let to = match key_type.category() {
-            _ if key_type.is_integer() && from == Type::UNKNOWN => key_type,
             _ if key_type.is_integer() => Type::INT8,
             _ if key_type == Type::NUMERIC => Type::NUMERIC,
             _ if matches!(key_type, Type::FLOAT4 | Type::FLOAT8) => Type::FLOAT8,

@@ -14,6 +14,19 @@ fn every_kind_of_expansion_counts_towards_the_depth() {
     with_stack(|| (first..first + number("SQL_SEEDS", 1)).for_each(run_seed));
 }
 
+#[test]
+fn the_conditions_of_stacked_filters_become_a_limited_number_of_joins() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, "CREATE TABLE t (k int); INSERT INTO t VALUES (1), (2)");
+        let conditions = ["k IN (SELECT 1)"; 60].join(" AND ");
+        let query = nest(&format!("SELECT k FROM ($ LIMIT 2) q WHERE {conditions}"), 17, "TABLE t");
+        let plan = sql.run(&session, &format!("EXPLAIN (ANALYZE, COSTS OFF) {query}"));
+        assert_eq!(plan.iter().filter(|line| line.contains("Semi")).count(), 1000);
+    });
+}
+
 /// Applies `template`, in which `$` stands for the operand, `count` times.
 fn nest(template: &str, count: usize, operand: &str) -> String {
     let (before, after) = template.split_once('$').unwrap();

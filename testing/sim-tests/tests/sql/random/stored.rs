@@ -16,18 +16,21 @@ const NAMES: &[&str] = &[
 /// Each `@` and letter stands for one of [`NAMES`]. With `#` instead, the name is within a string.
 const SCHEMA: &str = "
     CREATE SCHEMA @s; CREATE SEQUENCE @s.@q; CREATE TYPE @s.@e AS ENUM ('ab', 'cd');
-    CREATE DOMAIN @s.@d AS varchar CHECK (VALUE IN ('ab', 'cd'));
+    CREATE DOMAIN @s.@d AS varchar CHECK (VALUE IN ('ab', 'cd')); CREATE EXTENSION pgcrypto SCHEMA @s;
     CREATE TABLE @s.@t (
         k int PRIMARY KEY, @a varchar CHECK (@a IN ('ab', 'cd')), @b @s.@d DEFAULT 'ab', f float8 DEFAULT 1 / 3.0,
         day date DEFAULT '1/2/2003', m @s.@e DEFAULT 'cd', names oid[] DEFAULT ARRAY['#s'::regnamespace::oid,
         '#s.#q'::regclass::oid, '#s.#e'::regtype::oid, 'text'::regtype::oid],
-        g text GENERATED ALWAYS AS (upper(@a::@s.@d) || f || @a::bytea::text) STORED);
+        g text GENERATED ALWAYS AS (upper(@a::@s.@d) || f || @a::bytea::text) STORED,
+        CHECK (to_jsonb(@t.*) ? 'k'), CHECK ('#s.crypt'::regproc <> 0));
     CREATE INDEX ON @s.@t (lower(@a), (f::text)) WHERE m <> 'ab' AND @a <> 'ax';
     INSERT INTO @s.@t (k, @a) VALUES (0, 'ab');
+    CREATE VIEW public.whole AS SELECT r FROM @s.@t r WHERE k = 0;
     CREATE VIEW public.v AS WITH @c (@x) AS (SELECT '-1 2:03:04'::interval)
         SELECT @s.@t.@a::text AS @y, (@t).@b::@s.@d AS b, @j.@x, rank() OVER @w, count(*) OVER (@w) AS n,
             (SELECT 'cd'::@s.@e) AS m, '#s.#t'::regtype::oid AS t, '#s'::regnamespace::oid AS s,
-            '{pg_class}'::regclass[]::oid[] AS r, 'date'::regtype::oid AS d, '1/2/2003 4:05'::timestamptz AS z
+            '{pg_class}'::regclass[]::oid[] AS r, 'date'::regtype::oid AS d, '1/2/2003 4:05'::timestamptz AS z,
+            (SELECT (r).@a FROM public.whole) AS field, '#s.crypt(text,text)'::regprocedure::oid AS p
         FROM @s.@t, @c AS @j WHERE k = 0 WINDOW @w AS (ORDER BY @a) ORDER BY 6";
 const LETTERS: &str = "sqedtabcxyjwn";
 
@@ -45,13 +48,13 @@ const RENAMES: [(char, &str); 7] = [
 /// Returns the statements that replace definitions with their text in a dump.
 const DUMP: &str = "
     SELECT 'CREATE OR REPLACE VIEW public.v AS ' || pg_get_viewdef('public.v')
-    UNION ALL SELECT format('DROP INDEX %s; %s', indexrelid::regclass, pg_get_indexdef(indexrelid))
-        FROM pg_index WHERE indrelid = '#s.#t'::regclass AND NOT indisprimary
+    UNION ALL SELECT format('DROP INDEX %s; %s', indexrelid::pg_catalog.regclass, pg_get_indexdef(indexrelid))
+        FROM pg_index WHERE indrelid = to_regclass('#s.#t') AND NOT indisprimary
     UNION ALL SELECT format('ALTER TABLE #s.#t DROP CONSTRAINT %I, ADD %s', conname, pg_get_constraintdef(oid))
-        FROM pg_constraint WHERE conrelid = '#s.#t'::regclass AND contype = 'c'
+        FROM pg_constraint WHERE conrelid = to_regclass('#s.#t') AND contype = 'c'
     UNION ALL SELECT format('ALTER TABLE #s.#t ALTER %I SET DEFAULT %s', attname, pg_get_expr(adbin, adrelid))
         FROM pg_attrdef JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum)
-        WHERE adrelid = '#s.#t'::regclass AND attname <> 'g'";
+        WHERE adrelid = to_regclass('#s.#t') AND attname <> 'g'";
 
 const SETTINGS: &str = "
     SET search_path = {mine, pg_catalog, public|mine, public, pg_catalog|pg_temp, mine, pg_catalog};
@@ -112,7 +115,8 @@ fn definitions_keep_their_objects_under_any_name() {
                 names.swap(LETTERS.find(letter).unwrap(), LETTERS.len() - 1);
             }
             if key == 2 {
-                let dump = sql.run(plain, &format!("SET search_path = ''; {}", named(DUMP, &names)));
+                let path = generator.pick(&["''", "mine, pg_catalog"]);
+                let dump = sql.run(plain, &format!("SET search_path = {path}; {}", named(DUMP, &names)));
                 sql.run(plain, &format!("{}; RESET search_path", dump.join(";")));
             }
             let insert = |value: &str| named(&format!("INSERT INTO @s.@t (k, @a) VALUES ({key}, '{value}')"), &names);
@@ -151,6 +155,7 @@ fn random_definitions_are_read_back_and_ignore_the_writers_settings() {
         generator.scope = TYPES.map(|ty| (format!("c_{ty}"), ty.to_owned())).into();
         let ty = if generator.chance(50) { generator.pick(&["bool", "text"]) } else { generator.pick(&TYPES) };
         let expr = generator.expr(ty);
+        define(sql, plain, &format!("CREATE VIEW v AS SELECT {expr} AS x FROM t; DROP VIEW v"));
         if !define(sql, plain, &format!("CREATE TABLE g (LIKE t, x \"{ty}\" GENERATED ALWAYS AS ({expr}) STORED)")) {
             define(sql, plain, &format!("CREATE TABLE g (LIKE t, CHECK (({expr}) IS NULL)); DROP TABLE g"));
             return;
