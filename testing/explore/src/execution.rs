@@ -141,10 +141,11 @@ impl Execution<'_> {
             Gateways::Same => [1, 1, NODES],
             Gateways::Leader => [self.leader(), 2, NODES],
         };
-        let settings = match self.schedule.batches {
+        let mut settings = match self.schedule.batches {
             Batches::Normal => Vec::new(),
             Batches::Small => [&SMALL_THRESHOLDS[..], &[("write_batch_size", "64")]].concat(),
         };
+        settings.push(("search_path", "public, pg_catalog"));
         for (script, node) in Script::all(self.schedule).into_iter().zip(nodes) {
             let parts = script.parts(self.schedule).map(|part| part.into_iter().map(Action::Run).collect()).into();
             let session = Some(self.fixture.connect(node, &settings)?);

@@ -3,6 +3,9 @@
 //! Each row of `parent` and `child` has a `tag` that identifies it whatever happens to its keys, and a `version` that
 //! every update increments. `ledger` holds the work that is done under locks. Each transaction that may write inserts a
 //! row into `commits`, which reveals its true outcome.
+//!
+//! The index of `child` casts `label` to `text`. The sessions of a schedule find a domain of that name first, and may
+//! swap the names of `label` and `note`. Neither may change an entry.
 
 use std::time::Duration;
 
@@ -65,9 +68,11 @@ impl Fixture {
         this.prepare("ALTER DATABASE flotilla WITH regions = 'us,eu,asia' survive = 'region'");
         this.prepare(&format!(
             "CREATE TABLE parent (id int PRIMARY KEY, code int UNIQUE, {common}) {parent};
-             CREATE TABLE child (id int PRIMARY KEY, parent_id int, {common}) {child};
+             CREATE TABLE child (id int PRIMARY KEY, parent_id int, {common},
+                 label varchar DEFAULT 'Label', note varchar DEFAULT 'Note') {child};
              CREATE TABLE ledger (id int PRIMARY KEY, amount int);
              CREATE TABLE commits (session int PRIMARY KEY);
+             CREATE DOMAIN public.text AS varchar(1);
              INSERT INTO parent VALUES (1, 1, 1, 'us'), (2, 2, 2, 'us');
              INSERT INTO child VALUES (1, 2, 11, 'us');
              INSERT INTO ledger VALUES (0, 0)"
@@ -90,7 +95,7 @@ impl Fixture {
     /// Adds the index and the foreign key, and waits until transactions no longer have to check the catalog.
     pub fn add_constraints(&mut self, &Schedule { layout, index, foreign_key, .. }: &Schedule) {
         if index == ChildIndex::Present {
-            self.prepare("BEGIN; CREATE INDEX ON child (parent_id); COMMIT");
+            self.prepare("BEGIN; CREATE INDEX ON child (parent_id, lower(label)); COMMIT");
         }
         let options = match foreign_key {
             ForeignKey::NoAction => Some(""),

@@ -107,7 +107,7 @@ pub(crate) enum Locality {
     Homed,
 }
 
-/// The index on the referencing column.
+/// The index on the referencing column, whose second key is an expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ChildIndex {
     Present,
@@ -159,6 +159,7 @@ pub(crate) enum Statement {
     AddForeignKey,
     AddCheck,
     Rewrite,
+    SwapNames,
     ChangeLocality,
 }
 

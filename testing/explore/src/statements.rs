@@ -86,6 +86,10 @@ impl Statement {
             Self::Rewrite => {
                 vec![Step::new(format!("ALTER TABLE parent ADD column_{tag} float DEFAULT random()"), Effect::None)]
             }
+            Self::SwapNames => {
+                let renames = ["label TO spare", "note TO label", "spare TO note"];
+                vec![Step::new(renames.map(|it| format!("ALTER TABLE child RENAME {it}")).join("; "), Effect::None)]
+            }
             Self::ChangeLocality => {
                 let change = match parent {
                     Locality::Plain => "SET (locality = 'global')",
