@@ -19,6 +19,7 @@ import version_16
 from cluster import BINARY, ROOT, require, run_script
 from harness import report, say
 from soak_cluster import FullCluster, Journal
+from stored_sql import StoredSql
 
 BUILDS = pathlib.Path.home() / ".cache" / "flotilla" / "revisions"
 
@@ -51,7 +52,7 @@ def old_binary(old):
     return binary
 
 
-def replace_all(cluster, load, binary, nodes, leases):
+def replace_all(cluster, load, binary, nodes, leases, stored):
     """Restarts `nodes` with `binary`, one at a time. Every workload must make progress after each."""
     ids = {row["address"]: row["node"] for row in cluster.query("node", "ls")}
     for node in nodes:
@@ -69,6 +70,7 @@ def replace_all(cluster, load, binary, nodes, leases):
             mixed_locks.check(cluster, nodes[0], nodes[1])
             mixed_locks.check(cluster, nodes[1], nodes[0])
             load.journal.say("the table locks and advisory locks of the two builds exclude each other")
+            stored.check()
             version_16.check(cluster, leases)
     load.check()
 
@@ -84,10 +86,11 @@ def run(arguments, stores):
         version = lambda: cluster.query("version", "status")[0]["version"]
         load.wait_for_progress()
         first, leases = version(), [version_16.prepare(cluster)]
+        stored = StoredSql(cluster, first)
         # The rollback has the same order, so that it passes through other combinations of builds than the upgrade.
         for step, binary in (("upgrade", BINARY), ("rollback", old), ("second upgrade", BINARY)):
             journal.say(f"starting the {step}")
-            replace_all(cluster, load, binary, cluster.nodes, leases)
+            replace_all(cluster, load, binary, cluster.nodes, leases, stored)
             require(version() == first, f"the {step} has changed the cluster version without a finalization")
         (finalized,) = cluster.query("version", "finalize")
         (status,) = cluster.query("version", "status")
@@ -95,6 +98,7 @@ def run(arguments, stores):
         require(newest == {status["version"]}, f"the finalization has not activated the newest version: {status}")
         require(finalized["changed"] == (newest != {first}), f"the finalization from {first} has returned {finalized}")
         version_16.check(cluster, leases)
+        stored.check_finalized()
         load.wait_for_progress()
         figures, backups = load.finish(), load.backups()
         cluster.cli("backup", "verify", load.backup_directory)
