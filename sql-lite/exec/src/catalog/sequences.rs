@@ -272,9 +272,7 @@ impl Sequences {
         let size = Some(size).filter(fits).unwrap_or(1);
         let across_regions = always_reserves.then(|| limit_to_share(sequence, RESERVED_ACROSS_REGIONS));
         let ahead = Some(RESERVED_VALUES.max(across_regions.unwrap_or(0))).filter(fits).unwrap_or(0) * increment;
-        // Below the catalog's last change, the sequence may have had another increment or other bounds.
-        let may_be_past = self.catalog.router().cluster_version() >= ClusterVersion::V0_2;
-        let not_before = self.catalog.cached().filter(|_| may_be_past).map(|version| version.valid_from);
+        let not_before = self.earliest_increment(sequence);
         let op = SequenceOp::Advance { by: size * increment, ahead, always_reserves, not_before };
         let advance = Write::Sequence { key: key.clone(), op };
         let (WriteResult::Number(end), written_at) = self.write(advance, deadline).await? else {
@@ -283,6 +281,17 @@ impl Sequences {
         self.check_not_replaced(sequence, deadline).await?;
         let (used, is_cached) = (end - (size - 1) * increment, sequence.cache > 1);
         Ok(Block { key, increment, used, end, written_at, taken: size, slow_after: Duration::ZERO, is_cached })
+    }
+
+    /// Returns how far in the past an increment may be written, or `None` if it takes the current time. It must not
+    /// precede the change that gave `sequence` its increment and its bounds, which may not have committed yet.
+    fn earliest_increment(&self, sequence: &Sequence) -> Option<Timestamp> {
+        let version = self.catalog.cached()?;
+        let progression = |it: &Sequence| (it.storage, it.increment, it.min, it.max, it.cycle);
+        let is_supported = self.catalog.router().cluster_version() >= ClusterVersion::V0_2;
+        let is_altered = matches!(version.snapshot.get(sequence.header.id),
+            Some(Descriptor::Sequence(committed)) if progression(committed) != progression(sequence));
+        (is_supported && !is_altered).then_some(version.valid_from)
     }
 
     /// Applies a write to a counter. Returns the result, and the timestamp of the counter's newest version.

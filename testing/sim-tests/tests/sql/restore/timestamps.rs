@@ -197,8 +197,8 @@ fn a_restore_to_before_an_alter_sequence_lacks_the_values_after_it() {
         source.run("ALTER SEQUENCE cyclic MAXVALUE 999 INCREMENT 100; SELECT pg_sleep(0.3)");
         let other = source.sql.connect(2);
         source.sql.run(&other, "INSERT INTO t VALUES (1)");
-        source.run("SELECT pg_sleep(0.3); COMMIT");
-        assert_eq!(source.run(next), ["4", "101", "101"]);
+        source.run("SELECT pg_sleep(0.3); SELECT nextval('bounded'); COMMIT");
+        assert_eq!(source.run(next), ["4", "201", "101"]);
         let at = committed_at(&mut source, "t");
         source.incremental_backup();
         let mut target = source.another();
