@@ -141,19 +141,22 @@ pub(super) fn rows_max(table: &Table) -> u64 {
     CHUNK_VALUES / table.columns.len().max(1) as u64
 }
 
-/// Decodes entries of the primary index into complete rows, and charges them to `memory`.
+/// Decodes entries of the primary index into rows, and charges them to `memory`. Given an `index`, it decodes only the
+/// columns which that needs.
 pub(crate) fn decode_rows<'a>(
     table: &Table,
+    index: Option<&Index>,
     entries: impl Iterator<Item = (&'a Key, &'a [u8])>,
     memory: &mut Reservation,
     env: &Environment,
 ) -> Result<Vec<Vec<Datum>>> {
-    let positions: Vec<usize> = (0..table.columns.len()).collect();
-    let decoder = IndexCodec::new(table, table.primary_index()).decoder(&positions, &env.statement_memory)?;
+    let mut buffer = match index {
+        Some(index) => RowBuffer::for_index(table, index, env)?,
+        None => RowBuffer::new(table, &|_| true, env)?,
+    };
     let mut rows = Vec::new();
     for (key, value) in entries {
-        let mut row = vec![Datum::Null; positions.len()];
-        decoder.decode(key, value, &env.statement_memory, |position, value| row[position] = value)?;
+        let row = buffer.decode(key, value, env)?.to_vec();
         // The rows that are older than a column share one copy of its default.
         row.iter().try_for_each(|value| memory.hold_shared(value))?;
         rows.push(row);

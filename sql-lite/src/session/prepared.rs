@@ -9,7 +9,7 @@ use flotilla_sql_planner::bind::bind_domain;
 use flotilla_sql_planner::plan::Statement;
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{DeclaredType, DomainUse};
-use flotilla_sql_types::value::{Datum, Type, cast, collect_row, decode_utf8, from_binary, from_text};
+use flotilla_sql_types::value::{Datum, Type, cast, check_row_size, collect_row, decode_utf8, from_binary, from_text};
 use flotilla_types::TraceParent;
 use parking_lot::Mutex;
 
@@ -81,10 +81,14 @@ impl Prepared {
 
     /// Applies the modifiers and the constraints of the parameters' domains to their `values`.
     pub(super) fn check_domains(&self, values: &mut [Datum], env: &Environment) -> Result<()> {
+        let mut steps = 0;
         for (position, used) in &self.domains {
             let (value, from) = (&mut values[*position], self.parameters[*position]);
             let modifier = env.user_type(used.id)?.declared().ty.modifier;
             *value = cast(std::mem::take(value), from, Type { modifier, ..from }, false, env)?;
+            // Padding makes a short value large.
+            steps += value.work_steps();
+            check_row_size(steps)?;
             bind_domain(*used, env)?.check(value, env)?;
         }
         Ok(())

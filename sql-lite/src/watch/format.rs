@@ -1,8 +1,9 @@
 //! Converts a change of a primary index entry to a line of JSON.
 
 use flotilla_kv::WatchEvent;
+use flotilla_sql_functions::context::MemoryBudget;
 use flotilla_sql_functions::functions::{write_json, write_json_string};
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, Uncharged, region_of};
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, region_of};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{Column, ColumnId, Oid, Table};
 use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, Type};
@@ -19,6 +20,8 @@ const LINE_BYTES_MAX: usize = 16 * PART_BYTES;
 const SHORT_LINE_BYTES: usize = 256;
 /// A longer text is escaped in steps of this many bytes.
 const ESCAPE_BYTES: usize = 64 << 10;
+/// The size of a stored row from which each decoded value is freed before the next is built, in bytes.
+const RELEASED_ROW_BYTES: usize = 64 << 10;
 
 /// One part of a line. The line is generated again for each part, so that only this much of it is ever in memory.
 #[derive(Default)]
@@ -100,11 +103,18 @@ pub(super) struct LineFormat<'a> {
     columns: Vec<&'a Column>,
     enums: &'a Enums,
     decoder: RowDecoder,
+    budget: MemoryBudget,
     previous_values: bool,
 }
 
 impl<'a> LineFormat<'a> {
-    pub(super) fn new(name: &'a str, table: &'a Table, enums: &'a Enums, previous_values: bool) -> Result<Self> {
+    pub(super) fn new(
+        name: &'a str,
+        table: &'a Table,
+        enums: &'a Enums,
+        previous_values: bool,
+        budget: MemoryBudget,
+    ) -> Result<Self> {
         let codec = IndexCodec::new(table, table.primary_index());
         // A row that moves is deleted and inserted at one timestamp, in either order, so the two need different keys.
         let region = table.homing.as_ref().filter(|homing| homing.key_position(table.primary_index()).is_none());
@@ -113,7 +123,8 @@ impl<'a> LineFormat<'a> {
         let (positions, columns): (Vec<_>, Vec<_>) = table.visible_columns().unzip();
         Ok(Self {
             name,
-            decoder: codec.decoder(&positions, &Uncharged)?,
+            decoder: codec.decoder(&positions, &budget)?,
+            budget,
             codec,
             key_columns,
             columns,
@@ -167,13 +178,17 @@ impl<'a> LineFormat<'a> {
         // the key columns arrive before their turn.
         let (mut row, mut next, mut result) = (vec![None; self.columns.len()], 0, Ok(()));
         out.push("{");
-        self.decoder.decode(key, value, &Uncharged, |position, datum| {
+        self.budget.allow_for_row(value.len());
+        self.decoder.decode(key, value, &self.budget, |position, datum| {
             row[position] = Some(datum);
             while let Some(datum) = row.get_mut(next).and_then(Option::take) {
                 if result.is_ok() {
                     result = write_member(next, self.columns[next], &datum, self.enums, out);
                 }
                 next += 1;
+            }
+            if value.len() >= RELEASED_ROW_BYTES {
+                self.budget.release_unused();
             }
         })?;
         out.push("}");

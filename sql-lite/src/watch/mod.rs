@@ -28,7 +28,7 @@ use std::time::Duration;
 use flotilla_kv::{KvError, Watch, WatchCursor, WatchEvent, WatchRequest};
 use flotilla_sql_exec::catalog::{Catalog, DescriptorHistory};
 use flotilla_sql_types::codec::storage_span;
-use flotilla_sql_types::error::{SqlError, error};
+use flotilla_sql_types::error::{SqlError, SqlState, error};
 use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, Timestamp};
 use futures::future::BoxFuture;
@@ -91,7 +91,7 @@ pub struct TableWatch {
     /// `None` from a load on, until its rows have been received.
     rows: Option<Watch>,
     load: Option<LoadedRows>,
-    /// Whom the memory of `rows` is charged to.
+    /// Whom the memory of `rows` and of decoded values is charged to.
     consumer: Consumer,
     history: DescriptorHistory,
     /// The descriptors that apply between `cursor` and `ready_until`.
@@ -293,10 +293,18 @@ impl TableWatch {
     }
 
     /// Decodes the changes for which [`Self::ready`] has waited, or about 1 MiB of them. Fails if the first row is
-    /// corrupt or too large for a line.
+    /// corrupt or too large for a line, and with SQLSTATE 53000 if the user lacks the memory to decode it.
     pub fn take_batch(&mut self) -> Result<TableBatch, TableWatchError> {
-        let format =
-            LineFormat::new(self.target.name(), self.target.table(), self.target.enums(), self.previous_values)?;
+        // An idle watch needs no memory for the defaults of added columns.
+        if self.pending.is_empty() {
+            self.cursor = self.ready_until.clone();
+            let cursor = self.cursor.clone();
+            return Ok(TableBatch { changes: Vec::new(), cursor, line_offset: 0, is_incomplete: false });
+        }
+        let (target, budget) =
+            (&self.target, self.catalog.memory().begin_session(&self.consumer).for_statement(usize::MAX));
+        let format = LineFormat::new(target.name(), target.table(), target.enums(), self.previous_values, budget)
+            .map_err(|error| self.explain(&error, self.pending[0].change.timestamp))?;
         let (mut changes, mut batch_bytes, mut timestamp_bytes) = (Vec::new(), 0, 0);
         let line_offset = self.line_offset;
         loop {
@@ -336,6 +344,10 @@ impl TableWatch {
 
     fn explain(&self, cause: &SqlError, at: Timestamp) -> SqlError {
         let message = format!("cannot convert a row of {} to JSON: {}", self.target.name(), cause.message);
+        if cause.state == SqlState::OUT_OF_MEMORY {
+            return SqlError::new(SqlState::INSUFFICIENT_RESOURCES, message)
+                .with_hint("Resume the watch when fewer large statements are running, or raise --sql-memory.");
+        }
         SqlError::new(cause.state, message).with_hint(target::reload_hint(at))
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use flotilla_sql_types::value::{Datum, Field, Numeric};
+use flotilla_sql_types::value::{Datum, Numeric};
 use rustc_hash::FxHashMap;
 
 /// The size from which a value is tracked, in bytes. The number of smaller ones that an evaluation keeps is bounded by
@@ -66,7 +66,7 @@ impl LargeValues {
         }
         let bytes = match value {
             Datum::Array(array) => ENTRY_BYTES + array.elements.iter().map(|part| self.insert(part)).sum::<usize>(),
-            Datum::Record(fields) => fields.iter().map(|field| size_of::<Field>() + self.insert(&field.value)).sum(),
+            Datum::Record(fields) => fields.iter().map(|field| field.own_bytes() + self.insert(&field.value)).sum(),
             _ => value.size_bytes(),
         };
         if bytes < LARGE_BYTES {

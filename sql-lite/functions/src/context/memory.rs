@@ -128,9 +128,13 @@ impl NodeMemory {
 
     /// Creates the budget for everything that one session of `consumer` holds.
     pub fn begin_session(&self, consumer: &Consumer) -> MemoryBudget {
+        MemoryBudget::of_kind(Kind::Total(self.reservations(consumer)), usize::MAX)
+    }
+
+    fn reservations(&self, consumer: &Consumer) -> Mutex<Reservations> {
         let own = self.budget.share(consumer).reservation();
         let for_rows = Some(self.large_rows.share(consumer).reservation());
-        MemoryBudget::of_kind(Kind::Total(Mutex::new(SessionMemory { own, for_rows })), usize::MAX)
+        Mutex::new(Reservations { own, for_rows })
     }
 
     /// Returns everything that is charged, in bytes. This neither locks nor allocates.
@@ -168,7 +172,7 @@ impl NodeMemory {
 
     /// Returns the memory for a step of a job on a table of `owner`. [`Self::jobs`] lists it until it is dropped.
     pub fn begin_job(&self, owner: &str) -> Arc<JobMemory> {
-        let memory = Mutex::new(self.budget.share(&owner_consumer(owner)).reservation());
+        let memory = self.reservations(&owner_consumer(owner));
         let budget = MemoryBudget::of_kind(Kind::Job(memory), usize::MAX);
         let job = Arc::new(JobMemory { owner: owner.into(), budget, is_evicted: AtomicBool::new(false) });
         let mut jobs = self.jobs.lock();
@@ -208,7 +212,7 @@ fn exhausted(cause: Exhausted) -> SqlError {
 
 /// Grows the reservation of a job. If the memory is not available, a step that needs at most a quarter of the pool
 /// fails with SQLSTATE 53000, and the job retries it. A larger step fails with 53200, which fails the job.
-fn grow_for_job(memory: &mut budget::Reservation, bytes: usize) -> Result<()> {
+pub fn grow_for_job(memory: &mut budget::Reservation, bytes: usize) -> Result<()> {
     memory.try_grow(bytes).map_err(|cause| {
         if memory.amount().saturating_add(bytes) > memory.share().pool_limit() / 4 {
             return exhausted(cause);
@@ -236,31 +240,37 @@ struct Account {
 enum Kind {
     /// Everything that a session holds. It is one reservation, because only a small reservation may use the
     /// administrators' reserve: a session that has filled the common pool cannot also take the reserve.
-    Total(Mutex<SessionMemory>),
+    Total(Mutex<Reservations>),
     /// Everything that a step of a job holds.
-    Job(Mutex<budget::Reservation>),
+    Job(Mutex<Reservations>),
     Session(MemoryBudget),
     Statement(MemoryBudget),
 }
 
+/// What a session or a job holds in the node's budgets.
 #[derive(Debug)]
-struct SessionMemory {
+struct Reservations {
     own: budget::Reservation,
     /// The part in [`NodeMemory::large_rows`]. It is taken first, which leaves the share to the user's other sessions.
     for_rows: Option<budget::Reservation>,
 }
 
-impl SessionMemory {
+impl Reservations {
     fn row_bytes(&self) -> usize {
         self.for_rows.as_ref().map_or(0, budget::Reservation::amount)
     }
 
-    fn take(&mut self, bytes: usize, row_allowance: usize) -> Result<()> {
+    fn take(
+        &mut self,
+        bytes: usize,
+        row_allowance: usize,
+        grow: impl FnOnce(&mut budget::Reservation) -> Result<()>,
+    ) -> Result<()> {
         let is_allowed = self.row_bytes().saturating_add(bytes) <= row_allowance;
         if is_allowed && self.for_rows.as_mut().is_some_and(|memory| memory.try_grow(bytes).is_ok()) {
             return Ok(());
         }
-        self.own.try_grow(bytes).map_err(exhausted)
+        grow(&mut self.own)
     }
 
     fn give_back(&mut self, bytes: usize) {
@@ -282,16 +292,17 @@ struct TrackedValues {
 impl Kind {
     fn take(&self, bytes: usize, row_allowance: usize) -> Result<()> {
         match self {
-            Self::Total(memory) => memory.lock().take(bytes, row_allowance),
-            Self::Job(reservation) => grow_for_job(&mut reservation.lock(), bytes),
+            Self::Total(memory) => {
+                memory.lock().take(bytes, row_allowance, |own| own.try_grow(bytes).map_err(exhausted))
+            }
+            Self::Job(memory) => memory.lock().take(bytes, row_allowance, |own| grow_for_job(own, bytes)),
             Self::Session(parent) | Self::Statement(parent) => parent.take(bytes),
         }
     }
 
     fn give_back(&self, bytes: usize) {
         match self {
-            Self::Total(memory) => memory.lock().give_back(bytes),
-            Self::Job(reservation) => reservation.lock().shrink(bytes),
+            Self::Total(memory) | Self::Job(memory) => memory.lock().give_back(bytes),
             Self::Session(parent) | Self::Statement(parent) => parent.give_back(bytes),
         }
     }
@@ -325,7 +336,7 @@ impl Drop for Account {
 impl MemoryBudget {
     /// Creates a budget that only `share` limits.
     pub fn new(share: &Share) -> Self {
-        Self::of_kind(Kind::Total(Mutex::new(SessionMemory { own: share.reservation(), for_rows: None })), usize::MAX)
+        Self::of_kind(Kind::Total(Mutex::new(Reservations { own: share.reservation(), for_rows: None })), usize::MAX)
     }
 
     /// Creates a budget within this one for what a session keeps, such as syntax trees, plans and settings.
@@ -365,8 +376,7 @@ impl MemoryBudget {
     /// Returns the consumer whose share this budget belongs to.
     pub fn consumer(&self) -> Consumer {
         match &self.0.kind {
-            Kind::Total(memory) => memory.lock().own.share().consumer().clone(),
-            Kind::Job(reservation) => reservation.lock().share().consumer().clone(),
+            Kind::Total(memory) | Kind::Job(memory) => memory.lock().own.share().consumer().clone(),
             Kind::Session(parent) | Kind::Statement(parent) => parent.consumer(),
         }
     }
@@ -412,12 +422,11 @@ impl MemoryBudget {
     fn available(&self, of_limit: fn(usize) -> usize, of_pool: fn(usize) -> usize) -> usize {
         let of_share = |share: &Share| share.available_within(of_pool(share.pool_limit()));
         let inherited = match &self.0.kind {
-            Kind::Total(memory) => {
+            Kind::Total(memory) | Kind::Job(memory) => {
                 // Otherwise the containers would fill the memory for large rows before they spill.
                 let memory = memory.lock();
                 of_share(memory.own.share()).saturating_sub(memory.row_bytes())
             }
-            Kind::Job(reservation) => of_share(reservation.lock().share()),
             Kind::Session(parent) | Kind::Statement(parent) => parent.available(of_limit, of_pool),
         };
         inherited.min(of_limit(self.0.limit).saturating_sub(self.used_bytes()))

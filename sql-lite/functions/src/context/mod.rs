@@ -19,7 +19,9 @@ pub use self::buffer::ChargedBytes;
 pub use self::caller::{Caller, CatalogRow, SessionState, SessionTable};
 pub use self::environment::Environment;
 pub use self::large_values::LARGE_BYTES;
-pub use self::memory::{JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, evicted, owner_consumer};
+pub use self::memory::{
+    JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, evicted, grow_for_job, owner_consumer,
+};
 pub use self::privileges::Login;
 pub use self::privileges::{LaterCatalog, Subject};
 pub use self::progress::{Phase, Progress};

@@ -97,6 +97,7 @@ impl Percentiles {
         }
         self.wanted.sort_unstable();
         self.wanted.dedup();
+        self.wanted.shrink_to_fit();
         self.bytes = fractions.size_bytes() + size_of_val(&self.wanted[..]);
         self.fractions = fractions.clone();
         Ok(())

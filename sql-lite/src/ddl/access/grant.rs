@@ -3,6 +3,8 @@
 //! A statement acts in the name of one *grantor*: the object's owner if the user has the owner's rights, and otherwise
 //! the user's role that has the most of the needed grant options. `REVOKE` removes only what that grantor has given.
 
+use std::collections::BTreeSet;
+
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
 use flotilla_sql_types::schema::{
     Acl, AclItem, AclKind, ColumnId, Descriptor, Header, Oid, PUBLIC_ROLE, Privilege, Privileges, Relation,
@@ -71,9 +73,10 @@ fn parse_privilege(name: &str, possible: Privileges, object: &str) -> Result<Pri
 }
 
 pub(in crate::ddl) async fn execute(editor: &mut Editor<'_>, statement: &GrantStmt) -> Result<String> {
-    let targets = targets(editor, statement)?;
+    let targets = distinct(targets(editor, statement)?);
     let request = Request::new(editor, statement).await?;
     for id in targets {
+        editor.env().check_canceled()?;
         let object = editor.descriptor(id)?;
         let kind = object.acl_kind().ok_or_else(tree::malformed)?;
         let (mut header, privileges) = (object.header().clone(), request.privileges(kind)?);
@@ -199,10 +202,20 @@ fn named_columns<'a>(
             let relation = &object.header().name;
             let missing = || error!(UNDEFINED_COLUMN, "column \"{name}\" of relation \"{relation}\" does not exist");
             let privileges = parse_privilege(&privilege.priv_name, Privileges::of_columns(), "column")?;
-            columns.push((id.ok_or_else(missing)?, Some(name), privileges));
+            let column = (id.ok_or_else(missing)?, Some(name), privileges);
+            if !columns.contains(&column) {
+                columns.push(column);
+            }
         }
     }
     Ok(columns)
+}
+
+/// Removes repeated ids, each of which would repeat the work and the warnings for all of its tables or columns.
+fn distinct(mut ids: Vec<Oid>) -> Vec<Oid> {
+    let mut seen = BTreeSet::new();
+    ids.retain(|id| seen.insert(*id));
+    ids
 }
 
 /// Returns the descriptors that a statement applies to.
@@ -211,7 +224,7 @@ fn targets(editor: &Editor<'_>, statement: &GrantStmt) -> Result<Vec<Oid>> {
     match kind {
         // A schema has no functions that could be granted, so a statement about all of them does nothing.
         _ if statement.targtype() == GrantTargetType::AclTargetAllInSchema => {
-            let schemas = names().into_iter().map(|name| editor.schema(name)).collect::<Result<Vec<_>>>()?;
+            let schemas = distinct(names().into_iter().map(|name| editor.schema(name)).collect::<Result<_>>()?);
             schemas.iter().try_for_each(|schema| editor.check_privilege(*schema, Privilege::Usage))?;
             let is_selected = |id: &Oid| match editor.snapshot().get(*id) {
                 Some(Descriptor::Sequence(_)) => kind == ObjectType::ObjectSequence,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_kv::Clock;
 use flotilla_sql_exec::catalog::TxnCatalog;
 use flotilla_sql_functions::context::{
-    Caller, Environment, JobMemory, SessionState, Settings, TIME_SLICE, Turns, WorkMeter,
+    Caller, Environment, JobMemory, SessionState, Settings, TIME_SLICE, Turns, WorkMeter, grow_for_job,
 };
 use flotilla_sql_planner::introspection;
 use flotilla_sql_types::error::Result;
@@ -71,8 +71,9 @@ impl Caller for JobCaller {
     fn reserve_temporary(&self, bytes: usize) -> Result<()> {
         // A step must not fail for a small amount while other statements of the owner hold the memory.
         const SMALL_BYTES: usize = 128 << 10;
-        if self.temporaries.lock().try_grow(bytes).is_err() && bytes > SMALL_BYTES {
-            self.memory.evict();
+        let grown = grow_for_job(&mut self.temporaries.lock(), bytes);
+        if bytes > SMALL_BYTES {
+            grown?;
         }
         self.memory.check()
     }

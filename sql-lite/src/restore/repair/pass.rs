@@ -249,7 +249,7 @@ struct Batch<'a> {
 
 impl Batch<'_> {
     fn decode(&self, rows: &[Row], memory: &mut Reservation) -> Result<Vec<Vec<Datum>>> {
-        decode_rows(&self.target.table, rows.iter().map(|row| (&row.key, &*row.value)), memory, self.env)
+        decode_rows(&self.target.table, None, rows.iter().map(|row| (&row.key, &*row.value)), memory, self.env)
     }
 
     fn codec(&self) -> IndexCodec<'_> {
@@ -282,7 +282,7 @@ impl Batch<'_> {
         for ((row_key, entries), value) in owners.into_iter().zip(values) {
             self.env.work.yield_if_due().await;
             let stored = value.as_deref().map(|value| (&row_key, value));
-            let row = decode_rows(&self.target.table, stored.into_iter(), memory, self.env)?.pop();
+            let row = decode_rows(&self.target.table, None, stored.into_iter(), memory, self.env)?.pop();
             let expected =
                 row.map(|row| index_entry(&self.target, self.position, &row, self.env)).transpose()?.flatten();
             let stale = entries.into_iter().filter(|key| expected.as_ref().is_none_or(|(expected, _)| expected != key));

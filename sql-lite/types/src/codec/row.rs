@@ -29,7 +29,7 @@ use super::region::{split_region, write_region};
 use super::value::{self, ValueReader};
 use crate::error::{Result, SqlError, error};
 use crate::schema::{Column, ColumnId, Index, IndexKey, KeyPart, Oid, StorageId, Table};
-use crate::value::{ByteSink, Datum, DefaultFormat, Limited, Type, from_text, hex_digits, to_text};
+use crate::value::{BaseType, ByteSink, Datum, DefaultFormat, Json, Limited, Type, from_text, hex_digits, to_text};
 
 const FORMAT_VERSION: u8 = 1;
 /// The capacity with which a key is allocated, in bytes. Most keys fit.
@@ -65,7 +65,7 @@ pub trait ValueBudget {
     fn charge(&self, bytes: usize, build: &dyn Fn() -> Result<Datum>) -> Result<Datum>;
 }
 
-/// The budget of a caller that decodes only key columns, or drops each value before the next.
+/// The budget of a caller that decodes only key columns or numbers.
 pub struct Uncharged;
 
 impl ValueBudget for Uncharged {
@@ -298,6 +298,10 @@ impl<'a> IndexCodec<'a> {
                     let parse = |text: &str| from_text(text, column.ty, &DefaultFormat);
                     let missing = match &column.missing_value {
                         Some(text) if text.len() < CHARGED_BYTES_MIN => parse(text)?,
+                        // An array has brackets and commas too.
+                        Some(text) if column.ty.is_array || column.ty.base == BaseType::Jsonb => {
+                            budget.charge(Json::parsed_bytes(text.as_bytes()), &|| parse(text))?
+                        }
                         Some(text) => budget.charge(text.len(), &|| parse(text))?,
                         None => Datum::Null,
                     };

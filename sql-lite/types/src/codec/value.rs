@@ -72,7 +72,7 @@ pub(super) fn write_field(value: &Datum, sink: &mut impl ByteSink) -> Result<()>
             out.push(JSONB);
             put_display(json, sink)?;
             // A value that was built by functions may be nested more deeply than the parser accepts.
-            Json::parse(str::from_utf8(&sink.written()[start + 2..]).map_err(SqlError::internal)?)?;
+            Json::check_parsable(str::from_utf8(&sink.written()[start + 2..]).map_err(SqlError::internal)?)?;
         }
         scalar => write_scalar(scalar, out)?,
     }

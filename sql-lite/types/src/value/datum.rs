@@ -62,6 +62,13 @@ pub struct Field {
     pub value: Datum,
 }
 
+impl Field {
+    /// Estimates the memory of the field without what its value refers to, in bytes.
+    pub fn own_bytes(&self) -> usize {
+        size_of::<Self>() + self.name.len()
+    }
+}
+
 /// Maximum size of a single value, in bytes. A function checks it before it builds a result that can be much larger
 /// than its arguments.
 pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -149,7 +156,9 @@ impl Datum {
     }
 
     /// Returns an array whose first subscript is 1.
-    pub fn array(elements: Vec<Self>) -> Self {
+    pub fn array(mut elements: Vec<Self>) -> Self {
+        // Spare capacity would not be charged.
+        elements.shrink_to_fit();
         Self::Array(Arc::new(Array { elements, lower_bound: 1 }))
     }
 
@@ -209,7 +218,9 @@ impl Datum {
             Self::Enum(value) => value.as_stored().len(),
             Self::Jsonb(value) => value.size_bytes(),
             Self::Array(_) => size_of::<Array>() + self.sum_parts(Self::size_bytes),
-            Self::Record(fields) => fields.len() * size_of::<Field>() + self.sum_parts(Self::size_bytes),
+            Self::Record(fields) => {
+                fields.iter().map(Field::own_bytes).sum::<usize>() + self.sum_parts(Self::size_bytes)
+            }
             _ => return size_of::<Self>(),
         };
         size_of::<Self>() + ARC_HEADER + shared

@@ -43,6 +43,22 @@ impl Json {
         Parser { rest: text, number_steps: 0, context }.value(0)
     }
 
+    /// Fails if [`Self::parse`] would, without building the value.
+    pub(crate) fn check_parsable(text: &str) -> Result<()> {
+        check_shape(text)?;
+        Self::validate(text)?;
+        let (mut parser, mut depth) = (Parser { rest: text, number_steps: 0, context: &DefaultFormat }, 0);
+        loop {
+            let token = parser.token();
+            match token.as_bytes().first() {
+                None => return Ok(()),
+                Some(b'[' | b'{') if depth < Self::DEPTH_MAX => depth += 1,
+                Some(b']' | b'}') => depth -= 1,
+                _ => drop(parser.value_from(token, depth)?),
+            }
+        }
+    }
+
     /// Estimates the memory of the value that `text` stands for, in bytes.
     pub(crate) fn parsed_bytes(text: &[u8]) -> usize {
         text.len() + shape(text).0 * size_of::<Self>()

@@ -59,8 +59,8 @@ pub trait FormatContext {
     /// Reserves `bytes` that the caller is about to allocate, and will free or charge otherwise before it yields. The
     /// next call replaces the reservation with what has really been allocated, so there is nothing to release.
     ///
-    /// Fails with SQLSTATE 53200, and then the statement's next check for cancellation fails too. A context that
-    /// belongs to no statement accepts any amount.
+    /// Fails with SQLSTATE 53200, and then the statement's next check for cancellation fails too. A job may get
+    /// 53000 instead, and retries its step. A context that belongs to neither accepts any amount.
     fn reserve_temporary(&self, _bytes: usize) -> Result<()> {
         Ok(())
     }

@@ -110,9 +110,9 @@ pub fn put_text(
             bytes.chunks(STEP_BYTES).try_for_each(|step| {
                 scratch.clear();
                 if is_escaped {
-                    write_escaped_bytea(step, scratch, context)?
+                    write_escaped_bytea(step, scratch, context)?;
                 } else {
-                    scratch.extend(hex_digits(step))
+                    scratch.extend(hex_digits(step));
                 }
                 out.put(scratch.as_bytes())
             })

@@ -128,3 +128,40 @@ fn what_each_of_many_scans_and_subqueries_keeps_is_charged() {
         check(&mut sql, &a, &statements);
     });
 }
+
+#[test]
+fn a_value_that_has_shrunk_does_not_keep_the_memory_of_its_source() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        let source = "(SELECT to_jsonb(array_fill(''::text, ARRAY[10000])) j OFFSET 0) s, generate_series(1, 100) g";
+        let query = format!("SELECT cardinality(array_agg(j - ARRAY['', g::text])) FROM {source}");
+        check(&mut sql, &a, &[(query, SUCCESS)]);
+    });
+}
+
+#[test]
+fn repeated_names_do_not_multiply_the_warnings_of_a_grant() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        for text in ["CREATE TABLE t (c int)", "CREATE USER ann", "GRANT SELECT ON t TO ann", "SET ROLE ann"] {
+            sql.run(&a, text);
+        }
+        let grant = format!("GRANT SELECT ({}) ON {} TO PUBLIC", list("c", 500), list("t", 500));
+        let (_, peak) = peak_growth(|| sql.run(&a, &grant));
+        assert!(peak < 16 * MIB, "{peak} bytes");
+    });
+}
+
+#[test]
+fn parameters_that_their_domain_pads_must_fit_in_a_row() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        sql.run(&a, "CREATE DOMAIN padded AS char(4000000)");
+        sql.run(&a, &format!("PREPARE p ({}) AS SELECT 1", list("padded", 100)));
+        let (state, peak) = peak_growth(|| sql.error(&a, &format!("EXECUTE p ({})", list("''", 100))));
+        assert!(["53200", "54000"].contains(&state) && peak < 96 * MIB, "{state} after {peak} bytes");
+    });
+}

@@ -397,3 +397,14 @@ fn a_watch_follows_a_load_into_its_empty_table_and_resumes_within_it() {
         assert!(resumed.lines(&mut sql, 21 - delivered) == lines[delivered..], "the resumed watch has other lines");
     });
 }
+
+#[test]
+fn columns_keep_their_order_if_the_key_is_last() {
+    with_stack(|| {
+        let (mut sql, root) = with_table("a int[], j jsonb, k int PRIMARY KEY");
+        let mut watcher = Watcher::open(&mut sql, 2, request("t", None)).unwrap();
+        sql.run(&root, "INSERT INTO t VALUES (array_fill(7, ARRAY[30000]), '[2]', 1)");
+        let expected = format!("insert,key:{{k:1}},before:null,after:{{a:[7{}],j:[2],k:1}}", ",7".repeat(29999));
+        assert_eq!(contents(&watcher.lines(&mut sql, 1)), [expected]);
+    });
+}

@@ -45,9 +45,9 @@ impl CopyEncoder {
         let out = &mut Limited::new(&mut line, check_row_size);
         out.reserve_for(prefix.len() + row.iter().map(string_bytes).sum::<usize>())?.extend_from_slice(prefix);
         if self.options.is_binary() {
-            self.binary_row(row, env, out)?
+            self.binary_row(row, env, out)?;
         } else {
-            self.text_row(row, env, out)?
+            self.text_row(row, env, out)?;
         }
         env.add_work(line.len())?;
         Ok(line.into_vec().into())

@@ -111,12 +111,16 @@ fn push_key_values(
     Ok(true)
 }
 
-/// Reserves the memory for the strings in the entry of `row` in the index at `position`, until a container takes it.
+/// Reserves the memory for the large values in the entry of `row` in the index at `position`, until it is charged.
 fn reserve_entry(table: &Table, position: usize, row: &[Datum], env: &Environment) -> Result<()> {
     if position > 0 && table.indexes[position].include.is_empty() {
         return Ok(());
     }
-    env.reserve_temporary(row.iter().map(string_bytes).sum::<usize>().min(STORED_ROW_BYTES_MAX))
+    let bytes = |value: &Datum| match value {
+        Datum::Array(_) | Datum::Jsonb(_) => value.size_bytes(),
+        _ => string_bytes(value),
+    };
+    env.reserve_temporary(row.iter().map(bytes).sum::<usize>().min(STORED_ROW_BYTES_MAX))
 }
 
 /// The values of the keys of one entry. Most indexes have few.

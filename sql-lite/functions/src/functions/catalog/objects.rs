@@ -13,6 +13,7 @@ use super::super::{Args, Declared, Effect, Function, RowSet};
 use super::definitions::{self, BTREE, UTF8};
 use super::routines::Routine;
 use super::{effect, find_object, oid, stable};
+use crate::context::ChargedBytes;
 
 const CHAR: Declared = Declared::Exact(Type::CHAR);
 const OIDVECTOR: Declared = Declared::Exact(Type::OIDVECTOR);
@@ -209,7 +210,7 @@ fn replica_identity_index(args: Args<'_>) -> Result<Datum> {
 
 /// Returns the size of a type of fixed length in PostgreSQL, or else that of the binary format and a length.
 fn column_size(args: Args<'_>) -> Result<Datum> {
-    let (ty, mut bytes) = (args.types[0], Vec::new());
+    let (ty, mut bytes) = (args.types[0], ChargedBytes::new(&args.env.statement_memory));
     if !ty.is_array && ty.base.info().length > 0 {
         return Ok(ty.base.info().length.into());
     }

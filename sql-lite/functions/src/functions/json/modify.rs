@@ -1,6 +1,7 @@
 //! Functions that return a changed copy of a `jsonb` value, and `jsonb_pretty`.
 //!
-//! The recursion here is bounded, because no `jsonb` value is nested more deeply than the parser allows.
+//! The recursion here is bounded, because no `jsonb` value is nested more deeply than the parser allows. A result
+//! must have no spare capacity, because a value is charged by its length.
 
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::value::{Datum, FormatContext, Json, text_value};
@@ -42,6 +43,7 @@ fn concatenate(args: Args<'_>) -> Result<Datum> {
             let kept = left.iter().filter(|(key, _)| find_key(right, key).is_err());
             let mut members: Vec<_> = kept.chain(right).cloned().collect();
             members.sort_by(|(a, _), (b, _)| (a.len(), a).cmp(&(b.len(), b)));
+            members.shrink_to_fit();
             Json::Object(members)
         }
         (left, right) => Json::Array([elements(left), elements(right)].concat()),
@@ -51,8 +53,14 @@ fn concatenate(args: Args<'_>) -> Result<Datum> {
 fn delete_keys(args: Args<'_>) -> Result<Datum> {
     let (mut json, keys) = (args[0].as_jsonb()?.clone(), strings(&args[1])?);
     match &mut json {
-        Json::Object(members) => members.retain(|(key, _)| !keys.contains(key.as_str())),
-        Json::Array(elements) => elements.retain(|element| !as_string(element).is_some_and(|text| keys.contains(text))),
+        Json::Object(members) => {
+            members.retain(|(key, _)| !keys.contains(key.as_str()));
+            members.shrink_to_fit();
+        }
+        Json::Array(elements) => {
+            elements.retain(|element| !as_string(element).is_some_and(|text| keys.contains(text)));
+            elements.shrink_to_fit();
+        }
         _ => return Err(error!(INVALID_PARAMETER_VALUE, "cannot delete from scalar")),
     }
     Ok(json.into())
@@ -123,6 +131,7 @@ impl Edit<'_> {
                     .with_hint("Try using the function jsonb_set to replace key value."));
             }
             (Self::Set { value, creates: true } | Self::Insert { value, .. }, Err(position)) => {
+                members.reserve_exact(1);
                 members.insert(position, (key.to_owned(), value.clone()));
             }
             (_, Err(_)) => {}
@@ -135,9 +144,11 @@ impl Edit<'_> {
             (Self::Delete, Ok(position)) => _ = elements.remove(position),
             (Self::Set { value, .. }, Ok(position)) => elements[position] = value.clone(),
             (Self::Insert { value, after }, Ok(position)) => {
+                elements.reserve_exact(1);
                 elements.insert(position + usize::from(after), value.clone());
             }
             (Self::Set { value, creates: true } | Self::Insert { value, .. }, Err(end)) => {
+                elements.reserve_exact(1);
                 elements.insert(end, value.clone());
             }
             (_, Err(_)) => {}
@@ -174,7 +185,9 @@ fn without_nulls(json: &Json) -> Json {
         Json::Array(elements) => Json::Array(elements.iter().map(without_nulls).collect()),
         Json::Object(members) => {
             let kept = members.iter().filter(|(_, value)| !matches!(value, Json::Null));
-            Json::Object(kept.map(|(key, value)| (key.clone(), without_nulls(value))).collect())
+            let mut copy = Vec::with_capacity(kept.clone().count());
+            copy.extend(kept.map(|(key, value)| (key.clone(), without_nulls(value))));
+            Json::Object(copy)
         }
         scalar => scalar.clone(),
     }

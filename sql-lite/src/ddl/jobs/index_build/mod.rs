@@ -612,7 +612,7 @@ impl Build<'_> {
         let found: Vec<_> =
             keys.iter().zip(&values).filter_map(|(key, value)| Some((key, value.as_deref()?))).collect();
         let mut memory = env.statement_memory.reserve();
-        let rows = scan::decode_rows(table, found.iter().copied(), &mut memory, &env)?;
+        let rows = scan::decode_rows(table, Some(&table.indexes[position]), found.iter().copied(), &mut memory, &env)?;
         let mut entries = BTreeMap::new();
         for (row, (row_key, _)) in rows.iter().zip(&found) {
             env.work.yield_if_due().await;

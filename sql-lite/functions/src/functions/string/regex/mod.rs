@@ -38,7 +38,7 @@ thread_local! {
     static CACHE: RefCell<Vec<(String, Flags, Rc<Pattern>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Frees the regular expressions that this thread has cached. They are not charged, and can take tens of megabytes.
+/// Frees the regular expressions that this thread has cached. They are not charged, and can take megabytes.
 pub fn clear_pattern_cache() {
     CACHE.take();
 }
