@@ -10,6 +10,7 @@ use flotilla_sql_functions::context::Environment;
 use flotilla_sql_planner::introspection::{find_relation, resolve_relation};
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{Descriptor, Header, Index, Oid, Privilege, Relation, Snapshot, StorageId, Table};
+use flotilla_sql_types::value::FormatContext;
 use flotilla_system::auth::ADMIN;
 use flotilla_system::auth::audit::Details;
 use pg_query::protobuf::{ObjectType, RangeVar};
@@ -207,7 +208,10 @@ impl<'a> Editor<'a> {
     }
 
     pub(super) fn edit_table(&mut self, id: Oid, edit: impl FnOnce(&mut Table)) -> Result<Arc<Table>> {
-        let mut table = Arc::unwrap_or_clone(self.table(id)?);
+        let old = self.table(id)?;
+        self.context.catalog.charge_changes(&self.env().memory)?;
+        self.env().reserve_temporary(Descriptor::Table(Arc::clone(&old)).size_bytes())?;
+        let mut table = Arc::unwrap_or_clone(old);
         edit(&mut table);
         let table = Arc::new(table);
         let descriptor = Descriptor::Table(Arc::clone(&table));

@@ -215,7 +215,9 @@ impl Pass<'_, '_> {
         }
         let mut moved = moved.into_iter();
         let (remote, local): (Vec<_>, Vec<_>) =
-            conjuncts([predicate.clone()]).into_iter().partition(|_| moved.next() == Some(true));
+            conjuncts([std::mem::replace(predicate, Expr::constant(true, Type::BOOL))])
+                .into_iter()
+                .partition(|_| moved.next() == Some(true));
         *plan = gather(take(input).filter(Expr::and(remote))).filter(Expr::and(local));
         true
     }

@@ -17,7 +17,7 @@ impl Planner<'_> {
     /// maximum of a column by which an index is sorted.
     pub(super) fn plan_min_max(&self, plan: &Plan) -> Result<Option<Plan>> {
         let Plan::Aggregate { input, group_by, aggregates } = plan else { return Ok(None) };
-        let Some((scan, conditions)) = as_scan(input) else { return Ok(None) };
+        let Some((scan, conditions)) = as_scan(input, self.env) else { return Ok(None) };
         let can_copy = |condition| !is_volatile(condition) && !has_subquery(condition);
         if !group_by.is_empty() || aggregates.len() > AGGREGATES_MAX || !conditions.iter().all(can_copy) {
             return Ok(None);

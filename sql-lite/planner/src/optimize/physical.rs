@@ -62,11 +62,11 @@ impl Needs {
 }
 
 /// Returns the scan and its conditions, if `plan` is a scan with at most a filter above it.
-pub(super) fn as_scan(plan: &Plan) -> Option<(&Scan, Vec<Expr>)> {
+pub(super) fn as_scan<'p>(plan: &'p Plan, env: &Environment) -> Option<(&'p Scan, Vec<Expr>)> {
     match plan {
         Plan::Scan(scan) => Some((scan, Vec::new())),
         Plan::Filter { input, predicate } => match &**input {
-            Plan::Scan(scan) => Some((scan, conjuncts([predicate.clone()]))),
+            Plan::Scan(scan) => Some((scan, conjuncts([predicate.try_clone(env).ok()?]))),
             _ => None,
         },
         _ => None,
@@ -131,7 +131,7 @@ impl<'a> Planner<'a> {
     /// Plans `plan`, and counts a sort against the choices that do not yield its rows in `order`.
     pub(super) fn plan_ordered(&self, plan: Plan, order: Order<'_>) -> Result<Planned> {
         self.env.check_canceled()?;
-        if let Some((scan, conditions)) = as_scan(&plan) {
+        if let Some((scan, conditions)) = as_scan(&plan, self.env) {
             let path = self.access_path(scan, &conditions, order)?;
             let is_ordered = path.is_ordered();
             let plan = self.filtered_scan(scan, path, conditions, Needs::new(order, is_ordered))?;

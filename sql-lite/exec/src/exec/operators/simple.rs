@@ -4,7 +4,7 @@ use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_functions::functions::{Args, Body, RowSet};
 use flotilla_sql_planner::plan::{Call, Cell, Expr, ExprKind, ValueRows, Var};
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{Datum, reserve_items};
 
 use super::{Demand, Node, Operator, Runtime};
 
@@ -260,7 +260,11 @@ impl<'p> ProjectSet<'p> {
             // A set that knows its length has computed its rows in advance, and they can be much larger than its
             // arguments. Any other set keeps its arguments or their parts.
             if set.size_hint().0 > 0 {
-                let rows = set.collect::<Result<Vec<_>>>()?;
+                let mut rows: Vec<Datum> = Vec::new();
+                reserve_items(&mut rows, set.size_hint().0, runtime.env())?;
+                for row in set {
+                    rows.push(row?);
+                }
                 self.memory.hold(&rows)?;
                 set = Box::new(rows.into_iter().map(Ok));
             } else {

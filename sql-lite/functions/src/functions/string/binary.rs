@@ -3,7 +3,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::value::{Datum, Type, decode_utf8, from_text, hex_digits, reserve_text, reserve_value};
+use flotilla_sql_types::value::{
+    Datum, FormatContext, Type, decode_utf8, from_text, hex_digits, reserve_text, reserve_value,
+};
 
 use super::{Side, bit_length, octet_length, overlay_bounds, substring_range};
 use crate::functions::aggregate::content;
@@ -150,6 +152,7 @@ fn escape(bytes: &[u8], out: &mut String, args: Args<'_>) -> Result<()> {
 
 fn decode(args: Args<'_>) -> Result<Datum> {
     let (text, format) = (args[0].as_str()?, args[1].as_str()?);
+    args.env.reserve_temporary(2 * text.len())?;
     match format.to_ascii_lowercase().as_str() {
         "hex" => from_text(&format!(r"\x{text}"), Type::BYTEA, args.env),
         "base64" => decode_base64(text),

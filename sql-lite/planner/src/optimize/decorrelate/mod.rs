@@ -222,9 +222,10 @@ impl Planner<'_> {
     /// Returns a lookup join whose right side computes the finished subquery `expr`, if that has a leading scan.
     fn batched(&self, expr: &Expr, outer: &Outer) -> Option<Replacement> {
         let var = self.vars.borrow_mut().add("subquery", expr.ty);
-        let right = Plan::Compute { input: Box::new(Plan::one_row()), exprs: vec![(var, expr.clone())] };
+        let right =
+            Plan::Compute { input: Box::new(Plan::one_row()), exprs: vec![(var, expr.try_clone(self.env).ok()?)] };
         self.prefetch_saving(&right, &outputs(&outer.plan))?;
-        let left = outer.plan.clone();
+        let left = outer.plan.try_clone(self.env).ok()?;
         let join = Join { kind: JoinKind::Inner, left, right, condition: None, method: JoinMethod::Lookup };
         Some(Replacement { plan: Plan::Join(Box::new(join)), value: Expr::var(var, expr.ty) })
     }
@@ -245,7 +246,7 @@ impl Planner<'_> {
     fn has_one_match(&self, summary: &Summary) -> Result<bool> {
         let is_simple = |call: &AggregateCall| is_first(call) || (is_count(call) && call.call.args.is_empty());
         let are_simple = summary.aggregates.iter().all(|(_, call)| is_simple(call) && call.filter.is_none());
-        let Some((scan, own)) = as_scan(&summary.source).filter(|_| are_simple) else { return Ok(false) };
+        let Some((scan, own)) = as_scan(&summary.source, self.env).filter(|_| are_simple) else { return Ok(false) };
         Ok(self.access_path(scan, &[&summary.on[..], &own].concat(), Order::default())?.is_one_row)
     }
 
@@ -294,7 +295,7 @@ impl Planner<'_> {
             let filter = aggregate.filter.take().map(|filter| case(vec![(has_match.clone(), filter)], Type::BOOL));
             aggregate.filter = Some(filter.unwrap_or_else(|| has_match.clone()));
         }
-        let (numbered, number) = self.numbered(outer.plan.clone())?;
+        let (numbered, number) = self.numbered(outer.plan.try_clone(self.env)?)?;
         let group_by = std::iter::once(number).chain(outputs(&outer.plan)).collect();
         let input = Box::new(self.left_join(numbered, source, on, None)?);
         let plan = Plan::Aggregate { input, group_by, aggregates };
@@ -315,7 +316,7 @@ impl Planner<'_> {
 
     /// Returns the left join of the outer rows with `right`, in their order if that is needed.
     fn join_in_order(&self, outer: &Outer, right: Plan, on: Vec<Expr>) -> Result<Plan> {
-        let mut plan = self.left_join(outer.plan.clone(), right, on, outer.needs.limit)?;
+        let mut plan = self.left_join(outer.plan.try_clone(self.env)?, right, on, outer.needs.limit)?;
         if let Plan::Join(join) = &mut plan
             && matches!(join.method, JoinMethod::Hash { .. })
             && outer.needs.keeps_order

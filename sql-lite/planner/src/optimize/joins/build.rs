@@ -164,7 +164,10 @@ impl Builder<'_> {
         }
         let missing = || SqlError::internal("a lookup join has no index");
         let (scan, own) = self.graph.only(table).and_then(|(_, input)| input.table.as_ref()).ok_or_else(missing)?;
-        let mut conditions = [&self.exprs(on)[..], own].concat();
+        let mut conditions = self.exprs(on);
+        for condition in own {
+            conditions.push(condition.try_clone(self.planner.env)?);
+        }
         let path = self.planner.lookup_path(scan, conditions.iter().collect(), &self.graph.outputs(outer_set))?;
         let mut right = self.planner.read_by(scan, path.ok_or_else(missing)?)?;
         let left = self.planner.extract_subqueries(outer, &mut right, &mut conditions, needs)?;

@@ -249,7 +249,8 @@ impl Graph {
             && (order.limit.is_some() || !order.keys.is_empty())
             && order.keys.iter().all(|key| outputs.contains(&key.var));
 
-        let table = as_scan(&member.plan).filter(|_| !member.is_finished).map(|(scan, own)| (scan.clone(), own));
+        let table =
+            as_scan(&member.plan, planner.env).filter(|_| !member.is_finished).map(|(scan, own)| (scan.clone(), own));
         let (mut plan, mut streaming) = (member.plan, None);
         let (estimate, is_single_row) = if let Some((scan, conditions)) = &table {
             if may_stream {
@@ -311,7 +312,7 @@ impl Graph {
             && !member.is_finished
             && member.kind != Some(JoinKind::Full)
             && needs != 0
-            && (has_or || as_scan(&member.plan).is_none())
+            && (has_or || as_scan(&member.plan, planner.env).is_none())
             && plans_in(&member.plan).any(|plan| matches!(plan, Plan::Scan(_)) || has_keys(plan))
             && !has_effects(&member.plan);
         if !is_useful || !planner.spend_on_copy(&member.plan) {
@@ -372,7 +373,7 @@ impl Graph {
 /// Returns whether `condition` lets a table be looked up by the variables of other inputs.
 fn is_lookup_key(planner: &Planner<'_>, condition: &Condition, members: &[Member], all: &VarSet) -> Result<bool> {
     for member in positions(condition.set).map(|position| &members[position]).filter(|it| it.kind.is_none()) {
-        if let Some((scan, _)) = as_scan(&member.plan)
+        if let Some((scan, _)) = as_scan(&member.plan, planner.env)
             && planner.lookup_path(scan, vec![&condition.expr], all)?.is_some()
         {
             return Ok(true);

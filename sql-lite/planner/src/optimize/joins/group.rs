@@ -86,7 +86,7 @@ impl Group {
         let is_candidate = |member: &Member| match &member.plan {
             Plan::Compute { input, exprs } if member.kind.is_none() => {
                 exprs.iter().all(|(_, expr)| !is_volatile(expr) && !has_subquery(expr))
-                    && (as_scan(input).is_some() || is_join_group(input))
+                    && (as_scan(input, env).is_some() || is_join_group(input))
             }
             _ => false,
         };

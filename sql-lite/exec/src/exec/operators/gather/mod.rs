@@ -98,6 +98,7 @@ impl<'p> Gather<'p> {
             self.state = State::Local;
             return self.continue_locally(runtime);
         };
+        let (_, projection, mut memory) = decoder_of(scan, scan.index, runtime)?;
         let spans = start_spans(scan_node, scan, runtime).await?;
         if scan.is_merged() {
             let remaining = Remaining { spans: spans.into(), program: Some(program), ..Remaining::default() };
@@ -105,14 +106,13 @@ impl<'p> Gather<'p> {
             return self.continue_locally(runtime);
         }
         let bytes = program.len() + spans.iter().map(span_bytes).sum::<usize>();
+        memory.resize_exactly(memory.bytes() + bytes)?;
         let mut reader = SpanReader::new(spans.into(), scan.reverse, Some(program), runtime)?;
         if self.demand == Demand::All {
             reader.divide(scan, runtime);
         }
         // The transaction depends on all columns that the program reads, although it receives none of them.
-        let (_, projection, mut memory) = decoder_of(scan, scan.index, runtime)?;
         let txn = runtime.context.txn().projected(projection);
-        memory.resize_exactly(memory.bytes() + bytes)?;
         self.state = State::Remote(Box::new(Remote {
             reader,
             txn,
