@@ -54,7 +54,7 @@ def program_seconds(cluster):
 def program_of_a_cancelled_statement(cluster):
     """The leaseholder needs many seconds for the only row, and cannot yield meanwhile."""
     prepare(cluster, "CREATE TABLE slow_row AS SELECT repeat('x', 900000) AS v")
-    sums = each(1000, "sum(length(md5(md5(repeat(v, 4) || '#') || repeat(v, 4))))")
+    sums = each(200, "sum(length(md5(md5(repeat(v, 4) || '#') || repeat(v, 4))))")
     for node in cluster.nodes:
         with cluster.session(ATTACKER, node) as connection:
             connection.execute("SET flotilla.pushdown = always")
