@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use flotilla_types::SafetySwitches;
+use flotilla_types::budget::MemoryTotal;
 
 /// Router configuration. The defaults suit a cluster that spans several datacenters.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct RouterConfig {
     /// How long to wait for one replica before trying the next. Doubles after each unanswered attempt of a request, up
     /// to four times this value. It also grows on a slow store, and after attempts that could not start in time. A
@@ -28,6 +29,8 @@ pub struct RouterConfig {
     pub txn: TxnConfig,
     /// Limits on watches.
     pub watch: WatchConfig,
+    /// The parent of the memory budgets of the router, and of the services that use it.
+    pub memory: MemoryTotal,
     /// The protections that a test has turned off.
     pub safety: SafetySwitches,
 }
@@ -45,6 +48,7 @@ impl Default for RouterConfig {
             seed: 0,
             txn: TxnConfig::default(),
             watch: WatchConfig::default(),
+            memory: MemoryTotal::default(),
             safety: SafetySwitches::default(),
         }
     }
@@ -67,9 +71,10 @@ pub struct TxnConfig {
     pub buffer_bytes_max: usize,
     /// Maximum memory of all write buffers of this gateway, in bytes. Further writes are sent at once.
     pub buffer_memory_max: usize,
-    /// Maximum memory for the locked keys of all transactions that are charged to a user, in bytes. Their read
-    /// spans may hold a quarter as much again.
+    /// Maximum memory for the locked keys of all transactions that are charged to a user, in bytes.
     pub lock_memory_max: usize,
+    /// Maximum memory for the spans that those transactions have read, in bytes.
+    pub read_memory_max: usize,
     /// Whether a transaction within one range commits with a single write (one-phase commit).
     pub one_phase: bool,
     /// Whether the transaction record may be staged concurrently with the writes (parallel commit).
@@ -89,6 +94,7 @@ impl Default for TxnConfig {
             buffer_bytes_max: 1 << 20,
             buffer_memory_max: 64 << 20,
             lock_memory_max: 512 << 20,
+            read_memory_max: 128 << 20,
             one_phase: true,
             parallel_commit: true,
             local_commit: true,

@@ -176,6 +176,10 @@ impl RangeError {
     pub const ENGINE_QUEUE: &str = "the engine's flushes and compactions";
     /// The queue of an `Overloaded` error while writes outrun the splits of their range.
     pub const SPLIT_QUEUE: &str = "the range's writes (it is far above the size limit and waits to be split)";
+    /// The `queue` of `Overloaded` while the reserve for the requests of open transactions is in use.
+    pub const COMMIT_QUEUE: &str = "this user's share of the memory for commits";
+    /// The `queue` of `Overloaded` for a request, a result or a wait for a lock that a process has no memory for.
+    pub const MEMORY_QUEUE: &str = "this user's share of --memory";
     /// The reason of a `NotReady` error while two ranges cannot reach the GC threshold that their merge requires.
     pub const THRESHOLDS_DIFFER: &str = "both ranges need the same GC threshold, which an old lock, a protected \
                                          timestamp, or a restore or recovery within gc.ttl can delay";

@@ -17,7 +17,7 @@ pub enum Purpose {
 }
 
 /// Identifies the user against whose quota a write counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Account(pub u64);
 
 impl Account {

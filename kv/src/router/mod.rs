@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_types::budget::Consumer;
+use flotilla_types::budget::{Consumer, MemoryTotal};
 use flotilla_types::{
     Account, ClusterVersion, GatewayId, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId,
     RequestId, SafetyRule, StoreId, Timestamp, WorkClass, nanoseconds,
@@ -114,7 +114,7 @@ impl Router {
         let cache = RangeCache::default();
         let request_counter = AtomicU32::new(0);
         let (registry, waits, cleanup_limiter) = (Registry::default(), Waits::default(), CleanupLimiter::default());
-        let txn_memory = TxnMemory::new(&config.txn);
+        let txn_memory = TxnMemory::new(&config.txn, &config.memory);
         let shared = Shared {
             watches: Mutex::new(WatchRegistry::new(config.watch)),
             change_sorter: OnceLock::new(),
@@ -151,6 +151,12 @@ impl Router {
             txn: None,
             fails_when_cut_off: false,
         }
+    }
+
+    /// Returns the parent of this process's memory budgets.
+    #[must_use]
+    pub fn memory(&self) -> &MemoryTotal {
+        &self.shared.config.memory
     }
 
     /// Returns `true`, unless the simulator has switched `rule` off.

@@ -90,6 +90,8 @@ impl Txn {
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
     pub fn commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
         Box::pin(async move {
+            // A commit frees memory. It locks only the keys of writes whose memory is reserved already.
+            self.held.exempt_from_share();
             if let Some(purpose) = self.writes.purpose_of_values() {
                 self.set_purpose(purpose);
             }

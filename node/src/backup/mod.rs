@@ -49,9 +49,6 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 const MESSAGE_BYTES_MAX: usize = FILE_BYTES_MAX as usize + (1 << 20);
 /// The number of files in one listing. A backup of this many files holds about 16 TiB.
 const LISTED_FILES_MAX: usize = 4 << 20;
-/// The workers of a node's jobs hold about an eighth of its memory budget at most, and so does the metadata of its
-/// restores. Both take it from the headroom.
-const MEMORY_DIVISOR: usize = 8;
 /// The number of threads that access directories. A hung network file system blocks no more than these.
 const DISK_THREADS_MAX: usize = 64;
 
@@ -70,7 +67,7 @@ impl NodeBackups {
         placement: &PlacementHandle,
         sql: &Engine,
         peers: &Arc<Peers>,
-        memory_total: usize,
+        memory_bytes: usize,
         job_runtime: Handle,
     ) -> Self {
         let System { router, jobs, events, .. } = system.clone();
@@ -84,7 +81,7 @@ impl NodeBackups {
             sql: sql.restore_catalog(),
             placement: Some(placement.clone()),
         };
-        let config = BackupConfig::within_memory(memory_total / MEMORY_DIVISOR);
+        let config = BackupConfig::within_memory(memory_bytes);
         let service = Backups::new(router, jobs, events, cluster, services, config);
         Self { service, provider, job_runtime }
     }

@@ -1,18 +1,12 @@
 //! The memory budget of a process, and its division among the components that hold memory.
 //!
-//! Each component gets a fixed fraction of the budget and enforces its own limit, by evicting or by rejecting work.
-//! Except for the block cache, the memtables and SQL, the shares stop growing at sizes beyond which they gain nothing,
-//! all of which a budget of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
+//! The budget has three parts, which add up to it (docs/design/adr/0110-one-memory-total.md):
 //!
-//! - the program, thread stacks and the allocator's free pages;
-//! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
-//! - the temporary memory of SQL function calls, which is limited to the size of the SQL share;
-//! - the copies of SQL rows of 1 MiB or more, which are limited to twice that size;
-//! - compactions, and the few snapshots in transit;
-//! - the state of connections and streams, and the locks of open transactions;
-//! - the unreplicated locks of the store's ranges, which are limited to 1/64 of the budget and to 64 MiB;
-//! - the log and the cached rows of each etcd keyspace in use, which [`MemoryBudget::etcd_keyspace`] limits;
-//! - range requests and their results, which `store::RangeMemory` limits.
+//! - **Fixed shares** for storage, replication, commits and watches. No other work can take them.
+//! - The **shared total** for the work of clients and jobs. Each kind of work has a limit, which is a child of this
+//!   [`MemoryTotal`]. The limits add up to more than the total, so that an idle kind leaves its memory to the others.
+//! - **Headroom** for what no limit covers: the program, thread stacks, the allocator's free pages, compactions,
+//!   snapshots in transit, the first workers of backups, and the state of replicas, connections and streams.
 //!
 //! If the process nears its budget nevertheless, the watchdog in `run` cancels the largest consumers.
 
@@ -21,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
 use clap::Args;
+use flotilla_types::budget::{Budget, ChildUsage, MemoryTotal};
 use procfs::ProcessCGroup;
 use procfs::process::Process;
 use thiserror::Error;
@@ -30,8 +25,10 @@ const NODE_BUDGET_MIN: usize = 256 * MIB;
 const GATEWAY_BUDGET_MIN: usize = 64 * MIB;
 /// RocksDB needs space for its index blocks and a working set of data blocks.
 const CACHE_MIN: usize = 8 * MIB;
-/// Explicit sizes must leave a quarter of the budget as headroom, or this much if that is less.
-const HEADROOM_AMPLE: usize = 512 * MIB;
+/// The headroom is at least an eighth of the budget, or this much if that is less.
+const HEADROOM_AMPLE: usize = 256 * MIB;
+/// The shared total with which one user can write and read the largest rows. Each layer holds a copy of them.
+const SHARED_AMPLE: usize = 96 * MIB;
 /// Queues to peers are bounded one by one, and fill up only while a peer is slow. The budget covers this many full
 /// ones, as for both followers of a range.
 const FULL_PEER_QUEUES: usize = 2;
@@ -82,7 +79,7 @@ pub enum MemoryError {
     /// The explicit sizes leave too little headroom.
     #[error(
         "the caches and queues need {} and the rest of the process at least {}, which exceeds the memory budget of {}; \
-         lower --cache or --request-memory, or raise --memory",
+         lower --cache, --request-memory or --sql-memory, or raise --memory",
         size(*.assigned), size(*.headroom), size(*.budget)
     )]
     Exceeded {
@@ -98,7 +95,7 @@ pub enum MemoryError {
     Cache(usize),
 }
 
-/// A memory budget and its shares, in bytes. The shares of the store are zero on a gateway.
+/// A memory budget with its fixed shares and limits, in bytes. Those of the store and of jobs are zero on a gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryBudget {
     /// The budget of the whole process.
@@ -113,10 +110,22 @@ pub struct MemoryBudget {
     pub mailbox: usize,
     /// The results of the read pool that wait for the raftstore.
     pub read_results: usize,
+    /// The locks that leaders keep only in memory.
+    pub unreplicated_locks: usize,
+    /// The changes that the store has queued for the watches of gateways.
+    pub feeds: usize,
+    /// The reserve for the range requests of open transactions.
+    pub commits: usize,
     /// The clients' requests that are being executed. Requests and responses in transit may hold as much again.
     pub requests: usize,
     /// The writes that open transactions buffer until their commits.
     pub write_buffers: usize,
+    /// The keys that open transactions have locked.
+    pub lock_keys: usize,
+    /// The spans that open transactions have read.
+    pub read_spans: usize,
+    /// The workers of backups and restores. The metadata of restores may hold as much again.
+    pub backups: usize,
     /// The rows that SQL statements and portals hold.
     pub sql: usize,
     /// The changes that are buffered for watches.
@@ -167,9 +176,11 @@ impl MemoryArgs {
     fn with_overrides(&self, derived: MemoryBudget) -> Result<MemoryBudget, MemoryError> {
         let requests = self.request_memory.map_or(derived.requests, bytes);
         let budget = MemoryBudget { requests, sql: self.sql_memory.map_or(derived.sql, bytes), ..derived };
-        let headroom = (budget.total / 4).min(HEADROOM_AMPLE);
-        if budget.headroom() < headroom {
-            return Err(MemoryError::Exceeded { assigned: budget.assigned(), headroom, budget: budget.total });
+        // The further half is for the limits that no option sets.
+        let headroom = budget.headroom_min() / 2 * 3;
+        let assigned = budget.fixed().saturating_add(budget.configurable());
+        if assigned > budget.total - headroom {
+            return Err(MemoryError::Exceeded { assigned, headroom, budget: budget.total });
         }
         Ok(budget)
     }
@@ -189,8 +200,14 @@ impl MemoryBudget {
             entry_cache: (total / 16).min(256 * MIB),
             mailbox: (total / 16).min(160 * MIB),
             read_results: (total / 64).min(64 * MIB),
+            unreplicated_locks: (total / 64).min(64 * MIB),
+            feeds: (total / 32).min(64 * MIB),
+            commits: (total / 128).min(32 * MIB),
             requests: (total / 16).min(256 * MIB),
             write_buffers: (total / 64).min(64 * MIB),
+            lock_keys: total / 8,
+            read_spans: total / 32,
+            backups: total / 8,
             sql: total / 16,
             watches: (total / 64).min(64 * MIB),
             // A queue that is smaller than the writes in flight drops Raft messages under ordinary load.
@@ -208,13 +225,48 @@ impl MemoryBudget {
             entry_cache: 0,
             mailbox: 0,
             read_results: 0,
+            unreplicated_locks: 0,
+            feeds: 0,
+            commits: 0,
+            backups: 0,
             requests,
             ..Self::for_node(total)
         }
     }
 
-    /// Returns the memory for one etcd keyspace that has a port or its sequencer in this process. It is not a share,
-    /// because a process without such a keyspace needs none.
+    /// Returns the size of the total on which the work of clients and jobs draws.
+    #[must_use]
+    pub fn shared(&self) -> usize {
+        let rest = self.total.saturating_sub(self.fixed());
+        let wanted = (rest / 8 * 5).max(SHARED_AMPLE).max(Budget::limit_for(self.configurable()));
+        wanted.min(rest.saturating_sub(self.headroom_min()))
+    }
+
+    /// Returns the limit for what SQL statements allocate without a reservation.
+    #[must_use]
+    pub const fn sql_temporaries(&self) -> usize {
+        self.sql
+    }
+
+    /// Returns the limit for the copies of SQL rows of 1 MiB or more.
+    #[must_use]
+    pub const fn sql_large_rows(&self) -> usize {
+        self.sql.saturating_mul(2)
+    }
+
+    /// Returns the limit for range requests, and again for their results. They come from gRPC requests and from SQL.
+    #[must_use]
+    pub const fn range_messages(&self) -> usize {
+        self.requests.saturating_add(self.sql)
+    }
+
+    /// Returns the limit for all etcd keyspaces together. The share of a single one covers [`Self::etcd_keyspace`].
+    #[must_use]
+    pub fn etcd_keyspaces(&self) -> usize {
+        Budget::limit_for(self.etcd_keyspace().max(self.total / 16))
+    }
+
+    /// Returns the limit for one etcd keyspace that has a port or its sequencer in this process.
     #[must_use]
     pub fn etcd_keyspace(&self) -> usize {
         (self.total / 16).clamp(16 * MIB, 256 * MIB)
@@ -223,38 +275,63 @@ impl MemoryBudget {
     /// Logs the shares, and exports them as `flotilla_memory_budget_bytes`.
     pub fn publish(&self) {
         tracing::info!("memory budget: {self}");
+        if self.shared() < SHARED_AMPLE {
+            tracing::warn!(
+                "only {} of memory is left for clients, so work on values of several MiB may always be rejected; \
+                 raise --memory, or lower a node's --cache",
+                size(self.shared())
+            );
+        }
         for (component, share) in self.components() {
             metrics::gauge!("flotilla_memory_budget_bytes", "component" => component).set(share as f64);
         }
     }
 
-    /// Returns the name and size of each share that is not zero, and the headroom. They add up to `total`.
+    /// Returns the name and size of each part that is not zero. They add up to `total`.
     fn components(&self) -> impl Iterator<Item = (&'static str, usize)> {
-        self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
+        let rest = [("shared", self.shared()), ("headroom", self.headroom())];
+        self.fixed_shares().into_iter().chain(rest).filter(|(_, share)| *share > 0)
     }
 
-    const fn shares(&self) -> [(&'static str, usize); 11] {
+    const fn fixed_shares(&self) -> [(&'static str, usize); 10] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
             ("entry_cache", self.entry_cache),
             ("mailbox", self.mailbox),
             ("read_results", self.read_results),
-            ("requests", self.requests),
-            ("network_buffers", self.requests),
-            ("write_buffers", self.write_buffers),
-            ("sql", self.sql),
+            ("unreplicated_locks", self.unreplicated_locks),
+            ("commits", self.commits),
+            ("feeds", self.feeds),
             ("watches", self.watches),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
     }
 
-    fn assigned(&self) -> usize {
-        self.shares().iter().fold(0, |sum, (_, share)| sum.saturating_add(*share))
+    fn fixed(&self) -> usize {
+        self.fixed_shares().iter().fold(0, |sum, (_, share)| sum.saturating_add(*share))
+    }
+
+    /// Returns the sum of the limits that options set. The shared total holds all of them at once.
+    const fn configurable(&self) -> usize {
+        self.requests.saturating_mul(2).saturating_add(self.sql)
+    }
+
+    fn headroom_min(&self) -> usize {
+        (self.total / 8).min(HEADROOM_AMPLE)
     }
 
     fn headroom(&self) -> usize {
-        self.total.saturating_sub(self.assigned())
+        self.total.saturating_sub(self.fixed()) - self.shared()
+    }
+}
+
+/// Exports the limit and the usage of the shared total and of each of its children.
+pub(crate) fn publish_memory_usage(total: &MemoryTotal) {
+    let shared = ChildUsage { name: "shared", limit: total.limit(), used: total.used() };
+    for ChildUsage { name, limit, used } in total.children().into_iter().chain([shared]) {
+        metrics::gauge!("flotilla_memory_limit_bytes", "component" => name).set(limit as f64);
+        metrics::gauge!("flotilla_memory_reserved_bytes", "component" => name).set(used as f64);
     }
 }
 
@@ -321,11 +398,36 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 4, 16, 4, 32, 68]);
-        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 8, 32, 8, 64, 136]);
-        assert_eq!(mebibytes(65_536), [8192, 1024, 256, 160, 64, 256, 256, 64, 4096, 64, 128, 50_976]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 4, 2, 8, 4, 32, 74, 32]);
+        assert_eq!(mebibytes(1024), [128, 128, 64, 64, 16, 16, 8, 32, 16, 128, 265, 159]);
+        assert_eq!(mebibytes(65_536), [8192, 1024, 256, 160, 64, 64, 32, 64, 64, 128, 34_680, 20_808]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
-        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 34 * MIB);
+        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).shared(), 47 * MIB);
+        for total in (GATEWAY_BUDGET_MIN..100_000 * MIB).step_by(7 * MIB + 1) {
+            for budget in [MemoryBudget::for_gateway(total), MemoryBudget::for_node(total.max(NODE_BUDGET_MIN))] {
+                assert_eq!(budget.components().map(|(_, share)| share).sum::<usize>(), budget.total);
+                assert!(budget.headroom() >= budget.total / 8 && budget.shared() >= budget.configurable(), "{budget}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_documented_sizes_hold_the_largest_rows() {
+        for budget in [MemoryBudget::for_node(512 * MIB), MemoryBudget::for_gateway(256 * MIB)] {
+            assert!(budget.shared() / 6 * 5 >= SHARED_AMPLE, "{budget}");
+        }
+    }
+
+    #[test]
+    fn the_largest_cache_that_0_1_accepts_is_still_valid() {
+        for total in (256..20_000).step_by(64) {
+            let it = MemoryBudget::for_node(total * MIB);
+            let store = it.memtables + it.entry_cache + it.mailbox + it.read_results + 2 * it.peer_queue;
+            let clients = 2 * it.requests + it.write_buffers + it.sql + it.watches;
+            let cache = total - (store + clients) / MIB - (total / 4).min(512);
+            let budget = budget(total, [None, Some(cache as u64), None]).unwrap();
+            assert!(budget.shared() >= clients, "{budget}");
+        }
     }
 
     #[test]

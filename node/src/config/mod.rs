@@ -37,6 +37,7 @@ use thiserror::Error;
 pub use self::etcd::{EtcdArgs, EtcdPortConfig, KeyspaceAddress};
 pub use self::gateway::{GatewayArgs, GatewayConfig};
 pub use self::listener::ListenerArgs;
+pub(crate) use self::memory::publish_memory_usage;
 pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
 pub use self::process::ProcessArgs;
 use self::process::thread_count;

@@ -72,8 +72,8 @@ impl RequestArgs {
             bytes_max: bytes(self.txn_bytes_max),
             buffer_bytes_max: bytes(self.txn_buffer_max),
             buffer_memory_max: memory.write_buffers,
-            // This comes out of the headroom.
-            lock_memory_max: memory.total / 8,
+            lock_memory_max: memory.lock_keys,
+            read_memory_max: memory.read_spans,
             age_max: self.txn_age_max,
             resolved_per_second: self.txn_resolve_rate,
             ..TxnConfig::default()

@@ -184,8 +184,10 @@ impl EtcdPorts {
         memory: &MemoryBudget,
         tasks: &mut JoinSet<()>,
     ) -> Etcd {
-        let (peers, config) =
-            (PeerClient::new(Arc::clone(peers), store), EtcdConfig::for_memory(memory.etcd_keyspace()));
+        let (peers, config) = (
+            PeerClient::new(Arc::clone(peers), store),
+            EtcdConfig::for_memory(memory.etcd_keyspace(), memory.etcd_keyspaces()),
+        );
         let etcd = Etcd::new(router.clone(), Arc::new(peers), self.budget.clone(), config);
         for port in &self.ports {
             let name = store.map_or_else(|| "gateway".to_owned(), |store| NodeId::from(store).to_string());

@@ -71,7 +71,7 @@ pub async fn run(args: MicrobenchArgs) -> Result<(), MicrobenchError> {
         Part::Grpc { listen } => {
             let budget = FileBudget::for_gateway(open_file_limit()).map_err(io::Error::other)?;
             let sockets = Sockets::open(None, ConnectionLimits::default(), budget).await.map_err(io::Error::other)?;
-            let buffers = rpc::AdmissionConfig::default().buffers();
+            let buffers = rpc::AdmissionConfig::default().buffers(&flotilla_types::budget::MemoryTotal::default());
             rpc::serve(grpc::handle, sockets.bind(Port::Client, &listen).await?, buffers, pending()).await;
             Ok(())
         }

@@ -52,6 +52,7 @@ use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_system::registry::Registry;
+use flotilla_types::budget::MemoryTotal;
 use flotilla_types::{
     ClusterId, ClusterVersion, Contact, GatewayId, Generation, Locality, PeerStatus, RangeDescriptor, RangeError,
     RangeId, RangeReply, RangeRequest, StoreId, Timestamp, VersionRange, rounded,
@@ -260,6 +261,11 @@ impl Peers {
     /// Returns the budgets for range requests and their results, which the node's store shares.
     pub(crate) fn range_memory(&self) -> &RangeMemory {
         self.range_memory.get_or_init(RangeMemory::default)
+    }
+
+    /// Returns the parent of the process's memory budgets.
+    pub(crate) fn memory(&self) -> &MemoryTotal {
+        self.range_memory().total()
     }
 
     fn queue_bytes_max(&self) -> usize {

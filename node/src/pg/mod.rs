@@ -44,6 +44,7 @@ use self::cancel::CancelLimiter;
 pub(crate) use self::spill::SpillFile;
 use crate::clock::NodeClock;
 use crate::cluster::Cluster;
+use crate::config::MemoryBudget;
 use crate::listener::Listener;
 use crate::peer::{Peers, SqlInstance};
 use crate::rpc::{Buffers, NodeContext};
@@ -63,8 +64,8 @@ const CUT_OFF: &str = "it is cut off from the majority of the nodes";
 
 /// The settings of a [`Server`].
 pub(crate) struct SqlConfig {
-    /// The memory of all statements, in bytes.
-    pub(crate) memory_bytes: usize,
+    /// Has the limits on the memory of all statements.
+    pub(crate) memory: MemoryBudget,
     /// The file for what does not fit in that memory.
     pub(crate) spill: Arc<SpillFile>,
     /// How long open transactions may continue once the sessions have been signalled to close.
@@ -139,10 +140,17 @@ impl Server {
             locality: peers.locality().expect("the peer layer is attached").clone(),
             spill: Arc::clone(&self.config.spill) as _,
         };
-        let (memory_bytes, seed) = (self.config.memory_bytes, rand::random());
-        let spill_bytes = self.config.spill.quota_bytes();
-        let engine =
-            Engine::new(services, EngineConfig { memory_bytes, spill_bytes, seed, release_thread, thread_bytes });
+        let memory = &self.config.memory;
+        let config = EngineConfig {
+            memory_bytes: memory.sql,
+            temporary_bytes: memory.sql_temporaries(),
+            large_row_bytes: memory.sql_large_rows(),
+            spill_bytes: self.config.spill.quota_bytes(),
+            seed: rand::random(),
+            release_thread,
+            thread_bytes,
+        };
+        let engine = Engine::new(services, config);
         if let Some(plan) = plan {
             engine.set_applied_plan(plan);
         }

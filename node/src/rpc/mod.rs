@@ -53,6 +53,7 @@ use flotilla_proto::v1::sessions_server::SessionsServer;
 use flotilla_proto::v1::system_server::SystemServer;
 use flotilla_proto::v1::topics_server::TopicsServer;
 use flotilla_proto::v1::watches_server::WatchesServer;
+use flotilla_types::budget::MemoryTotal;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -138,6 +139,7 @@ pub(crate) struct SharedServices {
 pub async fn services(
     context: Arc<dyn NodeContext>,
     config: AdmissionConfig,
+    memory: &MemoryTotal,
     render_metrics: RenderMetrics,
     stop: CancellationToken,
 ) -> Result<Services, ServeError> {
@@ -145,7 +147,7 @@ pub async fn services(
     let health = HealthServer::new(HealthService { context: Arc::clone(&context), stop: stop.clone() });
     let catalog = Arc::clone(context.catalog());
     let authenticator = Authenticator::new(&catalog);
-    let admission = Admission::new(context, config, stop);
+    let admission = Admission::new(context, config, memory, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
     let auth = Arc::new(AuthService::new(admission.clone()));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use flotilla_kv::KvError;
 use flotilla_proto::reason::{DOMAIN, NODE_WIDE, Reason};
 use flotilla_system::SystemError;
+use flotilla_types::budget::Exhausted;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -142,6 +143,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::KeyExists { .. } => Reason::KeyExists,
         KvError::ResultTooLarge { .. } => Reason::TooLarge,
         KvError::TxnFailed => Reason::TxnFailed,
+        KvError::OutOfMemory { cause: Exhausted::Parent } => Reason::Overloaded,
         KvError::TxnTooLarge { .. } | KvError::OutOfMemory { .. } => Reason::TxnTooLarge,
         KvError::TxnTooOld { .. } => Reason::TxnTooOld,
         KvError::CommitUnknown { .. } => Reason::Ambiguous,
@@ -162,7 +164,10 @@ pub(super) const fn reason(error: &KvError) -> Reason {
 const fn retry_after(error: &KvError) -> Option<Duration> {
     match error {
         KvError::Overloaded { retry_after, .. } => Some(*retry_after),
-        KvError::Unavailable { .. } | KvError::NotReady { .. } | KvError::Clock(_) => Some(UNAVAILABLE_RETRY),
+        KvError::Unavailable { .. }
+        | KvError::NotReady { .. }
+        | KvError::Clock(_)
+        | KvError::OutOfMemory { cause: Exhausted::Parent } => Some(UNAVAILABLE_RETRY),
         _ => None,
     }
 }

@@ -93,9 +93,9 @@ impl Gateway {
         start_traces(config.traces.clone(), &contact, &context, &peers).await?;
         let spill = SpillFile::start(&config.spill, None).map_err(NodeError::SqlThreads)?;
         let sql_config =
-            SqlConfig { memory_bytes: config.memory.sql, spill, drain_timeout: config.sql_drain_timeout, store: None };
+            SqlConfig { memory: config.memory, spill, drain_timeout: config.sql_drain_timeout, store: None };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
-        let (servers, _) = listeners.serve(Arc::clone(&context), &config, &sql_server, metrics).await?;
+        let (servers, _) = listeners.serve(Arc::clone(&context), &config, peers.memory(), &sql_server, metrics).await?;
         peers.start_heartbeat_thread().await.map_err(thread_error)?;
         let (stop_lifecycle, failed, drain_wait) =
             (CancellationToken::new(), CancellationToken::new(), config.drain_wait);

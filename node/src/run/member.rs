@@ -150,7 +150,8 @@ fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
         engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
         group: GroupConfig {
             store_cache_bytes_max: memory.entry_cache,
-            store_lock_bytes_max: (memory.total / 64).min(64 << 20),
+            store_lock_bytes_max: memory.unreplicated_locks,
+            store_feed_bytes_max: memory.feeds,
             ..GroupConfig::default()
         },
         raftstore_threads: config.raftstore_threads,

@@ -31,6 +31,7 @@ use std::time::Duration;
 use flotilla_etcd::KeyspaceName;
 use flotilla_range::raft::GroupConfig;
 use flotilla_system::settings::Assignment;
+use flotilla_types::budget::MemoryTotal;
 use flotilla_types::{ClusterId, Contact, NodeId, RangeId};
 use futures::future::{BoxFuture, OptionFuture};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -253,9 +254,10 @@ impl Node {
         let spill = spill.map_err(NodeError::SqlThreads)?;
         let store = Some((config.store.clone(), config.gateway.memory.block_cache));
         let drain_timeout = config.gateway.sql_drain_timeout;
-        let sql_config = SqlConfig { memory_bytes: config.gateway.memory.sql, spill, drain_timeout, store };
+        let sql_config = SqlConfig { memory: config.gateway.memory, spill, drain_timeout, store };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
-        let (servers, forwarded) = listeners.serve(Arc::clone(&context), &config.gateway, &sql_server, metrics).await?;
+        let (servers, forwarded) =
+            listeners.serve(Arc::clone(&context), &config.gateway, peers.memory(), &sql_server, metrics).await?;
         let peer_listener = peers.start_heartbeat_thread().await.and_then(|runtime| peer_listener.move_to(runtime));
         peer::serve(&peers, peer_listener.map_err(thread_error)?, forwarded, servers.stop.clone());
         let lifecycle = Lifecycle {
@@ -545,7 +547,7 @@ impl Lifecycle {
         let plan = OptionFuture::from(member.cluster.recovery().map(|recovery| recovery.last_applied_plan())).await;
         let engine = self.sql_server.start_engine(&member.cluster, &self.peers, plan.flatten());
         let job_runtime = self.job_thread.handle().clone();
-        let memory = self.config.gateway.memory.total;
+        let memory = self.config.gateway.memory.backups;
         let (system, placement) = (member.cluster.system(), member.cluster.placement());
         let backups = NodeBackups::new(cluster, system, placement, &engine, &self.peers, memory, job_runtime);
         member.run_jobs(&engine, &backups.service, &self.job_thread);
@@ -623,7 +625,7 @@ async fn run_blocking<T: Send + 'static>(
     outcome.await.map_err(|_| NodeError::Thread(format!("'{name}' panicked")))
 }
 
-/// Creates the peer layer. The receiver yields the reason if a peer fences this process.
+/// Creates the peer layer and the total of memory. The receiver yields the reason if a peer fences this process.
 fn new_peers(
     directory: &Arc<Directory>,
     clock: &Arc<NodeClock>,
@@ -637,8 +639,8 @@ fn new_peers(
     };
     let peers = Peers::new(Arc::clone(directory), Arc::clone(clock), sockets.dialer(), message_bytes_max, on_fenced);
     peers.set_queue_bytes(memory.peer_queue);
-    // Most of this memory is counted again as a gRPC message or by SQL, so those two shares determine its limit.
-    peers.set_range_memory(RangeMemory::new(memory.requests.saturating_add(memory.sql)));
+    let total = MemoryTotal::new(memory.shared());
+    peers.set_range_memory(RangeMemory::new(total, memory.range_messages(), memory.commits));
     (peers, fenced)
 }
 

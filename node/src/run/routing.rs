@@ -19,7 +19,8 @@ pub(super) fn start_router(
     watch: WatchConfig,
 ) -> (Router, Arc<BackgroundTasks>) {
     // The seed keeps the request ids and transaction ids of this process apart from those of all others.
-    let config = RouterConfig { seed: rand::random(), txn, watch, ..RouterConfig::default() };
+    let config =
+        RouterConfig { seed: rand::random(), txn, watch, memory: peers.memory().clone(), ..RouterConfig::default() };
     let (transport, background) = (Arc::new(PeerNetwork(Arc::clone(peers))), Arc::new(BackgroundTasks::default()));
     let router = Router::new(transport, Arc::clone(clock) as _, Arc::clone(&background) as _, config);
     if let Some(traces) = peers.traces() {

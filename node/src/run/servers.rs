@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use flotilla_types::budget::MemoryTotal;
 use futures::future::OptionFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
@@ -15,7 +16,7 @@ use tonic::service::Routes;
 use super::NodeError;
 use super::context::NodeState;
 use crate::auth::{AllowedHosts, Authenticator};
-use crate::config::GatewayConfig;
+use crate::config::{GatewayConfig, publish_memory_usage};
 use crate::console::Console;
 use crate::etcd::{self, EtcdListener, EtcdPort, EtcdPorts};
 use crate::listener::{FileBudget, Listener, Port, Sockets};
@@ -94,6 +95,7 @@ impl Listeners {
         self,
         state: Arc<NodeState>,
         config: &GatewayConfig,
+        memory: &MemoryTotal,
         sql_server: &Arc<pg::Server>,
         metrics: Option<PrometheusHandle>,
     ) -> Result<(Servers, Routes), NodeError> {
@@ -103,7 +105,7 @@ impl Listeners {
         let metrics_source = endpoints.clone();
         let render_metrics = Box::new(move || metrics_source.render_metrics());
         let rpc::Services { clients, buffers, forwarded, shared } =
-            rpc::services(Arc::clone(&context), config.admission, render_metrics, stop.clone()).await?;
+            rpc::services(Arc::clone(&context), config.admission, memory, render_metrics, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
         let grpc = rpc::serve(dispatch, self.client, buffers.clone(), stop.clone().cancelled_owned());
         let mut tasks = vec![tokio::spawn(grpc), tokio::spawn(probe_majority(Arc::clone(&state), stop.clone()))];
@@ -180,6 +182,7 @@ fn endpoints(
     let update_gauges: http::UpdateGauges = Arc::new(move || {
         if let Some(router) = context.router() {
             router.update_gauges();
+            publish_memory_usage(router.memory());
         }
         sql_server.update_gauges();
     });

@@ -49,6 +49,8 @@ pub struct GroupConfig {
     pub store_lock_bytes_max: usize,
     /// The bytes that those locks occupy. Clones of this configuration share the counter.
     pub store_lock_bytes: Arc<AtomicUsize>,
+    /// Maximum bytes of the changes that a store queues for the watches of all gateways.
+    pub store_feed_bytes_max: usize,
     /// The number of adjacent deleted keys from which a leader remembers their span. A scan jumps over it with a new
     /// iterator, which costs about as much as stepping over the default number of keys.
     pub deleted_keys_min: u64,
@@ -80,6 +82,7 @@ impl Default for GroupConfig {
             seed: 0,
             safety: SafetySwitches::default(),
             store_lock_bytes_max: 64 << 20,
+            store_feed_bytes_max: 64 << 20,
             store_lock_bytes: Arc::default(),
             deleted_keys_min: 16,
             intent_spans_max: 32,

@@ -91,7 +91,8 @@ impl RaftStore {
     fn create_shards(config: &RaftStoreConfig, log: &Arc<dyn LogRead>, mono: Duration) -> Vec<Self> {
         let RaftStoreConfig { store, boot, shards, ref group, gc } = *config;
         let registry = Arc::new(Registry::new(shards, boot));
-        let (peers, outboxes) = (Peers::new(store), Arc::new(SharedOutboxes::new(registry.count())));
+        let peers = Peers::new(store);
+        let outboxes = Arc::new(SharedOutboxes::new(registry.count(), group.store_feed_bytes_max));
         let (requests, disk_quotas) = (Arc::new(RequestCount::default()), DiskQuotas::default());
         let (transfers, measurements) = (SharedCount::default(), SharedCount::default());
         let gc_limiter = Arc::default();

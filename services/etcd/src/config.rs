@@ -12,6 +12,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// The thresholds of one process. Sizes apply to each keyspace. The simulator lowers them to reach the rare paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EtcdConfig {
+    /// The memory for the log entries and cached rows of all keyspaces together, in bytes.
+    pub all_keyspaces_bytes: usize,
     /// The memory for checkpointed log entries, in bytes. A watcher that is further behind reads them from storage.
     pub log_bytes: usize,
     /// The memory for cached rows, in bytes.
@@ -35,11 +37,12 @@ pub struct EtcdConfig {
 }
 
 impl EtcdConfig {
-    /// Returns the thresholds for a keyspace that may use about `bytes` of memory.
+    /// Returns the thresholds for a keyspace that may use about `bytes` of memory, of `all_keyspaces_bytes`.
     #[must_use]
-    pub const fn for_memory(bytes: usize) -> Self {
+    pub const fn for_memory(bytes: usize, all_keyspaces_bytes: usize) -> Self {
         let quarter = bytes / 4;
         Self {
+            all_keyspaces_bytes,
             log_bytes: quarter,
             cache_bytes: 2 * quarter,
             backlog_bytes: quarter,
@@ -56,6 +59,6 @@ impl EtcdConfig {
 
 impl Default for EtcdConfig {
     fn default() -> Self {
-        Self::for_memory(128 << 20)
+        Self::for_memory(128 << 20, 1 << 30)
     }
 }

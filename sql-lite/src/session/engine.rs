@@ -46,6 +46,10 @@ const CUT_OFF_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct EngineConfig {
     /// The memory that the sessions, the schema jobs and the caches of the node may hold, in bytes.
     pub memory_bytes: usize,
+    /// The further memory for what statements allocate without a reservation between two yields, in bytes.
+    pub temporary_bytes: usize,
+    /// The further memory for the copies of rows of 1 MiB or more, in bytes.
+    pub large_row_bytes: usize,
     /// The space that the sessions and jobs may use on [`EngineServices::spill`], in bytes.
     pub spill_bytes: usize,
     /// Seeds `random()`, `gen_random_uuid()` and hash tables. It must be unpredictable outside tests.
@@ -158,7 +162,12 @@ impl Engine {
         let mut hash_rng = ChaCha12Rng::from_seed(config.seed);
         hash_rng.set_stream(1);
         let spill = SpillSpace::new(spill, config.spill_bytes, rand::Rng::random(&mut hash_rng));
-        let memory = NodeMemory::new(config.memory_bytes, spill);
+        let memory = NodeMemory::with_budgets(
+            router.memory().child("sql", config.memory_bytes),
+            router.memory().child("sql_temporaries", config.temporary_bytes),
+            router.memory().child("sql_large_rows", config.large_row_bytes),
+            spill,
+        );
         router.set_change_sorter(Box::new(BacklogSorter(memory.clone())));
         let limited = Arc::clone(&roles);
         let admit_own_change = Arc::new(move |user: &str| limited.admit_own_change(user));

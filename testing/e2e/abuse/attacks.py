@@ -19,6 +19,7 @@ import repetition_attacks
 import stack_attacks
 import shared_state_attacks
 import starvation_attacks
+import total_attacks
 from abuse_cluster import APPLICATION, ATTACKER, MEMORY_BYTES, MIB, AbuseCluster, WellBehavedClient
 from cluster import in_background, memory_status, run_script
 
@@ -27,6 +28,7 @@ MODULES = (
     memory_attacks,
     expansion_attacks,
     repetition_attacks,
+    total_attacks,
     stack_attacks,
     starvation_attacks,
     etcd_privilege_attacks,

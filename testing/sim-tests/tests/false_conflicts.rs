@@ -52,8 +52,8 @@ fn many_reads() -> GetManyRequest {
 #[test]
 fn many_reads_conflict_only_with_writes_to_the_indexes_that_were_read() {
     // With the lower limit, the user's share covers only about a hundred spans.
-    for lock_memory_max in [512 << 20, 128 << 10] {
-        let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig { lock_memory_max, ..TxnConfig::default() });
+    for read_memory_max in [128 << 20, 32 << 10] {
+        let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig { read_memory_max, ..TxnConfig::default() });
         run(&mut cluster, |router, deadline| async move {
             let mut txn = router.charged_to(&Consumer::user("alice", false)).begin(TxnOptions::default())?;
             txn.get_many(many_reads(), Wait::Block, deadline).await?;

@@ -72,8 +72,15 @@ pub(crate) fn new_engine(
     let services = EngineServices { router, roles, jobs, events, range_ids, stores, locality, spill };
     let seed = ChaCha8Rng::seed_from_u64(seed).random();
     let thread_bytes = || THREAD_BYTES.get()();
-    let (memory_bytes, spill_bytes) = (MEMORY_BYTES, SPILL_BYTES);
-    let config = EngineConfig { memory_bytes, spill_bytes, seed, release_thread: |_, _| {}, thread_bytes };
+    let config = EngineConfig {
+        memory_bytes: MEMORY_BYTES,
+        temporary_bytes: MEMORY_BYTES,
+        large_row_bytes: 2 * MEMORY_BYTES,
+        spill_bytes: SPILL_BYTES,
+        seed,
+        release_thread: |_, _| {},
+        thread_bytes,
+    };
     let engine = Engine::new(services, config);
     engine.register_jobs(runner);
     engine

@@ -8,6 +8,10 @@ use flotilla_types::{Command, LockedBy, RangeDescriptor, RangeError, RangeId, St
 use super::{Attempts, Choice, Failed, Limit, NOT_READY_PAUSE, Next, Sent};
 use crate::{KvError, Router, SendError};
 
+/// Maximum number of retries for work that a process has no memory for. Large transactions otherwise retry until
+/// their deadlines, although they may hold the memory that they all wait for.
+const MEMORY_RETRIES_MAX: u32 = 30;
+
 impl Router {
     /// Records that the chosen replica has served `command`.
     pub(super) fn record_success(&self, choice: Choice, range: RangeId, command: &Command) {
@@ -157,9 +161,12 @@ impl Router {
                 if learned { Next::Route } else { Next::Replica }
             }
             RangeError::Overloaded { queue, retry_after } => {
+                if queue == RangeError::MEMORY_QUEUE {
+                    attempts.overload_retries = attempts.overload_retries.min(MEMORY_RETRIES_MAX);
+                }
+                let is_storage = queue == RangeError::ENGINE_QUEUE || queue == RangeError::SPLIT_QUEUE;
                 // A load has its own retry loop, in which an overload postpones the deadline.
-                let waits = self.waits_for_storage
-                    && (queue == RangeError::ENGINE_QUEUE || queue == RangeError::SPLIT_QUEUE)
+                let waits = ((self.waits_for_storage && is_storage) || queue == RangeError::COMMIT_QUEUE)
                     && !matches!(command, Command::Bulk(_));
                 attempts.pause_for(KvError::Overloaded { queue, retry_after }, retry_after, !waits)
             }

@@ -232,6 +232,11 @@ impl HeldLocks {
         self.memory = memory;
     }
 
+    /// Lets further locks exceed the user's share of memory.
+    pub(crate) const fn exempt_from_share(&mut self) {
+        self.memory.exempt();
+    }
+
     /// Sets the memory that is charged to the transaction's user to that of its locks and `more` bytes.
     fn reserve_memory(&mut self, more: usize) -> Result<(), Exhausted> {
         self.memory.try_set(self.heartbeat.locks().memory_bytes() + more)

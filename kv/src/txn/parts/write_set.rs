@@ -429,7 +429,8 @@ mod tests {
     fn compare_with_model(steps: Vec<(u8, u8, u8)>) {
         // With this limit, rollbacks without a write are forgotten as early as possible.
         let config = TxnConfig { exact_locks_bytes_max: 0, ..TxnConfig::default() };
-        let set = WriteSet::new(TxnMemory::new(&config).node_buffer(), &TxnOptions::default(), &config);
+        let memory = TxnMemory::new(&config, &flotilla_types::budget::MemoryTotal::default());
+        let set = WriteSet::new(memory.node_buffer(), &TxnOptions::default(), &config);
         let (mut writer, mut model, mut saved) = (Writer { set, intents: Vec::new() }, BTreeMap::new(), Vec::new());
         for (kind, key, value) in steps {
             let writes = vec![(Key::new(vec![key]), (value > 30).then(|| Bytes::from(vec![value])))];

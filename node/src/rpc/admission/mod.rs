@@ -21,7 +21,7 @@ use flotilla_kv::{Router, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
 use flotilla_system::versions::Versions;
-use flotilla_types::budget::{Budget, Consumer, Reservation};
+use flotilla_types::budget::{Budget, Consumer, MemoryTotal, Reservation};
 use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, TraceParent, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio_util::sync::CancellationToken;
@@ -67,18 +67,21 @@ pub struct AdmissionConfig {
 impl AdmissionConfig {
     /// Creates the pools for requests and responses. One user's share of each holds the largest message.
     #[must_use]
-    pub fn buffers(&self) -> Buffers {
+    pub fn buffers(&self, total: &MemoryTotal) -> Buffers {
         let (request_bytes, message_bytes) = (self.limits.request_bytes, self.limits.message_bytes());
         // An eighth covers the framing of a request and its decoded form.
         let pool = |largest: usize| self.in_flight_bytes_max.max(Budget::limit_for(largest + largest / 8));
-        Buffers::new(BufferLimits {
-            network_bytes: pool(message_bytes),
-            request_bytes: pool(request_bytes),
-            // An RPC is also open while its request arrives and while its response is sent.
-            rpcs: self.in_flight_max.saturating_mul(2).saturating_add(self.watchers_max as usize + EXTRA_RPCS),
-            message_bytes,
-            stall_timeout: self.stall_timeout,
-        })
+        Buffers::new(
+            total,
+            BufferLimits {
+                network_bytes: pool(message_bytes),
+                request_bytes: pool(request_bytes),
+                // An RPC is also open while its request arrives and while its response is sent.
+                rpcs: self.in_flight_max.saturating_mul(2).saturating_add(self.watchers_max as usize + EXTRA_RPCS),
+                message_bytes,
+                stall_timeout: self.stall_timeout,
+            },
+        )
     }
 
     /// Returns the KV router's limits for watches that may buffer `memory_max` bytes. The router allows more watches
@@ -142,11 +145,16 @@ enum Slot {
 }
 
 impl Admission {
-    pub(crate) fn new(context: Arc<dyn NodeContext>, config: AdmissionConfig, stop: CancellationToken) -> Self {
+    pub(crate) fn new(
+        context: Arc<dyn NodeContext>,
+        config: AdmissionConfig,
+        memory: &MemoryTotal,
+        stop: CancellationToken,
+    ) -> Self {
         Self {
             context,
             config,
-            buffers: config.buffers(),
+            buffers: config.buffers(memory),
             limiter: ConcurrencyLimiter::start(config.in_flight_max, config.adaptive_limit),
             waiting: Budget::new(config.watchers_max as usize),
             metrics: Arc::new(Metrics::new()),

@@ -132,7 +132,7 @@ mod tests {
     fn open_rpcs_of_one_user_or_of_strangers_leave_some_for_others() {
         // This allows 1,600 open RPCs.
         let config = AdmissionConfig { in_flight_max: 256, watchers_max: 64, ..AdmissionConfig::default() };
-        let connection = config.buffers().add_connection();
+        let connection = config.buffers(&budget::MemoryTotal::default()).add_connection();
         let stranger = Consumer::Unauthenticated([10, 0, 0, 1].into());
         let fill = |consumer: Consumer| std::iter::from_fn(|| connection.begin_rpc(&consumer).ok()).collect::<Vec<_>>();
         let open = [stranger, Consumer::user("alice", false), Consumer::user("bob", false)].map(fill);

@@ -40,7 +40,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_proto::reason::Reason;
-use flotilla_types::budget::{Budget, Consumer, Share};
+use flotilla_types::budget::{Budget, Consumer, MemoryTotal, Share};
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use slab::Slab;
@@ -107,10 +107,10 @@ struct Pool {
 }
 
 impl Buffers {
-    pub(super) fn new(limits: BufferLimits) -> Self {
+    pub(super) fn new(total: &MemoryTotal, limits: BufferLimits) -> Self {
         Self(Arc::new(Pool {
-            network: Budget::new(limits.network_bytes),
-            requests: Budget::new(limits.request_bytes),
+            network: total.child("network_buffers", limits.network_bytes),
+            requests: total.child("requests", limits.request_bytes),
             rpcs: Budget::new(limits.rpcs),
             limits,
             queues: Mutex::default(),

@@ -455,7 +455,8 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn buffers() -> Buffers {
-        AdmissionConfig { in_flight_bytes_max: 32 * MIB, ..AdmissionConfig::default() }.buffers()
+        AdmissionConfig { in_flight_bytes_max: 32 * MIB, ..AdmissionConfig::default() }
+            .buffers(&flotilla_types::budget::MemoryTotal::default())
     }
 
     fn receiver(buffers: &Buffers, method: &str, user: &str) -> Receiver<()> {

@@ -19,6 +19,8 @@ const SMALL_CHUNK_BYTES: u64 = 32 << 10;
 const ROW_BYTES_ESTIMATE: u64 = 4 << 10;
 /// A shortage shortens the stall timeout of the users who hold at least the size of the pool divided by this.
 const LARGE_SHARE_DIVISOR: usize = 16;
+/// How often the head of a queue tries again. Other budgets release memory of the total without a notification.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The usage below which a kind of reservation is granted, in quarters of the user's share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,7 +203,7 @@ impl Reservation {
             if self.grow_below(bytes, Level::RepeatableResults) {
                 return;
             }
-            released.await;
+            let _ = tokio::time::timeout(RECHECK_INTERVAL, released).await;
         }
     }
 
@@ -250,15 +252,26 @@ impl Drop for Waiting<'_> {
 mod tests {
     use std::future::ready;
 
-    use flotilla_types::budget::Consumer;
+    use flotilla_types::budget::{Consumer, MemoryTotal};
     use futures::poll;
 
     use super::*;
     use crate::rpc::AdmissionConfig;
 
     #[tokio::test]
+    async fn a_waiting_read_gets_the_memory_that_another_budget_releases() {
+        let (total, alice) = (MemoryTotal::new(64 << 20), Consumer::user("alice", false));
+        let mut memory = AdmissionConfig::default().buffers(&total).client(&alice).reservation();
+        let other = total.child("other", 64 << 20).share(&alice).try_reserve(48 << 20).unwrap();
+        let mut waiting = pin!(memory.wait_for(8 << 20));
+        assert!(poll!(&mut waiting).is_pending());
+        drop(other);
+        tokio::time::timeout(Duration::from_secs(60), waiting).await.unwrap();
+    }
+
+    #[tokio::test]
     async fn reads_that_wait_for_their_share_do_not_delay_other_users() {
-        let buffers = AdmissionConfig::default().buffers();
+        let buffers = AdmissionConfig::default().buffers(&MemoryTotal::default());
         let [alice, bob] = ["alice", "bob"].map(|user| buffers.client(&Consumer::user(user, false)));
         let read = async |client: &ClientMemory| {
             let mut memory = client.reservation();

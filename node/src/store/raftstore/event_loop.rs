@@ -298,7 +298,8 @@ impl RaftStoreLoop {
     /// Returns the event for a request, or rejects the request if its user has no memory for it.
     fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Option<Event> {
         let QueuedRequest { mut request, gateway, responder, span, queued_at } = queued;
-        let memory = match self.memory.reserve_request(&request) {
+        let mut owner = ResultOwner::of(&request);
+        let memory = match self.memory.reserve_request(&mut request, &mut owner) {
             Ok(memory) => memory,
             Err(error) => {
                 responder.reject(error);
@@ -309,7 +310,6 @@ impl RaftStoreLoop {
         request.timeout = request.timeout.saturating_sub(waited);
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let is_write = matches!(request.command, Command::Write { .. });
-        let owner = ResultOwner::of(&request);
         let phases = span.map(|span| Box::new(PhaseSpans::new(span)));
         let caller = self.callers.insert(self.shard, Caller { responder, owner, phases, _memory: memory });
         if is_write && state.sample.is_none() {
@@ -476,6 +476,7 @@ impl RaftStoreLoop {
                 if let Some(phases) = phases {
                     phases.finish(result.as_ref().err().map(error_class));
                 }
+                let result = result.map_err(|error| owner.translate(error));
                 self.responses.push(responder, result.and_then(|reply| self.memory.charge_result(owner, reply)));
             }
         }

@@ -18,9 +18,8 @@ use super::SubscriptionKey;
 use crate::event::{CallerId, Effect, ShardId};
 use crate::raft::Ctx;
 
-/// Maximum memory of the queued messages of one feed, and of all feeds of a store.
+/// Maximum memory of the queued messages of one feed. A feed also gets at most half of the store's limit.
 const FEED_BYTES_MAX: usize = 16 << 20;
-const STORE_BYTES_MAX: usize = 64 << 20;
 /// A feed may queue this much even at the store's limit, so that stalled gateways do not affect the others.
 const FEED_BYTES_RESERVED: usize = 256 << 10;
 /// A response ends with the message that brings it to this size.
@@ -152,12 +151,14 @@ pub(crate) struct SharedOutboxes {
     /// Whether there may be feeds or tasks. A store without watches takes no lock.
     is_in_use: AtomicBool,
     shards: u8,
+    /// Maximum memory of the queued messages of all feeds.
+    bytes_max: usize,
 }
 
 impl SharedOutboxes {
-    pub(crate) fn new(shards: usize) -> Self {
+    pub(crate) fn new(shards: usize, bytes_max: usize) -> Self {
         let state = State { inboxes: (0..shards).map(|_| Inbox::default()).collect(), ..State::default() };
-        Self { state: Mutex::new(state), is_in_use: AtomicBool::new(false), shards: shards as u8 }
+        Self { state: Mutex::new(state), is_in_use: AtomicBool::new(false), shards: shards as u8, bytes_max }
     }
 }
 
@@ -312,7 +313,8 @@ impl Outboxes {
     /// Returns whether the feed may queue another change.
     pub(super) fn has_capacity(&self, feed: RequestId) -> bool {
         let state = self.shared.state.lock();
-        let limit = if state.bytes < STORE_BYTES_MAX { FEED_BYTES_MAX } else { FEED_BYTES_RESERVED };
+        let store_max = self.shared.bytes_max;
+        let limit = if state.bytes < store_max { FEED_BYTES_MAX.min(store_max / 2) } else { FEED_BYTES_RESERVED };
         state.feeds.get(&feed).is_some_and(|outbox| outbox.bytes < limit)
     }
 

@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use flotilla_kv::KvError;
 use flotilla_system::SystemError;
-use flotilla_types::budget::{Budget, Consumer, Reservation};
+use flotilla_types::budget::{Budget, Consumer, Exhausted, Reservation};
 use flotilla_types::{Key, KeySpan, Row, Timestamp};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -80,9 +81,14 @@ impl BackupView {
         Self { collection, files, backups, cluster: String::new(), at, memory }
     }
 
-    /// Reserves `bytes` more for as long as the view exists. Fails if the node's restores have too little memory.
+    /// Reserves `bytes` more for as long as the view exists. Fails if the node's restores have too little memory. The
+    /// error is transient if other work holds that memory, so the job releases its own and tries again.
     pub(crate) fn hold(&mut self, bytes: usize) -> Result<()> {
-        self.memory.try_grow(bytes).map_err(|_| {
+        self.memory.try_grow(bytes).map_err(|cause| {
+            if cause == Exhausted::Parent {
+                let (queue, retry_after) = ("the node's memory".into(), std::time::Duration::from_secs(1));
+                return SystemError::Kv(KvError::Overloaded { queue, retry_after });
+            }
             SystemError::Rejected(format!(
                 "the backup's list of files, SQL catalog and session keys need more than the {} of memory that this \
                  node has for them: wait for other restores to end, or raise --memory on the nodes",

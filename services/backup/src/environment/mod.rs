@@ -14,13 +14,12 @@ use flotilla_types::budget::Budget;
 use flotilla_types::{ClusterId, Key, NodeId, SplitExpiry, Timestamp};
 
 use self::throttle::Throttle;
+use self::workers::WORKER_BYTES;
 pub(crate) use self::workers::WorkerPool;
 use crate::{BackupPeers, Result, SqlCatalog, StorageProvider};
 
 /// Time limit for one step of a job. The job runner repeats a job from its checkpoint after a timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// An estimate of a worker's memory: a file in its several encodings, or the files and rows that a restore merges.
-const WORKER_BYTES: usize = 32 << 20;
 
 /// The sizes and intervals of jobs. Operators use the cluster settings `backup.*` instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +93,8 @@ impl Environment {
     ) -> Self {
         let BackupServices { storage, peers, sql, placement } = services;
         let (cluster, range_ids, throttle) = (cluster.to_string(), RangeIds::default(), Throttle::default());
-        let (workers, metadata) = (WorkerPool::new(config.workers), Budget::new(config.metadata_bytes));
+        let workers = WorkerPool::new(config.workers, router.memory());
+        let metadata = router.memory().child("restore_metadata", config.metadata_bytes);
         Self { router, cluster, node, storage, peers, sql, placement, range_ids, config, workers, throttle, metadata }
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::Router;
-use flotilla_types::budget::Budget;
+use flotilla_types::budget::{Budget, Consumer};
 use flotilla_types::stable_hash;
 use futures::future::{BoxFuture, join, join_all};
 use parking_lot::Mutex;
@@ -49,6 +49,8 @@ pub struct Etcd {
     router: Router,
     peers: Arc<dyn EtcdPeers>,
     budget: Budget,
+    /// The memory for log entries and cached rows, of which each keyspace has a share.
+    keyspace_memory: Budget,
     config: EtcdConfig,
     /// The keyspaces that have an endpoint or a sequencer in this process.
     hosts: Arc<Mutex<BTreeMap<KeyspaceName, Weak<Host>>>>,
@@ -58,7 +60,8 @@ impl Etcd {
     /// Creates the service. Results and watchers are charged to their users' shares of `budget`, in bytes.
     #[must_use]
     pub fn new(router: Router, peers: Arc<dyn EtcdPeers>, budget: Budget, config: EtcdConfig) -> Self {
-        Self { router, peers, budget, config, hosts: Arc::default() }
+        let keyspace_memory = router.memory().child("etcd_keyspaces", config.all_keyspaces_bytes);
+        Self { router, peers, budget, keyspace_memory, config, hosts: Arc::default() }
     }
 
     /// Creates an endpoint that clients reach at `client_url`. It creates the keyspace if that does not exist.
@@ -106,7 +109,9 @@ impl Etcd {
     fn host(&self, keyspace: &KeyspaceName) -> Arc<Host> {
         let mut hosts = self.hosts.lock();
         hosts.get(keyspace).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let log = Log::new(self.router.clone(), keyspace.clone(), self.config);
+            // No user has such a name.
+            let share = self.keyspace_memory.share(&Consumer::user(&format!("\0{keyspace}"), false));
+            let log = Log::new(self.router.clone(), keyspace.clone(), self.config, share);
             let host = Arc::new(Host::new(log, self.budget.clone(), self.peers.local_store()));
             hosts.retain(|_, host| host.strong_count() > 0);
             hosts.insert(keyspace.clone(), Arc::downgrade(&host));

@@ -26,7 +26,7 @@ use flotilla_kv::{
     Backoff, ChildKind, Router, ScanRequest, SharedSpan, WatchCursor, WatchRequest, current_span, in_span,
     span_of_batch,
 };
-use flotilla_types::budget::Consumer;
+use flotilla_types::budget::{Consumer, Share};
 use flotilla_types::{KeySpan, Row, SafetyRule, Timestamp};
 use futures::FutureExt;
 use futures::channel::oneshot;
@@ -68,6 +68,8 @@ struct Reader {
 struct Shared {
     stored: StoredLog,
     config: EtcdConfig,
+    /// Covers the entries and the cached rows of the view.
+    share: Share,
     memory: Mutex<Memory>,
     /// The linearizable reads that wait for the next read of the head.
     readers: Batcher<Reader>,
@@ -87,9 +89,9 @@ struct Memory {
 }
 
 impl Log {
-    pub(crate) fn new(router: Router, name: KeyspaceName, config: EtcdConfig) -> Self {
+    pub(crate) fn new(router: Router, name: KeyspaceName, config: EtcdConfig, share: Share) -> Self {
         let (stored, scans) = (StoredLog { router, name }, Scans::new(SCANS_MAX));
-        Self(Arc::new(Shared { stored, config, memory: Mutex::default(), readers: Batcher::new(1), scans }))
+        Self(Arc::new(Shared { stored, config, share, memory: Mutex::default(), readers: Batcher::new(1), scans }))
     }
 
     pub(crate) fn stored(&self) -> &StoredLog {
@@ -269,7 +271,7 @@ impl Log {
         let data =
             CheckpointData::new(self.router().clone(), self.name().clone(), head.head.checkpoint, config.page_bytes);
         let data = data.established_at(head.head.established_at);
-        let Some(restarted) = View::new(data, head, entries, config) else { return false };
+        let Some(restarted) = View::new(data, head, entries, config, &self.0.share) else { return false };
         if let Some(old) = view.replace(restarted)
             && self.router().follows(SafetyRule::EtcdWatchGap)
         {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use flotilla_types::Timestamp;
+use flotilla_types::budget::{Reservation, Share};
 
 use super::{LogPosition, StoredHead, WatcherRegistry};
 use crate::EtcdConfig;
@@ -31,6 +32,7 @@ pub(super) struct View {
     /// Consecutive entries up to the head, with their memory. They include all after the head's checkpoint.
     entries: VecDeque<(Arc<Entry>, usize)>,
     entries_bytes: usize,
+    memory: Reservation,
 }
 
 impl View {
@@ -40,11 +42,18 @@ impl View {
         stored: StoredHead,
         entries: &[Arc<Entry>],
         config: &EtcdConfig,
+        share: &Share,
     ) -> Option<Self> {
-        let (data, revision) = (Arc::new(data.with_cache(config.cache_bytes)), stored.head.checkpoint.revision);
+        let (data, revision) = (Arc::new(data.with_cache(config.cache_bytes, share)), stored.head.checkpoint.revision);
         let snapshot = Snapshot { revision, data, overlay: Overlay::default() };
         let current = Current { head: stored.head, snapshot, read_at: stored.timestamp };
-        let mut view = Self { current, head_timestamp: stored.timestamp, entries: VecDeque::new(), entries_bytes: 0 };
+        let mut view = Self {
+            current,
+            head_timestamp: stored.timestamp,
+            entries: VecDeque::new(),
+            entries_bytes: 0,
+            memory: share.reservation(),
+        };
         view.extend(stored, entries, config, &mut WatcherRegistry::default()).then_some(view)
     }
 
@@ -89,13 +98,18 @@ impl View {
             self.move_to_checkpoint(config);
         }
         let unapplied_bytes = self.current.snapshot.overlay.memory_bytes();
-        while self.entries_bytes > config.log_bytes + unapplied_bytes
+        // Releasing first makes the log shrink if other consumers have reduced its share.
+        self.memory.resize(0);
+        let bytes_max = (config.log_bytes + unapplied_bytes).min(self.memory.share().spare());
+        while self.entries_bytes > bytes_max
             && let Some((entry, bytes)) = self.entries.front()
             && entry.after < head.checkpoint.revision
         {
             self.entries_bytes -= bytes;
             self.entries.pop_front();
         }
+        // The entries after the checkpoint must stay, but not at the expense of users. `backlog_bytes` limits them.
+        self.memory.resize(self.entries_bytes.min(bytes_max));
         true
     }
 
@@ -107,7 +121,7 @@ impl View {
             let applied = entries.take_while(|entry| entry.after < checkpoint.revision);
             old.data.advance(checkpoint, applied.flat_map(|entry| entry.changes()).collect())
         } else {
-            old.data.at(checkpoint).with_cache(config.cache_bytes)
+            old.data.at(checkpoint).with_cache(config.cache_bytes, self.memory.share())
         };
         let overlay = Overlay::of(self.entries_after(checkpoint.revision).flat_map(|entry| &entry.revisions));
         self.current.snapshot = Snapshot { revision: old.revision, data: Arc::new(data), overlay };

@@ -1,6 +1,7 @@
 //! The recently used rows of the newest checkpoint.
 
 use bytes::Bytes;
+use flotilla_types::budget::{Reservation, Share};
 use hashlink::LinkedHashMap;
 
 use crate::records::{Change, Record};
@@ -29,11 +30,12 @@ pub(crate) struct RowCache {
     rows: LinkedHashMap<Bytes, CachedRow>,
     bytes: usize,
     bytes_max: usize,
+    memory: Reservation,
 }
 
 impl RowCache {
-    pub(crate) fn new(revision: i64, bytes_max: usize) -> Self {
-        Self { revision, rows: LinkedHashMap::new(), bytes: 0, bytes_max }
+    pub(crate) fn new(revision: i64, bytes_max: usize, share: &Share) -> Self {
+        Self { revision, rows: LinkedHashMap::new(), bytes: 0, bytes_max, memory: share.reservation() }
     }
 
     /// Looks up `key` in the checkpoint at `revision`. The inner `None` means that the key does not exist.
@@ -69,10 +71,14 @@ impl RowCache {
         if let Some(replaced) = self.rows.insert(Bytes::copy_from_slice(key), row) {
             self.bytes -= replaced.memory_bytes(key);
         }
-        while self.bytes > self.bytes_max
+        // Releasing first makes the cache shrink if other consumers have reduced its share.
+        self.memory.resize(0);
+        let bytes_max = self.bytes_max.min(self.memory.share().spare());
+        while self.bytes > bytes_max
             && let Some((key, row)) = self.rows.pop_front()
         {
             self.bytes -= row.memory_bytes(&key);
         }
+        self.memory.resize(self.bytes);
     }
 }

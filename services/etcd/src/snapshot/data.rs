@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{AsOf, GetManyRequest, KvError, Router, ScanRequest, TxnOptions};
+use flotilla_types::budget::Share;
 use flotilla_types::{Key, KeySpan, Row, Wait};
 use parking_lot::Mutex;
 
@@ -66,9 +67,9 @@ impl CheckpointData {
         Self { established_at: self.established_at, ..data }
     }
 
-    /// Adds an empty row cache of `bytes_max`.
-    pub(crate) fn with_cache(self, bytes_max: usize) -> Self {
-        Self { cache: Some(Arc::new(Mutex::new(RowCache::new(self.checkpoint.revision, bytes_max)))), ..self }
+    /// Adds an empty row cache of at most `bytes_max`, which is charged to `share`.
+    pub(crate) fn with_cache(self, bytes_max: usize, share: &Share) -> Self {
+        Self { cache: Some(Arc::new(Mutex::new(RowCache::new(self.checkpoint.revision, bytes_max, share)))), ..self }
     }
 
     /// Opens the next checkpoint, which has applied `changes` in this order and no bulk deletion, and passes the

@@ -40,14 +40,17 @@ const STREAMED_ROW_COPIES: usize = 4;
 const ADMISSION_TIME_MIN: Duration = Duration::from_secs(1);
 /// The time after which it no longer counts, so that an idle cursor or a slow client does not keep others waiting.
 const ADMISSION_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pool divided by this is what old descriptors may hold while the node has no spare memory. A transaction that
+/// began just before a schema change needs a few.
+const OLD_DESCRIPTORS_DIVISOR: usize = 16;
 
 /// The memory of a node's SQL layer. Clones share the state.
 #[derive(Clone)]
 pub struct NodeMemory {
     pub budget: Budget,
-    /// As much again, for what statements allocate without a reservation while they cannot yield.
+    /// The memory for what statements allocate without a reservation while they cannot yield.
     pub temporaries: Budget,
-    /// Twice as much, for [`MemoryBudget::allow_for_row`].
+    /// The memory for [`MemoryBudget::allow_for_row`].
     large_rows: Budget,
     /// The disk space for what does not fit in `budget`.
     pub spill: SpillSpace,
@@ -101,9 +104,13 @@ pub fn owner_consumer(owner: &str) -> Consumer {
 }
 
 impl NodeMemory {
+    /// Creates budgets in the proportions of a node, without a total.
+    #[cfg(any(test, feature = "testing"))]
     pub fn new(limit: usize, spill: SpillSpace) -> Self {
-        let (budget, temporaries) = (Budget::new(limit), Budget::new(limit));
-        let large_rows = Budget::new(limit.saturating_mul(2));
+        Self::with_budgets(Budget::new(limit), Budget::new(limit), Budget::new(limit.saturating_mul(2)), spill)
+    }
+
+    pub fn with_budgets(budget: Budget, temporaries: Budget, large_rows: Budget, spill: SpillSpace) -> Self {
         let (catalog_bytes, jobs, admissions) = Default::default();
         Self { budget, temporaries, large_rows, spill, catalog_bytes, jobs, admissions }
     }
@@ -161,8 +168,10 @@ impl NodeMemory {
     pub fn charge_old_descriptor(&self, bytes: usize) -> Result<CachedDescriptor> {
         // The share belongs to the empty user name, which no role has. With `Consumer::Node`, these small reservations
         // could use up the administrators' reserve.
-        let memory = self.budget.share(&Consumer::user("", false)).try_reserve(bytes).map_err(exhausted)?;
-        Ok(self.cached(memory))
+        let share = self.budget.share(&Consumer::user("", false));
+        let is_allowed = share.held() + bytes <= share.pool_limit() / OLD_DESCRIPTORS_DIVISOR || bytes <= share.spare();
+        let memory = share.try_reserve(bytes).map_err(exhausted)?;
+        if is_allowed { Ok(self.cached(memory)) } else { Err(exhausted(Exhausted::Parent)) }
     }
 
     fn cached(&self, memory: budget::Reservation) -> CachedDescriptor {
@@ -205,16 +214,18 @@ pub fn evicted(action: &str) -> SqlError {
 
 /// Returns the error for a reservation that the node's budget has rejected.
 fn exhausted(cause: Exhausted) -> SqlError {
-    error!(OUT_OF_MEMORY, "out of SQL memory on this node: {cause}").with_hint(
-        "Close cursors and prepared statements, retry when fewer large statements are running, or raise --sql-memory.",
-    )
+    let option = if cause == Exhausted::Parent { "--memory" } else { "--sql-memory" };
+    error!(OUT_OF_MEMORY, "out of SQL memory on this node: {cause}").with_hint(format!(
+        "Close cursors and prepared statements, retry when fewer large statements are running, or raise {option}."
+    ))
 }
 
 /// Grows the reservation of a job. If the memory is not available, a step that needs at most a quarter of the pool
-/// fails with SQLSTATE 53000, and the job retries it. A larger step fails with 53200, which fails the job.
+/// fails with SQLSTATE 53000, and the job retries it. A larger step fails with 53200, which fails the job, unless
+/// only the node's total has rejected it.
 pub fn grow_for_job(memory: &mut budget::Reservation, bytes: usize) -> Result<()> {
     memory.try_grow(bytes).map_err(|cause| {
-        if memory.amount().saturating_add(bytes) > memory.share().pool_limit() / 4 {
+        if cause != Exhausted::Parent && memory.amount().saturating_add(bytes) > memory.share().pool_limit() / 4 {
             return exhausted(cause);
         }
         error!(INSUFFICIENT_RESOURCES, "the job is waiting for SQL memory: {cause}")
@@ -674,6 +685,18 @@ mod tests {
         let state = |owner, bytes| node.begin_job(owner).budget.reserve_bytes(bytes).err().map(|it| it.state.code());
         let states = [state("ann", MIB), state("ann", 16 * MIB), state("bob", MIB)];
         assert_eq!(states, [Some("53000"), Some("53200"), None]);
+    }
+
+    #[test]
+    fn jobs_wait_and_old_descriptors_stay_small_while_the_total_is_short() {
+        let total = budget::MemoryTotal::new(64 * MIB);
+        let [sql, temporaries, rows] = ["a", "b", "c"].map(|name| total.child(name, 64 * MIB));
+        let _held = rows.share(&Consumer::user("bob", false)).try_reserve(48 * MIB).unwrap();
+        let node = NodeMemory::with_budgets(sql, temporaries, rows, SpillSpace::for_test());
+        let job = node.begin_job("ann");
+        assert_eq!(job.budget.reserve_bytes(16 * MIB).unwrap_err().state.code(), "53000");
+        let old = [2 * MIB; 2].map(|bytes| node.charge_old_descriptor(bytes));
+        assert!(old[0].is_ok() && old[1].is_err());
     }
 
     #[test]

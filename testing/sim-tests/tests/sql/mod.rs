@@ -22,6 +22,7 @@ mod localities;
 mod lost_locks;
 mod many_tables;
 mod memory;
+mod memory_total;
 mod newer_constraints;
 mod newer_tables;
 mod notifications;

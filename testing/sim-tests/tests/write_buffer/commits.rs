@@ -196,6 +196,19 @@ fn locks_of_one_user_leave_memory_for_the_locks_of_others() {
 }
 
 #[test]
+fn buffered_writes_commit_without_memory_for_their_locks() {
+    let config = TxnConfig { lock_memory_max: 0, ..TxnConfig::default() };
+    run(&mut two_ranges(config), |router, deadline| async move {
+        let charged = router.charged_to(&flotilla_types::budget::Consumer::user("alice", false));
+        let mut txn = charged.begin(TxnOptions::default())?;
+        for name in ["a", "z"] {
+            txn.write(key(&name.repeat(5000)), value("1"), Wait::Block, deadline).await?;
+        }
+        txn.commit(deadline).await
+    });
+}
+
+#[test]
 fn locks_beyond_a_users_share_of_memory_are_condensed() {
     let config = TxnConfig { lock_memory_max: 128 << 10, ..TxnConfig::default() };
     run(&mut two_ranges(config), |router, deadline| async move {
@@ -210,7 +223,7 @@ fn locks_beyond_a_users_share_of_memory_are_condensed() {
 
 #[test]
 fn reads_beyond_a_users_share_of_memory_are_validated_as_one_span() {
-    let config = TxnConfig { lock_memory_max: 128 << 10, ..TxnConfig::default() };
+    let config = TxnConfig { read_memory_max: 32 << 10, ..TxnConfig::default() };
     run(&mut two_ranges(config), |router, deadline| async move {
         let charged = router.charged_to(&flotilla_types::budget::Consumer::user("alice", false));
         // The share for reads is 24 KiB, and the span of one key has twice its length.

@@ -224,7 +224,7 @@ pub(crate) fn draw_config(random: &mut ChaCha8Rng) -> EtcdConfig {
         page_bytes: choose([300, 2000, 1 << 20]),
         maintenance_interval: milliseconds(choose([500, 1000, 5000])),
         progress_interval: milliseconds(1000),
-        gc_ttl: None,
+        ..EtcdConfig::default()
     }
 }
 

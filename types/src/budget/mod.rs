@@ -13,7 +13,11 @@
 //! switches", 1998). One user alone can therefore take 4/5 of the common pool, and the next one 4/5 of the rest. Users
 //! that keep releasing and reserving converge on equal shares.
 //!
+//! A budget of memory is a child of the process's [`MemoryTotal`], which limits all of them together.
+//!
 //! Reserving and releasing take no lock. A budget never waits: what to do about a rejection is left to the caller.
+
+mod total;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,6 +26,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 use thiserror::Error;
+
+pub use self::total::{ChildUsage, MemoryTotal};
+use self::total::{TotalShare, Unpooled};
 
 /// A consumer may hold this many times what it leaves free.
 const HELD_PER_FREE: usize = 4;
@@ -45,6 +52,8 @@ pub enum Consumer {
     Admin(Arc<str>),
     /// Any other user.
     User(Arc<str>),
+    /// The user of a range request, which carries neither a name nor roles.
+    Account(crate::Account),
     /// The clients on one host that have not authenticated.
     Unauthenticated(IpAddr),
 }
@@ -56,12 +65,12 @@ impl Consumer {
         if is_admin { Self::Admin(name.into()) } else { Self::User(name.into()) }
     }
 
-    /// Returns the name of the user, or `None` if this is not a user.
+    /// Returns the name of the user, or `None` if this is not a user or the name is unknown.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Admin(name) | Self::User(name) => Some(name),
-            Self::Node | Self::Unauthenticated(_) => None,
+            Self::Node | Self::Account(_) | Self::Unauthenticated(_) => None,
         }
     }
 
@@ -81,6 +90,9 @@ pub enum Exhausted {
     /// The amount is not free.
     #[error("the limit for all users is reached")]
     Total,
+    /// The budget has the amount, but the consumer's share of the [`MemoryTotal`] does not.
+    #[error("this user's share of --memory is used up")]
+    Parent,
 }
 
 /// A limit on the total of many [`Reservation`]s, in any unit. Clones refer to the same budget.
@@ -90,6 +102,7 @@ pub struct Budget(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     pools: Arc<Pools>,
+    parent: Option<MemoryTotal>,
     accounts: RwLock<Accounts>,
 }
 
@@ -129,19 +142,48 @@ impl Pool {
     }
 }
 
+impl Pools {
+    const fn new(common: usize, reserve: usize) -> Self {
+        let unauthenticated = Pool::new(common.saturating_add(reserve).div_ceil(UNAUTHENTICATED_DIVISOR));
+        Self { common: Pool::new(common), reserve: Pool::new(reserve), unauthenticated }
+    }
+
+    const fn with_default_reserve(limit: usize) -> Self {
+        Self::new(limit - limit / RESERVE_DIVISOR, limit / RESERVE_DIVISOR)
+    }
+
+    const fn limit(&self) -> usize {
+        self.common.limit.saturating_add(self.reserve.limit)
+    }
+
+    fn used(&self) -> usize {
+        self.common.used() + self.reserve.used() + self.unauthenticated.used()
+    }
+}
+
+/// Returns how much a consumer can add to the `held` that it has of a pool's `used`.
+const fn growth_within(limit: usize, used: usize, held: usize, held_per_free: usize) -> usize {
+    // The result is the highest `total - held` for which `total + total / held_per_free` is at most `usable`.
+    let usable = limit.saturating_sub(used.saturating_sub(held));
+    let total = usable - usable.saturating_add(1) / (held_per_free + 1);
+    total.saturating_sub(held)
+}
+
 impl Budget {
     /// Creates a budget of `limit`, of which 1/16 is the reserve.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self::with_reserve(limit - limit / RESERVE_DIVISOR, limit / RESERVE_DIVISOR)
+        Self::of(Pools::with_default_reserve(limit), None)
     }
 
     /// Creates a budget whose limit is the sum of a common pool and a reserve of the given sizes.
     #[must_use]
     pub fn with_reserve(common: usize, reserve: usize) -> Self {
-        let unauthenticated = Pool::new(common.saturating_add(reserve).div_ceil(UNAUTHENTICATED_DIVISOR));
-        let pools = Arc::new(Pools { common: Pool::new(common), reserve: Pool::new(reserve), unauthenticated });
-        Self(Arc::new(Inner { pools, accounts: RwLock::default() }))
+        Self::of(Pools::new(common, reserve), None)
+    }
+
+    fn of(pools: Pools, parent: Option<MemoryTotal>) -> Self {
+        Self(Arc::new(Inner { pools: Arc::new(pools), parent, accounts: RwLock::default() }))
     }
 
     /// Returns a limit for [`Self::new`] at which a single user can reserve `amount`. It is a third larger.
@@ -154,14 +196,13 @@ impl Budget {
     /// Returns the size of the common pool and the reserve together.
     #[must_use]
     pub fn limit(&self) -> usize {
-        self.0.pools.common.limit.saturating_add(self.0.pools.reserve.limit)
+        self.0.pools.limit()
     }
 
     /// Returns the total of all reservations.
     #[must_use]
     pub fn used(&self) -> usize {
-        let Pools { common, reserve, unauthenticated } = &*self.0.pools;
-        common.used() + reserve.used() + unauthenticated.used()
+        self.0.pools.used()
     }
 
     /// Returns the share of `consumer`. This takes a lock, so keep the result for as long as a connection lasts.
@@ -178,7 +219,8 @@ impl Budget {
         let pools = Arc::clone(&self.0.pools);
         let same_user = consumer.name().map(|name| Consumer::user(name, !consumer.is_privileged()));
         let held = same_user.and_then(|other| accounts.by_consumer.get(&other)).map(|other| Arc::clone(&other.0.held));
-        let new = || Share(Arc::new(Account { pools, consumer: consumer.clone(), held: held.unwrap_or_default() }));
+        let (held, parent) = (held.unwrap_or_default(), self.0.parent.as_ref().map(|total| total.share(consumer)));
+        let new = || Share(Arc::new(Account { pools, parent, consumer: consumer.clone(), held }));
         accounts.by_consumer.entry(consumer.clone()).or_insert_with(new).clone()
     }
 }
@@ -190,6 +232,7 @@ pub struct Share(Arc<Account>);
 #[derive(Debug)]
 struct Account {
     pools: Arc<Pools>,
+    parent: Option<Arc<TotalShare>>,
     consumer: Consumer,
     /// What the consumer holds outside the reserve. [`Consumer::Admin`] and [`Consumer::User`] of one name share this,
     /// because not every caller knows a user's roles.
@@ -226,19 +269,27 @@ impl Share {
     }
 
     /// Returns how much the consumer can reserve now without the reserve, if its pool is no larger than `pool_max`.
+    /// The amount that this leaves free in the pool is also left free in the parent, up to half of the share there.
     #[must_use]
     pub fn available_within(&self, pool_max: usize) -> usize {
-        let (pool, held) = (self.0.pool(), self.held());
-        // The result is the highest `total - held` for which `total + total / HELD_PER_FREE` is at most `usable`.
-        let usable = pool.limit.min(pool_max).saturating_sub(pool.used().saturating_sub(held));
-        let total = usable - usable.saturating_add(1) / (HELD_PER_FREE + 1);
-        total.saturating_sub(held)
+        let pool = self.0.pool();
+        let limit = pool.limit.min(pool_max);
+        let own = growth_within(limit, pool.used(), self.held(), HELD_PER_FREE);
+        self.0.parent.as_ref().map_or(own, |parent| own.min(parent.available(pool.limit - limit)))
+    }
+
+    /// Returns how much the consumer can reserve now while half of the parent stays free. This limits optional memory
+    /// that is charged to no user, such as a cache, which would otherwise be a second share for the user who fills it.
+    #[must_use]
+    pub fn spare(&self) -> usize {
+        let available = self.available_within(usize::MAX);
+        self.0.parent.as_ref().map_or(available, |parent| available.min(parent.spare()))
     }
 
     /// Returns an empty reservation, which can grow.
     #[must_use]
     pub fn reservation(&self) -> Reservation {
-        Reservation { share: self.clone(), pooled: 0, reserved: 0 }
+        Reservation { share: self.clone(), pooled: 0, reserved: 0, in_parent: Unpooled::default() }
     }
 
     /// Returns a reservation of `amount`.
@@ -259,6 +310,7 @@ pub struct Reservation {
     pooled: usize,
     /// The part that is taken from the reserve.
     reserved: usize,
+    in_parent: Unpooled,
 }
 
 impl Reservation {
@@ -277,13 +329,13 @@ impl Reservation {
     /// Reserves `amount` more.
     ///
     /// # Errors
-    /// Fails, and changes nothing, if that would exceed the limit or the consumer's share.
+    /// Fails, and changes nothing, if that would exceed the limit or the consumer's share, here or in the parent.
     pub fn try_grow(&mut self, amount: usize) -> Result<(), Exhausted> {
         self.try_grow_within(amount, usize::MAX)
     }
 
     /// Like [`Self::try_grow`], as if the consumer's pool were no larger than `pool_max`. This implements adaptive
-    /// limits and priorities. The reserve is not affected.
+    /// limits and priorities. The reserve and the parent are not affected.
     ///
     /// # Errors
     /// See [`Self::try_grow`].
@@ -296,17 +348,37 @@ impl Reservation {
         let limit = pool.limit.min(pool_max);
         // Concurrent reservations of one consumer may miss each other here. The pool's limit is exact nevertheless.
         let kept_free = self.share.held().saturating_add(amount) / HELD_PER_FREE;
-        let Err(used) = pool.take(amount, limit.saturating_sub(kept_free)) else {
+        let is_small = self.amount().saturating_add(amount) <= reserve.limit.div_ceil(RESERVE_RESERVATIONS);
+        let may_reserve = account.consumer.is_privileged() && is_small;
+        let is_pooled = match pool.take(amount, limit.saturating_sub(kept_free)) {
+            Ok(()) => true,
+            Err(_) if may_reserve && reserve.take(amount, reserve.limit).is_ok() => false,
+            Err(used) if used.saturating_add(amount) <= limit => return Err(Exhausted::Share),
+            Err(_) => return Err(Exhausted::Total),
+        };
+        if let Some(parent) = &account.parent
+            && !parent.try_take(&mut self.in_parent, amount, may_reserve)
+        {
+            let source = if is_pooled { pool } else { reserve };
+            source.used.fetch_sub(amount, Ordering::SeqCst);
+            return Err(Exhausted::Parent);
+        }
+        if is_pooled {
             account.held.fetch_add(amount, Ordering::SeqCst);
             self.pooled += amount;
-            return Ok(());
-        };
-        let is_small = self.amount().saturating_add(amount) <= reserve.limit.div_ceil(RESERVE_RESERVATIONS);
-        if account.consumer.is_privileged() && is_small && reserve.take(amount, reserve.limit).is_ok() {
+        } else {
             self.reserved += amount;
-            return Ok(());
         }
-        Err(if used.saturating_add(amount) <= limit { Exhausted::Share } else { Exhausted::Total })
+        Ok(())
+    }
+
+    /// Sets the size.
+    ///
+    /// # Errors
+    /// See [`Self::try_grow`]. A smaller size is never rejected.
+    pub fn try_resize(&mut self, amount: usize) -> Result<(), Exhausted> {
+        self.shrink(self.amount().saturating_sub(amount));
+        self.try_grow(amount - self.amount())
     }
 
     /// Sets the size, even if that exceeds a limit. This is for a resource that is already in use.
@@ -316,6 +388,9 @@ impl Reservation {
             self.share.0.pool().used.fetch_add(more, Ordering::SeqCst);
             self.share.0.held.fetch_add(more, Ordering::SeqCst);
             self.pooled += more;
+            if let Some(parent) = &self.share.0.parent {
+                parent.take(&mut self.in_parent, more);
+            }
         }
     }
 
@@ -326,6 +401,9 @@ impl Reservation {
     pub fn shrink(&mut self, amount: usize) {
         assert!(amount <= self.amount(), "releasing {amount} of a reservation of {}", self.amount());
         let (account, reserved) = (&*self.share.0, amount.min(self.reserved));
+        if let Some(parent) = &account.parent {
+            parent.release(&mut self.in_parent, amount);
+        }
         if reserved > 0 {
             account.pools.reserve.used.fetch_sub(reserved, Ordering::SeqCst);
             self.reserved -= reserved;
