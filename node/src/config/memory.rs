@@ -114,6 +114,8 @@ pub struct MemoryBudget {
     pub unreplicated_locks: usize,
     /// The changes that the store has queued for the watches of gateways.
     pub feeds: usize,
+    /// The spans in which open transactions have written to watched ranges.
+    pub watched_intents: usize,
     /// The reserve for the range requests of open transactions.
     pub commits: usize,
     /// The clients' requests that are being executed. Requests and responses in transit may hold as much again.
@@ -202,6 +204,7 @@ impl MemoryBudget {
             read_results: (total / 64).min(64 * MIB),
             unreplicated_locks: (total / 64).min(64 * MIB),
             feeds: (total / 32).min(64 * MIB),
+            watched_intents: (total / 64).min(32 * MIB),
             commits: (total / 128).min(32 * MIB),
             requests: (total / 16).min(256 * MIB),
             write_buffers: (total / 64).min(64 * MIB),
@@ -227,6 +230,7 @@ impl MemoryBudget {
             read_results: 0,
             unreplicated_locks: 0,
             feeds: 0,
+            watched_intents: 0,
             commits: 0,
             backups: 0,
             requests,
@@ -293,7 +297,7 @@ impl MemoryBudget {
         self.fixed_shares().into_iter().chain(rest).filter(|(_, share)| *share > 0)
     }
 
-    const fn fixed_shares(&self) -> [(&'static str, usize); 10] {
+    const fn fixed_shares(&self) -> [(&'static str, usize); 11] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
@@ -303,6 +307,7 @@ impl MemoryBudget {
             ("unreplicated_locks", self.unreplicated_locks),
             ("commits", self.commits),
             ("feeds", self.feeds),
+            ("watched_intents", self.watched_intents),
             ("watches", self.watches),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
@@ -398,9 +403,9 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 4, 2, 8, 4, 32, 74, 32]);
-        assert_eq!(mebibytes(1024), [128, 128, 64, 64, 16, 16, 8, 32, 16, 128, 265, 159]);
-        assert_eq!(mebibytes(65_536), [8192, 1024, 256, 160, 64, 64, 32, 64, 64, 128, 34_680, 20_808]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 4, 2, 8, 4, 4, 32, 70, 32]);
+        assert_eq!(mebibytes(1024), [128, 128, 64, 64, 16, 16, 8, 32, 16, 16, 128, 255, 153]);
+        assert_eq!(mebibytes(65_536), [8192, 1024, 256, 160, 64, 64, 32, 64, 32, 64, 128, 34_660, 20_796]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
         assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).shared(), 47 * MIB);
         for total in (GATEWAY_BUDGET_MIN..100_000 * MIB).step_by(7 * MIB + 1) {

@@ -152,6 +152,7 @@ fn store_config(config: &NodeConfig, peers: &Peers) -> StoreConfig {
             store_cache_bytes_max: memory.entry_cache,
             store_lock_bytes_max: memory.unreplicated_locks,
             store_feed_bytes_max: memory.feeds,
+            store_intent_bytes_max: memory.watched_intents,
             ..GroupConfig::default()
         },
         raftstore_threads: config.raftstore_threads,

@@ -575,6 +575,11 @@ impl Group {
         (Arc::clone(&self.config.store_lock_bytes), self.config.store_lock_bytes_max)
     }
 
+    /// Returns the store's counter of the bytes for the intents of watched ranges, and its limit.
+    pub(crate) fn intent_memory(&self) -> (Arc<AtomicUsize>, usize) {
+        (Arc::clone(&self.config.store_intent_bytes), self.config.store_intent_bytes_max)
+    }
+
     /// Returns `GroupConfig::deleted_keys_min`.
     pub(crate) fn deleted_keys_min(&self) -> u64 {
         self.config.deleted_keys_min

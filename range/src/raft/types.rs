@@ -51,6 +51,10 @@ pub struct GroupConfig {
     pub store_lock_bytes: Arc<AtomicUsize>,
     /// Maximum bytes of the changes that a store queues for the watches of all gateways.
     pub store_feed_bytes_max: usize,
+    /// Maximum bytes with which a store tracks the intents of all watched ranges.
+    pub store_intent_bytes_max: usize,
+    /// The bytes that it uses for that. Clones of this configuration share the counter.
+    pub store_intent_bytes: Arc<AtomicUsize>,
     /// The number of adjacent deleted keys from which a leader remembers their span. A scan jumps over it with a new
     /// iterator, which costs about as much as stepping over the default number of keys.
     pub deleted_keys_min: u64,
@@ -84,6 +88,8 @@ impl Default for GroupConfig {
             store_lock_bytes_max: 64 << 20,
             store_feed_bytes_max: 64 << 20,
             store_lock_bytes: Arc::default(),
+            store_intent_bytes_max: 32 << 20,
+            store_intent_bytes: Arc::default(),
             deleted_keys_min: 16,
             intent_spans_max: 32,
             // Fits the largest command (a 16 MiB request) in one entry, with a margin for its batch and envelope.

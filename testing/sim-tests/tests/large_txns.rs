@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{
     ChunkLimits, GetManyRequest, KeyWrite, KvError, RetryReason, Router, SpanScan, Txn, TxnConfig, TxnOptions,
+    WatchRequest,
 };
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait, keys};
@@ -404,4 +405,25 @@ fn streamed_writes_pause_only_beside_many_other_requests() {
     // The pause exceeds the round of consensus that the batch before it has taken.
     let round_trip = Duration::from_millis(40);
     assert!(alone < round_trip && beside > round_trip, "{alone:?} alone, and {beside:?} beside the readers");
+}
+
+#[test]
+fn a_watch_gets_every_write_of_a_transaction_with_long_keys() {
+    let done = cluster().call(1, LONG, |router, deadline| async move {
+        let request = WatchRequest { span: KeySpan::prefix(keys::user(b"a")), after: None, previous_values: false };
+        let (mut watch, mut txn) = (router.watch(request, deadline).await?, router.begin(TxnOptions::default())?);
+        let long_key = |n: u32| keys::user(format!("a{n}").repeat(4000).as_bytes());
+        let write = |n| KeyWrite { key: long_key(n), value: Some(Bytes::from_static(b"new")), must_be_absent: true };
+        let writes: Vec<KeyWrite> = (0..8).map(write).collect();
+        txn.stream_writes(&writes, Wait::Block, deadline).await?;
+        txn.finish_writes(Wait::Block, deadline).await?;
+        router.clock().sleep(Duration::from_secs(2)).await;
+        txn.commit(deadline).await?;
+        let mut received: Vec<Key> = Vec::new();
+        while received.len() < writes.len() {
+            received.extend(watch.next().await?.events.into_iter().map(|event| event.change.key));
+        }
+        Ok::<_, KvError>(received.into_iter().eq((0..8).map(long_key)))
+    });
+    assert!(done.unwrap().result.unwrap());
 }

@@ -13,6 +13,8 @@
 //! reports "aborted" for a committed transaction whose record has been garbage-collected.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
@@ -27,9 +29,11 @@ use crate::codec::edit::Edit;
 use crate::event::{Effect, ReadClass, ReadHandle, ReadTask};
 use crate::replica::core::ReplicaCore;
 
-/// Maximum memory for the intents of one range, which takes thousands of open transactions. Beyond it, the range cannot
-/// be watched until some have ended.
-const INTENT_BYTES_MAX: usize = 64 << 20;
+/// The memory that the intents of a range may take even at the store's limit, so that other ranges do not affect it.
+/// Beyond both, the range cannot be watched until some transactions have ended.
+const RANGE_BYTES_RESERVED: usize = 64 << 10;
+/// The memory above which a transaction keeps a single span. With the longest keys, it would otherwise take 1 MiB.
+const TXN_BYTES_MAX: usize = 16 << 10;
 
 /// The intents of one transaction in this range.
 struct TxnIntents {
@@ -57,6 +61,11 @@ impl TxnIntents {
         self.oldest.prev().max(self.pushed)
     }
 
+    fn memory_bytes(&self) -> usize {
+        let keys = self.keys.spans().iter().flat_map(|span| [&span.start, &span.end]).chain([&self.meta.anchor]);
+        size_of::<Self>() + keys.map(|key| 48 + key.as_bytes().len()).sum::<usize>()
+    }
+
     fn spans_in(&self, span: &KeySpan) -> &[KeySpan] {
         self.keys.overlapping(span.start.as_bytes(), span.end.as_bytes())
     }
@@ -77,13 +86,26 @@ struct Intents {
     spans_max: usize,
     by_txn: BTreeMap<TxnId, TxnIntents>,
     bytes: usize,
+    /// The sum of `bytes` over the ranges of the store.
+    store_bytes: Arc<AtomicUsize>,
+    store_bytes_max: usize,
     /// Whether any transaction needs a check.
     needs_check: bool,
 }
 
+impl Drop for Intents {
+    fn drop(&mut self) {
+        self.store_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 impl Intents {
-    const fn new(spans_max: usize) -> Self {
-        Self { spans_max, by_txn: BTreeMap::new(), bytes: 0, needs_check: false }
+    fn new(spans_max: usize, (store_bytes, store_bytes_max): (Arc<AtomicUsize>, usize)) -> Self {
+        Self { spans_max, by_txn: BTreeMap::new(), bytes: 0, store_bytes, store_bytes_max, needs_check: false }
+    }
+
+    fn is_within_limit(&self) -> bool {
+        self.bytes <= RANGE_BYTES_RESERVED || self.store_bytes.load(Ordering::Relaxed) <= self.store_bytes_max
     }
 
     /// Changes a transaction if it is known, and removes it once it has no intents.
@@ -93,13 +115,21 @@ impl Intents {
         txn.is_exact &= txn.keys.is_exact();
         self.needs_check |= txn.needs_check;
         self.bytes -= txn.bytes;
+        self.store_bytes.fetch_sub(txn.bytes, Ordering::Relaxed);
         if txn.keys.spans().is_empty() {
             self.by_txn.remove(&id);
-        } else {
-            let keys = txn.keys.spans().iter().flat_map(|span| [&span.start, &span.end]).chain([&txn.meta.anchor]);
-            txn.bytes = size_of::<TxnIntents>() + keys.map(|key| 48 + key.as_bytes().len()).sum::<usize>();
-            self.bytes += txn.bytes;
+            return;
         }
+        txn.bytes = txn.memory_bytes();
+        if txn.bytes > TXN_BYTES_MAX
+            && let [first, .., last] = txn.keys.spans()
+        {
+            let hull = first.hull(last);
+            txn.keys.insert(hull);
+            (txn.is_exact, txn.bytes) = (false, txn.memory_bytes());
+        }
+        self.bytes += txn.bytes;
+        self.store_bytes.fetch_add(txn.bytes, Ordering::Relaxed);
     }
 
     fn insert(&mut self, key: &Key, lock: LockRecord) {
@@ -135,8 +165,8 @@ impl Intents {
     }
 
     /// Adds the intents that were `scanned` before these were written. With `any_released`, some may be gone.
-    fn add_scanned(&mut self, scanned: Self, any_released: bool) {
-        for (id, earlier) in scanned.by_txn {
+    fn add_scanned(&mut self, mut scanned: Self, any_released: bool) {
+        for (id, earlier) in std::mem::take(&mut scanned.by_txn) {
             let (is_exact, oldest, spans) = (earlier.is_exact, earlier.oldest, earlier.keys.spans().to_vec());
             self.by_txn.entry(id).or_insert(TxnIntents { bytes: 0, ..earlier });
             self.update(id, |txn| {
@@ -162,14 +192,13 @@ impl Intents {
         });
     }
 
-    /// Reads the intents in `span`. Returns `None` if they cannot be read or exceed `INTENT_BYTES_MAX`.
-    fn scan(reader: &dyn Reader, span: &KeySpan, spans_max: usize) -> Option<Self> {
-        let mut intents = Self::new(spans_max);
+    /// Adds the intents in `span`. Returns `None` if they cannot be read or exceed the limit.
+    fn scan(mut self, reader: &dyn Reader, span: &KeySpan) -> Option<Self> {
         let unread = locks::each(reader, span, |key, lock| {
-            intents.insert(&key, lock);
-            intents.bytes <= INTENT_BYTES_MAX
+            self.insert(&key, lock);
+            self.is_within_limit()
         });
-        matches!(unread, Ok(None)).then_some(intents)
+        matches!(unread, Ok(None)).then_some(self)
     }
 }
 
@@ -227,20 +256,20 @@ impl ChangeTracker {
     /// Starts tracking. The current iteration must not have applied entries of the range yet, because the engine
     /// snapshot for the scan of the lock table would not contain them.
     pub(super) fn start(core: &ReplicaCore, effects: &mut Vec<Effect>) -> Self {
-        let spans_max = core.group.intent_spans_max();
+        let no_intents = || Intents::new(core.group.intent_spans_max(), core.group.intent_memory());
         let state = if core.has_no_replicated_locks() {
             IntentState::Known(None)
         } else {
-            let span = core.span().clone();
+            let (span, scanned) = (core.span().clone(), no_intents());
             let size = |intents: &Option<Intents>| intents.as_ref().map_or(0, |intents| intents.bytes);
-            let run = move |snapshot: &dyn Reader| Intents::scan(snapshot, &span, spans_max);
+            let run = move |snapshot: &dyn Reader| scanned.scan(snapshot, &span);
             let (task, scan) = ReadTask::new(core.range(), ReadClass::Scan, run, size);
             effects.push(Effect::Read(task));
             IntentState::Scanning { scan, any_released: false }
         };
         // The entries that are already in flight may write anything.
         let barrier = Some(core.group.last().index).filter(|last| *last > core.state.applied.pos.index);
-        let intents = Intents::new(spans_max);
+        let intents = no_intents();
         Self { changes: Vec::new(), barrier, evaluated: Vec::new(), proposed: BTreeMap::new(), intents, state }
     }
 
@@ -322,7 +351,7 @@ impl ChangeTracker {
                 self.changes.push(Change { key, value, timestamp, writer: request });
             }
             Edit::PutLock { key, shared: false, lock, .. } => match LockRecord::decode(&lock) {
-                Ok(lock) if self.intents.bytes <= INTENT_BYTES_MAX => self.intents.insert(&key, lock),
+                Ok(lock) if self.intents.is_within_limit() => self.intents.insert(&key, lock),
                 _ => self.state = IntentState::Failed,
             },
             Edit::Release { key, txn, shared: false } => {
@@ -429,5 +458,46 @@ fn written_at(edit: &Edit) -> Option<Timestamp> {
             Some(LockRecord::decode(lock).map_or(Timestamp::ZERO, |lock| lock.ts.max(lock.written_at)))
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::{GatewayId, Isolation, Seq};
+
+    use super::*;
+
+    /// Adds `count` transactions, each with 32 keys of 10,000 bytes.
+    fn add_txns(intents: &mut Intents, count: u8) {
+        for number in 0..count {
+            let txn = TxnMeta {
+                id: TxnId([number; 16]),
+                anchor: Key::new("anchor"),
+                anchored_at: Timestamp::ZERO,
+                min_ts: Timestamp::ZERO,
+                isolation: Isolation::Serializable,
+                priority: Priority::Normal,
+                commit_id: RequestId([number; 16]),
+                gateway: GatewayId::UNKNOWN,
+            };
+            let lock = LockRecord::intent(txn, Timestamp::ZERO, Seq(1), None);
+            (1..=32_u8).for_each(|byte| intents.insert(&Key::new(vec![byte; 10_000]), lock.clone()));
+        }
+    }
+
+    #[test]
+    fn the_ranges_of_a_store_share_one_limit() {
+        let store_bytes = Arc::new(AtomicUsize::new(0));
+        let [mut first, mut second, mut small] =
+            [(); 3].map(|()| Intents::new(32, (Arc::clone(&store_bytes), 1 << 20)));
+        add_txns(&mut first, 40);
+        assert!(first.is_within_limit(), "long keys are merged into one span");
+        assert!(first.by_txn.values().all(|txn| !txn.is_exact && txn.keys.contains(&[7; 10_000])));
+        add_txns(&mut second, 40);
+        add_txns(&mut small, 2);
+        assert!(!second.is_within_limit() && small.is_within_limit());
+        small.add_scanned(first, false);
+        drop((second, small));
+        assert_eq!(store_bytes.load(Ordering::Relaxed), 0);
     }
 }
