@@ -51,23 +51,31 @@ def program_seconds(cluster):
     return seconds
 
 
+def program_seconds_during(cluster, seconds):
+    """Returns the CPU time of programs in the next `seconds`. It polls, because a thread can exit with its program."""
+    before, latest, end = program_seconds(cluster), {}, time.monotonic() + seconds
+    while time.monotonic() < end:
+        time.sleep(0.02)
+        latest.update(program_seconds(cluster))
+    return sum(used - before.get(path, 0) for path, used in latest.items())
+
+
 def program_of_a_cancelled_statement(cluster):
-    """The leaseholder needs many seconds for the only row, and cannot yield meanwhile."""
+    """The leaseholder needs seconds for the only row, and cannot yield meanwhile. Two of the gateways are remote."""
     prepare(cluster, "CREATE TABLE slow_row AS SELECT repeat('x', 900000) AS v")
     sums = each(200, "sum(length(md5(md5(repeat(v, 4) || '#') || repeat(v, 4))))")
+    used = []
     for node in cluster.nodes:
         with cluster.session(ATTACKER, node) as connection:
             connection.execute("SET flotilla.pushdown = always")
-            start = sum(program_seconds(cluster).values())
             query = in_background(expect_error, connection, f"SELECT {sums} FROM slow_row", "57014")
-            wait_for("the program to run", lambda: sum(program_seconds(cluster).values()) > start + 0.1, 30)
+            wait_for("the program to run", lambda: program_seconds_during(cluster, 0.2) > 0.025, 30)
             connection.cancel()
             query.result()
-            time.sleep(0.5)
-            before = program_seconds(cluster)
-            time.sleep(1)
-            used = sum(seconds - before.get(path, 0) for path, seconds in program_seconds(cluster).items())
-            require(used < 0.1, f"the program used {used:.2f} s of CPU time after its statement had ended")
+            # A program also ends with the timeout of its request, so a longer pause would hide that it has gone on.
+            time.sleep(0.2)
+            used.append(round(program_seconds_during(cluster, 2), 2))
+    require(sum(used) < 0.1, f"the programs used {used} s of CPU time after their statements had ended")
 
 
 def one_array_decoded_many_times(cluster):
