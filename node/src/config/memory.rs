@@ -29,6 +29,8 @@ const CACHE_MIN: usize = 8 * MIB;
 const HEADROOM_AMPLE: usize = 256 * MIB;
 /// The shared total with which one user can write and read the largest rows. Each layer holds a copy of them.
 const SHARED_AMPLE: usize = 96 * MIB;
+/// The limit at which one user's function can hold three copies of the largest SQL value while it builds its result.
+const SQL_TEMPORARIES_MIN: usize = 64 * MIB;
 /// Queues to peers are bounded one by one, and fill up only while a peer is slow. The budget covers this many full
 /// ones, as for both followers of a range.
 const FULL_PEER_QUEUES: usize = 2;
@@ -249,7 +251,7 @@ impl MemoryBudget {
     /// Returns the limit for what SQL statements allocate without a reservation.
     #[must_use]
     pub const fn sql_temporaries(&self) -> usize {
-        self.sql
+        if self.sql < SQL_TEMPORARIES_MIN { SQL_TEMPORARIES_MIN } else { self.sql }
     }
 
     /// Returns the limit for the copies of SQL rows of 1 MiB or more.
@@ -396,6 +398,14 @@ mod tests {
             sql_memory: None,
         };
         args.node_budget_within(cache.map(ByteSize::mib), limit * MIB)
+    }
+
+    #[test]
+    fn a_function_can_build_the_largest_value_on_the_smallest_node() {
+        let budget = MemoryBudget::for_node(NODE_BUDGET_MIN);
+        let temporaries = MemoryTotal::new(budget.shared()).child("sql_temporaries", budget.sql_temporaries());
+        let user = flotilla_types::budget::Consumer::user("ann", false);
+        assert!(temporaries.share(&user).try_reserve(2 * 16 * MIB).is_ok(), "{budget}");
     }
 
     #[test]
