@@ -10,7 +10,7 @@ use flotilla_sql_exec::catalog::{LockMode, RowUse};
 use flotilla_sql_exec::exec::Execution;
 use flotilla_sql_functions::parse::{Ast, Extension};
 use flotilla_sql_planner::bind::{bind_standalone, bind_table};
-use flotilla_sql_types::codec::{IndexCodec, display_key, in_region, relation_span, storage_span};
+use flotilla_sql_types::codec::{IndexCodec, check_entry_size, display_key, in_region, relation_span, storage_span};
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
 use flotilla_sql_types::schema::{IndexState, Privilege, Relation, Table};
 use flotilla_sql_types::value::{Datum, Type, cast, from_text};
@@ -261,7 +261,8 @@ impl<'a> SplitPoints<'a> {
             }
             (Some(_), _) => return Err(error!(INVALID_PARAMETER_VALUE, "the split point must start with a region")),
         };
-        key.map(Some).ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))
+        let key = key.ok_or_else(|| error!(INVALID_PARAMETER_VALUE, "the index cannot contain the split point"))?;
+        check_entry_size(key.as_bytes().len(), 0).map(|()| Some(key))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads whole tables and indexes in chunks.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use flotilla_kv::{ChunkLimits, SpanScan};
@@ -9,9 +9,9 @@ use flotilla_sql_exec::spill::Sorter;
 use flotilla_sql_exec::transaction::Transaction;
 use flotilla_sql_functions::context::{Environment, Phase, Progress, Reservation};
 use flotilla_sql_planner::plan::BoundTable;
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, storage_span, without_region};
+use flotilla_sql_types::codec::{FieldReader, IndexCodec, RowDecoder, storage_span, without_region};
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{Column, Index, Table};
+use flotilla_sql_types::schema::{Column, ColumnId, Index, Table};
 use flotilla_sql_types::value::Datum;
 use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
 
@@ -44,6 +44,19 @@ impl RowBuffer {
     pub(super) fn for_index(table: &Table, index: &Index, env: &Environment) -> Result<Self> {
         let computed: Vec<_> = index.expressions().flat_map(|expr| expr.columns()).collect();
         Self::new(table, &|column| table.covers(index, column.id) || computed.contains(&column.id), env)
+    }
+
+    /// Creates a buffer for all columns except the arrays and `jsonb` values that no index uses, which may not fit in
+    /// memory together. Also returns the positions of those, for a [`FieldReader`].
+    pub(super) fn for_table(table: &Table, env: &Environment) -> Result<(Self, Vec<usize>)> {
+        let (codec, mut indexed) = (IndexCodec::new(table, table.primary_index()), BTreeSet::<ColumnId>::new());
+        for index in &table.indexes {
+            indexed.extend(index.key_columns().chain(index.include.iter().copied()));
+            indexed.extend(index.expressions().flat_map(|expr| expr.columns()));
+        }
+        let is_buffered = |column: &Column| !codec.may_expand(column) || indexed.contains(&column.id);
+        let others = (0..table.columns.len()).filter(|at| !is_buffered(&table.columns[*at])).collect();
+        Ok((Self::new(table, &is_buffered, env)?, others))
     }
 
     /// Decodes an entry of the primary index.
@@ -214,9 +227,16 @@ pub(super) async fn compare_indexes(
     let mut secondary: Vec<usize> = positions.iter().copied().filter(|position| *position > 0).collect();
     secondary.sort_by_key(|position| table.indexes[*position].storage);
     let (progress, mut entry) = (Progress::new("CHECK TABLE", table.header.id), EntryBuffer::default());
-    let mut scan = Scan::new(txn, table, RowBuffer::new(table, &|_| true, env)?, progress, env);
+    let (buffer, unbuffered) = RowBuffer::for_table(table, env)?;
+    let mut scan = Scan::new(txn, table, buffer, progress, env);
     let mut regionless = RegionlessKeys::new(table, 0, env);
-    while let Some((key, row)) = scan.next().await? {
+    while let Some((key, value)) = scan.entries.next().await? {
+        let (row, mut fields) = (scan.buffer.decode(&key, &value, env)?, FieldReader::new(&value)?);
+        for position in &unbuffered {
+            // Decoding a value shows whether it is corrupt.
+            let datum = fields.stored_value(&table.columns[*position], &env.statement_memory)?;
+            env.add_work(datum.as_ref().map_or(0, Datum::work_steps))?;
+        }
         regionless.add(&key).await?;
         // The encoding of a row depends on the columns that the table had when it was written, but not its key.
         let is_wrong = i64::from(IndexCodec::new(table, table.primary_index()).row_key(row)? != key);

@@ -110,6 +110,7 @@ impl Caller for Task {
     }
 
     fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        self.check_canceled()?;
         self.temporaries.charge(bytes).or_else(|_| {
             self.cancel.evict_statement();
             self.cancel.check()

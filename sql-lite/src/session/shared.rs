@@ -312,6 +312,10 @@ impl Caller for Shared {
     }
 
     fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        // Outside a poll, the deadline is that of an earlier statement.
+        if self.temporaries.is_in_poll() {
+            self.cancel.check_running(&**self.node.router.clock())?;
+        }
         self.temporaries.charge(bytes).or_else(|_| {
             self.cancel.evict_statement();
             self.cancel.check()

@@ -89,6 +89,10 @@ impl Temporaries {
         memory.try_grow(bytes - memory.amount())
     }
 
+    pub(super) fn is_in_poll(&self) -> bool {
+        self.state.lock().baseline.is_some()
+    }
+
     /// Returns the latest charge, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.state.lock().memory.as_ref().map_or(0, Reservation::amount)

@@ -1,10 +1,12 @@
 //! Converts a change of a primary index entry to a line of JSON.
 
+use std::cell::Cell;
+
 use flotilla_kv::WatchEvent;
 use flotilla_sql_functions::context::MemoryBudget;
 use flotilla_sql_functions::functions::{write_json, write_json_string};
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, region_of};
-use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::codec::{FieldReader, IndexCodec, RowDecoder, ValueBudget, region_of};
+use flotilla_sql_types::error::{Result, SqlState, error};
 use flotilla_sql_types::schema::{Column, ColumnId, Oid, Table};
 use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, Type};
 use flotilla_types::Key;
@@ -20,8 +22,8 @@ const LINE_BYTES_MAX: usize = 16 * PART_BYTES;
 const SHORT_LINE_BYTES: usize = 256;
 /// A longer text is escaped in steps of this many bytes.
 const ESCAPE_BYTES: usize = 64 << 10;
-/// The size of a stored row from which each decoded value is freed before the next is built, in bytes.
-const RELEASED_ROW_BYTES: usize = 64 << 10;
+/// The size of a decoded value before which the earlier ones are freed, in bytes.
+const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 /// One part of a line. The line is generated again for each part, so that only this much of it is ever in memory.
 #[derive(Default)]
@@ -95,6 +97,27 @@ impl LinePart {
     }
 }
 
+/// The memory for decoded values. It fails with SQLSTATE 54000 instead of 53200 if resuming the watch would not help.
+struct WatchBudget(MemoryBudget);
+
+impl ValueBudget for WatchBudget {
+    fn charge(&self, bytes: usize, build: &dyn Fn() -> Result<Datum>) -> Result<Datum> {
+        if bytes < LARGE_VALUE_BYTES {
+            return self.0.charge(bytes, build);
+        }
+        self.0.release_unused();
+        // The value can be larger than its estimate.
+        let needed = Cell::new(bytes);
+        self.0.charge(bytes, &|| build().inspect(|value| needed.set(value.size_bytes()))).map_err(|cause| {
+            let needed = needed.get();
+            if cause.state != SqlState::OUT_OF_MEMORY || self.0.is_worth_retrying(needed) {
+                return cause;
+            }
+            error!(PROGRAM_LIMIT_EXCEEDED, "a value needs {needed} bytes of memory, which takes a larger --sql-memory")
+        })
+    }
+}
+
 /// The format of the lines for one version of a table's descriptor.
 pub(super) struct LineFormat<'a> {
     name: &'a str,
@@ -102,8 +125,9 @@ pub(super) struct LineFormat<'a> {
     key_columns: Vec<&'a Column>,
     columns: Vec<&'a Column>,
     enums: &'a Enums,
+    /// Decodes those of `columns` that do not expand.
     decoder: RowDecoder,
-    budget: MemoryBudget,
+    budget: WatchBudget,
     previous_values: bool,
 }
 
@@ -120,7 +144,9 @@ impl<'a> LineFormat<'a> {
         let region = table.homing.as_ref().filter(|homing| homing.key_position(table.primary_index()).is_none());
         let key_columns = table.primary_index().key_columns().chain(region.map(|homing| homing.column));
         let key_columns = key_columns.map(|id| table.column(id)).collect::<Result<_>>()?;
-        let (positions, columns): (Vec<_>, Vec<_>) = table.visible_columns().unzip();
+        let (mut positions, columns): (Vec<usize>, Vec<_>) = table.visible_columns().unzip();
+        positions.retain(|position| !codec.may_expand(&table.columns[*position]));
+        let budget = WatchBudget(budget);
         Ok(Self {
             name,
             decoder: codec.decoder(&positions, &budget)?,
@@ -174,25 +200,22 @@ impl<'a> LineFormat<'a> {
             out.push("null");
             return Ok(());
         };
-        // A decoded row can be 24 times as large as the stored one, so each value is written and dropped at once. Only
-        // the key columns arrive before their turn.
-        let (mut row, mut next, mut result) = (vec![None; self.columns.len()], 0, Ok(()));
+        self.budget.0.allow_for_row(value.len());
+        let mut scalars = vec![Datum::Null; self.columns.len()];
+        self.decoder.decode(key, value, &self.budget, |output, datum| scalars[output] = datum)?;
+        let (mut scalars, mut fields) = (scalars.into_iter(), FieldReader::new(value)?);
         out.push("{");
-        self.budget.allow_for_row(value.len());
-        self.decoder.decode(key, value, &self.budget, |position, datum| {
-            row[position] = Some(datum);
-            while let Some(datum) = row.get_mut(next).and_then(Option::take) {
-                if result.is_ok() {
-                    result = write_member(next, self.columns[next], &datum, self.enums, out);
-                }
-                next += 1;
-            }
-            if value.len() >= RELEASED_ROW_BYTES {
-                self.budget.release_unused();
-            }
-        })?;
+        for (position, column) in self.columns.iter().enumerate() {
+            // A decoded array can be 24 times as large as the stored one, so each is dropped before the next is built.
+            let datum = if self.codec.may_expand(column) {
+                fields.value(column, &self.budget)?
+            } else {
+                scalars.next().unwrap_or_default()
+            };
+            write_member(position, column, &datum, self.enums, out)?;
+        }
         out.push("}");
-        result
+        Ok(())
     }
 }
 
@@ -203,5 +226,27 @@ fn write_member(position: usize, column: &Column, value: &Datum, enums: &Enums, 
     match column.ty.enum_id().and_then(|id| enums.get(&Oid(id))) {
         Some(labels) => out.push_value(&labels.labels_as_text(value), Type { base: BaseType::Text, ..column.ty }),
         None => out.push_value(value, column.ty),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::budget::{Budget, Consumer};
+
+    use super::*;
+
+    #[test]
+    fn only_a_value_that_can_fit_later_is_worth_resuming_for() {
+        const MIB: usize = 1 << 20;
+        let share = Budget::new(4 * MIB).share(&Consumer::user("ann", false));
+        let state = |estimate: usize, bytes: usize| {
+            let budget = WatchBudget(MemoryBudget::new(&share).for_statement(usize::MAX));
+            budget
+                .charge(estimate, &|| Ok("x".repeat(bytes).into()))
+                .map_or_else(|error| error.state.code(), |_| "00000")
+        };
+        assert_eq!([state(MIB, MIB), state(4 * MIB, MIB), state(MIB, 4 * MIB)], ["00000", "54000", "54000"]);
+        let _other_statement = share.try_reserve(5 * MIB / 2).unwrap();
+        assert_eq!([state(MIB, MIB), state(4 * MIB, MIB)], ["53200", "54000"]);
     }
 }

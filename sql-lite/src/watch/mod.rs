@@ -293,7 +293,7 @@ impl TableWatch {
     }
 
     /// Decodes the changes for which [`Self::ready`] has waited, or about 1 MiB of them. Fails if the first row is
-    /// corrupt or too large for a line, and with SQLSTATE 53000 if the user lacks the memory to decode it.
+    /// corrupt or too large for a line or for this node, and with SQLSTATE 53000 if the memory to decode it is in use.
     pub fn take_batch(&mut self) -> Result<TableBatch, TableWatchError> {
         // An idle watch needs no memory for the defaults of added columns.
         if self.pending.is_empty() {

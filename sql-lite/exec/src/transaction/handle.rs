@@ -606,7 +606,6 @@ impl Transaction {
         wait: Wait,
     ) -> Result<Option<Vec<Option<Row>>>> {
         let Some(first) = keys.first() else { return Ok(Some(Vec::new())) };
-        keys.iter().try_for_each(check_key_size)?;
         let bytes_max = if keys.len() > 1 { CHUNK_BYTES } else { SINGLE_ROW_BYTES };
         let rows =
             match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, only), wait).await? {
@@ -642,7 +641,6 @@ impl Transaction {
         is_restartable: bool,
         wait: Wait,
     ) -> Result<(ScanChunk, bool)> {
-        [&span.start, &span.end].into_iter().try_for_each(check_key_size)?;
         let request = ScanRequest { span: span.clone(), reverse, rows_max, bytes_max: CHUNK_BYTES, at: None };
         let Response::Chunk(mut chunk, is_deferred) = self.run(Step::Scan(request, is_restartable), wait).await? else {
             return Err(mismatch());
@@ -942,10 +940,6 @@ pub(crate) fn lock_timed_out() -> SqlError {
 /// Fails with SQLSTATE 54000 if the key or the value of an entry is too large to be stored.
 fn check_write_size(key: &Key, value: Option<&Bytes>) -> Result<()> {
     check_entry_size(key.as_bytes().len(), value.map_or(0, Bytes::len))
-}
-
-pub(super) fn check_key_size(key: &Key) -> Result<()> {
-    check_size("index key", key.as_bytes().len(), KEY_BYTES_MAX)
 }
 
 fn mismatch() -> SqlError {

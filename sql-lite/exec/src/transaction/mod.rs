@@ -3,11 +3,9 @@
 mod handle;
 mod locks;
 pub(crate) mod owners;
-mod reads;
 mod task;
 
 pub(crate) use self::handle::lock_timed_out;
 pub use self::handle::{TimeLimits, Transaction, statement_timeout};
 pub(crate) use self::locks::{InOrder, KeyLock};
-pub(crate) use self::reads::span_scan;
 pub use self::task::OwnTask;

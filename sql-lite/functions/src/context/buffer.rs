@@ -15,6 +15,8 @@ const DOUBLED_BYTES_MAX: usize = 4 << 10;
 const OPERATOR_BYTES: usize = 512;
 /// The size up to which a message is not charged, in bytes, so that a user without free memory still gets results.
 const MESSAGE_BYTES: usize = 64 << 10;
+/// The part of the old buffer that is not charged while it is copied to a larger one, in bytes: the largest value.
+const MOVED_BYTES: usize = 16 << 20;
 
 /// A [`ByteSink`] whose capacity is charged to a budget. Growing it fails like [`Reservation::grow`].
 pub struct ChargedBytes {
@@ -69,14 +71,15 @@ impl ChargedBytes {
     fn grow(&mut self, needed: usize) -> Result<()> {
         let step = self.granted.min(DOUBLED_BYTES_MAX).max(self.granted / 8);
         let mut capacity = needed.max(self.granted + step).max(2 * SPARE_BYTES);
-        if capacity > self.uncharged_max && self.memory.resize_exactly(capacity).is_err() {
+        let moved = self.granted.saturating_sub(MOVED_BYTES);
+        if capacity > self.uncharged_max && self.memory.resize_exactly(capacity + moved).is_err() {
             capacity = needed + needed / 256;
-            self.memory.resize_exactly(capacity)?;
+            self.memory.resize_exactly(capacity + moved)?;
         }
         self.bytes.shrink_to(capacity);
         self.bytes.reserve_exact(capacity - self.bytes.len());
         self.granted = capacity;
-        Ok(())
+        if moved > 0 { self.memory.resize_exactly(capacity) } else { Ok(()) }
     }
 }
 

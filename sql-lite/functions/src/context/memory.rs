@@ -443,6 +443,20 @@ impl MemoryBudget {
         inherited.min(of_limit(self.0.limit).saturating_sub(self.used_bytes()))
     }
 
+    /// Returns whether the node can be expected to have `bytes` more for this budget once other statements have ended.
+    /// That is assumed up to half of a pool, because descriptors and idle sessions keep a part of a user's share.
+    pub fn is_worth_retrying(&self, bytes: usize) -> bool {
+        match &self.0.kind {
+            Kind::Total(memory) | Kind::Job(memory) => {
+                let fits = |part: &budget::Reservation| part.amount() + bytes <= part.share().pool_limit() / 2;
+                let memory = memory.lock();
+                let is_allowed = memory.row_bytes() + bytes <= self.0.row_allowance.load(Ordering::Relaxed);
+                fits(&memory.own) || (is_allowed && memory.for_rows.as_ref().is_some_and(fits))
+            }
+            Kind::Session(parent) | Kind::Statement(parent) => parent.is_worth_retrying(bytes),
+        }
+    }
+
     pub fn peak_bytes(&self) -> usize {
         self.0.peak.load(Ordering::Relaxed)
     }
@@ -511,6 +525,8 @@ impl MemoryBudget {
 
 impl ValueBudget for MemoryBudget {
     fn charge(&self, bytes: usize, build: &dyn Fn() -> Result<Datum>) -> Result<Datum> {
+        // A row that is large only once it is decoded cannot spill either, and a write decodes it more than once.
+        self.allow_for_row(bytes / ROW_COPIES * STREAMED_ROW_COPIES);
         let value = self.reserve_bytes(bytes).and_then(|_memory| build())?;
         self.track(&value).map(|()| value)
     }

@@ -9,13 +9,13 @@ use flotilla_sql_exec::transaction::Transaction;
 use flotilla_sql_functions::context::{Environment, NodeMemory, Reservation};
 use flotilla_sql_planner::bind::bind_table;
 use flotilla_sql_planner::plan::BoundTable;
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, storage_span};
+use flotilla_sql_types::codec::{FieldReader, storage_span};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{IndexState, IndexStatistics, KeyPart, Origin, Table, TableStatistics};
-use flotilla_sql_types::value::Datum;
 use flotilla_types::{KeySpan, Row, Timestamp, Wait, WorkClass};
 
 use super::distribution::{Distribution, Sketch, mix};
+use crate::ddl::scan::RowBuffer;
 
 /// Maximum memory of the samples of all columns and expressions, in bytes. They also stay within half of the setting
 /// `statement_memory`, and within the node's SQL memory divided by [`MEMORY_DIVISOR`].
@@ -47,7 +47,9 @@ pub(super) enum Source {
 pub(super) struct Analysis<'a> {
     env: &'a Environment,
     target: BoundTable,
-    decoder: RowDecoder,
+    buffer: RowBuffer,
+    /// The positions of the columns that `buffer` lacks, in ascending order.
+    unbuffered: Vec<usize>,
     source: Source,
     /// What has not been read yet.
     rest: KeySpan,
@@ -101,11 +103,12 @@ impl<'a> Analysis<'a> {
             }
             indexes.push(IndexSummary { position, entries: 0, keys });
         }
-        let positions: Vec<usize> = (0..table.columns.len()).collect();
+        let (buffer, unbuffered) = RowBuffer::for_table(table, env)?;
         Ok(Self {
             env,
             target: bind_table(table, env)?,
-            decoder: IndexCodec::new(table, table.primary_index()).decoder(&positions, &env.statement_memory)?,
+            buffer,
+            unbuffered,
             source,
             rest: storage_span(table.header.id, table.primary_index().storage),
             began: env.clock.now().map_err(KvError::from)?,
@@ -124,9 +127,9 @@ impl<'a> Analysis<'a> {
     /// Reads the next chunk of rows, and returns whether more follow.
     pub(super) async fn step(&mut self) -> Result<bool> {
         let chunk = self.read().await?;
-        let (mut row, mut hashes) = (vec![Datum::Null; self.columns.len()], vec![0; self.columns.len()]);
+        let mut hashes = vec![0; self.columns.len()];
         for entry in &chunk.rows {
-            self.add(entry, &mut row, &mut hashes)?;
+            self.add(entry, &mut hashes)?;
             self.env.work.yield_if_due().await;
         }
         let key_bytes = |(values, _): &(KeyValues, Sketch)| match values {
@@ -161,17 +164,21 @@ impl<'a> Analysis<'a> {
         Ok(chunk)
     }
 
-    /// Adds an entry of the primary index. `row` and `hashes` are buffers with one element for each column.
-    fn add(&mut self, entry: &Row, row: &mut [Datum], hashes: &mut [u64]) -> Result<()> {
-        let budget = &self.env.statement_memory;
-        budget.allow_for_row(entry.value.len());
-        row.fill(Datum::Null);
-        self.decoder.decode(&entry.key, &entry.value, budget, |position, value| row[position] = value)?;
+    /// Adds an entry of the primary index. `hashes` is a buffer with one element for each column.
+    fn add(&mut self, entry: &Row, hashes: &mut [u64]) -> Result<()> {
+        let row = self.buffer.decode(&entry.key, &entry.value, self.env)?;
         self.env.work.add_values(row);
         self.rows += 1;
         self.bytes += entry.size_bytes();
-        for ((distribution, value), hash) in self.columns.iter_mut().zip(row.iter()).zip(hashes.iter_mut()) {
-            *hash = distribution.add(value);
+        let mut fields = FieldReader::new(&entry.value)?;
+        for (position, distribution) in self.columns.iter_mut().enumerate() {
+            hashes[position] = if self.unbuffered.binary_search(&position).is_ok() {
+                let value = fields.value(&self.target.table.columns[position], &self.env.statement_memory)?;
+                self.env.add_work(value.work_steps())?;
+                distribution.add(&value)
+            } else {
+                distribution.add(&row[position])
+            };
         }
         for index in &mut self.indexes {
             let bound = &self.target.indexes[index.position];

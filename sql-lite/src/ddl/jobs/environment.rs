@@ -63,6 +63,18 @@ struct JobCaller {
     slice_start: Mutex<Duration>,
 }
 
+impl JobCaller {
+    /// Releases the thread after each time slice, and fails if the step must end.
+    fn check_running(&self) -> Result<()> {
+        let slice_end = *self.slice_start.lock() + TIME_SLICE;
+        if self.clock.mono() >= slice_end {
+            self.turns.release_thread(&|| self.memory.check().is_err());
+            *self.slice_start.lock() = self.clock.mono();
+        }
+        self.memory.check()
+    }
+}
+
 impl Caller for JobCaller {
     fn session(&self) -> Option<&dyn SessionState> {
         None
@@ -75,17 +87,12 @@ impl Caller for JobCaller {
         if bytes > SMALL_BYTES {
             grown?;
         }
-        self.memory.check()
+        self.check_running()
     }
 
     fn check_canceled(&self) -> Result<()> {
         self.temporaries.lock().resize(0);
-        let slice_end = *self.slice_start.lock() + TIME_SLICE;
-        if self.clock.mono() >= slice_end {
-            self.turns.release_thread(&|| self.memory.check().is_err());
-            *self.slice_start.lock() = self.clock.mono();
-        }
-        self.memory.check()
+        self.check_running()
     }
 
     fn object_oid(&self, kind: BaseType, name: &str, env: &Environment) -> Result<u32> {

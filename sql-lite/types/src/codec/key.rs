@@ -118,15 +118,31 @@ pub(super) const fn is_lossy(ty: Type) -> bool {
 
 /// Appends the encoding of `value`.
 pub(super) fn encode(value: &Datum, order: Order, out: &mut impl ByteSink) -> Result<()> {
+    encode_at_least(value, order, usize::MAX, out)
+}
+
+/// Like [`encode`], but cuts `out` off after `length` bytes. This copies only the beginning of a large value.
+pub(super) fn encode_truncated(value: &Datum, order: Order, length: usize, out: &mut Vec<u8>) -> Result<()> {
+    encode_at_least(value, order, length, out).map(|()| out.truncate(length))
+}
+
+/// Like [`encode`], but only the first `length` bytes of `out` are valid afterwards.
+#[inline]
+fn encode_at_least(value: &Datum, order: Order, length: usize, out: &mut impl ByteSink) -> Result<()> {
     let start = out.written().len();
     match value {
         Datum::Null => out.put(&[order.null_tag()])?,
         Datum::Array(array) => {
             out.put(&[ARRAY])?;
-            array.elements.iter().try_for_each(|element| encode_scalar(element, out))?;
+            for element in &array.elements {
+                if out.written().len() >= length {
+                    break;
+                }
+                encode_scalar(element, length, out)?;
+            }
             encode_tagged_int(END, array.lower_bound.into(), out.reserve_for(0)?);
         }
-        scalar => encode_scalar(scalar, out)?,
+        scalar => encode_scalar(scalar, length, out)?,
     }
     if order.descending {
         invert(&mut out.written()[start..]);
@@ -134,7 +150,11 @@ pub(super) fn encode(value: &Datum, order: Order, out: &mut impl ByteSink) -> Re
     Ok(())
 }
 
-fn encode_scalar(value: &Datum, sink: &mut impl ByteSink) -> Result<()> {
+/// Appends the encoding of `value`, or that of its first `length` bytes if it is a longer string.
+fn encode_scalar(value: &Datum, length: usize, sink: &mut impl ByteSink) -> Result<()> {
+    fn first(bytes: &[u8], length: usize) -> &[u8] {
+        &bytes[..length.min(bytes.len())]
+    }
     let out = sink.reserve_for(0)?;
     match value {
         Datum::Null => out.push(NULL_HIGH),
@@ -142,9 +162,9 @@ fn encode_scalar(value: &Datum, sink: &mut impl ByteSink) -> Result<()> {
         Datum::Int(number) => encode_int(*number, out),
         Datum::Float(number) => encode_float(*number, out),
         Datum::Numeric(number) => encode_numeric(number, out),
-        Datum::Text(text) => encode_bytes(TEXT, text.as_bytes(), sink)?,
-        Datum::Bpchar(text) => encode_bytes(BPCHAR, text.trim_end_matches(' ').as_bytes(), sink)?,
-        Datum::Bytes(bytes) => encode_bytes(BYTES, bytes, sink)?,
+        Datum::Text(text) => encode_bytes(TEXT, first(text.as_bytes(), length), sink)?,
+        Datum::Bpchar(text) => encode_bytes(BPCHAR, first(text.trim_end_matches(' ').as_bytes(), length), sink)?,
+        Datum::Bytes(bytes) => encode_bytes(BYTES, first(bytes, length), sink)?,
         Datum::Date(days) => encode_tagged_int(DATE, (*days).into(), out),
         Datum::Time(micros) => encode_tagged_int(TIME, *micros, out),
         Datum::Timestamp(micros) => encode_tagged_int(TIMESTAMP, *micros, out),

@@ -16,6 +16,7 @@
 //! the ids of dropped columns, and takes an absent id as the column's `missing_value` or NULL, so neither adding nor
 //! dropping a column rewrites rows.
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -36,11 +37,16 @@ const FORMAT_VERSION: u8 = 1;
 const KEY_CAPACITY: usize = 32;
 /// Maximum size of an encoded index key, in bytes. PostgreSQL's limit is 2,704.
 pub const KEY_BYTES_MAX: usize = 16 << 10;
+/// The size at which a key that is only searched for is cut off, in bytes. Every stored key is shorter, and so compares
+/// with the remainder as it does with the whole key.
+const SEARCH_KEY_BYTES: usize = KEY_BYTES_MAX + 1;
 /// Maximum size of an encoded row, in bytes.
 pub const STORED_ROW_BYTES_MAX: usize = 8 << 20;
 /// The encoded size from which a value that may expand is charged, and that from which it is reserved first, in bytes.
 const CHARGED_BYTES_MIN: usize = 64;
 const RESERVED_BYTES_MIN: usize = 4 << 10;
+/// The encoded size from which identical values of that kind in one row share their memory, in bytes.
+const SHARED_BYTES_MIN: usize = 256;
 
 /// Fails with SQLSTATE 54000 if `bytes` exceeds `max`. `what` begins the message.
 #[inline]
@@ -138,7 +144,7 @@ fn prefix_span(prefix: Vec<u8>) -> KeySpan {
 /// Encodes and decodes the entries of one index. A *row* has one value for each of `Table::columns`.
 ///
 /// In a table that is homed by row, the keys that are computed from a row are stored keys, and those that are computed
-/// from the values of key columns are regionless keys.
+/// from the values of key columns are regionless keys. The latter are cut off if no entry can be that long.
 pub struct IndexCodec<'a> {
     table: &'a Table,
     index: &'a Index,
@@ -184,7 +190,7 @@ impl<'a> IndexCodec<'a> {
         let order = Order::of(column);
         let entries_with = |value: &Datum| {
             let mut bytes = bytes.clone();
-            key::encode(value, order, &mut key_sink(&mut bytes)).map(|()| prefix_span(bytes))
+            key::encode_truncated(value, order, SEARCH_KEY_BYTES, &mut bytes).map(|()| prefix_span(bytes))
         };
         let (first, last) = if order.descending { (upper, lower) } else { (lower, upper) };
         let start = match first {
@@ -295,16 +301,7 @@ impl<'a> IndexCodec<'a> {
                 (Some(slot), _) => keys[slot].1.push(output),
                 (None, Ok(found)) => fields[found].outputs.push(output),
                 (None, Err(place)) => {
-                    let parse = |text: &str| from_text(text, column.ty, &DefaultFormat);
-                    let missing = match &column.missing_value {
-                        Some(text) if text.len() < CHARGED_BYTES_MIN => parse(text)?,
-                        // An array has brackets and commas too.
-                        Some(text) if column.ty.is_array || column.ty.base == BaseType::Jsonb => {
-                            budget.charge(Json::parsed_bytes(text.as_bytes()), &|| parse(text))?
-                        }
-                        Some(text) => budget.charge(text.len(), &|| parse(text))?,
-                        None => Datum::Null,
-                    };
+                    let missing = missing_value(column, budget)?;
                     fields.insert(place, FieldDecoder { id, missing, outputs: Outputs::from_buf([output]) });
                 }
             }
@@ -312,6 +309,11 @@ impl<'a> IndexCodec<'a> {
         while keys.pop_if(|(_, outputs)| outputs.is_empty()).is_some() {}
         let (prefix, own_keys) = (index_prefix(self.table, self.index), self.index.keys.len());
         Ok(RowDecoder { prefix, region, own_keys, keys, fields })
+    }
+
+    /// Returns whether `column` is stored in a field that can take many times its size once it is decoded.
+    pub fn may_expand(&self, column: &Column) -> bool {
+        (column.ty.is_array || column.ty.base == BaseType::Jsonb) && self.key_slot(column).is_none()
     }
 
     fn is_primary(&self) -> bool {
@@ -332,7 +334,10 @@ impl<'a> IndexCodec<'a> {
 
     fn key_prefix(&self, values: &[Datum]) -> Result<Vec<u8>> {
         let mut bytes = index_prefix(self.table, self.index);
-        self.write_key_values(values, &mut bytes).map(|()| bytes)
+        for (value, column) in values.iter().zip(&self.index.keys) {
+            key::encode_truncated(value, Order::of(column), SEARCH_KEY_BYTES, &mut bytes)?;
+        }
+        Ok(bytes)
     }
 
     fn write_region_of(&self, row: &[Datum], out: &mut Vec<u8>) -> Result<()> {
@@ -402,15 +407,71 @@ struct FieldDecoder {
     outputs: Outputs,
 }
 
+/// The large fields of one entry that have been decoded. A row that repeats an array had one copy of it when it was
+/// written, and must not need more to be checked. Most rows have none, and `None` is cheaper to drop.
+type DecodedFields<'v> = Option<BTreeMap<&'v [u8], Datum>>;
+
 impl FieldDecoder {
     /// Returns the value of the field, whose `contents` are `None` if the entry lacks it.
-    fn decode(&self, contents: Option<&[u8]>, budget: &dyn ValueBudget) -> Result<Datum> {
+    fn decode<'v>(
+        &self,
+        contents: Option<&'v [u8]>,
+        decoded: &mut DecodedFields<'v>,
+        budget: &dyn ValueBudget,
+    ) -> Result<Datum> {
         let Some(contents) = contents else { return Ok(self.missing.clone()) };
-        if contents.len() < CHARGED_BYTES_MIN || !value::may_expand(contents) {
-            return value::decode(contents);
+        if contents.len() < SHARED_BYTES_MIN || !value::may_expand(contents) {
+            return decode_field(contents, budget);
         }
-        let bytes = if contents.len() < RESERVED_BYTES_MIN { 0 } else { value::decoded_bytes(contents)? };
-        budget.charge(bytes, &|| value::decode(contents))
+        Ok(match decoded.get_or_insert_default().entry(contents) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => entry.insert(decode_field(contents, budget)?).clone(),
+        })
+    }
+}
+
+fn decode_field(contents: &[u8], budget: &dyn ValueBudget) -> Result<Datum> {
+    if contents.len() < CHARGED_BYTES_MIN || !value::may_expand(contents) {
+        return value::decode(contents);
+    }
+    let bytes = if contents.len() < RESERVED_BYTES_MIN { 0 } else { value::decoded_bytes(contents)? };
+    budget.charge(bytes, &|| value::decode(contents))
+}
+
+/// Returns the value of `column` in the rows that have no field for it.
+fn missing_value(column: &Column, budget: &dyn ValueBudget) -> Result<Datum> {
+    let parse = |text: &str| from_text(text, column.ty, &DefaultFormat);
+    match &column.missing_value {
+        Some(text) if text.len() < CHARGED_BYTES_MIN => parse(text),
+        Some(text) if column.ty.base == BaseType::Jsonb => {
+            budget.charge(Json::parsed_bytes(text.as_bytes()), &|| parse(text))
+        }
+        // An array has brackets and commas too.
+        Some(text) if column.ty.is_array => {
+            budget.charge(text.len() + Json::count_parts(text.as_bytes()) * size_of::<Datum>(), &|| parse(text))
+        }
+        Some(text) => budget.charge(text.len(), &|| parse(text)),
+        None => Ok(Datum::Null),
+    }
+}
+
+/// Decodes the columns of one entry that [may expand](IndexCodec::may_expand) one at a time, so that they need not fit
+/// in memory together. They must be requested in the order of the table.
+pub struct FieldReader<'v>(ValueReader<'v>);
+
+impl<'v> FieldReader<'v> {
+    pub fn new(value: &'v [u8]) -> Result<Self> {
+        split_value(value).map(|(_, columns)| Self(columns))
+    }
+
+    /// Returns the value of `column`.
+    pub fn value(&mut self, column: &Column, budget: &dyn ValueBudget) -> Result<Datum> {
+        self.stored_value(column, budget)?.map_or_else(|| missing_value(column, budget), Ok)
+    }
+
+    /// Returns the value of `column`, or `None` if the entry has no field for it.
+    pub fn stored_value(&mut self, column: &Column, budget: &dyn ValueBudget) -> Result<Option<Datum>> {
+        self.0.find_field(column.id.0.into())?.map(|contents| decode_field(contents, budget)).transpose()
     }
 }
 
@@ -499,8 +560,9 @@ impl RowDecoder {
         mut set: impl FnMut(usize, Datum),
     ) -> Result<()> {
         let mut columns = self.decode_keys(key.as_bytes(), value, &mut set)?;
+        let mut decoded = None;
         for field in &self.fields {
-            let datum = field.decode(columns.find_field(field.id)?, budget)?;
+            let datum = field.decode(columns.find_field(field.id)?, &mut decoded, budget)?;
             field.outputs.iter().for_each(|output| set(*output, datum.clone()));
         }
         Ok(())
@@ -518,6 +580,7 @@ impl RowDecoder {
         slot: impl Fn(usize) -> usize,
     ) -> Result<()> {
         let mut columns = self.decode_keys(key, value, |output, datum| slots[slot(output)] = datum)?;
+        let mut decoded = None;
         for field in &self.fields {
             match (columns.find_field(field.id)?, &field.outputs[..]) {
                 (Some(contents), [output]) if !value::may_expand(contents) => {
@@ -526,7 +589,7 @@ impl RowDecoder {
                 (contents, outputs) => {
                     // The budget need not hold the previous row's value too.
                     outputs.iter().for_each(|output| slots[slot(*output)] = Datum::Null);
-                    let datum = field.decode(contents, budget)?;
+                    let datum = field.decode(contents, &mut decoded, budget)?;
                     outputs.iter().for_each(|output| slots[slot(*output)] = datum.clone());
                 }
             }

@@ -102,6 +102,15 @@ proptest! {
     }
 
     #[test]
+    fn a_truncated_key_is_a_prefix_of_the_whole((left, right) in pairs(), bits in 0_u8..4, length in 0_usize..24) {
+        let (whole, mut part) = ([encoded_key(&left, order(bits)), encoded_key(&right, order(bits))].concat(), vec![]);
+        for value in [&left, &right] {
+            key::encode_truncated(value, order(bits), length, &mut part).unwrap();
+        }
+        prop_assert_eq!(&part[..], &whole[..length.min(whole.len())]);
+    }
+
+    #[test]
     fn decoding_over_the_previous_row_gives_the_same_value((mut slot, next) in pairs()) {
         let field = encoded_field(&next);
         let contents = value::ValueReader(&field).field().unwrap();

@@ -61,7 +61,12 @@ impl Json {
 
     /// Estimates the memory of the value that `text` stands for, in bytes.
     pub(crate) fn parsed_bytes(text: &[u8]) -> usize {
-        text.len() + shape(text).0 * size_of::<Self>()
+        text.len() + Self::count_parts(text) * size_of::<Self>()
+    }
+
+    /// Estimates the number of elements and members in `text`.
+    pub(crate) fn count_parts(text: &[u8]) -> usize {
+        shape(text).0
     }
 
     /// Checks the input of `json`.

@@ -61,6 +61,9 @@ pub trait FormatContext {
     ///
     /// Fails with SQLSTATE 53200, and then the statement's next check for cancellation fails too. A job may get
     /// 53000 instead, and retries its step. A context that belongs to neither accepts any amount.
+    ///
+    /// Building a large value takes long, so this also checks for cancellation, which can pause the thread. The caller
+    /// must hold no lock that other sessions need.
     fn reserve_temporary(&self, _bytes: usize) -> Result<()> {
         Ok(())
     }

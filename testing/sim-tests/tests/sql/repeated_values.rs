@@ -1,10 +1,14 @@
 //! Statements that refer to one value many times, wherever the executor copies, encodes or decodes it (ADR 0111).
 
+use std::cell::RefCell;
+
+use flotilla_sql_lite::CancelHandle;
+
 use super::harness::{Connection, SqlCluster, with_stack};
 use super::limits::list;
 use super::memory::numbered;
 use super::pushdown::place;
-use crate::allocator::peak_growth;
+use crate::allocator::{peak_growth, thread_bytes};
 
 const MIB: usize = 1 << 20;
 const SUCCESS: &str = "00000";
@@ -48,7 +52,7 @@ fn rows_and_keys_are_rejected_before_they_are_copied() {
             (format!("INSERT INTO wide SELECT NULL, {values} {from}"), "23502"),
             (format!("UPDATE wide SET {} {from}", columns(100, "= v")), "54000"),
             (format!("INSERT INTO parent SELECT {key_values} {from}"), "54000"),
-            (format!("SELECT (SELECT 1 FROM parent WHERE ({key}) = ({key_values}) OFFSET 0) {from}"), "54000"),
+            (format!("SELECT (SELECT 1 FROM parent WHERE ({key}) = ({key_values}) OFFSET 0) {from}"), SUCCESS),
             (format!("CREATE INDEX ON t ({key_values})"), "54000"),
             (format!("ALTER TABLE t {conversions}"), "54000"),
             (format!("SELECT {values} {from}"), "54000"),
@@ -95,12 +99,21 @@ fn values_that_expand_are_charged_as_they_are_decoded() {
         let a = sql.connect(1);
         let from = "FROM (SELECT array_agg(NULL::int) v FROM generate_series(1, 25000)) s";
         sql.run(&a, &format!("CREATE TABLE t ({})", columns(40, "int[]")));
-        sql.run(&a, &format!("INSERT INTO t SELECT {} {from}", list("v", 40)));
+        sql.run(&a, &format!("INSERT INTO t SELECT {} {from}", numbered(40, ", ", |n| format!("v || {n}"))));
+        sql.run(&a, "CREATE INDEX ON t (cardinality(c1)) INCLUDE (c2) WHERE c3 IS NOT NULL");
+        let added = numbered(20, ", ", |n| format!("ADD d{n} int[] DEFAULT array_fill({n}, ARRAY[20000])"));
+        sql.run(&a, &format!("CREATE TABLE added AS SELECT 1 k; ALTER TABLE added {added}"));
+        sql.run(&a, "CREATE TABLE long AS SELECT 1 k; ALTER TABLE long ADD c int[] DEFAULT array_fill(1, '{180000}')");
+        sql.run(&a, &format!("CREATE TABLE same (LIKE t); CREATE INDEX ON same (num_nulls({}))", columns(20, "")));
         let copies = numbered(60, ", ", |n| format!("coalesce(v, '{{{n}}}')"));
         let statements = [
             ("TABLE t".to_owned(), "53200"),
-            ("ANALYZE t".to_owned(), "53200"),
-            ("CHECK TABLE t".to_owned(), "53200"),
+            ("ANALYZE t".to_owned(), SUCCESS),
+            ("CHECK TABLE t".to_owned(), SUCCESS),
+            ("DELETE FROM long".to_owned(), SUCCESS),
+            ("ANALYZE added; CHECK TABLE added".to_owned(), SUCCESS),
+            (format!("INSERT INTO same SELECT {} {from}", list("v", 20)), SUCCESS),
+            ("ANALYZE same; CHECK TABLE same".to_owned(), SUCCESS),
             ("SELECT cardinality(c39) FROM t".to_owned(), SUCCESS),
             (format!("SELECT * FROM (SELECT {copies} {from} OFFSET 0) c ORDER BY random()"), "53200"),
         ];
@@ -163,5 +176,28 @@ fn parameters_that_their_domain_pads_must_fit_in_a_row() {
         sql.run(&a, &format!("PREPARE p ({}) AS SELECT 1", list("padded", 100)));
         let (state, peak) = peak_growth(|| sql.error(&a, &format!("EXECUTE p ({})", list("''", 100))));
         assert!(["53200", "54000"].contains(&state) && peak < 96 * MIB, "{state} after {peak} bytes");
+    });
+}
+
+/// The same check hands the thread's other sessions to another thread.
+#[test]
+fn a_function_checks_for_cancellation_while_its_result_grows() {
+    thread_local! {
+        /// The session to cancel, and the reading of the allocator at which to do so.
+        static TARGET: RefCell<Option<(CancelHandle, usize)>> = const { RefCell::new(None) };
+    }
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let a = sql.connect(1);
+        TARGET.set(Some((a.session.try_lock().unwrap().cancel_handle(), thread_bytes().wrapping_add(8 * MIB))));
+        flotilla_sim::THREAD_BYTES.set(|| {
+            TARGET.with_borrow(|target| {
+                let due = target.iter().filter(|(_, at)| thread_bytes().wrapping_sub(*at).cast_signed() > 0);
+                due.for_each(|(session, _)| session.cancel());
+            });
+            0
+        });
+        // The finished result would be too large (54000).
+        assert_eq!(sql.error(&a, "SELECT to_json(repeat(chr(1), 3000000))"), "57014");
     });
 }

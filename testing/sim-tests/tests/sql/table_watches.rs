@@ -408,3 +408,26 @@ fn columns_keep_their_order_if_the_key_is_last() {
         assert_eq!(contents(&watcher.lines(&mut sql, 1)), [expected]);
     });
 }
+
+#[test]
+fn the_defaults_of_added_arrays_are_decoded_one_at_a_time() {
+    with_stack(|| {
+        let (mut sql, root) = with_table("j jsonb, v text, a int[], k int[] PRIMARY KEY");
+        sql.run(&root, "INSERT INTO t VALUES ('[1]', 'x', NULL, '{2}')");
+        let added = super::memory::numbered(20, ", ", |n| format!("ADD c{n} int[] DEFAULT array_fill(1, '{{10000}}')"));
+        sql.run(&root, &format!("ALTER TABLE t {added}"));
+        let mut watch = Watcher::open(&mut sql, 2, request("t", None)).unwrap().watch.unwrap();
+        sql.run(&root, "DELETE FROM t");
+        let (lines, peak) = sql.call(2, async move {
+            loop {
+                watch.ready().await.unwrap();
+                let (batch, peak) = crate::allocator::peak_growth(|| watch.take_batch().unwrap());
+                if !batch.changes.is_empty() {
+                    return (batch.changes, peak);
+                }
+            }
+        });
+        assert!(contents(&lines)[0].starts_with("delete,key:{k:[2]},before:{j:[1],v:x,a:null,k:[2],c0:[1,1,"));
+        assert!(peak < 3 << 20, "{peak} bytes");
+    });
+}

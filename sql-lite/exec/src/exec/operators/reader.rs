@@ -14,7 +14,7 @@ use flotilla_types::{Key, KeySpan, PackedRows, ScanOutput};
 
 use super::Runtime;
 use super::spans::statement_spans;
-use crate::transaction::{Transaction, span_scan};
+use crate::transaction::Transaction;
 
 /// The size of a response when memory is short, in bytes.
 const CHUNK_BYTES_MIN: usize = 16 << 10;
@@ -60,14 +60,9 @@ pub(super) struct SpanReader {
 
 impl SpanReader {
     /// Prepares to read `spans`, which are in the order of the scan. See [`SpanScan::new`] for `program`.
-    pub(super) fn new(
-        spans: VecDeque<KeySpan>,
-        reverse: bool,
-        program: Option<Bytes>,
-        runtime: &Runtime<'_>,
-    ) -> Result<Self> {
+    pub(super) fn new(spans: VecDeque<KeySpan>, reverse: bool, program: Option<Bytes>, runtime: &Runtime<'_>) -> Self {
         let (chunks_ahead, memory) = ((spans.len() / SPANS_PER_CHUNK).clamp(1, CHUNKS_MAX), runtime.memory().reserve());
-        Ok(Self { scan: span_scan(spans, reverse, program)?, span_rows_max: 0, chunks_ahead, memory })
+        Self { scan: SpanScan::new(spans, reverse, program), span_rows_max: 0, chunks_ahead, memory }
     }
 
     /// Divides a scan of a large table at some quantiles of its first key column, so that it can use several cores.
@@ -191,7 +186,7 @@ impl Found {
         runtime: &mut Runtime<'_>,
     ) -> Result<Self> {
         let (mut entries, mut memory, bytes_max) = (Vec::new(), runtime.memory().reserve(), batch_bytes(runtime));
-        let mut reader = SpanReader::new(spans, reverse, None, runtime)?;
+        let mut reader = SpanReader::new(spans, reverse, None, runtime);
         reader.span_rows_max = span_rows_max as u64;
         while !reader.is_done() && memory.bytes() < bytes_max {
             if let Some(ScanOutput::Rows(rows)) = reader.next(source, None, runtime).await? {

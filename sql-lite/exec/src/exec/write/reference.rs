@@ -46,7 +46,7 @@ use super::row::{index_codec, may_read, row_decoder, show, with_table};
 use crate::exec::ExecContext;
 use crate::exec::regions::{get_some_anywhere, regions};
 use crate::spill::{Sorted, Sorter};
-use crate::transaction::{KeyLock, Transaction, owners, span_scan};
+use crate::transaction::{KeyLock, Transaction, owners};
 
 /// Maximum number of spans that one search guards. Each can cost a request at commit. If there are more, neighbouring
 /// spans are merged with the gaps between them, so unrelated writes can then cause a retry.
@@ -309,7 +309,7 @@ impl Reference {
         let columns: Vec<usize> = self.columns.iter().map(|pair| pair.child).collect();
         let decoder = index_codec(&self.child, position).decoder(&columns, &context.memory)?;
         let txn = context.txn().projected(Some(decoder.projection()?));
-        let (scan, memory) = (span_scan(spans.into(), false, None)?, context.memory.reserve());
+        let (scan, memory) = (SpanScan::new(spans.into(), false, None), context.memory.reserve());
         Ok(Box::new(ChildScan { reference: self, wanted, position, scan, memory, decoder, txn }))
     }
 

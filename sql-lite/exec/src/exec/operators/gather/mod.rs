@@ -107,7 +107,7 @@ impl<'p> Gather<'p> {
         }
         let bytes = program.len() + spans.iter().map(span_bytes).sum::<usize>();
         memory.resize_exactly(memory.bytes() + bytes)?;
-        let mut reader = SpanReader::new(spans.into(), scan.reverse, Some(program), runtime)?;
+        let mut reader = SpanReader::new(spans.into(), scan.reverse, Some(program), runtime);
         if self.demand == Demand::All {
             reader.divide(scan, runtime);
         }

@@ -53,7 +53,7 @@ impl RegionMerge {
         for mut spans in by_region.into_values() {
             let readers = match source.scan.wait {
                 Wait::Skip => Vec::new(),
-                _ => vec![SpanReader::new(std::mem::take(&mut spans), reverse, program.cloned(), runtime)?],
+                _ => vec![SpanReader::new(std::mem::take(&mut spans), reverse, program.cloned(), runtime)],
             };
             cursors.push(Cursor { spans, readers, entries: VecDeque::new(), memory: runtime.memory().reserve() });
         }
@@ -117,7 +117,7 @@ impl Cursor {
                     self.entries.extend(rows.entries());
                 }
                 Some(ScanOutput::Declined) => {
-                    let declined = SpanReader::new(reader.take_declined(), source.scan.reverse, None, runtime)?;
+                    let declined = SpanReader::new(reader.take_declined(), source.scan.reverse, None, runtime);
                     self.readers.push(declined);
                 }
                 None => {}

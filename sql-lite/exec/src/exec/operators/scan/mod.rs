@@ -400,7 +400,7 @@ impl<'p> IndexScan<'p> {
             Some(reader) => reader,
             none => {
                 let spans = std::mem::take(&mut self.remaining.spans);
-                none.insert(Box::new(SpanReader::new(spans, self.scan.reverse, None, runtime)?))
+                none.insert(Box::new(SpanReader::new(spans, self.scan.reverse, None, runtime)))
             }
         };
         let source = Source { plan: self.plan, scan: self.scan, txn: &txn };

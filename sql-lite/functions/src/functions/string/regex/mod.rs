@@ -63,19 +63,25 @@ impl Pattern {
 
     /// Compiles a pattern, or finds it among those that this thread has used recently.
     fn cached(source: &str, flags: Flags, env: &dyn FormatContext) -> Result<Rc<Self>> {
+        let found = CACHE.with_borrow_mut(|cache| {
+            let position = cache.iter().position(|entry| entry.0 == source && entry.1 == flags)?;
+            cache[..=position].rotate_right(1);
+            Some(Rc::clone(&cache[0].2))
+        });
+        if let Some(pattern) = found {
+            return Ok(pattern);
+        }
+        // Compiling can release the thread, which clears the cache, so that must not be borrowed meanwhile.
+        let pattern = Rc::new(Self::build(source, flags, env)?);
         CACHE.with_borrow_mut(|cache| {
-            if let Some(position) = cache.iter().position(|entry| entry.0 == source && entry.1 == flags) {
-                cache[..=position].rotate_right(1);
-            } else {
-                cache.insert(0, (source.to_owned(), flags, Rc::new(Self::build(source, flags, env)?)));
-                cache.truncate(CACHED_PATTERNS_MAX);
-                // No budget covers the cache, so all its patterns together have the size limit of one.
-                while cache.iter().map(|entry| entry.2.nfa.state_count()).sum::<usize>() > STATES_MAX {
-                    cache.pop();
-                }
+            cache.insert(0, (source.to_owned(), flags, Rc::clone(&pattern)));
+            cache.truncate(CACHED_PATTERNS_MAX);
+            // No budget covers the cache, so all its patterns together have the size limit of one.
+            while cache.iter().map(|entry| entry.2.nfa.state_count()).sum::<usize>() > STATES_MAX {
+                cache.pop();
             }
-            Ok(cache[0].2.clone())
-        })
+        });
+        Ok(pattern)
     }
 
     /// Returns the result of `search`, or `None` if there are no DFAs or they give up.
