@@ -1,12 +1,12 @@
 //! The catalog as one statement changes it: name lookups, permission checks, and the allocation of ids.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use flotilla_sql_exec::catalog::{IdUse, LockMode};
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_exec::transaction::Transaction;
-use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::context::{Environment, Reservation};
 use flotilla_sql_planner::introspection::{find_relation, resolve_relation};
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{Descriptor, Header, Index, Oid, Privilege, Relation, Snapshot, StorageId, Table};
@@ -31,6 +31,9 @@ pub(super) struct Editor<'a> {
     pub(super) new_table: Option<Oid>,
     /// The descriptors that the statement has added or replaced.
     pub(super) edited: BTreeSet<Oid>,
+    /// The memory of the versions of tables that the statement has made and replaced again. The callers of
+    /// [`Self::edit_table`] still refer to some of them.
+    replaced: Vec<(Weak<Table>, Reservation)>,
     /// The storage that the statement has allocated since it last called `place_new_storage`.
     pub(super) unplaced: Vec<(Oid, StorageId)>,
     pub(super) result: DdlResult,
@@ -59,6 +62,7 @@ impl<'a> Editor<'a> {
             position,
             new_table: None,
             edited: BTreeSet::new(),
+            replaced: Vec::new(),
             unplaced: Vec::new(),
             result,
             audit,
@@ -209,8 +213,8 @@ impl<'a> Editor<'a> {
 
     pub(super) fn edit_table(&mut self, id: Oid, edit: impl FnOnce(&mut Table)) -> Result<Arc<Table>> {
         let old = self.table(id)?;
-        self.context.catalog.charge_changes(&self.env().memory)?;
-        self.env().reserve_temporary(Descriptor::Table(Arc::clone(&old)).size_bytes())?;
+        let memory = self.reserve_copy(&Descriptor::Table(Arc::clone(&old)))?;
+        let replaced = self.edited.contains(&id).then(|| Arc::downgrade(&old));
         let mut table = Arc::unwrap_or_clone(old);
         edit(&mut table);
         let table = Arc::new(table);
@@ -220,7 +224,26 @@ impl<'a> Editor<'a> {
             return Err(error!(PROGRAM_LIMIT_EXCEEDED, "the definition of \"{name}\" exceeds {TABLE_BYTES_MAX} bytes"));
         }
         self.put(descriptor);
-        Ok(table)
+        self.replaced.extend(replaced.zip(Some(memory)));
+        self.charge_versions().map(|()| table)
+    }
+
+    /// Charges the changed descriptors, and releases the memory of the earlier versions that are no longer in use.
+    fn charge_versions(&mut self) -> Result<()> {
+        self.replaced.retain(|(table, _)| table.strong_count() > 0);
+        self.context.catalog.charge_changes(&self.env().memory)
+    }
+
+    /// Reserves the memory for finding the locks that the changes need, which copies both versions of one descriptor at
+    /// a time. `before` is the snapshot at the start of the statement.
+    pub(super) fn reserve_for_comparison(&self, before: &Snapshot) -> Result<()> {
+        let bytes = |id: &Oid| Some(before.get(*id)?.size_bytes() + self.snapshot().get(*id)?.size_bytes());
+        self.env().reserve_temporary(self.edited.iter().filter_map(bytes).max().unwrap_or(0))
+    }
+
+    fn reserve_copy(&mut self, descriptor: &Descriptor) -> Result<Reservation> {
+        self.charge_versions()?;
+        self.env().memory.reserve_bytes(descriptor.size_bytes())
     }
 
     pub(super) fn edit_index(&mut self, table: Oid, id: Oid, edit: impl FnOnce(&mut Index)) -> Result<()> {
@@ -229,6 +252,7 @@ impl<'a> Editor<'a> {
 
     pub(super) fn edit_header(&mut self, id: Oid, edit: impl FnOnce(&mut Header)) -> Result<()> {
         let mut descriptor = self.descriptor(id)?;
+        let _memory = self.reserve_copy(&descriptor)?;
         edit(descriptor.header_mut());
         self.put(descriptor);
         Ok(())

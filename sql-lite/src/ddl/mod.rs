@@ -194,6 +194,7 @@ impl SchemaChanges {
         context.catalog.charge_changes(&context.env.memory)?;
         // This can take seconds, so it precedes the locks of a statement that has not taken them yet.
         Box::pin(placement::place_new_storage(&mut editor)).await?;
+        editor.reserve_for_comparison(&before)?;
         Box::pin(context.catalog.lock_changes()).await?;
         Ok(DdlResult { tag, ..editor.result })
     }

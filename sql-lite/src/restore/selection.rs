@@ -16,7 +16,7 @@ use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{
     ColumnDefault, Descriptor, IndexState, Oid, Snapshot, StoredExpr, Table, TypeDefinition, UserType, quote_identifier,
 };
-use flotilla_sql_types::value::BaseType;
+use flotilla_sql_types::value::{BaseType, DefaultFormat};
 use flotilla_types::Row;
 
 use super::localities;
@@ -215,7 +215,8 @@ impl Pruner<'_> {
             }
             let text = match &column.default {
                 Some(ColumnDefault::Expression(expr)) if self.has_missing_relation(expr) => {
-                    let sql = expr.to_sql(table, self.backup, |_, id| self.backup.qualified_name(id))?;
+                    let sql =
+                        expr.to_sql(table, self.backup, &DefaultFormat, |_, id| self.backup.qualified_name(id))?;
                     format!("has no default because it used a relation that was not restored: DEFAULT {sql}")
                 }
                 Some(ColumnDefault::Generated(expr)) if contains_oid(expr) => {

@@ -113,7 +113,7 @@ impl SpillFile {
 }
 
 impl SpillDisk for SpillFile {
-    fn write(&self, offset: u64, data: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
+    fn write(&self, offset: u64, mut data: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
         if IS_SPILL_DISK_FULL.get() {
             return self.complete(Err(io::ErrorKind::StorageFull.into()));
         }
@@ -121,6 +121,8 @@ impl SpillDisk for SpillFile {
         let before = writes.range(..offset + data.len() as u64).next_back();
         let end = before.map_or(0, |(start, other)| start + other.len() as u64);
         assert!(end <= offset, "a write at {offset} overlaps data that ends at {end}");
+        // Tests of memory subtract the size of the file from what has been allocated.
+        data.shrink_to_fit();
         writes.insert(offset, data);
         self.complete(Ok(()))
     }

@@ -322,15 +322,17 @@ fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
     if !matches!(old, Descriptor::View(_)) {
         header.owner.clone_from(&before.owner);
     }
-    match (old, &new) {
-        (Descriptor::Table(old), Descriptor::Table(new)) => impact_on_table(old, new, is_online_step),
+    match (old, new) {
+        (Descriptor::Table(old), Descriptor::Table(new)) => {
+            impact_on_table(old, Arc::unwrap_or_clone(new), is_online_step)
+        }
         // These descriptors determine how names are resolved, but not how rows are read or written.
         (Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::Defaults(_) | Descriptor::Extension(_), _) => {
             Impact::SchemaChanges
         }
         // A value of an enum carries what its readers need. A new constraint of a domain scans the tables concerned.
         (Descriptor::Type(_), _) => Impact::SchemaChanges,
-        _ if new == *old => Impact::SchemaChanges,
+        (_, new) if new == *old => Impact::SchemaChanges,
         _ => Impact::Everyone,
     }
 }
@@ -340,8 +342,8 @@ fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
 /// `is_online_step` marks a step of an online index build, which begins a new writer epoch without ending the previous
 /// one. Indexes that are not public are then ignored: the build itself ensures that their states in the two epochs are
 /// compatible (see `ddl::jobs::index_build`).
-fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
-    let (mut old, mut new) = (without_annotations(old), without_annotations(new));
+fn impact_on_table(old: &Table, new: Table, is_online_step: bool) -> Impact {
+    let (mut old, mut new) = (without_annotations(old.clone()), without_annotations(new));
     for index in &mut new.indexes {
         // Writers maintain a write-only index completely, so it can become public at any time.
         let was_write_only = old.index(index.id).is_some_and(|it| it.state == IndexState::WriteOnly);
@@ -365,8 +367,7 @@ fn impact_on_table(old: &Table, new: &Table, is_online_step: bool) -> Impact {
 
 /// Clears the fields that do not affect how rows are read or written: comments, annotations, the names of indexes,
 /// whether constraints have been validated, and the home region.
-fn without_annotations(table: &Table) -> Table {
-    let mut table = table.clone();
+fn without_annotations(mut table: Table) -> Table {
     table.annotations = TableAnnotations::default();
     for column in &mut table.columns {
         let collation = column.annotations.collation.take();

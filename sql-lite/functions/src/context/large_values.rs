@@ -55,6 +55,20 @@ impl LargeValues {
         self.bytes
     }
 
+    pub(super) const fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Removes the `count` newest entries.
+    pub(super) fn remove_last(&mut self, count: usize) {
+        let kept = self.entries.len() - count;
+        for (value, bytes) in self.entries.drain(kept..) {
+            self.unclaimed.remove(&allocation(&value).0);
+            self.bytes -= ENTRY_BYTES + bytes;
+        }
+        self.bytes_after_sweep = self.bytes_after_sweep.min(self.bytes);
+    }
+
     /// Adds the large parts of `value` that are new. Returns the size of the rest, which its holder accounts for.
     pub(super) fn insert(&mut self, value: &Datum) -> usize {
         if !may_be_large(value) {

@@ -478,10 +478,13 @@ impl MemoryBudget {
         if tracked.values.is_sweep_due() {
             self.sweep(tracked);
         }
+        let known = tracked.values.count();
         tracked.values.insert(value);
+        let added = tracked.values.count() - known;
         self.take_for_values(tracked).or_else(|_| {
             self.sweep(tracked);
-            self.take_for_values(tracked)
+            // The statement can go on, as after folding a constant has failed, so the set must not keep the value.
+            self.take_for_values(tracked).inspect_err(|_| tracked.values.remove_last(added))
         })
     }
 

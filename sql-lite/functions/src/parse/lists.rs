@@ -112,6 +112,7 @@ impl LongLists {
             return Ok(Self::default());
         }
         search.visit(Semicolon, KeywordKind::NoKeyword, sql.len());
+        let _texts = budget.reserve_bytes(sql.len())?;
         let list = |(start, Found { end, kind, parts }): (usize, Found)| {
             let part = |bytes: Range<usize>| {
                 let start = bytes.start;

@@ -10,8 +10,8 @@ use flotilla_sql_types::error::{Result, SqlError, error};
 use pg_query::Node;
 use pg_query::protobuf::{ScanToken, Token};
 
-use super::rescans;
 use super::tokens::scan_with_comments;
+use super::{LongLists, rescans};
 use crate::context::{MemoryBudget, Reservation};
 
 /// Maximum size of a query string, in bytes.
@@ -32,14 +32,20 @@ const TEXT_COPIES: usize = 3;
 /// Reserves the memory for parsing `sql`. Fails with SQLSTATE 54000 if it is too long, with 54001 if scanning it would
 /// take too long, and like [`Reservation::grow`].
 pub fn reserve_memory(sql: &str, budget: &MemoryBudget) -> Result<Reservation> {
-    reserve_with_lists(sql, 0, budget)
+    reserve_with_lists(sql, &LongLists::default(), budget)
 }
 
-/// Like [`reserve_memory`], for a string in which `list_bytes` have been blanked out. Those count once.
-pub(super) fn reserve_with_lists(sql: &str, list_bytes: usize, budget: &MemoryBudget) -> Result<Reservation> {
+/// Like [`reserve_memory`], for a string whose `lists` are hidden from the parser. Their texts count once.
+pub(super) fn reserve_with_lists(sql: &str, lists: &LongLists, budget: &MemoryBudget) -> Result<Reservation> {
     check_length(sql)?;
-    rescans::check(sql)?;
-    budget.reserve_bytes(tree_bytes(sql, budget)?.saturating_add(TEXT_COPIES * sql.len() - 2 * list_bytes))
+    let list_bytes = lists.text_bytes();
+    let tree = {
+        let _copies = budget.reserve_bytes(if list_bytes == 0 { 0 } else { list_bytes + sql.len() })?;
+        let hidden = lists.hide(sql);
+        rescans::check(&hidden)?;
+        tree_bytes(&hidden, budget)?
+    };
+    budget.reserve_bytes(tree.saturating_add(TEXT_COPIES * sql.len() - 2 * list_bytes))
 }
 
 pub(super) fn check_length(sql: &str) -> Result<()> {
@@ -61,7 +67,7 @@ fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
     if tokens_max <= UNSCANNED_TOKENS_MAX && !may_assign() {
         return Ok(tokens_max * WORD_NODES * size_of::<Node>());
     }
-    let _scanner_memory = budget.reserve_bytes(tokens_max * SCANNER_BYTES)?;
+    let _scanner_memory = budget.reserve_bytes(sql.len() + tokens_max * SCANNER_BYTES)?;
     let Ok(tokens) = scan_with_comments(sql) else { return Ok(tokens_max * RAW_TREE_BYTES) };
     if tokens.len() > TOKENS_MAX {
         return Err(too_many_tokens(TOKENS_MAX));

@@ -98,7 +98,7 @@ pub fn parse(sql: &str) -> Result<Vec<Parsed>> {
 pub fn reserve_query(sql: &str, budget: &MemoryBudget) -> Result<(LongLists, Reservation)> {
     memory::check_length(sql)?;
     let lists = LongLists::find(sql, budget)?;
-    let memory = memory::reserve_with_lists(&lists.hide(sql), lists.text_bytes(), budget)?;
+    let memory = memory::reserve_with_lists(sql, &lists, budget)?;
     Ok((lists, memory))
 }
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::parse::LiteralToken;
-use flotilla_sql_types::value::{Category, DefaultFormat, Type, from_text};
+use flotilla_sql_types::value::{Category, DefaultFormatIn, Type, from_text};
 
 use super::Binder;
 use crate::plan::{Expr, ExprKind, LiteralLog};
@@ -22,13 +23,13 @@ pub struct Literals<'a> {
 
 impl Literals<'_> {
     /// Returns the literal from which the parser has made `constant`, if that consists of exactly one token.
-    fn find(&self, constant: &Expr, location: i32) -> Option<Expr> {
+    fn find(&self, constant: &Expr, location: i32, env: &Environment) -> Option<Expr> {
         let ExprKind::Constant(value) = &constant.kind else { return None };
         let start = usize::try_from(location).ok()?.checked_sub(self.offset)?;
         let position = self.tokens.binary_search_by_key(&start, |token| token.start).ok()?;
         let token = &self.tokens[position];
         let is_same = token.ty == constant.ty
-            && from_text(&token.text(self.text), token.ty, &DefaultFormat)
+            && from_text(&token.text(self.text), token.ty, &DefaultFormatIn(env))
                 .is_ok_and(|written| written.is_identical(value));
         is_same.then(|| self.log.add(position, token.ty, value.clone()))
     }
@@ -39,7 +40,8 @@ impl Binder<'_> {
     pub(super) fn literal_or(&self, constant: Expr, location: i32) -> Expr {
         // The locations in a view, and in a part of a long list, refer to other texts.
         let is_own_text = self.relations.current_view().is_none() && self.lists.is_some();
-        let literal = self.literals.filter(|_| is_own_text).and_then(|literals| literals.find(&constant, location));
+        let literal =
+            self.literals.filter(|_| is_own_text).and_then(|literals| literals.find(&constant, location, self.env));
         literal.unwrap_or(constant)
     }
 

@@ -10,7 +10,7 @@ use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::{AVAILABLE_EXTENSIONS, Routine};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{Fragment, Oid, View, quote_identifier, split_qualified_name};
-use flotilla_sql_types::value::{Array, BaseType, Datum, DefaultFormat, FormatContext, Type, from_text, to_text};
+use flotilla_sql_types::value::{Array, BaseType, Datum, DefaultFormatIn, FormatContext, Type, from_text, to_text};
 use flotilla_types::ClusterVersion;
 
 use super::Binder;
@@ -49,8 +49,8 @@ fn source_name(kind: BaseType, name: &str) -> Vec<String> {
 }
 
 /// Returns the names in a constant of type `ty`, as `text` or as an array of it.
-fn names_in(text: &str, ty: Type) -> Result<Datum> {
-    from_text(text, Type { base: BaseType::Text, ..ty }, &DefaultFormat)
+fn names_in(text: &str, ty: Type, env: &Environment) -> Result<Datum> {
+    from_text(text, Type { base: BaseType::Text, ..ty }, &DefaultFormatIn(env))
 }
 
 /// Returns the value of a constant of a `reg` type, or of an array of one, in the query of `view`.
@@ -66,7 +66,7 @@ pub(super) fn objects_in_view(view: &View, text: &str, ty: Type, env: &Environme
             None => from_text(name, ty, &view_environment(view, env)).or_else(|_| from_text(name, ty, env)),
         }
     };
-    match &names_in(text, ty)? {
+    match &names_in(text, ty, env)? {
         Datum::Array(names) => {
             let elements = names.elements.iter().map(resolve).collect::<Result<_>>()?;
             Ok(Datum::Array(Arc::new(Array { elements, lower_bound: names.lower_bound })))
@@ -131,7 +131,7 @@ impl Binder<'_> {
             self.extensions.extend(extensions_in(value, kind, env));
             return Ok(());
         }
-        let names = names_in(text, ty)?;
+        let names = names_in(text, ty, env)?;
         // Release 0.1 takes every source for a relation.
         if kind != BaseType::Regclass && env.session()?.cluster_version() < ClusterVersion::V0_2 {
             return Ok(());

@@ -219,7 +219,7 @@ pub fn parse_stored(expr: &StoredExpr, table: &Table, env: &Environment) -> Resu
         BaseType::Regtype if env.snapshot.user_type(id).is_some() => type_name_by_oid(id),
         _ => id.to_string(),
     };
-    let sql = expr.to_sql(table, &env.snapshot, name)?;
+    let sql = expr.to_sql(table, &env.snapshot, env, name)?;
     let memory = reserve_memory(&sql, &env.memory)?;
     Ok(ParsedExpr { ast: parse_expr(&sql)?, env: stored_environment(env), _memory: memory })
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{DeclaredType, Domain, DomainUse, Oid, ViewType};
-use flotilla_sql_types::value::{CastContext, Datum, DefaultFormat, Type, from_text, to_text};
+use flotilla_sql_types::value::{CastContext, Datum, DefaultFormatIn, Type, from_text, to_text};
 use pg_query::NodeEnum;
 use pg_query::protobuf::{self, Node, TypeName};
 
@@ -98,12 +98,13 @@ impl Binder<'_> {
         let used = self.relations.current_view().and_then(|view| view.types.iter().find(|used| used.id == id));
         let stored = used.and_then(|used| if ty.is_array { &used.array_literals } else { &used.literals }.get(text));
         if let Some(stored) = stored {
-            return from_text(stored, ty, &DefaultFormat);
+            return from_text(stored, ty, &DefaultFormatIn(self.env));
         }
-        let value = from_text(text, ty, self.env)?;
+        let env = self.env;
+        let value = from_text(text, ty, env)?;
         if let Some(used) = self.new_view_type(id) {
             let literals = if ty.is_array { &mut used.array_literals } else { &mut used.literals };
-            literals.insert(text.to_owned(), to_text(&value, ty, &DefaultFormat)?);
+            literals.insert(text.to_owned(), to_text(&value, ty, &DefaultFormatIn(env))?);
         }
         Ok(value)
     }

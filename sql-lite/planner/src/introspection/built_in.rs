@@ -10,9 +10,9 @@ use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{Oid, role_oid};
 use flotilla_sql_types::value::{BaseType, CastContext, Datum, Interval, TimeZone, Type, is_noop_cast, listed_context};
 
-use super::Row;
 use super::objects::{BUILT_IN_OWNER, vector};
 use super::types::internal_function;
+use super::{Row, collect_rows};
 
 pub(super) const HEAP: u32 = 2;
 pub(super) const DEFAULT_TABLESPACE: u32 = TABLESPACES[0].0;
@@ -110,7 +110,8 @@ pub(super) fn function_schema(routine: &Routine, env: &Environment) -> Option<Oi
 
 pub(super) fn pg_proc(env: &Environment) -> Result<Vec<Row>> {
     let owner = role_oid(BUILT_IN_OWNER);
-    Ok(Routine::functions().iter().filter_map(|it| Some(function_row(it, function_schema(it, env)?, owner))).collect())
+    let rows = Routine::functions().iter().filter_map(|it| Some(function_row(it, function_schema(it, env)?, owner)));
+    collect_rows(rows, env)
 }
 
 fn function_row(routine: &Routine, schema: Oid, owner: u32) -> Row {

@@ -9,9 +9,9 @@ use flotilla_sql_types::schema::{AclKind, Descriptor, Oid, TEMPLATE_DATABASE, ro
 use flotilla_sql_types::value::Datum;
 use flotilla_system::auth::{ADMIN, ROOT, is_predefined};
 
-use super::Row;
 use super::built_in::DEFAULT_TABLESPACE;
 use super::objects::{BUILT_IN_OWNER, access_list, children};
+use super::{Row, collect_rows, extend_rows, push_row};
 
 pub(super) fn pg_namespace(env: &Environment) -> Result<Vec<Row>> {
     let built_in = [Oid::PG_CATALOG, Oid::INFORMATION_SCHEMA]
@@ -22,7 +22,7 @@ pub(super) fn pg_namespace(env: &Environment) -> Result<Vec<Row>> {
             nspacl: access_list(schema, AclKind::Schema),
         }
     });
-    Ok(built_in.into_iter().chain(stored).collect())
+    collect_rows(built_in.into_iter().chain(stored), env)
 }
 
 pub(super) fn pg_database(env: &Environment) -> Result<Vec<Row>> {
@@ -35,7 +35,7 @@ pub(super) fn pg_database(env: &Environment) -> Result<Vec<Row>> {
             datistemplate: database.name == TEMPLATE_DATABASE,
         }
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 /// Returns the regions of all databases. PostgreSQL has no such view.
@@ -43,12 +43,13 @@ pub(super) fn flotilla_regions(env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for database in children(Oid::NONE, env).map(Descriptor::header) {
         let Some(regions) = env.snapshot.regions_of(database.id) else { continue };
-        rows.extend(regions.names.iter().map(|name| {
+        let added = regions.names.iter().map(|name| {
             row! {
                 datname: database.name.as_str(), region: name.as_str(), is_default_home: name == regions.default_home(),
                 survive: regions.survive.name(), confined: regions.is_confined,
             }
-        }));
+        });
+        extend_rows(&mut rows, added, env)?;
     }
     Ok(rows)
 }
@@ -76,10 +77,11 @@ pub(super) fn pg_shdepend(env: &Environment) -> Result<Vec<Row>> {
         let grantees = lists.flat_map(|(column, acl)| acl.items().iter().map(move |item| (column, &item.grantee, "a")));
         let roles = grantees.filter(|(_, role, _)| **role != header.owner).chain([(0, &header.owner, "o")]);
         for (column, role, kind) in roles.filter(|(_, role, _)| is_droppable(role)).collect::<BTreeSet<_>>() {
-            rows.push(row! {
+            let row = row! {
                 dbid: database.unwrap_or(Oid::NONE), classid: catalog, objid: header.id, objsubid: i32::from(column),
                 refclassid: PG_AUTHID, refobjid: role_oid(role), deptype: kind,
-            });
+            };
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -89,12 +91,13 @@ pub(super) fn pg_shdescription(env: &Environment) -> Result<Vec<Row>> {
     let rows = children(Oid::NONE, env).map(Descriptor::header).filter_map(|database| {
         Some(row! { objoid: database.id, classoid: PG_DATABASE, description: database.comment.as_deref()? })
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 /// Returns the session's rows of `table`, whose values belong to `columns`, a list separated by spaces.
 pub(super) fn session_rows(table: SessionTable, columns: &'static str, env: &Environment) -> Result<Vec<Row>> {
-    Ok(env.session()?.rows(table, env).into_iter().map(|values| columns.split(' ').zip(values).collect()).collect())
+    let rows = env.session()?.rows(table, env).into_iter().map(|values| columns.split(' ').zip(values).collect());
+    collect_rows(rows, env)
 }
 
 pub(super) fn pg_settings(env: &Environment) -> Result<Vec<Row>> {

@@ -16,7 +16,7 @@ use flotilla_sql_types::schema::{
 };
 
 use super::objects::{Class, relations, views};
-use super::{NamedType, Row, user_types};
+use super::{NamedType, Row, collect_rows, user_types};
 
 const PG_PROC: Oid = Oid(1255);
 const PG_ATTRDEF: Oid = Oid(2604);
@@ -113,7 +113,7 @@ pub(super) fn pg_depend(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
             refobjsubid: i32::from(to.2), deptype: kind,
         }
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 /// Pairs of a dependent object and what it depends on, with the kind of dependency.

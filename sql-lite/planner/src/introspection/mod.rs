@@ -39,7 +39,7 @@ use flotilla_sql_functions::functions::definitions::FIRST_SYSTEM_VIEW;
 use flotilla_sql_functions::functions::may_read_catalog;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Descriptor, Oid, Relation};
-use flotilla_sql_types::value::{Datum, Type};
+use flotilla_sql_types::value::{Datum, FormatContext, Type, reserve_items};
 
 pub use self::built_in::operator_class;
 pub(crate) use self::keys::Key;
@@ -70,12 +70,29 @@ fn value_of(row: &Row, column: &str) -> Datum {
     row.iter().rev().find(|(name, _)| *name == column).map_or(Datum::Null, |(_, value)| value.clone())
 }
 
+/// Appends `row`, and reserves the memory for building another like it. Rows repeat names, so they can be hundreds of
+/// times as large as their descriptors. Every list whose length a user can influence must be built with this.
+fn push_row(rows: &mut Vec<Row>, row: Row, env: &Environment) -> Result<()> {
+    let bytes: usize = row.iter().map(|(_, value)| size_of::<&str>() + value.size_bytes()).sum();
+    reserve_items(rows, 1, env)?;
+    env.reserve_temporary(bytes).map(|()| rows.push(row))
+}
+
+fn extend_rows(rows: &mut Vec<Row>, added: impl IntoIterator<Item = Row>, env: &Environment) -> Result<()> {
+    added.into_iter().try_for_each(|row| push_row(rows, row, env))
+}
+
+fn collect_rows(all: impl Iterator<Item = Row>, env: &Environment) -> Result<Vec<Row>> {
+    let mut rows = Vec::new();
+    extend_rows(&mut rows, all, env).map(|()| rows)
+}
+
 /// Implements `SessionState::catalog_rows`.
 pub fn catalog_rows(name: &str, relations: &[Oid], env: &Environment) -> Result<Vec<CatalogRow>> {
     let table = VirtualTable::by_name(Oid::PG_CATALOG, name);
     let table = table.ok_or_else(|| SqlError::internal(format!("there is no virtual table {name}")))?;
     let named = |values: Vec<Datum>| table.columns.iter().map(|(column, _)| *column).zip(values).collect();
-    Ok(table.rows(relations, env)?.into_iter().map(named).collect())
+    collect_rows(table.rows(relations, env)?.into_iter().map(named), env)
 }
 
 /// How the rows of a virtual table are computed.
@@ -161,8 +178,11 @@ impl VirtualTable {
         };
         let defaults: Vec<_> = self.columns.iter().map(|(_, ty)| self.default_value(*ty)).collect();
         let of_schemas: Vec<_> = (0..self.columns.len()).filter(|at| self.can_identify_schema(*at)).collect();
+        let width = self.columns.len() + self.system_columns().len();
         let complete = |row: Row| {
-            let mut values = defaults.clone();
+            env.reserve_temporary(width * size_of::<Datum>())?;
+            let mut values: Vec<Datum> = Vec::with_capacity(width);
+            values.extend_from_slice(&defaults);
             for (name, value) in row {
                 values[self.position(name)?] = value;
             }

@@ -13,7 +13,7 @@ use super::built_in::{HEAP, alignment, collation, is_by_value, operator_class, s
 use super::dependencies::default_id;
 use super::objects::{Attribute, Class, access_list, indexes, relations, sequences, user_tables, vector, views};
 use super::types::{StandardDomain, row_type};
-use super::{Row, SYSTEM_COLUMNS, user_types};
+use super::{Row, SYSTEM_COLUMNS, collect_rows, extend_rows, push_row, user_types};
 
 /// The OIDs of the catalogs whose rows are the same in all databases.
 const SHARED_CATALOGS: [u32; 11] = [1213, 1214, 1260, 1261, 1262, 2396, 2964, 3592, 6000, 6100, 6243];
@@ -125,15 +125,16 @@ pub(super) fn pg_attribute(classes: &[Class<'_>], env: &Environment) -> Result<V
             let mut row = attribute_row(class, &attribute, env);
             let domain = StandardDomain::of_column(class, attribute.ty);
             row.extend(domain.map(|domain| row! { atttypid: domain.oid, atttypmod: -1 }).unwrap_or_default());
-            rows.push(row);
+            push_row(&mut rows, row, env)?;
         }
-        rows.extend(class.table().into_iter().flat_map(dropped_attributes));
+        extend_rows(&mut rows, class.table().into_iter().flat_map(dropped_attributes), env)?;
         for (number, (name, ty)) in (1_i32..).zip(SYSTEM_COLUMNS).filter(|_| matches!(class.kind(), "r" | "S")) {
-            rows.push(row! {
+            let row = row! {
                 attrelid: class.id(), attname: *name, attnum: -number, atttypid: ty.oid(), atttypmod: -1,
                 attlen: ty.base.info().length, attbyval: is_by_value(*ty), attalign: alignment(*ty), attstorage: "p",
                 attnotnull: true, attcacheoff: -1, attislocal: true,
-            });
+            };
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -202,7 +203,8 @@ pub(super) fn pg_attrdef(classes: &[Class<'_>], env: &Environment) -> Result<Vec
             if let Some(ColumnDefault::Expression(expr) | ColumnDefault::Generated(expr)) = &column.default {
                 let sql = definitions::expression(expr, table, env)?;
                 let id = table.header.id;
-                rows.push(row! { oid: default_id(id, column.id), adrelid: id, adnum: number(column.id), adbin: sql });
+                let row = row! { oid: default_id(id, column.id), adrelid: id, adnum: number(column.id), adbin: sql };
+                push_row(&mut rows, row, env)?;
             }
         }
     }
@@ -258,7 +260,11 @@ fn index_row(table: &Table, index: &Index, env: &Environment) -> Result<Row> {
 
 pub(super) fn pg_constraint(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let rows_of = |table| Constraint::all(table).map(move |constraint| constraint_row(table, constraint, env));
-    user_tables(classes).flat_map(rows_of).collect()
+    let mut rows = Vec::new();
+    for row in user_tables(classes).flat_map(rows_of) {
+        push_row(&mut rows, row?, env)?;
+    }
+    Ok(rows)
 }
 
 fn constraint_row(table: &Table, constraint: Constraint<'_>, env: &Environment) -> Result<Row> {
@@ -324,7 +330,7 @@ pub(super) fn pg_description(classes: &[Class<'_>], env: &Environment) -> Result
     let of_constraints = user_tables(classes).flat_map(Constraint::all).filter_map(|constraint| {
         Some(row! { objoid: constraint.id(), classoid: definitions::PG_CONSTRAINT, description: constraint.comment()? })
     });
-    Ok(of_objects.chain(of_columns).chain(of_constraints).collect())
+    collect_rows(of_objects.chain(of_columns).chain(of_constraints), env)
 }
 
 pub(super) fn pg_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {

@@ -8,7 +8,7 @@ use flotilla_sql_types::schema::{Acl, AclKind, DATABASE_OWNER_ROLE, Defaults, De
 use flotilla_sql_types::value::Datum;
 use flotilla_system::auth::{ADMIN, Role};
 
-use super::Row;
+use super::{Row, collect_rows};
 
 /// What PostgreSQL shows instead of any password.
 const HIDDEN_PASSWORD: &str = "********";
@@ -16,7 +16,7 @@ const HIDDEN_PASSWORD: &str = "********";
 /// Returns the rows that `row` builds for the cluster's roles, and for the pseudo role that owns the schema `public`.
 fn for_roles(env: &Environment, row: impl Fn(&str, &Role) -> Option<Row>) -> Result<Vec<Row>> {
     let stored = env.roles.roles().iter().filter_map(|(name, role)| row(name, role));
-    Ok(stored.chain(row(DATABASE_OWNER_ROLE, &Role::default())).collect())
+    collect_rows(stored.chain(row(DATABASE_OWNER_ROLE, &Role::default())), env)
 }
 
 fn role_row(name: &str, role: &Role, env: &Environment) -> Row {
@@ -94,7 +94,7 @@ pub(super) fn pg_auth_members(env: &Environment) -> Result<Vec<Row>> {
             }
         })
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 pub(super) fn pg_db_role_setting(env: &Environment) -> Result<Vec<Row>> {
@@ -107,7 +107,7 @@ pub(super) fn pg_db_role_setting(env: &Environment) -> Result<Vec<Row>> {
         };
         Some(row! { setdatabase: row.scope, setrole: role, setconfig: settings_array(row) })
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 pub(super) fn pg_default_acl(env: &Environment) -> Result<Vec<Row>> {
@@ -128,5 +128,5 @@ pub(super) fn pg_default_acl(env: &Environment) -> Result<Vec<Row>> {
             defaclacl: row.header.grants.acl.as_ref().map_or(Datum::Null, Acl::to_datum),
         })
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }

@@ -9,7 +9,7 @@ use flotilla_sql_types::schema::{ColumnStatistics, Privilege, Relation};
 use flotilla_sql_types::value::{Datum, to_text};
 
 use super::objects::{Class, indexes, sequences, user_tables};
-use super::{Row, value_of};
+use super::{Row, push_row, value_of};
 
 /// The size of a page in PostgreSQL, in which `pg_class.relpages` counts.
 const PAGE_BYTES: f64 = 8192.0;
@@ -46,7 +46,7 @@ pub(super) fn pg_stats(classes: &[Class<'_>], env: &Environment) -> Result<Vec<R
                 attname: column.name.as_str(),
             };
             row.extend(distribution(known, statistics.rows, env)?);
-            rows.push(row);
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -63,13 +63,14 @@ pub(super) fn pg_statistic(classes: &[Class<'_>], env: &Environment) -> Result<V
             let get = |name: &str| value_of(&shown, name);
             let kind = |code: i32, name: &str| if get(name).is_null() { 0 } else { code };
             let correlation = Some(get("correlation")).filter(|it| !it.is_null()).map(|it| Datum::array(vec![it]));
-            rows.push(row! {
+            let row = row! {
                 starelid: table.header.id, staattnum: i32::from(column.id.0), stanullfrac: get("null_frac"),
                 stawidth: get("avg_width"), stadistinct: get("n_distinct"), stakind1: kind(1, "most_common_vals"),
                 stavalues1: get("most_common_vals"), stanumbers1: get("most_common_freqs"),
                 stakind2: kind(2, "histogram_bounds"), stavalues2: get("histogram_bounds"),
                 stakind3: kind(3, "correlation"), stanumbers3: correlation,
-            });
+            };
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)

@@ -16,7 +16,7 @@ use super::information_schema::objects::{self as standard, numeric_properties, t
 use super::keys::all_relations;
 use super::objects::{Class, access_list};
 use super::types::{STANDARD_DOMAINS, StandardDomain, built_in_row, io_functions};
-use super::{NamedType, Row, relations};
+use super::{NamedType, Row, collect_rows, extend_rows, push_row, relations};
 
 /// Returns the enums and domains of the current database.
 pub(super) fn all(env: &Environment) -> impl Iterator<Item = &UserType> {
@@ -90,12 +90,13 @@ pub(super) fn type_row(found: NamedType<'_>, env: &Environment) -> Result<Row> {
 pub(super) fn pg_enum(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for found in among(ids, env) {
-        rows.extend(found.labels().iter().map(|label| {
+        let added = found.labels().iter().map(|label| {
             row! {
                 oid: label.id, enumtypid: found.header.id, enumsortorder: f64::from(label.sort_order),
                 enumlabel: label.name.as_str(),
             }
-        }));
+        });
+        extend_rows(&mut rows, added, env)?;
     }
     Ok(rows)
 }
@@ -104,11 +105,12 @@ pub(super) fn pg_enum(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
 pub(super) fn pg_constraint(ids: &[Oid], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = relations::pg_constraint(&Class::all_of(ids, env), env)?;
     for (header, domain, check) in checks_among(ids, env) {
-        rows.push(row! {
+        let row = row! {
             oid: check.id, conname: check.name.as_str(), connamespace: header.parent, contype: "c", contypid: header.id,
             convalidated: check.validated, conislocal: true, confupdtype: " ", confdeltype: " ", confmatchtype: " ",
             conbin: definitions::expression(&check.expr, &domain.as_table(), env)?,
-        });
+        };
+        push_row(&mut rows, row, env)?;
     }
     Ok(rows)
 }
@@ -119,7 +121,8 @@ pub(super) fn pg_description(ids: &[Oid], env: &Environment) -> Result<Vec<Row>>
     let types = among(ids, env).map(|found| (PG_TYPE, found.header.id, &found.header.comment));
     let checks = checks_among(ids, env).map(|(_, _, check)| (PG_CONSTRAINT, check.id, &check.comment));
     for (catalog, id, comment) in types.chain(checks) {
-        rows.extend(comment.as_deref().map(|comment| row! { objoid: id, classoid: catalog, description: comment }));
+        let added = comment.as_deref().map(|comment| row! { objoid: id, classoid: catalog, description: comment });
+        extend_rows(&mut rows, added, env)?;
     }
     Ok(rows)
 }
@@ -215,7 +218,7 @@ pub(super) fn domain_constraints(ids: &[Oid], env: &Environment) -> Result<Vec<R
         let deferral = row! { is_deferrable: yes_or_no(false), initially_deferred: yes_or_no(false) };
         [constraint_name(header, check, env), domain_name(header, env), deferral].concat()
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 /// Returns the rows of `information_schema.check_constraints` for both tables and domains.
@@ -224,7 +227,7 @@ pub(super) fn check_constraints(ids: &[Oid], env: &Environment) -> Result<Vec<Ro
     for (header, domain, check) in checks_among(ids, env).filter(|(header, ..)| is_own(header, env)) {
         let definition = definitions::domain_constraint(domain, check, false, env)?;
         let clause = row! { check_clause: definition.trim_start_matches("CHECK ") };
-        rows.push([constraint_name(header, check, env), clause].concat());
+        push_row(&mut rows, [constraint_name(header, check, env), clause].concat(), env)?;
     }
     Ok(rows)
 }
@@ -247,7 +250,8 @@ pub(super) fn column_domain_usage(classes: &[Class<'_>], env: &Environment) -> R
             let found = type_of_column(attribute.declared(), env);
             let Some(found) = found.filter(|it| it.domain().is_some() && is_own(&it.header, env)) else { continue };
             let table = table_name(class.schema(), class.name(), env);
-            rows.push([domain_name(&found.header, env), table, row! { column_name: attribute.name }].concat());
+            let row = [domain_name(&found.header, env), table, row! { column_name: attribute.name }].concat();
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)

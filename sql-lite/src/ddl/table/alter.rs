@@ -16,7 +16,7 @@ use flotilla_sql_types::schema::{
     Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Index, KeyPart, Oid, Relation,
     StoredExpr, Table, quote_identifier,
 };
-use flotilla_sql_types::value::{DefaultFormat, Type, is_noop_cast, to_text};
+use flotilla_sql_types::value::{DefaultFormatIn, Type, is_noop_cast, to_text};
 use flotilla_types::Isolation;
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
 use pg_query::{Node, NodeEnum};
@@ -215,7 +215,7 @@ async fn add_column(editor: &mut Editor<'_>, old: &Table, definition: &ColumnDef
     } else {
         let value = editor.context.evaluate_on_row(&default, &[]).await?;
         if !value.is_null() {
-            let text = to_text(&value, column.ty, &DefaultFormat)?;
+            let text = to_text(&value, column.ty, &DefaultFormatIn(editor.env()))?;
             editor.edit_table(id, |table| table.columns[position].missing_value = Some(text))?;
         } else if column.not_null {
             rewrite::validate_rows(editor, &table).await?;

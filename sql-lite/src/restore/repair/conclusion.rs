@@ -11,6 +11,7 @@ use flotilla_sql_types::error::{Result, SqlState};
 use flotilla_sql_types::schema::{
     ColumnId, Descriptor, ForeignKey, Index, IndexState, KeyPart, Snapshot, Table, quote_identifier,
 };
+use flotilla_sql_types::value::DefaultFormat;
 use flotilla_system::jobs::counted;
 use flotilla_system::repair::Finding;
 
@@ -86,8 +87,10 @@ fn column_findings(snapshot: &Snapshot, table: &Table, tally: &Tally) -> Result<
         )));
     }
     for check in table.checks.iter().filter(|check| tally.objects.contains(&check.id)) {
-        let (constraint, condition) =
-            (quote_identifier(&check.name), check.expr.to_sql(table, snapshot, |_, id| snapshot.qualified_name(id))?);
+        let (constraint, condition) = (
+            quote_identifier(&check.name),
+            check.expr.to_sql(table, snapshot, &DefaultFormat, |_, id| snapshot.qualified_name(id))?,
+        );
         findings.push(Finding::Needed(format!(
             "check constraint {constraint} of table {name} is now NOT VALID, because rows violate it. Drop it, or \
              correct the rows and validate it. To list the rows: SELECT * FROM {name} WHERE NOT ({condition})"
@@ -142,12 +145,14 @@ fn duplicates_query(snapshot: &Snapshot, table: &Table, index: &Index) -> Result
     for key in &index.keys {
         keys.push(match &key.part {
             KeyPart::Column(id) => quote_identifier(&table.column(*id)?.name).into_owned(),
-            KeyPart::Expression(expr, _) => format!("({})", expr.to_sql(table, snapshot, |_, id| relation_name(id))?),
+            KeyPart::Expression(expr, _) => {
+                format!("({})", expr.to_sql(table, snapshot, &DefaultFormat, |_, id| relation_name(id))?)
+            }
         });
     }
     conditions.extend(keys.iter().filter(|_| !index.nulls_not_distinct).map(|key| format!("{key} IS NOT NULL")));
     if let Some(predicate) = &index.predicate {
-        conditions.push(format!("({})", predicate.to_sql(table, snapshot, |_, id| relation_name(id))?));
+        conditions.push(format!("({})", predicate.to_sql(table, snapshot, &DefaultFormat, |_, id| relation_name(id))?));
     }
     let filter = if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) };
     let (mut keys, name) = (keys.join(", "), relation_name(table.header.id));

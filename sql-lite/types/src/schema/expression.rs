@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{ColumnId, Oid, Snapshot, Table, quote_identifier, quote_literal};
 use crate::error::{Result, SqlError};
-use crate::value::{Array, BaseType, Datum, DefaultFormat, Type, from_text, to_text};
+use crate::value::{
+    Array, BaseType, Datum, DefaultFormatIn, FormatContext, NAME_BYTES_MAX, Type, from_text, push_text, push_value,
+    to_text,
+};
 
 /// An expression as SQL text in the form that `pg_get_expr` prints, except that it refers to columns, relations, types
 /// and labels by id. A rename therefore needs no rewrite, and the dependencies can be listed without parsing.
@@ -69,17 +72,37 @@ impl Fragment {
 }
 
 /// Returns the literal for one name, or for an array of them if it has a `lower_bound`.
-fn quoted_names(names: impl Iterator<Item = Option<String>>, lower_bound: Option<i32>) -> Result<String> {
+fn quoted_names(
+    names: impl Iterator<Item = Option<String>>,
+    lower_bound: Option<i32>,
+    memory: &dyn FormatContext,
+) -> Result<String> {
     let Some(lower_bound) = lower_bound else { return Ok(quote_literal(&names.flatten().collect::<String>())) };
-    let array = Array { elements: names.map(Datum::from).collect(), lower_bound };
-    Ok(quote_literal(&to_text(&Datum::Array(Arc::new(array)), Type::TEXT.array(), &DefaultFormat)?))
+    let mut elements = Vec::new();
+    for name in names {
+        push_value(&mut elements, name.into(), memory)?;
+    }
+    quoted_value(&Datum::Array(Arc::new(Array { elements, lower_bound })), Type::TEXT.array(), memory)
+}
+
+fn quoted_value(value: &Datum, ty: Type, memory: &dyn FormatContext) -> Result<String> {
+    let text = to_text(value, ty, &DefaultFormatIn(memory))?;
+    memory.reserve_temporary(3 * text.len()).map(|()| quote_literal(&text))
 }
 
 impl StoredExpr {
     /// Returns the SQL text, with the current column names of `table` and the labels of `snapshot`. `name` gives the
     /// text for a relation (`Regclass`), a type (`Regtype`) or a schema (`Regnamespace`): a name or the OID. For an
     /// extension (`Regproc`), it returns an empty text if the functions of that are found without their schema.
-    pub fn to_sql(&self, table: &Table, snapshot: &Snapshot, name: impl Fn(BaseType, Oid) -> String) -> Result<String> {
+    ///
+    /// Names are much longer than ids, so this reserves in `memory`, also for one copy of the result.
+    pub fn to_sql(
+        &self,
+        table: &Table,
+        snapshot: &Snapshot,
+        memory: &dyn FormatContext,
+        name: impl Fn(BaseType, Oid) -> String,
+    ) -> Result<String> {
         let function = |extension: Option<Oid>, text: &str| match extension {
             // The function of this name in `pg_catalog` would otherwise be found first.
             Some(id) if text.starts_with("gen_random_uuid") || !name(BaseType::Regproc, id).is_empty() => {
@@ -88,36 +111,39 @@ impl StoredExpr {
             _ => text.to_owned(),
         };
         let mut sql = String::new();
+        let mut push = |text: &str| push_text(&mut sql, text, memory);
         for fragment in &self.0 {
             match fragment {
-                Fragment::Sql(text) => sql.push_str(text),
-                Fragment::Column(id) => sql.push_str(&quote_identifier(&table.column(*id)?.name)),
-                Fragment::Relation(oid) => sql.extend([&quote_literal(&name(BaseType::Regclass, *oid)), "::regclass"]),
-                Fragment::Type(oid) => sql.push_str(&name(BaseType::Regtype, *oid)),
-                Fragment::Row => sql.extend([&quote_identifier(&table.header.name), ".*"]),
-                Fragment::Function { extension, name } => sql.push_str(&function(Some(*extension), name)),
+                Fragment::Sql(text) => push(text)?,
+                Fragment::Column(id) => push(&quote_identifier(&table.column(*id)?.name))?,
+                Fragment::Relation(oid) => push(&(quote_literal(&name(BaseType::Regclass, *oid)) + "::regclass"))?,
+                Fragment::Type(oid) => push(&name(BaseType::Regtype, *oid))?,
+                Fragment::Row => push(&format!("{}.*", quote_identifier(&table.header.name)))?,
+                Fragment::Function { extension, name } => push(&function(Some(*extension), name))?,
                 Fragment::Routines { names, lower_bound } => {
                     let names = names.iter().map(|it| it.as_ref().map(|(extension, name)| function(*extension, name)));
-                    sql.push_str(&quoted_names(names, *lower_bound)?);
+                    push(&quoted_names(names, *lower_bound, memory)?)?;
                 }
                 Fragment::TypeLiteral { id, is_array } => {
                     let brackets = if *is_array { "[]" } else { "" };
-                    sql.push_str(&quote_literal(&format!("{}{brackets}", name(BaseType::Regtype, *id))));
+                    push(&quote_literal(&format!("{}{brackets}", name(BaseType::Regtype, *id))))?;
                 }
                 Fragment::Objects { kind, ids, lower_bound } => {
                     let names = ids.iter().map(|id| id.map(|id| name(*kind, snapshot.listed_oid(id))));
-                    sql.push_str(&quoted_names(names, *lower_bound)?);
+                    push(&quoted_names(names, *lower_bound, memory)?)?;
                 }
                 Fragment::Enum { ty, value } => {
                     let user_type = ty.enum_id().and_then(|id| snapshot.user_type(Oid(id)));
                     let user_type = user_type.ok_or_else(|| SqlError::internal(format!("type {ty} does not exist")))?;
-                    let labels = user_type.labels_as_text(&from_text(value, *ty, &DefaultFormat)?);
-                    let text = to_text(&labels, Type { base: BaseType::Text, ..*ty }, &DefaultFormat)?;
-                    sql.push_str(&quote_literal(&text));
+                    let value = from_text(value, *ty, &DefaultFormatIn(memory))?;
+                    let count = if let Datum::Array(array) = &value { array.elements.len() } else { 1 };
+                    memory.reserve_temporary(value.size_bytes() + count * NAME_BYTES_MAX)?;
+                    let labels = user_type.labels_as_text(&value);
+                    push(&quoted_value(&labels, Type { base: BaseType::Text, ..*ty }, memory)?)?;
                 }
             }
         }
-        Ok(sql)
+        memory.reserve_temporary(sql.len()).map(|()| sql)
     }
 
     /// Returns the columns that the expression names. [`Fragment::Row`] reads all, but depends on none.

@@ -33,7 +33,8 @@ fn is_reserved(word: &str) -> bool {
 
 /// Returns `text` as a string constant.
 pub fn quote_literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
+    // Unlike `format!`, this allocates no spare capacity.
+    ["'", text.replace('\'', "''").as_str(), "'"].concat()
 }
 
 /// Returns the OID under which `pg_roles` lists a role. Roles have no stored id, so it is derived from the name.

@@ -105,3 +105,36 @@ impl FormatContext for DefaultFormat {
         Err(crate::error::error!(UNDEFINED_OBJECT, "object \"{name}\" does not exist"))
     }
 }
+
+/// Like [`DefaultFormat`], but builds values in the memory of another context.
+pub struct DefaultFormatIn<'a>(pub &'a dyn FormatContext);
+
+impl FormatContext for DefaultFormatIn<'_> {
+    fn time_zone(&self) -> &TimeZone {
+        DefaultFormat.time_zone()
+    }
+
+    fn style(&self) -> TextStyle {
+        DefaultFormat.style()
+    }
+
+    fn extra_float_digits(&self) -> i32 {
+        DefaultFormat.extra_float_digits()
+    }
+
+    fn transaction_time(&self) -> i64 {
+        DefaultFormat.transaction_time()
+    }
+
+    fn object_name(&self, kind: BaseType, oid: u32) -> Option<String> {
+        DefaultFormat.object_name(kind, oid)
+    }
+
+    fn object_oid(&self, kind: BaseType, name: &str) -> Result<u32> {
+        DefaultFormat.object_oid(kind, name)
+    }
+
+    fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        self.0.reserve_temporary(bytes)
+    }
+}

@@ -51,6 +51,8 @@ fn rows_and_keys_are_rejected_before_they_are_copied() {
             (format!("INSERT INTO wide SELECT 2, {values} {from}"), "54000"),
             (format!("INSERT INTO wide SELECT NULL, {values} {from}"), "23502"),
             (format!("UPDATE wide SET {} {from}", columns(100, "= v")), "54000"),
+            // The syntax tree has the source once for each column. That is charged to the session, not the statement.
+            (format!("UPDATE wide SET ({key}) = ({key_values}) {from}"), "54000"),
             (format!("INSERT INTO parent SELECT {key_values} {from}"), "54000"),
             (format!("SELECT (SELECT 1 FROM parent WHERE ({key}) = ({key_values}) OFFSET 0) {from}"), SUCCESS),
             (format!("CREATE INDEX ON t ({key_values})"), "54000"),

@@ -285,7 +285,7 @@ pub(super) fn rule(view: &Arc<View>, env: &Environment) -> Result<String> {
 /// Returns the text of a stored expression, with the current names of its columns and relations.
 pub fn expression(expr: &StoredExpr, table: &Table, env: &Environment) -> Result<String> {
     let qualified = env.may_hide_types().then(|| with_qualified_types(expr, env)).transpose()?;
-    qualified.as_ref().unwrap_or(expr).to_sql(table, &env.snapshot, |kind, id| match env.snapshot.get(id) {
+    qualified.as_ref().unwrap_or(expr).to_sql(table, &env.snapshot, env, |kind, id| match env.snapshot.get(id) {
         Some(Descriptor::Extension(extension)) if env.is_in_search_path(extension) => String::new(),
         Some(Descriptor::Extension(extension)) => extension.header.name.clone(),
         _ => env.object_name(kind, id.0).unwrap_or_else(|| id.to_string()),

@@ -28,7 +28,7 @@ pub(super) mod views;
 
 use flotilla_sql_types::error::{Result, SqlState, error};
 use flotilla_sql_types::schema::{Descriptor, Oid, Relation, SequenceOwner, role_oid, take_identifier};
-use flotilla_sql_types::value::{BaseType, Datum, FormatContext, Type};
+use flotilla_sql_types::value::{BaseType, Datum, FormatContext, Type, text_value};
 
 use self::definitions::{Constraint, PG_CLASS, PG_DATABASE, PG_NAMESPACE, UTF8};
 use super::declared::*;
@@ -262,13 +262,14 @@ fn description(args: Args<'_>, shared: bool) -> Result<Datum> {
         (PG_DATABASE, true) => wanted == Some("pg_database"),
         _ => false,
     });
-    Ok(comment.map(|(_, text)| text).into())
+    comment.map_or(Ok(Datum::Null), |(_, text)| text_value(text, args.env))
 }
 
 fn column_description(args: Args<'_>) -> Result<Datum> {
     let (relation, number) = (args.env.relation(oid(&args[0])?), args[1].as_int()?);
     let mut comments = relation.into_iter().flat_map(definitions::column_comments);
-    Ok(comments.find(|(other, _)| i64::from(*other) == number).map(|(_, comment)| comment).into())
+    let comment = comments.find(|(other, _)| i64::from(*other) == number);
+    comment.map_or(Ok(Datum::Null), |(_, text)| text_value(text, args.env))
 }
 
 /// Like a cast to the `reg` type `kind`, but returns NULL if the name is well-formed and there is no such object.

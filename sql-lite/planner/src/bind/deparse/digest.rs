@@ -15,7 +15,7 @@ use std::sync::Arc;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::function_id;
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, Type, cast, to_text};
+use flotilla_sql_types::value::{BaseType, Datum, DefaultFormatIn, Type, cast, to_text};
 
 use crate::plan::{
     AggregateCall, Call, Cell, Comparison, CteId, Expand, Expr, ExprKind, FrameBound, Plan, QuantifiedOp, Scan,
@@ -42,11 +42,11 @@ impl Digest {
         Self { is_negated: self.is_negated != condition, ..self }
     }
 
-    fn constant(value: &Datum, ty: Type) -> Result<Self> {
+    fn constant(value: &Datum, ty: Type, env: &Environment) -> Result<Self> {
         if value.is_null() {
             return Ok(Self::NULL);
         }
-        Ok(Self::of((to_text(value, ty, &DefaultFormat)?, ty.without_modifier())))
+        Ok(Self::of((to_text(value, ty, &DefaultFormatIn(env))?, ty.without_modifier())))
     }
 
     /// Returns the `AND` or the `OR` of `operands`.
@@ -152,7 +152,7 @@ impl<'a> Digester<'a> {
             }
             ExprKind::Domain { input, domain } => Digest::of((self.expr(domain_input(input))?, domain.used.id)),
             ExprKind::Array(elements) => return self.exprs(elements).map(Value::Elements),
-            ExprKind::Constant(value) => Digest::constant(value, expr.ty)?,
+            ExprKind::Constant(value) => Digest::constant(value, expr.ty, self.env)?,
             ExprKind::Var(var) => self.var(*var),
             ExprKind::Let { var, value, body } => {
                 let value = self.expr(value)?;
@@ -167,7 +167,7 @@ impl<'a> Digester<'a> {
             ExprKind::Subquery(subquery) => self.subquery(subquery)?,
             // The grammar makes a sign part of the number that follows it.
             ExprKind::Call(call) => match is_signed_constant(expr).then(|| expr.evaluate_on_row(&[], self.env)) {
-                Some(Ok(value)) => Digest::constant(&value, expr.ty)?,
+                Some(Ok(value)) => Digest::constant(&value, expr.ty, self.env)?,
                 _ => self.call(call)?,
             },
             _ => self.operation(expr)?,
@@ -186,7 +186,7 @@ impl<'a> Digester<'a> {
     fn items(&mut self, array: &Expr, all: bool) -> Result<Vec<Digest>> {
         let array = array.without_relabeling();
         if let (ExprKind::Constant(Datum::Array(items)), Some(ty)) = (&array.kind, array.ty.element()) {
-            return items.elements.iter().map(|item| Digest::constant(item, ty)).collect();
+            return items.elements.iter().map(|item| Digest::constant(item, ty, self.env)).collect();
         }
         Ok(match self.value(array)? {
             Value::Elements(items) => items,
@@ -361,10 +361,10 @@ impl<'a> Digester<'a> {
         for position in rows.plain().len()..rows.len() {
             for cell in rows.unpack(position)? {
                 let value = match cell {
-                    Cell::Constant(value, ty) => Digest::constant(&value, ty)?,
+                    Cell::Constant(value, ty) => Digest::constant(&value, ty, self.env)?,
                     // Once the sign is part of the number, the value is packed.
                     Cell::Expr(expr) => match is_cast_constant(expr).then(|| expr.evaluate_on_row(&[], self.env)) {
-                        Some(Ok(value)) => Digest::constant(&value, expr.ty)?,
+                        Some(Ok(value)) => Digest::constant(&value, expr.ty, self.env)?,
                         _ => self.expr(expr)?,
                     },
                 };

@@ -2,7 +2,9 @@
 
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{DeclaredType, DomainUse, Fragment, Oid, quote_identifier, quote_literal};
-use flotilla_sql_types::value::{BaseType, Category, Datum, DefaultFormat, Type, listed_context, to_text};
+use flotilla_sql_types::value::{
+    BaseType, Category, Datum, DefaultFormatIn, FormatContext, Type, listed_context, to_text,
+};
 use flotilla_types::ClusterVersion;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
@@ -420,7 +422,7 @@ impl<'a> Deparser<'a, '_> {
                 return self.out.push_fragment(Fragment::Relation(Oid(u32::try_from(id).map_err(SqlError::internal)?)));
             }
             (Some(value), Purpose::Stored(_)) if ty.enum_id().is_some() => {
-                self.out.push_fragment(Fragment::Enum { ty, value: to_text(&value, ty, &DefaultFormat)? })?;
+                self.out.push_fragment(Fragment::Enum { ty, value: to_text(&value, ty, &DefaultFormatIn(env))? })?;
             }
             (Some(value), Purpose::Stored(_))
                 if ty.base.names_user_objects() && env.session()?.cluster_version() >= ClusterVersion::V0_2 =>
@@ -441,12 +443,13 @@ impl<'a> Deparser<'a, '_> {
                     ty.base.is_reg() && object_ids(&value, ty.base, env).into_iter().flatten().all(is_built_in);
                 let text = match purpose {
                     Purpose::Stored(_) if has_names => to_text(&value, ty, &env.for_stored_text(&[]))?,
-                    Purpose::Stored(_) => to_text(&value, ty, &DefaultFormat)?,
+                    Purpose::Stored(_) => to_text(&value, ty, &DefaultFormatIn(env))?,
                     Purpose::View => to_text(&value, ty, env)?,
                 };
                 if ty == Type::NUMERIC && text.starts_with(|c: char| c.is_ascii_digit()) && text.contains('.') {
                     return self.text(&text);
                 }
+                env.reserve_temporary(2 * text.len())?;
                 self.text(&quote_literal(&text))?;
             }
         }

@@ -46,7 +46,7 @@ use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::parse::{parse_one, reserve_memory};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{DeclaredType, StoredExpr, Table, View, quote_identifier, quote_literal};
-use flotilla_sql_types::value::{BaseType, Type};
+use flotilla_sql_types::value::{BaseType, FormatContext, Type};
 use flotilla_types::ClusterVersion;
 use pg_query::NodeEnum;
 
@@ -150,7 +150,8 @@ pub fn view_definition(view: &Arc<View>, env: &Environment) -> Result<String> {
     match write_view(view, env, |_, _| Ok(())) {
         // One user's view must not make every dump of the database fail.
         Err(error) if is_invalid_definition(&error) => Ok(failing_definition(view, &error, env)),
-        written => written.map(|(text, ())| text),
+        // The caller copies the text into a value.
+        written => written.and_then(|(text, ())| env.reserve_temporary(text.len()).map(|()| text)),
     }
 }
 

@@ -110,9 +110,12 @@ impl Text {
 
     /// Returns a text that has no references to objects.
     pub(super) fn into_string(self) -> String {
-        self.fragments
+        let mut text: String = self
+            .fragments
             .into_iter()
             .filter_map(|it| if let Fragment::Sql(text) = it { Some(text) } else { None })
-            .collect()
+            .collect();
+        text.shrink_to_fit();
+        text
     }
 }

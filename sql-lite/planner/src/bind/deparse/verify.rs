@@ -52,6 +52,7 @@ pub fn check_view(view: &Arc<View>, caller: &Environment) -> Result<()> {
     let env = Environment { user: ROOT.into(), ..caller.for_stored_text(&[]) };
     let digest = |plan: &Plan, columns: &[Var]| Digester::new(true, &env).query(plan, columns);
     let (text, original) = write_view(view, &env, digest)?;
+    let _text_memory = env.memory.reserve_bytes(text.len())?;
     // Each constant now has a cast, so the whole tree of a long list would be several times as large as the original.
     let (lists, _memory) = reserve_query(&text, &env.memory)?;
     let statements = parse_query(&text, &lists, &env.memory).map_err(unreadable)?;

@@ -6,7 +6,7 @@
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::Oid;
 use flotilla_sql_types::value::{
-    BaseType, CastContext, Category, Datum, DefaultFormat, Type, cast_context, common_type, from_text, to_text,
+    BaseType, CastContext, Category, Datum, DefaultFormatIn, Type, cast_context, common_type, from_text, to_text,
 };
 
 use crate::bind::Binder;
@@ -69,7 +69,7 @@ impl Binder<'_> {
         }
         let (view, key) = (self.relations.current_view(), || format!("{ty} {text}"));
         let value = match view.map(|view| (view, view.literals.get(&key()))) {
-            Some((_, Some(stored))) => from_text(stored, ty, &DefaultFormat)?,
+            Some((_, Some(stored))) => from_text(stored, ty, &DefaultFormatIn(self.env))?,
             Some((view, None)) if ty.base.is_reg() => objects_in_view(view, text, ty, self.env)?,
             Some((_, None)) => from_text(text, ty, &*self.env.with_default_formats())?,
             None => from_text(text, ty, self.env)?,
@@ -77,7 +77,7 @@ impl Binder<'_> {
         if let (None, Some(literals)) = (view, &mut self.view_literals) {
             let is_time = matches!(ty.base.info().category, Category::DateTime | Category::Timespan);
             if is_time || ty.base == BaseType::Regrole {
-                literals.insert(key(), to_text(&value, ty, &DefaultFormat)?);
+                literals.insert(key(), to_text(&value, ty, &DefaultFormatIn(self.env))?);
             }
             self.record_objects(text, &value, ty)?;
         }

@@ -9,7 +9,7 @@ use flotilla_sql_types::schema::{
 use flotilla_sql_types::value::Type;
 
 use crate::introspection::objects::{self, Attribute, BUILT_IN_OWNER, Class, children, user_tables};
-use crate::introspection::{Row, user_types};
+use crate::introspection::{Row, collect_rows, push_row, user_types};
 
 pub(in crate::introspection) const fn yes_or_no(value: bool) -> &'static str {
     if value { "YES" } else { "NO" }
@@ -61,7 +61,7 @@ pub(in crate::introspection) fn schemata(env: &Environment) -> Result<Vec<Row>> 
     let rows = stored.map(|schema| (schema.id, schema.owner.as_str())).chain(built_in).map(|(id, owner)| {
         row! { catalog_name: env.database_name(), schema_name: env.schema_name(id), schema_owner: owner }
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 pub(in crate::introspection) fn tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
@@ -94,7 +94,7 @@ pub(in crate::introspection) fn columns(classes: &[Class<'_>], env: &Environment
             let collation = attribute.stored.and_then(|(_, column)| column.annotations.collation.as_deref());
             row.extend(user_types::collation_name(collation, env));
             row.extend(default_properties(&attribute, env)?);
-            rows.push(row);
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -179,12 +179,14 @@ pub(in crate::introspection) fn table_constraints(classes: &[Class<'_>], env: &E
     for (table, constraint) in constraints(classes, env) {
         let nulls_distinct =
             if let Constraint::Unique(index) = constraint { Some(!index.nulls_not_distinct) } else { None };
-        rows.push(row(table, constraint.name(), constraint.keyword(), constraint.deferral(), nulls_distinct));
+        let row = row(table, constraint.name(), constraint.keyword(), constraint.deferral(), nulls_distinct);
+        push_row(&mut rows, row, env)?;
     }
     // The standard counts NOT NULL as a check constraint.
     for table in tables_and_views(classes, env).filter_map(Class::table) {
         for (_, column) in table.visible_columns().filter(|(_, column)| column.not_null) {
-            rows.push(row(table, &not_null_name(table, column.id), "CHECK", Deferral::NotDeferrable, None));
+            let row = row(table, &not_null_name(table, column.id), "CHECK", Deferral::NotDeferrable, None);
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -200,7 +202,8 @@ pub(in crate::introspection) fn key_column_usage(classes: &[Class<'_>], env: &En
                 column_name: table.column(id)?.name.as_str(), ordinal_position: position as i64 + 1,
                 position_in_unique_constraint: referenced_position(constraint, position, env),
             };
-            rows.push([constraint_and_table(table, constraint.name(), table, env), properties].concat());
+            let row = [constraint_and_table(table, constraint.name(), table, env), properties].concat();
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -228,7 +231,7 @@ pub(in crate::introspection) fn referential_constraints(classes: &[Class<'_>], e
         };
         Some([constraint_name(table, &key.name, env), properties].concat())
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 /// For a foreign key, this lists the referenced columns.
@@ -241,7 +244,7 @@ pub(in crate::introspection) fn constraint_column_usage(classes: &[Class<'_>], e
         };
         for id in columns {
             let column = row! { column_name: subject.column(id)?.name.as_str() };
-            rows.push([constraint_and_table(table, constraint.name(), subject, env), column].concat());
+            push_row(&mut rows, [constraint_and_table(table, constraint.name(), subject, env), column].concat(), env)?;
         }
     }
     Ok(rows)
@@ -258,7 +261,7 @@ pub(in crate::introspection) fn constraint_table_usage(classes: &[Class<'_>], en
             Constraint::Check(_) => continue,
         };
         if env.is_member(&env.user, &subject.header.owner) {
-            rows.push(constraint_and_table(table, constraint.name(), subject, env));
+            push_row(&mut rows, constraint_and_table(table, constraint.name(), subject, env), env)?;
         }
     }
     Ok(rows)
@@ -271,10 +274,11 @@ pub(in crate::introspection) fn check_constraints(classes: &[Class<'_>], env: &E
             |name: &str, clause: String| [constraint_name(table, name, env), row! { check_clause: clause }].concat();
         for check in &table.checks {
             let suffix = if check.validated { "" } else { " NOT VALID" };
-            rows.push(row(&check.name, format!("({}){suffix}", definitions::expression(&check.expr, table, env)?)));
+            let row = row(&check.name, format!("({}){suffix}", definitions::expression(&check.expr, table, env)?));
+            push_row(&mut rows, row, env)?;
         }
         for (_, column) in table.visible_columns().filter(|(_, column)| column.not_null) {
-            rows.push(row(&not_null_name(table, column.id), format!("{} IS NOT NULL", column.name)));
+            push_row(&mut rows, row(&not_null_name(table, column.id), format!("{} IS NOT NULL", column.name)), env)?;
         }
     }
     Ok(rows)

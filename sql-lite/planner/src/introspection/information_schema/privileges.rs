@@ -17,11 +17,12 @@ use flotilla_sql_types::value::Datum;
 use super::objects::{table_name, yes_or_no};
 use super::server::collation_names;
 use crate::introspection::objects::{BUILT_IN_OWNER, Class, children};
-use crate::introspection::{Row, value_of};
+use crate::introspection::{Row, collect_rows, extend_rows, push_row, value_of};
 
 pub(in crate::introspection) fn enabled_roles(env: &Environment) -> Result<Vec<Row>> {
     let all: BTreeSet<_> = env.roles.roles().keys().map(String::as_str).chain([DATABASE_OWNER_ROLE]).collect();
-    Ok(all.into_iter().filter(|role| env.is_member(&env.user, role)).map(|role| row! { role_name: role }).collect())
+    let rows = all.into_iter().filter(|role| env.is_member(&env.user, role)).map(|role| row! { role_name: role });
+    collect_rows(rows, env)
 }
 
 pub(in crate::introspection) fn applicable_roles(env: &Environment) -> Result<Vec<Row>> {
@@ -32,7 +33,7 @@ pub(in crate::introspection) fn applicable_roles(env: &Environment) -> Result<Ve
         let has_option = env.roles.roles().get(member).is_some_and(|member| member.admin_of.contains(role));
         row! { grantee: member.as_str(), role_name: role, is_grantable: yes_or_no(has_option) }
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 pub(in crate::introspection) fn administrable_role_authorizations(env: &Environment) -> Result<Vec<Row>> {
@@ -40,22 +41,23 @@ pub(in crate::introspection) fn administrable_role_authorizations(env: &Environm
 }
 
 /// Returns a row for each of the `listed` privileges in `acl`, which belongs to an object of `owner`.
-fn grants(acl: &Acl, listed: Privileges, owner: &str, env: &Environment) -> Vec<Row> {
+fn grants(acl: &Acl, listed: Privileges, owner: &str, env: &Environment) -> Result<Vec<Row>> {
     let is_visible =
         |item: &&AclItem| env.is_member(&env.user, &item.grantor) || env.is_member(&env.user, &item.grantee);
     let mut rows = Vec::new();
     for item in acl.items().iter().filter(is_visible) {
         let is_public = item.grantee == PUBLIC_ROLE;
         let is_owner = !is_public && env.is_member(&item.grantee, owner);
-        rows.extend((item.privileges & listed).iter().map(|privilege| {
+        let added = (item.privileges & listed).iter().map(|privilege| {
             row! {
                 grantor: item.grantor.as_str(), grantee: if is_public { "PUBLIC" } else { item.grantee.as_str() },
                 privilege_type: privilege.name(),
                 is_grantable: yes_or_no(is_owner || item.grantable.contains(privilege)),
             }
-        }));
+        });
+        extend_rows(&mut rows, added, env)?;
     }
-    rows
+    Ok(rows)
 }
 
 /// Adds the columns that name an object to each of its `grants`.
@@ -89,9 +91,9 @@ pub(in crate::introspection) fn table_privileges(classes: &[Class<'_>], env: &En
     for class in classes.iter().copied() {
         let Some(acl) = table_acl(class, env) else { continue };
         let name = table_name(class.schema(), class.name(), env);
-        for mut row in named(&name, grants(&acl, AclKind::Table.all(), class.owner(), env)) {
+        for mut row in named(&name, grants(&acl, AclKind::Table.all(), class.owner(), env)?) {
             row.extend(row! { with_hierarchy: yes_or_no(value_of(&row, "privilege_type") == "SELECT".into()) });
-            rows.push(row);
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -110,9 +112,9 @@ pub(in crate::introspection) fn column_privileges(classes: &[Class<'_>], env: &E
             }
             let mut name = table_name(class.schema(), class.name(), env);
             name.extend(row! { column_name: attribute.name.as_str() });
-            let granted = grants(&acl, Privileges::of_columns(), class.owner(), env);
+            let granted = grants(&acl, Privileges::of_columns(), class.owner(), env)?;
             env.add_work(granted.len() << 10)?;
-            rows.extend(named(&name, granted));
+            extend_rows(&mut rows, named(&name, granted), env)?;
         }
     }
     Ok(rows)
@@ -134,8 +136,9 @@ pub(in crate::introspection) fn usage_privileges(env: &Environment) -> Result<Ve
             _ => continue,
         };
         let header = descriptor.header();
-        let granted = grants(&header.acl(kind), Privileges::of(&[Privilege::Usage]), &header.owner, env);
-        rows.extend(named(&name(env.schema_name(header.parent), header.name.as_str().into(), word), granted));
+        let granted = grants(&header.acl(kind), Privileges::of(&[Privilege::Usage]), &header.owner, env)?;
+        let object = name(env.schema_name(header.parent), header.name.as_str().into(), word);
+        extend_rows(&mut rows, named(&object, granted), env)?;
     }
     Ok(rows)
 }
@@ -149,7 +152,7 @@ pub(in crate::introspection) fn udt_privileges(classes: &[Class<'_>], env: &Envi
             privilege_type: "TYPE USAGE",
         };
         let acl = Acl::initial(AclKind::Type, class.owner());
-        rows.extend(named(&name, grants(&acl, AclKind::Type.all(), class.owner(), env)));
+        extend_rows(&mut rows, named(&name, grants(&acl, AclKind::Type.all(), class.owner(), env)?), env)?;
     }
     Ok(rows)
 }

@@ -5,9 +5,9 @@ use flotilla_sql_functions::functions::{BuiltInType, Routine, Volatility};
 use flotilla_sql_types::error::Result;
 
 use super::objects::yes_or_no;
-use crate::introspection::Row;
 use crate::introspection::built_in::function_schema;
 use crate::introspection::objects::BUILT_IN_OWNER;
+use crate::introspection::{Row, collect_rows, push_row};
 
 /// Returns each function with the columns that identify its overload, and with the name of its schema.
 fn all(env: &Environment) -> impl Iterator<Item = (&'static Routine, Row, Option<&str>)> {
@@ -48,7 +48,7 @@ pub(in crate::introspection) fn routines(env: &Environment) -> Result<Vec<Row>> 
         };
         [specific, routine_name(routine, schema, env), properties].concat()
     });
-    Ok(rows.collect())
+    collect_rows(rows, env)
 }
 
 pub(in crate::introspection) fn parameters(env: &Environment) -> Result<Vec<Row>> {
@@ -62,7 +62,7 @@ pub(in crate::introspection) fn parameters(env: &Environment) -> Result<Vec<Row>
                 udt_catalog: env.database_name(), udt_schema: "pg_catalog", udt_name: udt_name,
                 dtd_identifier: position.to_string(),
             };
-            rows.push([specific.clone(), properties].concat());
+            push_row(&mut rows, [specific.clone(), properties].concat(), env)?;
         }
     }
     Ok(rows)
@@ -70,9 +70,8 @@ pub(in crate::introspection) fn parameters(env: &Environment) -> Result<Vec<Row>
 
 pub(in crate::introspection) fn routine_privileges(env: &Environment) -> Result<Vec<Row>> {
     let grant = row! { grantor: BUILT_IN_OWNER, grantee: "PUBLIC", privilege_type: "EXECUTE", is_grantable: "NO" };
-    Ok(all(env)
-        .map(|(it, specific, schema)| [specific, routine_name(it, schema, env), grant.clone()].concat())
-        .collect())
+    let rows = all(env).map(|(it, specific, schema)| [specific, routine_name(it, schema, env), grant.clone()].concat());
+    collect_rows(rows, env)
 }
 
 /// Leaves out what the user holds only through `PUBLIC`, like the other views of this name.

@@ -10,7 +10,7 @@ use flotilla_sql_types::schema::{ColumnDefault, ColumnId, Oid};
 
 use super::objects::{columns, table_name};
 use crate::introspection::objects::{BUILT_IN_OWNER, Class, user_tables, views};
-use crate::introspection::{Row, value_of};
+use crate::introspection::{Row, collect_rows, extend_rows, push_row, value_of};
 
 /// Returns the columns of `row` that have these `names`, which are separated by spaces.
 fn project(row: &Row, names: &'static str) -> Row {
@@ -28,7 +28,7 @@ pub(in crate::introspection) fn data_type_privileges(classes: &[Class<'_>], env:
     let mut rows = Vec::new();
     for class in classes.iter().copied() {
         let row = |column: &Row| [object_name(class, env), project(column, "dtd_identifier")].concat();
-        rows.extend(columns(&[class], env)?.iter().map(row));
+        extend_rows(&mut rows, columns(&[class], env)?.iter().map(row), env)?;
     }
     Ok(rows)
 }
@@ -47,7 +47,8 @@ pub(in crate::introspection) fn element_types(classes: &[Class<'_>], env: &Envir
                 data_type: built_in.map_or("USER-DEFINED", |(ty, _)| ty.sql_name()), udt_name: element,
                 dtd_identifier: format!("a{}", identifier.as_str()?), collection_type_identifier: identifier,
             };
-            rows.push([object_name(class, env), project(column, "udt_catalog udt_schema"), properties].concat());
+            let row = [object_name(class, env), project(column, "udt_catalog udt_schema"), properties].concat();
+            push_row(&mut rows, row, env)?;
         }
     }
     Ok(rows)
@@ -62,7 +63,7 @@ pub(in crate::introspection) fn column_udt_usage(classes: &[Class<'_>], env: &En
         env.is_member(&env.user, found.map_or(BUILT_IN_OWNER, |ty| &ty.header.owner))
     };
     let names = "udt_catalog udt_schema udt_name table_catalog table_schema table_name column_name";
-    Ok(columns(classes, env)?.iter().filter(owns_type).map(|column| project(column, names)).collect())
+    collect_rows(columns(classes, env)?.iter().filter(owns_type).map(|column| project(column, names)), env)
 }
 
 /// Lists the columns from which generated columns are computed.
@@ -74,7 +75,7 @@ pub(in crate::introspection) fn column_column_usage(classes: &[Class<'_>], env: 
             for id in expr.columns().collect::<BTreeSet<_>>() {
                 let names =
                     row! { column_name: table.column(id)?.name.as_str(), dependent_column: column.name.as_str() };
-                rows.push([table_name(table.header.parent, &table.header.name, env), names].concat());
+                push_row(&mut rows, [table_name(table.header.parent, &table.header.name, env), names].concat(), env)?;
             }
         }
     }
@@ -104,14 +105,14 @@ fn view_sources<'a>(classes: &[Class<'_>], env: &'a Environment) -> Vec<(Class<'
 }
 
 pub(in crate::introspection) fn view_table_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
-    Ok(view_sources(classes, env).into_iter().map(|(_, names, _)| names).collect())
+    collect_rows(view_sources(classes, env).into_iter().map(|(_, names, _)| names), env)
 }
 
 pub(in crate::introspection) fn view_column_usage(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (source, names, used) in view_sources(classes, env) {
         let columns = source.attributes(env)?.into_iter().filter(|it| used.contains(&ColumnId(it.number as u16)));
-        rows.extend(columns.map(|column| [names.clone(), row! { column_name: column.name }].concat()));
+        extend_rows(&mut rows, columns.map(|column| [names.clone(), row! { column_name: column.name }].concat()), env)?;
     }
     Ok(rows)
 }

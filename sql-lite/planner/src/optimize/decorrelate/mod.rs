@@ -282,7 +282,7 @@ impl Planner<'_> {
             let count = std::mem::replace(var, self.var_like(*var));
             value = bind(count, or_zero(self.var_expr(*var)), value);
         }
-        let (input, group_by) = (Box::new(summary.source.clone()), keys.into_iter().collect());
+        let (input, group_by) = (Box::new(summary.source.try_clone(self.env)?), keys.into_iter().collect());
         let groups = Plan::Aggregate { input, group_by, aggregates };
         Ok(Some(Replacement { plan: self.join_in_order(outer, groups, summary.on.clone())?, value }))
     }

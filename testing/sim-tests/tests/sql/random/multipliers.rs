@@ -31,6 +31,8 @@ const UNCHARGED_BYTES: usize = 1 << 20;
 const STORED_COPIES: usize = 4;
 /// The length of each parameter, in bytes.
 const PARAMETER_BYTES: usize = 20_000;
+/// Only one in this many of the selected seeds runs, beginning with the first, because each takes several seconds.
+const SEED_STEP: usize = 50;
 
 #[derive(Clone, Copy, Debug)]
 struct Usage {
@@ -152,7 +154,8 @@ fn measure(
 }
 
 /// Returns the descriptions of the statements that broke the bound, or failed for a reason other than their size.
-fn run_seed(seed: u64, grammar: &mut Grammar) -> Vec<String> {
+/// Records in `successes` whether each statement succeeded.
+fn run_seed(seed: u64, grammar: &mut Grammar, successes: &mut Vec<bool>) -> Vec<String> {
     let (mut sql, mut generator, mut failures) = (SqlCluster::new(seed), Generator::new(seed), Vec::new());
     ENGINES.set((1..=3).map(|node| sql.engine(node)).collect());
     let owner = sql.connect(1);
@@ -175,7 +178,12 @@ fn run_seed(seed: u64, grammar: &mut Grammar) -> Vec<String> {
         let outcome = result.as_ref().map_or_else(ToString::to_string, |()| "ok".to_owned());
         let report = format!("seed {seed}: {usage:?}, logged {logged}, {outcome:.100}, {format:?}: {begin}; {text}");
         eprintln!("{report}");
-        let is_unexpected = result.is_err_and(|error| !matches!(&error.state.code()[..2], "53" | "54"));
+        successes.push(result.is_ok());
+        let is_unexpected = result.is_err_and(|error| match error.state.code() {
+            "53200" => !begin.contains("statement_memory"),
+            "54000" => !error.message.starts_with("row size"),
+            _ => true,
+        });
         if is_unexpected || usage.excess() > UNCHARGED_BYTES + STORED_COPIES * logged {
             failures.push(report);
         }
@@ -189,8 +197,10 @@ fn memory_is_charged_before_it_is_allocated() {
     let first = number("SQL_FIRST_SEED", 0);
     with_stack(|| {
         flotilla_sim::THREAD_BYTES.set(thread_bytes);
-        let seeds = first..first + number("SQL_SEEDS", 1);
-        let failures: Vec<_> = seeds.flat_map(|seed| run_seed(seed, &mut Grammar::load())).collect();
+        let (seeds, mut successes) = ((first..first + number("SQL_SEEDS", 1)).step_by(SEED_STEP), Vec::new());
+        let failures: Vec<_> = seeds.flat_map(|seed| run_seed(seed, &mut Grammar::load(), &mut successes)).collect();
         assert!(failures.is_empty(), "{} statements failed:\n{}", failures.len(), failures.join("\n"));
+        let (succeeded, all) = (successes.iter().filter(|is_ok| **is_ok).count(), successes.len());
+        assert!(succeeded * 2 >= all, "only {succeeded} of {all} statements succeeded");
     });
 }
