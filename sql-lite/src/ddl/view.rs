@@ -47,8 +47,8 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &ViewStmt, sql: &
         }
         None => editor.new_relation(name, false).await?.ok_or_else(tree::malformed)?,
     };
-    let view = Arc::new(View { header, columns, query, sources, literals, types, extensions, options });
-    check_view(&view, editor.env())?;
+    let view = View { header, columns, query, sources, literals, types, extensions, options, keeps_form: false };
+    let view = check_view(view, editor.env())?;
     editor.put(Descriptor::View(view));
     Ok(())
 }

@@ -213,7 +213,8 @@ fn visit_foreign_key(key: &mut ForeignKey, visitor: Visitor<'_>) {
 }
 
 fn visit_view(view: &mut View, visitor: Visitor<'_>) {
-    let View { columns, sources, types, extensions, header: _, query: _, literals: _, options: _ } = view;
+    let View { columns, sources, types, extensions, header: _, query: _, literals: _, options: _, keeps_form: _ } =
+        view;
     for mut id in std::mem::take(extensions) {
         visitor(&mut id.0);
         extensions.insert(id);

@@ -168,6 +168,10 @@ pub struct View {
     pub extensions: BTreeSet<Oid>,
     #[serde(default)]
     pub options: StorageParameters,
+    /// Whether the definition is printed in its original form, because PostgreSQL's could not be read back (ADR 0106).
+    /// Needs cluster version 16.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keeps_form: bool,
 }
 
 impl View {

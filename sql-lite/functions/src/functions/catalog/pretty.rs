@@ -97,15 +97,15 @@ fn opens_list(tokens: &[ScanToken], at: usize) -> bool {
 fn content_for(tokens: &[ScanToken], at: usize) -> Content {
     use Token::{
         All, And, Any, Ascii37, Ascii40, Ascii42, Ascii43, Ascii44, Ascii45, Ascii46, Ascii47, Ascii60, Ascii61,
-        Ascii62, Ascii94, At, Collate, Except, Exists, GreaterEquals, InP, Intersect, Is, Join, LessEquals, Normalized,
-        Not, NotEquals, Op, Or, Overlaps, Select, Union, Values, With,
+        Ascii62, Ascii94, At, Between, Collate, Except, Exists, GreaterEquals, InP, Intersect, Is, Join, LessEquals,
+        Normalized, Not, NotEquals, Op, Or, Overlaps, Select, Union, Values, With,
     };
     let is_first = token_at(tokens, at, -1) == Some(Ascii40);
     match tokens[at].token() {
         Select | Values | Union | Intersect | Except | Ascii44 => Content::List,
         Join => Content::Join,
         Any | All if matches!(token_at(tokens, at, 2), Some(Select | Values | With)) => Content::Fixed,
-        Exists | InP | At | Overlaps | Normalized => Content::Fixed,
+        Between | Exists | InP | At | Overlaps | Normalized => Content::Fixed,
         Or => Content::Or,
         And => Content::And,
         Not if is_first => Content::Not,

@@ -9,7 +9,7 @@ use pg_query::protobuf::{CoercionForm, FuncCall, Node, SortBy, SortByDir, SortBy
 
 use super::expr::{Term, child, is_function_cast, terms};
 use super::text::Text;
-use super::{Casts, Deparser, Purpose, VIEW_BYTES_MAX};
+use super::{Casts, Deparser, Form, Purpose, VIEW_BYTES_MAX};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::{element_domain, parameter_domain};
 use crate::bind::expr::INTERVAL_PARTS;
@@ -185,7 +185,10 @@ impl<'a> Deparser<'a, '_> {
 
     fn arguments(&mut self, node: &FuncCall, function: &Function, types: &[Type], args: &[Argument<'a>]) -> Result<()> {
         // The arguments for a variadic parameter of one type become an array.
-        let is_packed = function.is_variadic && !takes_any(function, args.len()) && !node.func_variadic;
+        let is_packed = self.form == Form::Postgres
+            && function.is_variadic
+            && !takes_any(function, args.len())
+            && !node.func_variadic;
         let (single, packed) = args.split_at(if is_packed { function.parameters.len() - 1 } else { args.len() });
         let element = element_domain(function.parameters, args.iter().map_while(|(term, _)| self.type_of(*term).ok()));
         self.separated(single.iter().enumerate(), ", ", |this, (position, &(term, target))| match term {

@@ -14,7 +14,7 @@ use pg_query::protobuf::{
 
 use super::text::ENTRY_INDENT;
 use super::trace::TracedExpr;
-use super::{Casts, Deparser, Purpose, built_in_type, type_in_view};
+use super::{Casts, Deparser, Form, Purpose, built_in_type, type_in_view};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::expr::is_star;
 use crate::bind::objects::{extensions_in, lower_bound, object_ids, routines_fragment};
@@ -126,6 +126,7 @@ impl<'a> Deparser<'a, '_> {
             Term::Node(NodeEnum::TypeCast(cast)) if from.ty == Type::UNKNOWN => {
                 self.converted(child(&cast.arg)?, to, casts)
             }
+            _ if self.form == Form::Original => self.term(term, casts),
             _ if casts == Casts::Hidden || from.without_modifier() == to.without_modifier() => self.term(term, casts),
             _ => self.cast_syntax(to.without_modifier(), |this| this.term(term, Casts::Hidden)),
         }
@@ -245,9 +246,13 @@ impl<'a> Deparser<'a, '_> {
                 self.text(&text)
             }
             (None, Purpose::Stored(_)) if self.keeps_rows => self.out.push_fragment(Fragment::Row),
-            (None, Purpose::Stored(table)) => self.enclosed("ROW(", ")", |this| {
-                this.separated(table.visible_columns(), ", ", |this, (position, _)| this.column(Var(position)))
-            }),
+            (None, Purpose::Stored(table)) => {
+                // Without the cast, two rows would be compared field by field.
+                let close = if self.form == Form::Original { ")::record" } else { ")" };
+                self.enclosed("ROW(", close, |this| {
+                    this.separated(table.visible_columns(), ", ", |this, (position, _)| this.column(Var(position)))
+                })
+            }
         }
     }
 
@@ -333,7 +338,7 @@ impl<'a> Deparser<'a, '_> {
         self.out.line("END")
     }
 
-    /// Writes an explicit cast, unless it changes nothing.
+    /// Writes an explicit cast. PostgreSQL's form lacks it if it keeps the type.
     pub(super) fn cast(&mut self, input: Term<'a>, to: DeclaredType, casts: Casts) -> Result<()> {
         match input {
             Term::Node(NodeEnum::CollateClause(clause)) => {
@@ -346,8 +351,11 @@ impl<'a> Deparser<'a, '_> {
             _ => {}
         }
         let (from, plain) = (self.type_of(input)?, to.ty.without_modifier());
+        // A whole row gets its cast from `keep_row_whole`.
+        let is_kept =
+            self.form == Form::Original && (to.ty != Type::RECORD || matches!(input, Term::Node(NodeEnum::RowExpr(_))));
         match input {
-            _ if from == to => self.term(input, casts),
+            _ if from == to && !is_kept => self.term(input, casts),
             Term::Node(NodeEnum::TypeCast(inner)) if from.ty == Type::UNKNOWN => {
                 self.cast(child(&inner.arg)?, to, casts)
             }
@@ -377,6 +385,10 @@ impl<'a> Deparser<'a, '_> {
     fn array_cast(&mut self, elements: &'a [Node], to: DeclaredType) -> Result<()> {
         if to.domain.is_some_and(|domain| !domain.is_array) {
             return self.cast_syntax(to, |this| this.array_cast(elements, to.ty.into()));
+        }
+        if self.form == Form::Original {
+            self.converted_list("ARRAY[", elements, "]::", element_of(to))?;
+            return self.type_name(to);
         }
         self.enclosed("ARRAY[", "]", |this| {
             this.separated(terms(elements)?, ", ", |this, element| this.cast(element, element_of(to), Casts::Shown))

@@ -2,7 +2,8 @@
 //!
 //! That form means the same in Flotilla and PostgreSQL: names are qualified, `*` is expanded, constants have their
 //! types, and operands have the casts that choose the same operator again. `pg_dump` copies the text into dumps, so it
-//! matches PostgreSQL's including the parentheses and line breaks.
+//! matches PostgreSQL's including the parentheses and line breaks. The few definitions whose meaning it would change
+//! get another [`Form`].
 //!
 //! A plan has lost too much of the syntax for that, such as `CURRENT_DATE`, `COLLATE` and the order of joins. The
 //! deparser therefore walks the syntax tree, and looks up in a [`Trace`] what the binder has resolved each node to.
@@ -74,6 +75,16 @@ enum Purpose<'a> {
     View,
 }
 
+/// How much the text differs from what the user has written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// That of PostgreSQL, which is used wherever it is read back with the same meaning.
+    Postgres,
+    /// Names and literals are resolved, but casts, comparisons of rows, and keys stay as they were written. In a view,
+    /// so do `BETWEEN` and the `IN` lists that have no array.
+    Original,
+}
+
 /// Whether the implicit cast of a value is written. It is left out where the context applies it again anyway.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Casts {
@@ -87,6 +98,7 @@ struct Deparser<'a, 'b> {
     binder: &'a mut Binder<'b>,
     trace: &'a Trace,
     purpose: Purpose<'a>,
+    form: Form,
     /// The `FROM` clauses of the enclosing queries. The innermost comes last.
     levels: Vec<QueryLevel>,
     out: Text,
@@ -100,8 +112,14 @@ struct Deparser<'a, 'b> {
 /// as a value of type `ty`. Fails with SQLSTATE 0A000 unless binding the result yields the same expression.
 pub fn to_stored(node: &NodeEnum, table: &Table, ty: impl Into<DeclaredType>, env: &Environment) -> Result<StoredExpr> {
     let declared: DeclaredType = ty.into();
-    let (stored, original) = to_stored_with_alias(node, table, None, declared, env)?;
-    verify::check_expression(&stored, &original, table, declared, env).map(|()| stored)
+    let checked = |form: Form| -> Result<StoredExpr> {
+        let (stored, original) = to_stored_with_alias(node, table, None, declared, form, env)?;
+        verify::check_expression(&stored, &original, table, declared, env).map(|()| stored)
+    };
+    match checked(Form::Postgres) {
+        Err(error) if verify::may_depend_on_form(&error) => checked(Form::Original),
+        result => result,
+    }
 }
 
 /// Returns the stored form, unchecked, and the bound form of an expression that may refer to the table by an alias.
@@ -110,6 +128,7 @@ pub(super) fn to_stored_with_alias(
     table: &Table,
     alias: Option<&str>,
     declared: DeclaredType,
+    form: Form,
     env: &Environment,
 ) -> Result<(StoredExpr, Expr)> {
     let DeclaredType { ty, domain } = declared;
@@ -123,6 +142,7 @@ pub(super) fn to_stored_with_alias(
         binder: &mut binder,
         trace: &trace,
         purpose,
+        form,
         levels: Vec::new(),
         out,
         is_comparing: false,
@@ -201,6 +221,7 @@ fn write_view<T>(
         binder: &mut binder,
         trace: &trace,
         purpose: Purpose::View,
+        form: if view.keeps_form { Form::Original } else { Form::Postgres },
         levels: Vec::new(),
         out,
         is_comparing: false,

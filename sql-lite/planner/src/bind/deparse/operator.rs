@@ -9,7 +9,7 @@ use pg_query::protobuf::{AConst, AExpr, AExprKind, Node, SubLink, SubLinkType};
 
 use super::expr::{Term, child, element_of, terms};
 use super::query::OutputNames;
-use super::{Casts, Columns, Deparser};
+use super::{Casts, Columns, Deparser, Form, Purpose};
 use crate::bind::ast;
 use crate::bind::columns::{element_domain, parameter_domain};
 use crate::bind::expr::{comparison, operand_types};
@@ -104,30 +104,44 @@ impl<'a> Deparser<'a, '_> {
 
     /// Writes an operator on values or rows. The equality of rows becomes that of their fields.
     fn binary(&mut self, name: &str, left: Term<'a>, right: Term<'a>) -> Result<()> {
-        let (Some(left), Some(right), Some(_)) = (self.fields(left)?, self.fields(right)?, comparison(name)) else {
-            return self.infix(name, ["(", &format!(" {name} ")], left, right);
+        let symbol = format!(" {name} ");
+        let Some(pairs) = self.field_pairs(left, right)?.filter(|_| comparison(name).is_some()) else {
+            return self.infix(name, ["(", &symbol], left, right);
         };
-        let pairs: Vec<_> = left.into_iter().zip(right).collect();
-        if pairs.len() == 1 || matches!(name, "=" | "<>") {
+        if self.form == Form::Postgres && (pairs.len() == 1 || matches!(name, "=" | "<>")) {
             let separator = if name == "=" { " AND " } else { " OR " };
             return self.parenthesized_if(pairs.len() > 1, |this| {
-                this.separated(pairs, separator, |this, (left, right)| {
-                    this.infix(name, ["(", &format!(" {name} ")], left, right)
-                })
+                this.separated(pairs, separator, |this, (left, right)| this.infix(name, ["(", &symbol], left, right))
             });
         }
-        self.enclosed("(ROW(", &format!(") {name} "), |this| {
-            this.separated(&pairs, ", ", |this, &(left, right)| {
-                this.converted(left, this.types_for(name, left, right)?.0, Casts::Shown)?;
-                this.keep_row_whole(left)
-            })
-        })?;
-        self.enclosed("ROW(", "))", |this| {
-            this.separated(&pairs, ", ", |this, &(left, right)| {
-                this.converted(right, this.types_for(name, left, right)?.1, Casts::Shown)?;
-                this.keep_row_whole(right)
+        self.enclosed("(", &symbol, |this| this.compared(left, right))?;
+        self.enclosed("", ")", |this| this.compared(right, left))
+    }
+
+    /// Returns the corresponding fields if both operands are row constructors.
+    fn field_pairs(&self, left: Term<'a>, right: Term<'a>) -> Result<Option<Vec<(Term<'a>, Term<'a>)>>> {
+        Ok(self.fields(left)?.zip(self.fields(right)?).map(|(left, right)| left.into_iter().zip(right).collect()))
+    }
+
+    /// Writes a value or a row that is compared with `other`.
+    fn compared(&mut self, term: Term<'a>, other: Term<'a>) -> Result<()> {
+        let Some(pairs) = self.field_pairs(term, other)? else {
+            return self.converted(term, self.types_for("=", term, other)?.0, Casts::Shown);
+        };
+        self.enclosed("ROW(", ")", |this| {
+            this.separated(pairs, ", ", |this, (field, other)| {
+                this.converted(field, this.types_for("=", field, other)?.0, Casts::Shown)?;
+                this.keep_row_whole(field)
             })
         })
+    }
+
+    /// Returns whether `BETWEEN` or `IN` stays as it is. An untyped literal can take another type in each comparison.
+    /// A descriptor never has these, because release 0.1 gives other types to the items of a list.
+    fn keeps_list(&self, left: Term<'a>) -> Result<bool> {
+        Ok(self.form == Form::Original
+            && matches!(self.purpose, Purpose::View)
+            && self.type_of(left)?.ty != Type::UNKNOWN)
     }
 
     /// Writes `((a op b) op c)` for `count` operands, of which `write` writes one.
@@ -147,12 +161,13 @@ impl<'a> Deparser<'a, '_> {
             let close = if is_negated { " IS NOT DISTINCT FROM NULL)" } else { " IS DISTINCT FROM NULL)" };
             return self.enclosed("(", close, |this| this.term(other, Casts::Shown));
         }
-        let pairs: Vec<_> = match (self.fields(left)?, self.fields(right)?) {
-            (Some(left), Some(right)) => left.into_iter().zip(right).collect(),
-            _ => vec![(left, right)],
-        };
+        let pairs = self.field_pairs(left, right)?.unwrap_or_else(|| vec![(left, right)]);
         let (open, close) = if is_negated { ("(NOT ", ")") } else { ("", "") };
         self.enclosed(open, close, |this| {
+            if this.form == Form::Original {
+                this.enclosed("(", " IS DISTINCT FROM ", |this| this.compared(left, right))?;
+                return this.enclosed("", ")", |this| this.compared(right, left));
+            }
             this.chain(pairs.len(), " OR ", |this, position| match pairs.get(position) {
                 Some((left, right)) => this.infix("=", ["(", " IS DISTINCT FROM "], *left, *right),
                 None => this.text("false"),
@@ -163,6 +178,12 @@ impl<'a> Deparser<'a, '_> {
     fn between(&mut self, kind: AExprKind, value: Term<'a>, low: Term<'a>, high: Term<'a>) -> Result<()> {
         let is_negated = matches!(kind, AExprKind::AexprNotBetween | AExprKind::AexprNotBetweenSym);
         let is_symmetric = matches!(kind, AExprKind::AexprBetweenSym | AExprKind::AexprNotBetweenSym);
+        if self.keeps_list(value)? {
+            let keyword = if is_negated { " NOT BETWEEN " } else { " BETWEEN " };
+            self.enclosed("(", keyword, |this| this.compared(value, low))?;
+            self.enclosed(if is_symmetric { "SYMMETRIC " } else { "" }, " AND ", |this| this.compared(low, value))?;
+            return self.enclosed("", ")", |this| this.compared(high, value));
+        }
         let (names, inner, outer) =
             if is_negated { (["<", ">"], " OR ", " AND ") } else { ([">=", "<="], " AND ", " OR ") };
         let orders = [[low, high], [high, low]];
@@ -176,6 +197,12 @@ impl<'a> Deparser<'a, '_> {
     fn in_list(&mut self, name: &str, left: Term<'a>, items: Vec<Term<'a>>) -> Result<()> {
         let (mut singles, mut listed): (Vec<_>, Vec<_>) = items.iter().partition(|item| self.uses_own_column(**item));
         let element = if listed.len() > 1 { self.list_type(left, &listed)? } else { None };
+        // A single subquery would be read back as `IN (SELECT ...)`.
+        if element.is_none() && items.len() > 1 && self.keeps_list(left)? {
+            self.enclosed("(", if name == "=" { " IN " } else { " NOT IN " }, |this| this.compared(left, items[0]))?;
+            return self
+                .enclosed("(", "))", |this| this.separated(items, ", ", |this, item| this.compared(item, left)));
+        }
         if element.is_none() {
             (singles, listed) = (items, Vec::new());
         }
@@ -186,7 +213,11 @@ impl<'a> Deparser<'a, '_> {
             Some(element) => this.array_test(name, keyword, left, element.array().into(), |this, _| {
                 this.enclosed("ARRAY[", "]", |this| {
                     this.separated(&listed, ", ", |this, item| this.converted(*item, element, Casts::Shown))
-                })
+                })?;
+                match this.form {
+                    Form::Postgres => Ok(()),
+                    Form::Original => this.enclosed("::", "", |this| this.type_name(element.array().into())),
+                }
             }),
         })
     }
@@ -237,7 +268,8 @@ impl<'a> Deparser<'a, '_> {
         let (left_type, element_type) = self.operand_types(name, self.type_of(left)?.ty, element.ty)?;
         self.enclosed("(", &format!(" {name} {keyword} ("), |this| this.converted(left, left_type, Casts::Shown))?;
         let to = element_type.array();
-        if from.ty == Type::UNKNOWN || (from.domain.is_none() && element.ty.without_modifier() == element_type) {
+        let has_type = from.domain.is_none() && element.ty.without_modifier() == element_type;
+        if has_type || from.ty == Type::UNKNOWN || self.form == Form::Original {
             write(self, to)?;
         } else {
             self.cast_syntax(to.into(), |this| write(this, to))?;
@@ -267,7 +299,10 @@ impl<'a> Deparser<'a, '_> {
         let values = self.fields(left)?.unwrap_or_else(|| vec![left]);
         let columns = self.trace.columns(ast::child(&link.subselect)?, Columns::Subquery)?;
         // Without the keyword, a row of one field would be a plain value.
-        let needs_keyword = values.len() == 1 && link.sub_link_type() == SubLinkType::ExprSublink;
+        let needs_keyword = match self.form {
+            Form::Postgres => values.len() == 1 && link.sub_link_type() == SubLinkType::ExprSublink,
+            Form::Original => matches!(left, Term::Node(NodeEnum::RowExpr(_))),
+        };
         let is_row = needs_keyword || values.len() > 1;
         self.text(if needs_keyword { "(ROW" } else { "(" })?;
         self.parenthesized_if(is_row, |this| {

@@ -11,7 +11,7 @@ use pg_query::protobuf::{
 
 use super::expr::{Term, child};
 use super::text::QUERY_INDENT;
-use super::{Casts, Columns, Deparser};
+use super::{Casts, Columns, Deparser, Form};
 use crate::bind::ast::{self, expect_node};
 use crate::bind::columns::Column;
 use crate::bind::expr::is_star;
@@ -254,6 +254,7 @@ impl<'a> Deparser<'a, '_> {
 
     fn output_key(&mut self, key: &'a NodeEnum, targets: &[Target<'a>]) -> Result<()> {
         match self.output_position(key, targets).and_then(|position| Some((position, targets.get(position)?.1))) {
+            Some((position, _)) if self.form == Form::Original => self.text(&(position + 1).to_string()),
             // The binder would not recognize a copy of a subquery as the same expression.
             Some((position, Term::Node(node))) if self.trace.has_subquery(node) => {
                 self.text(&(position + 1).to_string())

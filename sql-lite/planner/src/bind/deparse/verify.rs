@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::parse::{Ast, Parsed, parse_query, reserve_query};
-use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::error::{Result, SqlError, SqlState};
 use flotilla_sql_types::schema::{DeclaredType, StoredExpr, Table, View};
 use flotilla_system::auth::ROOT;
+use flotilla_types::ClusterVersion;
 
 use super::digest::{Digester, without_modifier};
 use super::{reads_field_names, write_view};
@@ -46,8 +47,30 @@ fn check_array_literals(copy: Node<'_>, env: &Environment) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the definition in a dump of a new view is one query, with the same columns and the same plan.
-pub fn check_view(view: &Arc<View>, caller: &Environment) -> Result<()> {
+/// Returns whether the original form may be read back where PostgreSQL's has failed with `error`. It is also shorter.
+pub(super) fn may_depend_on_form(error: &SqlError) -> bool {
+    [SqlState::FEATURE_NOT_SUPPORTED, SqlState::OUT_OF_MEMORY].contains(&error.state)
+        || error.state.code().starts_with("54")
+}
+
+/// Returns a new view with the first [`Form`](super::Form) whose text is read back with the same meaning. Fails with
+/// SQLSTATE 0A000 if there is none.
+pub fn check_view(view: View, env: &Environment) -> Result<Arc<View>> {
+    let mut view = Arc::new(view);
+    let error = match read_view_back(&view, env) {
+        Err(error) if may_depend_on_form(&error) => error,
+        result => return result.map(|()| view),
+    };
+    Arc::make_mut(&mut view).keeps_form = true;
+    read_view_back(&view, env)?;
+    if env.session()?.cluster_version() < ClusterVersion::V0_2 {
+        return Err(error.with_hint("Create this view after `flotilla version finalize`."));
+    }
+    Ok(view)
+}
+
+/// Checks that the definition in a dump of a view is one query, with the same columns and the same plan.
+fn read_view_back(view: &Arc<View>, caller: &Environment) -> Result<()> {
     // The definition can name types in schemas that the view's owner may not use.
     let env = Environment { user: ROOT.into(), ..caller.for_stored_text(&[]) };
     let digest = |plan: &Plan, columns: &[Var]| Digester::new(true, &env).query(plan, columns);

@@ -80,7 +80,11 @@ impl Binder<'_> {
         let (left_type, right_type) = operand_types(Comparison::Equal, left.ty, right.ty, self.env)?;
         // PostgreSQL compares these types with wider ones without converting them.
         let keeps_type = matches!(left.ty.without_modifier(), Type::FLOAT4 | Type::DATE | Type::TIMESTAMP | Type::NAME);
-        let left = if keeps_type { left } else { self.coerce(left, left_type, CastContext::Implicit)? };
+        let left = match self.vars.domain_of(&right).filter(|domain| domain.is_array && left.ty == Type::UNKNOWN) {
+            Some(domain) => self.read_as_domain(left, left_type, domain)?,
+            None if keeps_type => left,
+            None => self.coerce(left, left_type, CastContext::Implicit)?,
+        };
         let right = self.coerce(right, right_type, CastContext::Implicit)?;
         let mut lets = Lets::default();
         let left = self.share(left, &mut lets);

@@ -145,17 +145,25 @@ fn define(sql: &mut SqlCluster, connection: &Connection, statement: &str) -> boo
     false
 }
 
+/// PostgreSQL's form loses the cast, so a definition that contains this has its original form throughout.
+const RECORD_TEST: &str = "ROW(1)::record = ROW(1)";
+
 #[test]
 fn random_definitions_are_read_back_and_ignore_the_writers_settings() {
     run_rounds(40, |Fixture { sql, generator, plain, hostile }| {
         generator.scope.clear();
         generator.depth_left = 2;
-        define(sql, plain, &generator.expand("CREATE VIEW v (a, b) AS <query>; DROP VIEW v"));
+        let query = generator.expand("<query>");
+        define(sql, plain, &format!("CREATE VIEW v (a, b) AS {query}; DROP VIEW v"));
+        define(sql, plain, &format!("CREATE VIEW v AS SELECT *, {RECORD_TEST} FROM ({query}) q (a, b); DROP VIEW v"));
 
         generator.scope = TYPES.map(|ty| (format!("c_{ty}"), ty.to_owned())).into();
         let ty = if generator.chance(50) { generator.pick(&["bool", "text"]) } else { generator.pick(&TYPES) };
         let expr = generator.expr(ty);
         define(sql, plain, &format!("CREATE VIEW v AS SELECT {expr} AS x FROM t; DROP VIEW v"));
+        let key = format!("ARRAY[{expr}]::varchar[]");
+        let grouped = format!("SELECT c_text = ANY ({key}) FROM t GROUP BY c_text, {key}");
+        define(sql, plain, &format!("CREATE VIEW v AS {grouped}; DROP VIEW v"));
         if !define(sql, plain, &format!("CREATE TABLE g (LIKE t, x \"{ty}\" GENERATED ALWAYS AS ({expr}) STORED)")) {
             define(sql, plain, &format!("CREATE TABLE g (LIKE t, CHECK (({expr}) IS NULL)); DROP TABLE g"));
             return;
