@@ -34,6 +34,11 @@ fn is_collatable(ty: Type) -> bool {
     matches!(ty.element().unwrap_or(ty).category(), Category::String | Category::Unknown)
 }
 
+/// Returns whether `expr` is a `name` other than a column, which may have any collation.
+fn is_computed_name(expr: &Expr) -> bool {
+    expr.ty == Type::NAME && !matches!(expr.kind, ExprKind::Var(_))
+}
+
 impl Binder<'_> {
     /// Runs `bind` for `node`, and adds the collation of the result to those of the enclosing node's operands.
     pub(super) fn collated(&mut self, node: &NodeEnum, bind: impl FnOnce(&mut Self) -> Result<Expr>) -> Result<Expr> {
@@ -62,7 +67,7 @@ impl Binder<'_> {
                 self.collations.operands.max(implicit(self.declared_case_rules(None, self.vars.domain_of(expr))))
             }
             // This includes an argument that the call has converted, such as the encoding of `convert_from`.
-            (_, ExprKind::Call(call)) if call.types.contains(&Type::NAME) => {
+            (_, ExprKind::Call(call)) if call.args.iter().any(is_computed_name) => {
                 self.collations.operands.max(implicit(CaseRules::Ascii))
             }
             _ => self.collations.operands,
