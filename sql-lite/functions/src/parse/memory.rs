@@ -73,9 +73,11 @@ fn tree_bytes(sql: &str, budget: &MemoryBudget) -> Result<usize> {
         return Err(too_many_tokens(TOKENS_MAX));
     }
     let (mut copies, mut lists) = (Copies::default(), ConstantLists::default());
+    let mut name = NamePart::Other;
     let bytes = |token: &ScanToken| {
         let (count, text_bytes) = (copies.of_next(token.token()), token.end.abs_diff(token.start) as usize);
-        let node_bytes = count.saturating_mul(lists.nodes(token.token()) * size_of::<Node>());
+        let nodes = name.nodes(token.token(), lists.nodes(token.token()));
+        let node_bytes = count.saturating_mul(nodes * size_of::<Node>());
         node_bytes.saturating_add((count - 1).saturating_mul(TEXT_COPIES * text_bytes))
     };
     Ok(tokens.iter().map(bytes).fold(0, usize::saturating_add))
@@ -167,6 +169,35 @@ impl ConstantLists {
             _ => self.follows_keyword = false,
         }
         nodes(token)
+    }
+}
+
+/// The place of the previous token in a qualified name. The definition of a view qualifies every column.
+#[derive(Clone, Copy)]
+enum NamePart {
+    Qualifier,
+    DotAfterQualifier,
+    OtherDot,
+    Other,
+}
+
+impl NamePart {
+    /// Returns the nodes of the next token, which has at most `nodes_max` in any place.
+    const fn nodes(&mut self, token: Token, nodes_max: usize) -> usize {
+        let (next, nodes) = match (*self, token) {
+            (_, Token::SqlComment | Token::CComment) => (*self, nodes_max),
+            (Self::Qualifier, Token::Ascii46) => (Self::DotAfterQualifier, nodes_max),
+            (_, Token::Ascii46) => (Self::OtherDot, nodes_max),
+            // The list of the qualifier has room for this name.
+            (Self::DotAfterQualifier, _) => (Self::Other, 0),
+            (Self::OtherDot, _) => (Self::Other, nodes_max),
+            (_, Token::Ident) => (Self::Qualifier, nodes_max),
+            // These have no node, except as the name of an option.
+            (_, Token::As | Token::Then | Token::Else) => (Self::Other, 3),
+            _ => (Self::Other, nodes_max),
+        };
+        *self = next;
+        nodes
     }
 }
 
