@@ -3,7 +3,7 @@
 use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation};
 use flotilla_sql_types::codec::{read_datum, write_row};
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{Datum, DefaultFormat};
 
 use super::file::{Record, SpillFile, write_record};
 use super::memory::{Allowance, io_bytes};
@@ -182,7 +182,7 @@ impl RowStore {
             *decoded = None;
             row.clear();
             while !bytes.is_empty() {
-                let value = read_datum(&mut bytes)?;
+                let value = read_datum(&mut bytes, &DefaultFormat)?;
                 workspace.budget.track(&value)?;
                 row.push(value);
             }

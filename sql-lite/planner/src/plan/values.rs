@@ -6,7 +6,7 @@
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::codec::{read_datum, write_datum};
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::{Datum, Type, cast, is_stable_cast, reserve_items};
+use flotilla_sql_types::value::{Datum, DefaultFormat, Type, cast, is_stable_cast, reserve_items};
 
 use super::{Expr, ExprKind, Node};
 
@@ -172,7 +172,7 @@ impl PackedRows {
         let start = position.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         let mut constants = &self.constants[start..self.ends[position]];
         let cell = |code: &u32| match self.constant_type(*code) {
-            Some(ty) => read_datum(&mut constants).map(|value| Cell::Constant(value, ty)),
+            Some(ty) => read_datum(&mut constants, &DefaultFormat).map(|value| Cell::Constant(value, ty)),
             None => Ok(Cell::Expr(&self.exprs[*code as usize])),
         };
         self.codes[position * width..][..width].iter().map(cell).collect()

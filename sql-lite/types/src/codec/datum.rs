@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::corrupt;
 use super::value::{ValueReader, decode, text, write_field, write_varint};
 use crate::error::Result;
-use crate::value::{Array, BaseType, ByteSink, Datum, Field, Json, Type, string_bytes};
+use crate::value::{Array, BaseType, ByteSink, Datum, Field, FormatContext, Json, Type, reserve_items, string_bytes};
 
 const NULL: u8 = 0;
 const FIELD: u8 = 1;
@@ -27,6 +27,8 @@ const JSON_OBJECT: u8 = 12;
 
 /// Maximum nesting in decoded input. It bounds recursion, and is far above that of any value.
 const DEPTH_MAX: usize = 2048;
+/// The length from which a string is reserved before it is decoded, in bytes.
+const LARGE_STRING_BYTES: usize = 16 << 10;
 
 /// Appends `values`.
 pub fn write_row<'a>(values: impl IntoIterator<Item = &'a Datum>, out: &mut impl ByteSink) -> Result<()> {
@@ -34,9 +36,9 @@ pub fn write_row<'a>(values: impl IntoIterator<Item = &'a Datum>, out: &mut impl
 }
 
 /// Passes each value in `bytes` to `each`.
-pub fn read_row(mut bytes: &[u8], mut each: impl FnMut(Datum) -> Result<()>) -> Result<()> {
+pub fn read_row(mut bytes: &[u8], memory: &dyn FormatContext, mut each: impl FnMut(Datum) -> Result<()>) -> Result<()> {
     while !bytes.is_empty() {
-        each(read_datum(&mut bytes)?)?;
+        each(read_datum(&mut bytes, memory)?)?;
     }
     Ok(())
 }
@@ -119,63 +121,86 @@ fn write_bytes(tag: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// Decodes the first value of `bytes`, and removes it.
-pub fn read_datum(bytes: &mut &[u8]) -> Result<Datum> {
+/// Decodes the first value of `bytes`, and removes it. Reserves in `memory` first, since a list can be 24 times as
+/// large as its encoding. The caller charges the result.
+pub fn read_datum(bytes: &mut &[u8], memory: &dyn FormatContext) -> Result<Datum> {
     let mut reader = ValueReader(bytes);
-    let value = read_nested(&mut reader, 0)?;
+    let value = read_nested(&mut reader, 0, memory)?;
     *bytes = reader.0;
     Ok(value)
 }
 
-fn read_nested(reader: &mut ValueReader<'_>, depth: usize) -> Result<Datum> {
+fn read_nested(reader: &mut ValueReader<'_>, depth: usize, memory: &dyn FormatContext) -> Result<Datum> {
     Ok(match read_tag(reader, depth)? {
         NULL => Datum::Null,
         FIELD => decode(reader.field()?)?,
         INT => Datum::Int(read_int(reader)?),
-        TEXT => Datum::Text(text(reader.field()?)?),
-        BPCHAR => Datum::Bpchar(text(reader.field()?)?),
-        BYTES => Datum::Bytes(reader.field()?.into()),
+        TEXT => Datum::Text(text(reserved(reader.field()?, memory)?)?),
+        BPCHAR => Datum::Bpchar(text(reserved(reader.field()?, memory)?)?),
+        BYTES => Datum::Bytes(reserved(reader.field()?, memory)?.into()),
         ARRAY => {
             let (count, lower_bound) = (reader.varint()?, read_int(reader)? as i32);
-            let elements = read_list(count, || read_nested(reader, depth + 1))?;
+            let elements = read_list(count, reader, memory, |reader| read_nested(reader, depth + 1, memory))?;
             Datum::Array(Arc::new(Array { elements, lower_bound }))
         }
-        RECORD => Datum::Record(read_list(reader.varint()?, || read_field(reader, depth + 1))?.into()),
-        JSONB => read_json(reader, depth)?.into(),
+        RECORD => Datum::Record(
+            read_list(reader.varint()?, reader, memory, |reader| read_field(reader, depth + 1, memory))?.into(),
+        ),
+        JSONB => read_json(reader, depth, memory)?.into(),
         _ => return Err(corrupt("unknown tag in a value")),
     })
 }
 
-fn read_field(reader: &mut ValueReader<'_>, depth: usize) -> Result<Field> {
+fn read_field(reader: &mut ValueReader<'_>, depth: usize, memory: &dyn FormatContext) -> Result<Field> {
     let base =
         u32::try_from(reader.varint()?).ok().and_then(BaseType::from_id).ok_or_else(|| corrupt("unknown type"))?;
     let name = text(reader.field()?)?;
     let ty = Type { base, is_array: read_tag(reader, depth)? != 0, modifier: read_int(reader)? as i32 };
-    Ok(Field { name, ty, value: read_nested(reader, depth)? })
+    Ok(Field { name, ty, value: read_nested(reader, depth, memory)? })
 }
 
-fn read_json(reader: &mut ValueReader<'_>, depth: usize) -> Result<Json> {
+fn read_json(reader: &mut ValueReader<'_>, depth: usize, memory: &dyn FormatContext) -> Result<Json> {
     Ok(match read_tag(reader, depth)? {
         NULL => Json::Null,
         tag @ (JSON_FALSE | JSON_TRUE) => Json::Bool(tag == JSON_TRUE),
-        TEXT => Json::String(read_string(reader)?),
+        TEXT => Json::String(read_string(reader, memory)?),
         JSON_NUMBER => Json::Number(decode(reader.field()?)?.as_numeric()?.clone()),
-        ARRAY => Json::Array(read_list(reader.varint()?, || read_json(reader, depth + 1))?),
-        JSON_OBJECT => {
-            Json::Object(read_list(reader.varint()?, || Ok((read_string(reader)?, read_json(reader, depth + 1)?)))?)
+        ARRAY => {
+            Json::Array(read_list(reader.varint()?, reader, memory, |reader| read_json(reader, depth + 1, memory))?)
         }
+        JSON_OBJECT => Json::Object(read_list(reader.varint()?, reader, memory, |reader| {
+            Ok((read_string(reader, memory)?, read_json(reader, depth + 1, memory)?))
+        })?),
         _ => return Err(corrupt("unknown tag in a jsonb value")),
     })
 }
 
 /// Reads `count` items into a list without unused capacity, for which the size of a value does not account.
-fn read_list<T>(count: u64, mut read: impl FnMut() -> Result<T>) -> Result<Vec<T>> {
+fn read_list<T>(
+    count: u64,
+    reader: &mut ValueReader<'_>,
+    memory: &dyn FormatContext,
+    mut read: impl FnMut(&mut ValueReader<'_>) -> Result<T>,
+) -> Result<Vec<T>> {
     let mut items = Vec::with_capacity(count.min(256) as usize);
     for _ in 0..count {
-        items.push(read()?);
+        let before = reader.0.len();
+        reserve_items(&mut items, 1, memory)?;
+        items.push(read(reader)?);
+        // Small items add up, so this reserves for another like the last.
+        memory.reserve_temporary(size_of::<T>() + (before - reader.0.len()).min(LARGE_STRING_BYTES))?;
     }
     items.shrink_to_fit();
     Ok(items)
+}
+
+/// Returns `string` once there is memory for a copy of it.
+#[inline]
+fn reserved<'a>(string: &'a [u8], memory: &dyn FormatContext) -> Result<&'a [u8]> {
+    if string.len() >= LARGE_STRING_BYTES {
+        memory.reserve_temporary(string.len())?;
+    }
+    Ok(string)
 }
 
 fn read_tag(reader: &mut ValueReader<'_>, depth: usize) -> Result<u8> {
@@ -188,6 +213,8 @@ fn read_int(reader: &mut ValueReader<'_>) -> Result<i64> {
     Ok((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
 }
 
-fn read_string(reader: &mut ValueReader<'_>) -> Result<String> {
-    str::from_utf8(reader.field()?).map(str::to_owned).map_err(|_| corrupt("text is not valid UTF-8"))
+fn read_string(reader: &mut ValueReader<'_>, memory: &dyn FormatContext) -> Result<String> {
+    str::from_utf8(reserved(reader.field()?, memory)?)
+        .map(str::to_owned)
+        .map_err(|_| corrupt("text is not valid UTF-8"))
 }

@@ -76,7 +76,7 @@ fn write_json(json: &Json, sink: &mut impl ByteSink) -> Result<()> {
 mod tests {
     use super::*;
     use crate::codec::{read_datum, write_datum};
-    use crate::value::{Field, Type};
+    use crate::value::{DefaultFormat, Field, Type};
 
     /// Returns values of one type in each list.
     fn samples() -> [Vec<Datum>; 2] {
@@ -113,8 +113,11 @@ mod tests {
             let mut bytes = Vec::new();
             write_datum(&value, &mut bytes).unwrap();
             let mut rest = &bytes[..];
-            assert_eq!(format!("{:?}", read_datum(&mut rest).unwrap()), format!("{value:?}"));
-            assert!(rest.is_empty() && (0..bytes.len()).all(|length| read_datum(&mut &bytes[..length]).is_err()));
+            assert_eq!(format!("{:?}", read_datum(&mut rest, &DefaultFormat).unwrap()), format!("{value:?}"));
+            assert!(
+                rest.is_empty()
+                    && (0..bytes.len()).all(|length| read_datum(&mut &bytes[..length], &DefaultFormat).is_err())
+            );
         }
     }
 }

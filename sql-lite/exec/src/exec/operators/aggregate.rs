@@ -71,9 +71,9 @@ const fn is_ordered(aggregate: &AggregateCall) -> bool {
 }
 
 /// Replaces `values` with the first `count` of `bytes`, and removes those.
-fn read_values(bytes: &mut &[u8], count: usize, values: &mut Vec<Datum>) -> Result<()> {
+fn read_values(bytes: &mut &[u8], count: usize, values: &mut Vec<Datum>, env: &Environment) -> Result<()> {
     values.clear();
-    (0..count).try_for_each(|_| read_datum(bytes).map(|value| values.push(value)))
+    (0..count).try_for_each(|_| read_datum(bytes, env).map(|value| values.push(value)))
 }
 
 /// One aggregate of the operator.
@@ -266,9 +266,9 @@ impl<'p> Aggregates<'p> {
     /// Adds the arguments that [`Target::Record`] has encoded to `group`.
     fn add_record(&mut self, group: usize, mut bytes: &[u8], env: &Environment) -> Result<()> {
         for column in &mut self.columns {
-            if column.ordered.is_none() && read_datum(&mut bytes)?.is_true() {
+            if column.ordered.is_none() && read_datum(&mut bytes, env)?.is_true() {
                 let call = &column.aggregate.call;
-                read_values(&mut bytes, call.args.len(), &mut self.values)?;
+                read_values(&mut bytes, call.args.len(), &mut self.values, env)?;
                 accumulate(&mut *column.states, group, call, &self.values, env, &mut self.memory)?;
             }
         }
@@ -296,10 +296,10 @@ impl<'p> Aggregates<'p> {
                     && key.starts_with(group_key)
                 {
                     if call.function.is_ordered_set && key.get(group_key.len()) == Some(&MARKER) {
-                        column.states.get(group).expect_rows(read_datum(&mut bytes)?.as_int()?.cast_unsigned());
+                        column.states.get(group).expect_rows(read_datum(&mut bytes, env)?.as_int()?.cast_unsigned());
                     } else if !distinct || *key != **previous {
                         previous.set(key)?;
-                        read_values(&mut bytes, call.args.len(), &mut self.values)?;
+                        read_values(&mut bytes, call.args.len(), &mut self.values, env)?;
                         accumulate(&mut *column.states, group, call, &self.values, env, &mut self.memory)?;
                     }
                     sorted.advance().await?;
@@ -551,7 +551,7 @@ impl<'p> Aggregate<'p> {
         // All groups that are not in the table reuse the first number after those of the table.
         let mut group = groups.table.as_ref().map_or(0, |table| table.values.len());
         if let Some(table) = groups.table.as_ref().filter(|_| key.last() == Some(&MARKER)) {
-            group = read_datum(&mut bytes)?.as_int()? as usize;
+            group = read_datum(&mut bytes, env)?.as_int()? as usize;
             decode_into(table.values.get(group), self.group_by, runtime)?;
             sorted.advance().await?;
         } else {
@@ -561,7 +561,7 @@ impl<'p> Aggregate<'p> {
         while let Some((key, mut bytes)) = sorted.peek()
             && key.starts_with(group_key)
         {
-            self.group_by.iter().try_for_each(|_| read_datum(&mut bytes).map(drop))?;
+            self.group_by.iter().try_for_each(|_| read_datum(&mut bytes, env).map(drop))?;
             aggregates.add_record(group, bytes, env)?;
             sorted.advance().await?;
         }

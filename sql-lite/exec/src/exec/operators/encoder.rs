@@ -69,7 +69,7 @@ impl Encoder {
 pub(super) fn decode_into(mut bytes: &[u8], vars: &[Var], runtime: &mut Runtime<'_>) -> Result<()> {
     runtime.env().work.add(bytes.len());
     for var in vars {
-        runtime.set(*var, read_datum(&mut bytes)?)?;
+        runtime.set(*var, read_datum(&mut bytes, runtime.env())?)?;
     }
     Ok(())
 }

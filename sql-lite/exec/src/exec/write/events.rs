@@ -191,7 +191,7 @@ impl EventReader {
             let mut details = Vec::new();
             while !encoded.is_empty() {
                 let list = if values.len() < reference.columns.len() { &mut values } else { &mut details };
-                let value = read_datum(&mut encoded)?;
+                let value = read_datum(&mut encoded, &context.env)?;
                 memory.grow(value.size_bytes())?;
                 list.push(value);
             }

@@ -91,7 +91,7 @@ impl<'a> ParentCheck<'a> {
             }
             if let Some(position) = first_missing(&self.reference.parent, &keys, context).await? {
                 let mut values = Vec::new();
-                read_row(&encoded[position], |value| context.memory.track(&value).map(|()| values.push(value)))?;
+                read_row(&encoded[position], env, |value| context.memory.track(&value).map(|()| values.push(value)))?;
                 return Err(self.reference.missing_parent(&values, env));
             }
             env.report_progress(&|progress| progress.entries_done = done);

@@ -213,7 +213,7 @@ impl<'p> Operator<'p> for Gather<'p> {
             State::Remote(remote) if remote.rows > 0 => {
                 let mut rest = &remote.output[..];
                 for var in self.pipeline.columns {
-                    runtime.set(*var, read_datum(&mut rest)?)?;
+                    runtime.set(*var, read_datum(&mut rest, runtime.env())?)?;
                 }
                 let length = remote.output.len() - rest.len();
                 runtime.env().work.add(length);

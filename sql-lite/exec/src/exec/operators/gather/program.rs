@@ -13,7 +13,7 @@ use flotilla_sql_functions::functions::{Function, function_by_id, function_id};
 use flotilla_sql_planner::plan::{Call, Comparison, Expr, ExprKind, Plan, QuantifiedOp, SortKey, Var};
 use flotilla_sql_types::codec::{IndexCodec, RowDecoder, check_size, read_datum, write_datum};
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::{BaseType, Datum, Limited, TextStyle, TimeZone, Type};
+use flotilla_sql_types::value::{BaseType, Datum, DefaultFormat, Limited, TextStyle, TimeZone, Type};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::super::Runtime;
@@ -405,7 +405,7 @@ impl<'a> Reader<'a> {
     }
 
     fn value(&mut self) -> Result<Datum> {
-        let value = read_datum(&mut self.rest)?;
+        let value = read_datum(&mut self.rest, &DefaultFormat)?;
         self.bytes += value.size_bytes() - size_of::<Datum>();
         Ok(value)
     }

@@ -286,7 +286,9 @@ impl Merge {
             };
             let is_match = other_key == key;
             if is_match || keeps_all {
-                read_row(other, |value| runtime.memory().track(&value).map(|()| self.values.push(value)))?;
+                read_row(other, runtime.env(), |value| {
+                    runtime.memory().track(&value).map(|()| self.values.push(value))
+                })?;
                 self.rows.push(self.values.drain(..))?;
             }
             matches.end = self.rows.len();
