@@ -281,13 +281,6 @@ impl MemoryBudget {
     /// Logs the shares, and exports them as `flotilla_memory_budget_bytes`.
     pub fn publish(&self) {
         tracing::info!("memory budget: {self}");
-        if self.shared() < SHARED_AMPLE {
-            tracing::warn!(
-                "only {} of memory is left for clients, so work on values of several MiB may always be rejected; \
-                 raise --memory, or lower a node's --cache",
-                size(self.shared())
-            );
-        }
         for (component, share) in self.components() {
             metrics::gauge!("flotilla_memory_budget_bytes", "component" => component).set(share as f64);
         }
@@ -427,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documented_sizes_hold_the_largest_rows() {
+    fn small_processes_hold_the_largest_rows() {
         for budget in [MemoryBudget::for_node(512 * MIB), MemoryBudget::for_gateway(256 * MIB)] {
             assert!(budget.shared() / 6 * 5 >= SHARED_AMPLE, "{budget}");
         }

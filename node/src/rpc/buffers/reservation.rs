@@ -167,6 +167,22 @@ impl Reservation {
         bytes <= TINY_BYTES || self.try_grow(bytes, Level::Full)
     }
 
+    /// Like [`Self::try_hold`], for the response to a request that may have had an effect. It only has to fit into its
+    /// own limit, because other kinds of work would otherwise make a successful write ambiguous.
+    pub(crate) fn try_hold_outcome(&mut self, bytes: usize) -> bool {
+        if self.try_hold(bytes) {
+            return true;
+        }
+        let before = self.bytes();
+        match self.memory.try_resize(bytes) {
+            Ok(()) => {}
+            Err(budget::Exhausted::Parent) => self.memory.resize(bytes),
+            Err(_) => return false,
+        }
+        self.publish(before);
+        true
+    }
+
     /// Runs `read` until there is memory for its result, whose size `size` returns. A result that does not fit is
     /// dropped, so a waiting read holds no data. Fails with `OVERLOADED` if the wait takes half of `time_left`.
     pub(crate) async fn read<T, F: Future<Output = Result<T, Status>>>(

@@ -234,7 +234,7 @@ impl Source {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             };
             let bytes = self.rest.len();
-            if self.reserved.is_none() && bytes > SMALL_BYTES && !self.memory.try_hold(bytes) {
+            if self.reserved.is_none() && bytes > SMALL_BYTES && !self.memory.try_hold_outcome(bytes) {
                 return Poll::Ready(Some(Err(response_dropped())));
             }
             if self.reserved != Some(Reserved::UntilDropped) && bytes > PIECE_BYTES {

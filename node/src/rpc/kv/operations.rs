@@ -173,8 +173,10 @@ pub(super) async fn transact(
         // The writes have committed, so an error would mislead the client, and a retry would fail the same way. Report
         // success without the values that were read.
         results.clear();
-    } else if !memory.try_hold(read_bytes) {
-        return Err(if has_written { response_dropped() } else { exhausted() });
+    } else if has_written && !memory.try_hold_outcome(read_bytes) {
+        return Err(response_dropped());
+    } else if !has_written && !memory.try_hold(read_bytes) {
+        return Err(exhausted());
     }
     memory.attach_to(results.iter_mut().find_map(|result| result.value.as_mut()));
     Ok(v1::TransactResponse { succeeded: done.succeeded, results, timestamp: Some(done.at.into()) })
