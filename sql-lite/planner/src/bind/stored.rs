@@ -14,7 +14,7 @@ use flotilla_sql_types::value::{BaseType, CastContext, Category, Datum, Type};
 use pg_query::NodeEnum;
 
 use super::Binder;
-use super::deparse::{Form, to_stored_with_alias};
+use super::deparse::to_stored_with_alias;
 use super::objects::extension_schemas;
 use super::query::table_item;
 use super::scope::Clause;
@@ -52,7 +52,7 @@ pub(super) fn bind_as_stored(
     if !Node::Expr(&expr).descendants().any(is_let) {
         return Ok(expr);
     }
-    let (stored, _) = to_stored_with_alias(ast, table, alias, expr.ty.into(), Form::Postgres, env)?;
+    let stored = to_stored_with_alias(ast, table, alias, expr.ty.into(), env)?;
     bind_stored(&stored, table, expr.ty, env, &mut env.memory.reserve())
 }
 

@@ -77,7 +77,7 @@ enum Purpose<'a> {
 
 /// How much the text differs from what the user has written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+enum Form {
     /// That of PostgreSQL, which is used wherever it is read back with the same meaning.
     Postgres,
     /// Names and literals are resolved, but casts, comparisons of rows, and keys stay as they were written. In a view,
@@ -111,9 +111,19 @@ struct Deparser<'a, 'b> {
 /// Returns the stored form of an expression that [`bind_standalone`](super::bind_standalone) has accepted for `table`
 /// as a value of type `ty`. Fails with SQLSTATE 0A000 unless binding the result yields the same expression.
 pub fn to_stored(node: &NodeEnum, table: &Table, ty: impl Into<DeclaredType>, env: &Environment) -> Result<StoredExpr> {
-    let declared: DeclaredType = ty.into();
+    to_stored_with_alias(node, table, None, ty.into(), env)
+}
+
+/// Like [`to_stored`], for an expression that may refer to the table by an alias.
+pub(super) fn to_stored_with_alias(
+    node: &NodeEnum,
+    table: &Table,
+    alias: Option<&str>,
+    declared: DeclaredType,
+    env: &Environment,
+) -> Result<StoredExpr> {
     let checked = |form: Form| -> Result<StoredExpr> {
-        let (stored, original) = to_stored_with_alias(node, table, None, declared, form, env)?;
+        let (stored, original) = write_stored(node, table, alias, declared, form, env)?;
         verify::check_expression(&stored, &original, table, declared, env).map(|()| stored)
     };
     match checked(Form::Postgres) {
@@ -122,8 +132,8 @@ pub fn to_stored(node: &NodeEnum, table: &Table, ty: impl Into<DeclaredType>, en
     }
 }
 
-/// Returns the stored form, unchecked, and the bound form of an expression that may refer to the table by an alias.
-pub(super) fn to_stored_with_alias(
+/// Returns the stored form, unchecked, and the bound form of an expression.
+fn write_stored(
     node: &NodeEnum,
     table: &Table,
     alias: Option<&str>,
