@@ -54,7 +54,10 @@ impl RowBuffer {
             indexed.extend(index.key_columns().chain(index.include.iter().copied()));
             indexed.extend(index.expressions().flat_map(|expr| expr.columns()));
         }
-        let is_buffered = |column: &Column| !codec.may_expand(column) || indexed.contains(&column.id);
+        // The decoder parses the default of an added column once, but a `FieldReader` does so for each row.
+        let has_small_default = |column: &Column| column.missing_value.as_ref().is_some_and(|it| it.len() <= 16 << 10);
+        let is_buffered =
+            |column: &Column| !codec.may_expand(column) || indexed.contains(&column.id) || has_small_default(column);
         let others = (0..table.columns.len()).filter(|at| !is_buffered(&table.columns[*at])).collect();
         Ok((Self::new(table, &is_buffered, env)?, others))
     }
