@@ -470,6 +470,15 @@ struct Extreme {
     candidates: Option<Box<Candidates>>,
 }
 
+/// Returns whether `later` is a better result than `earlier`. Of equal values, such as 1.0 and 1.00, PostgreSQL returns
+/// the last, except for `char(n)`.
+fn replaces(later: &Datum, earlier: &Datum, order: Ordering) -> bool {
+    match later.cmp(earlier) {
+        Ordering::Equal => !matches!(later, Datum::Bpchar(_)),
+        unequal => unequal == order,
+    }
+}
+
 /// The values that can still become the result as older ones are removed: those that are better than all later ones.
 #[derive(Default)]
 struct Candidates {
@@ -486,7 +495,7 @@ impl Candidates {
     const BYTES_MAX: usize = 256 << 10;
 
     fn add(&mut self, value: &Datum, order: Ordering) {
-        while self.values.back().is_some_and(|(last, _)| last.cmp(value) != order) {
+        while self.values.back().is_some_and(|(last, _)| replaces(value, last, order)) {
             self.bytes -= self.values.pop_back().map_or(0, |(last, _)| last.size_bytes());
             // The new value is also better than those that did not fit.
             self.is_truncated = false;
@@ -518,8 +527,7 @@ impl Extreme {
 
 impl Accumulator for Extreme {
     fn add(&mut self, args: Args<'_>) -> Result<()> {
-        // Of equal values, such as 1.0 and 1.00, PostgreSQL returns the last.
-        if self.best.is_null() || self.best.cmp(&args[0]) != self.order {
+        if self.best.is_null() || replaces(&args[0], &self.best, self.order) {
             self.best = args[0].clone();
             self.best_bytes = self.best.size_bytes();
         }
