@@ -1,9 +1,10 @@
-"""The differences that are accepted. Only in `cube_root` do both systems return rows.
+"""The differences that are accepted. In most of them, one of the systems fails.
 
 If Flotilla returns rows, PostgreSQL must return them for an equivalent statement. If only Flotilla fails, the cause
 must be present. test_known.py has a wrong result for each difference.
 """
 
+import math
 import re
 
 from expressions import select
@@ -105,6 +106,19 @@ def cube_root(difference, _):
     return rounded(difference.expected) == rounded(difference.actual)
 
 
+def cast_to_name(difference, run):
+    """A string that is cast to `name` gets the collation "C". Indexes of 0.1 depend on that."""
+    equivalent, casts = re.subn(r" AS name\)", ' AS name) COLLATE "C"', str(difference.statement))
+    return difference.kind == "OTHER ROWS" and casts and confirms(difference, run, equivalent)
+
+
+def power_of_two(difference, _):
+    """The text of some powers of two has a 17th digit that is not needed. Indexes of 0.1 can contain that text."""
+    shortest = lambda number: repr(float(number[0])) if math.frexp(float(number[0]))[0] == 0.5 else number[0]
+    shortened = re.sub(r"\d\.\d{16}e[+-]\d+", shortest, str(difference.actual.rows))
+    return difference.kind == "OTHER ROWS" and shortened == str(difference.expected.rows)
+
+
 def mean_time(difference, _):
     """Flotilla does not read the abbreviations of the local mean times that zones had long ago, such as `MMT`."""
     return difference.kind == "22007 INSTEAD OF SUCCESS" and re.search(r' [A-FH-Z]MT"$', difference.actual.message)
@@ -136,6 +150,8 @@ CHECKS = [
     invalid_datetime,
     invalid_number,
     cube_root,
+    cast_to_name,
+    power_of_two,
     mean_time,
     repeated_field,
 ]

@@ -30,6 +30,7 @@ ANSWERS = {
     "SELECT NOT isfinite('epoch'::timestamp) LIMIT 20": row("f"),
     "SELECT CAST('2020-02-30 1:00' AS timestamptz) LIMIT 20": Outcome("22008"),
     "SELECT CAST('2020-02-20 1:00' AS timestamptz) LIMIT 20": row("2020-02-20 01:00:00+00"),
+    """SELECT "upper"(CAST('aé'::text AS name) COLLATE "C") LIMIT 20""": row("Aé"),
     "SELECT sum(column1) / count(column1) FROM v": row("5e+307"),
     """SELECT "to_date"('SatSat', 'DY"xxx"') LIMIT 20""": row("0001-01-01 BC"),
 }
@@ -82,6 +83,16 @@ EXAMPLES = {
         lambda root: (select(node("text", "cbrt(2)::text")), row("1.2599210498948734"), row(root)),
         "1.2599210498948732",
         ["1.2599219498948734"],
+    ),
+    "cast_to_name": (
+        lambda text: (function("upper", "CAST('aé'::text AS name)"), row("AÉ"), row(text)),
+        "Aé",
+        ["aé"],
+    ),
+    "power_of_two": (
+        lambda text: (function("power", "2", "122"), row("5.316911983139664e+36"), row(text)),
+        "5.3169119831396635e+36",
+        ["5.3169119831396629e+36"],
     ),
     "mean_time": (
         lambda zone: (function("timestamptz", "t"), row("epoch"), Outcome("22007", f'invalid: "1800-01-01 {zone}"')),
