@@ -61,7 +61,9 @@ pub use bulk::{Loaded, Uncleared};
 pub use config::{RouterConfig, TxnConfig, WatchConfig};
 pub use error::{KvError, RetryReason};
 pub use local_scan::{LocalScan, LocalStore};
-pub use ports::{AttemptProgress, ChangeSorter, Clock, FallibleStream, SendError, SortedStream, Tasks, Transport};
+pub use ports::{
+    AttemptProgress, ChangeSorter, Clock, FallibleStream, SendError, SortedStream, Tasks, Transport, yield_now,
+};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::Router;

@@ -1,8 +1,10 @@
 //! The router's interfaces to its environment: network, background tasks, time and temporary files. The node and the
 //! simulator each provide them.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
@@ -174,4 +176,23 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Returns the maximum offset between the clocks of any two nodes.
     fn max_offset(&self) -> Duration;
+
+    /// Lets other tasks run, including those whose messages have arrived meanwhile. Call it between the steps of long
+    /// work. After a mere [`yield_now`], a runtime may run hundreds of steps before it checks its sockets and timers.
+    fn yield_to_io(&self) -> BoxFuture<'static, ()> {
+        Box::pin(yield_now())
+    }
+}
+
+/// Lets the tasks that are ready run first.
+pub async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

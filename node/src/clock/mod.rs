@@ -310,6 +310,11 @@ impl flotilla_kv::Clock for NodeClock {
     fn max_offset(&self) -> Duration {
         Self::max_offset(self)
     }
+
+    fn yield_to_io(&self) -> BoxFuture<'static, ()> {
+        // Tokio wakes the task only after it has polled its I/O driver.
+        Box::pin(tokio::task::yield_now())
+    }
 }
 
 impl State {

@@ -284,6 +284,21 @@ def etcd_transactions_with_large_reads(cluster):
     occupy_sequencer(cluster, success=[{"request_range": {"key": OWN, "revision": before + n}} for n in range(1, 128)])
 
 
+def expect_fast_puts_during(cluster, operations):
+    """Sends a transaction twice to every node, and writes as the application until all have ended."""
+    request = server_pb2.TxnRequest(success=operations).SerializeToString()
+    with contextlib.ExitStack() as stack:
+        attackers = [stack.enter_context(cluster.etcd(ATTACKER, node)) for node in cluster.nodes]
+        victims = [stack.enter_context(cluster.etcd(APPLICATION, node)) for node in cluster.nodes]
+        calls = [etcd.channel.unary_unary(f"{KV}/Txn").future(request, HOLD_SECONDS) for etcd in attackers * 2]
+        while not all(call.done() for call in calls):
+            for victim in victims:
+                victim.kv.Put(PUT_SECONDS, key=b"app/served")
+            time.sleep(0.1)
+        codes = {call.code() for call in calls}
+        require(grpc.StatusCode.INVALID_ARGUMENT not in codes, "the transactions were not evaluated")
+
+
 def etcd_nested_transactions(cluster):
     """Each transaction makes 4,000 different reads of 5,000 keys. The second kind changes one of those keys first."""
     keys, _ = fill(cluster, b"compared/", 5000, 10)
@@ -292,17 +307,18 @@ def etcd_nested_transactions(cluster):
     reads = [{"success": [{"request_range": {**keys, "min_mod_revision": n}} for n in group]} for group in bounds]
     for nested in (compares, reads):
         operations = [{"request_put": {"key": keys["key"]}}, *({"request_txn": txn} for txn in nested)]
-        request = server_pb2.TxnRequest(success=operations).SerializeToString()
-        with contextlib.ExitStack() as stack:
-            attackers = [stack.enter_context(cluster.etcd(ATTACKER, node)) for node in cluster.nodes]
-            victims = [stack.enter_context(cluster.etcd(APPLICATION, node)) for node in cluster.nodes]
-            calls = [etcd.channel.unary_unary(f"{KV}/Txn").future(request, HOLD_SECONDS) for etcd in attackers * 2]
-            while not all(call.done() for call in calls):
-                for victim in victims:
-                    victim.kv.Put(PUT_SECONDS, key=b"app/served")
-                time.sleep(0.1)
-            codes = {call.code() for call in calls}
-            require(grpc.StatusCode.INVALID_ARGUMENT not in codes, "the transactions were not evaluated")
+        expect_fast_puts_during(cluster, operations)
+
+
+def etcd_reads_of_own_writes(cluster):
+    """Each transaction writes 7,000 keys and sorts them 900 times. They are in memory, so no read has to wait."""
+    keys = span(b"uncommitted/")
+    puts = [{"key": keys["key"] + b"%08d" % number, "value": b"%d" % (number**3 % 7001)} for number in range(7000)]
+    operations = [{"request_put": put} for put in puts]
+    operations += [{"request_range": {**keys, "sort_target": "VALUE", "sort_order": "DESCEND", "limit": 1}}] * 900
+    for _ in range(2):
+        operations = [{"request_txn": {"success": operations[n : n + 40]}} for n in range(0, len(operations), 40)]
+    expect_fast_puts_during(cluster, operations)
 
 
 def etcd_many_waiting_locks(cluster):
@@ -328,5 +344,6 @@ ATTACKS = [
     etcd_transactions_with_large_comparisons,
     etcd_transactions_with_large_reads,
     etcd_nested_transactions,
+    etcd_reads_of_own_writes,
     etcd_many_waiting_locks,
 ]

@@ -21,7 +21,7 @@ pub(crate) use self::txn::{operations, visit_txns};
 use crate::log::{Current, Log};
 use crate::protocol::ResponseHeader;
 use crate::records::{Record, Revision};
-use crate::snapshot::{Overlay, Snapshot, yield_now};
+use crate::snapshot::{Overlay, Snapshot};
 use crate::{Code, EtcdError, KeyRange, Result};
 
 /// The number of ranges after which a request lets other tasks run.
@@ -150,7 +150,7 @@ impl<'a> Evaluator<'a> {
         self.ranges_read += 1;
         // A recorded result takes less time than the other tasks would.
         if self.ranges_read.is_multiple_of(YIELD_RANGES) && !matches!(self.reuse, Reuse::From(_)) {
-            yield_now().await;
+            self.snapshot.data.yield_to_io().await;
         }
         self.snapshot.data.check_deadline(self.deadline)
     }

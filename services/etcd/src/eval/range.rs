@@ -9,7 +9,7 @@ use super::{EvalError, Evaluator, KEY_OVERHEAD_BYTES};
 use crate::protocol::range_request::{SortOrder, SortTarget};
 use crate::protocol::{RangeRequest, RangeResponse};
 use crate::records::{Record, Selection};
-use crate::snapshot::{Rows, Snapshot, yield_now};
+use crate::snapshot::{Rows, Snapshot};
 use crate::{EtcdError, KeyRange, Result};
 
 /// The number of keys from which the rest of a list is worth caching.
@@ -144,6 +144,8 @@ impl Evaluator<'_> {
             self.memory.grow(late.map(|(_, record)| record.value_bytes as usize).sum())?;
             self.load_values(&snapshot, &mut rows).await?;
         }
+        // `collect` reuses the allocation that held all candidates, but only the remaining rows are charged.
+        rows.shrink_to_fit();
         let kvs = rows.into_iter().map(|(key, record)| record.into_key_value(key)).collect();
         Ok(RangeResponse { header, kvs, more, count })
     }
@@ -166,7 +168,7 @@ impl Evaluator<'_> {
         self.snapshot.data.check_deadline(self.deadline)?;
         if revision < self.current.head.revision {
             // Building the snapshot may take long without a request.
-            yield_now().await;
+            self.snapshot.data.yield_to_io().await;
         }
         Box::pin(self.log.snapshot_at(self.current, revision, self.deadline)).await
     }

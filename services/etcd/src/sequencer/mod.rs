@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use flotilla_kv::{SharedSpan, in_span, span_of_batch};
+use flotilla_kv::{SharedSpan, in_span, span_of_batch, yield_now};
 use flotilla_types::Purpose;
 use futures::channel::{mpsc, oneshot};
 use futures::future::{BoxFuture, RemoteHandle};
@@ -51,7 +51,6 @@ use crate::command::Outcome;
 use crate::eval::{EvalError, ReadAhead};
 use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
 use crate::records::{Checkpoint, Entry, Head};
-use crate::snapshot::yield_now;
 use crate::{EtcdError, Result};
 
 /// The interval at which leases are checked. It must be well below `leases::TICK_GAP_MAX`, or ticks count as

@@ -160,6 +160,10 @@ impl CheckpointData {
         Ok(())
     }
 
+    pub(crate) async fn yield_to_io(&self) {
+        self.router.clock().yield_to_io().await;
+    }
+
     /// Fails after `deadline`. Cached rows and overlays are read without a request that would notice it.
     pub(crate) fn check_deadline(&self, deadline: Duration) -> Result<()> {
         if self.router.clock().mono() < deadline {

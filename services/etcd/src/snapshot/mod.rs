@@ -8,9 +8,7 @@ mod cache;
 mod data;
 mod overlay;
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -102,21 +100,9 @@ impl Scan<'_> {
         // The stable sort merges the two sorted runs in linear time.
         page.rows.sort_by(|(left, _), (right, _)| left.cmp(right));
         if page.rows.len() >= YIELD_ROWS {
-            yield_now().await;
+            // A task that finds all its keys in memory would otherwise never wait.
+            data.yield_to_io().await;
         }
         Ok(Some(page.rows))
     }
-}
-
-/// Lets other tasks run. A task that finds all its keys or events in memory would otherwise never wait.
-pub(crate) async fn yield_now() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }

@@ -28,7 +28,6 @@ use crate::protocol::watch_create_request::FilterType;
 use crate::protocol::watch_request::RequestUnion;
 use crate::protocol::{Event, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::records::Head;
-use crate::snapshot::yield_now;
 use crate::{Access, Caller, Code, EtcdError, KeyRange, REQUEST_BYTES_MAX, REQUEST_TIMEOUT, Result};
 
 /// The id in a response that concerns no single watcher.
@@ -143,7 +142,7 @@ impl WatchStream {
             self.response_memory = None;
             // Steps that produce no response may never block, and must not starve other tasks.
             if has_worked {
-                yield_now().await;
+                self.context.log.router().clock().yield_to_io().await;
             }
             match self.next_step().await {
                 Step::Tick => self.on_tick()?,

@@ -13,8 +13,6 @@ mod settings;
 mod spill;
 mod work;
 
-use std::task::Poll;
-
 pub use self::buffer::ChargedBytes;
 pub use self::caller::{Caller, CatalogRow, SessionState, SessionTable};
 pub use self::environment::Environment;
@@ -30,17 +28,3 @@ pub use self::spill::SpillDisk;
 pub use self::spill::{SpillAccount, SpillSpace, io_failed};
 pub use self::work::ReleaseThread;
 pub use self::work::{Scheduler, TIME_SLICE, Turns, WorkMeter};
-
-/// Lets other tasks run, and lets the session notice a cancellation or a timeout. This bypasses the user's [`Turns`],
-/// so a loop that may not wait for anything else uses its [`WorkMeter`] instead.
-pub async fn yield_now() {
-    let mut has_yielded = false;
-    std::future::poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}

@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use flotilla_kv::yield_now;
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::Datum;
 use futures::channel::oneshot;
 use parking_lot::Mutex;
-
-use super::yield_now;
 
 /// The work after which other tasks may run.
 const STEPS_PER_YIELD: usize = 4 << 20;

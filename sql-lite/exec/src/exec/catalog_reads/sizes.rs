@@ -4,8 +4,8 @@
 //! A gateway has no statistics of ranges, so it reads them. For an index with many ranges, it reads a sample and
 //! extrapolates.
 
-use flotilla_kv::{ScanMeter, ScanRequest};
-use flotilla_sql_functions::context::{Environment, yield_now};
+use flotilla_kv::{ScanMeter, ScanRequest, yield_now};
+use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::definitions::TABLESPACES;
 use flotilla_sql_planner::introspection::VirtualTable;
 use flotilla_sql_types::codec::storage_span;
