@@ -23,6 +23,9 @@ use self::sst::SstFile;
 use crate::gc::GcThresholds;
 use crate::keys::PhysicalSpan;
 
+/// The size at which a data block of an SST ends, in bytes before compression.
+pub const SST_BLOCK_BYTES: usize = 8 << 10;
+
 /// A failure of the KV engine. Except after [`EngineError::WouldBlock`], callers do not retry: they quarantine the
 /// replica or stop the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -22,13 +22,16 @@ use parking_lot::Mutex;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, CompactOptions, CompactionDecision, DB,
-    DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions, Options, ReadOptions, ReadTier,
-    SliceTransform, Snapshot, SstFileWriter, WriteBatch as RocksBatch, WriteBufferManager, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, BottommostLevelCompaction, Cache,
+    CompactOptions, CompactionDecision, DB, DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions,
+    Options, ReadOptions, ReadTier, SliceTransform, Snapshot, SstFileWriter, WriteBatch as RocksBatch,
+    WriteBufferManager, WriteOptions,
 };
 use self_cell::self_cell;
 
-use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, SstBuilder, WriteBatch};
+use crate::engine::{
+    Change, Cursor, Engine, EngineError, EngineMemory, Reader, SST_BLOCK_BYTES, SstBuilder, WriteBatch,
+};
 use crate::gc::{Collector, GcThresholds, SnapshotGuard};
 use crate::keys;
 use crate::keys::PhysicalSpan;
@@ -103,6 +106,12 @@ impl RocksOptions {
         (self.memtables() / 4).min(MEMTABLES_PER_FLUSH_MAX)
     }
 
+    /// Returns the size at which a compaction ends a file. It includes the uncompressed index, which is in memory until
+    /// then.
+    fn file_bytes(&self) -> u64 {
+        (self.memtable_bytes / 6).min(64 * MIB) as u64
+    }
+
     /// Returns the size limit of the base level in bytes, which is the size of a full L0.
     ///
     /// Every L0 file spans most of the key space, so an L0 compaction rewrites the whole base level, and a larger one
@@ -142,8 +151,7 @@ impl RocksEngine {
         std::fs::create_dir_all(&files)
             .map_err(|error| EngineError::Io { action: "create the SST directory", cause: error.to_string() })?;
         let db = DB::open(&options, dir).map_err(|error| engine_error("open the engine", &error))?;
-        // Ingested SSTs can be large. Partition their indexes and filters, which RocksDB would otherwise load whole.
-        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        // Ingested SSTs can be large. Partition their filters, which RocksDB would otherwise load whole.
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
         Ok(Self {
@@ -195,30 +203,30 @@ fn table(cache_bytes: usize) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     let cache = Cache::new_hyper_clock_cache(cache_bytes, 0);
     table.set_block_cache(&cache);
-    table.set_block_size(8 << 10);
+    table.set_block_size(SST_BLOCK_BYTES);
     table.set_bloom_filter(10.0, false);
     table.set_whole_key_filtering(false);
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
-    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // With long keys, the index of a file is as large as its uncompressed data. Each reader would load all of it, so it
+    // has partitions, each with several of the longest keys. Only small blocks of the few L0 files are never evicted.
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_metadata_block_size(128 << 10);
+    table.set_partition_pinning_tier(BlockBasedTablePinningTier::None);
+    table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
+    table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::FlushAndSimilar);
     table
 }
 
-/// Returns options that make flushes and compactions write back 1 MiB at a time and wait for it before continuing.
-///
-/// By default RocksDB writes as fast as it produces data. On a slow disk, every Raft log fsync and every read would
-/// then queue behind whole SSTs.
-fn paced_writeback_options() -> Result<Options, EngineError> {
-    // The rocksdb crate has no setter for this option. It must be set first, because the options returned by
-    // `get_options_from_string` do not keep a previously configured block cache alive.
-    let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
-    let mut options = strict.map_err(|error| engine_error("configure the engine", &error))?;
-    options.set_bytes_per_sync(MIB as u64);
-    Ok(options)
-}
-
 fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
-    let mut options = paced_writeback_options()?;
+    // The rocksdb crate has no setters for these options. They must be set first, because the options returned by
+    // `get_options_from_string` do not keep a previously configured block cache alive.
+    let mut options = Options::default()
+        .get_options_from_string("strict_bytes_per_sync=true;target_file_size_is_upper_bound=true")
+        .map_err(|error| engine_error("configure the engine", &error))?;
+    // Flushes and compactions write back 1 MiB at a time, and wait for it. On a slow disk, every Raft log fsync and
+    // every read would otherwise queue behind whole SSTs.
+    options.set_bytes_per_sync(MIB as u64);
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
     options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix, None));
@@ -238,7 +246,7 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.set_hard_pending_compaction_bytes_limit(0);
     options.set_level_zero_stop_writes_trigger(48);
     options.set_max_bytes_for_level_base(config.base_level_bytes());
-    options.set_target_file_size_base(64 * MIB as u64);
+    options.set_target_file_size_base(config.file_bytes());
     options.set_level_compaction_dynamic_level_bytes(true);
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
@@ -646,6 +654,28 @@ mod tests {
             RocksOptions { memtable_bytes: mib * MIB, ..RocksOptions::with_cache(MIB) }.base_level_bytes() >> 20
         };
         assert_eq!([32, 128, 384].map(base_level_mib), [96, 384, 768]);
+    }
+
+    #[test]
+    fn long_keys_make_no_large_index() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = RocksOptions { memtable_bytes: 24 * MIB, ..RocksOptions::with_cache(8 * MIB) };
+        let engine = RocksEngine::open(dir.path(), config).unwrap();
+        let key = |number: u32| [&[b'x'; 16_000][..], &number.to_be_bytes()].concat();
+        for number in 0..2000 {
+            let mut batch = WriteBatch::default();
+            batch.put(key(number), "value");
+            engine.write(&batch).unwrap();
+        }
+        engine.flush().unwrap();
+        engine.collect(&(key(0), key(2000)));
+        let keys_max = engine.db.live_files().unwrap().iter().map(|file| file.num_entries).max().unwrap();
+        assert!(keys_max * 16_000 <= 2 * config.file_bytes(), "a file has {keys_max} keys");
+        let mut reader = engine.db.raw_iterator();
+        reader.seek(key(1000));
+        assert!(reader.valid());
+        let pinned = engine.property("rocksdb.block-cache-pinned-usage");
+        assert!(pinned <= config.file_bytes() / 4, "a reader holds {pinned} bytes");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! run on an I/O thread.
 
 use flotilla_storage::SstFile;
-use flotilla_storage::engine::{Engine, EngineError, SstBuilder};
+use flotilla_storage::engine::{Engine, EngineError, SST_BLOCK_BYTES, SstBuilder};
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::state::{ALL_REPLICAS, Applied, encode_replica_id};
 use flotilla_types::{RangeDescriptor, RangeId, ReplicaId};
@@ -15,9 +15,10 @@ use crate::message::{SnapshotHeader, SnapshotId};
 /// Maximum number of chunks per SST, which gives files of up to 4 GiB.
 ///
 /// A snapshot should have few files. They are ingested into L0 if an existing file spans both neighbours of the range,
-/// and a few dozen L0 files stall all writes of the store. A builder's memory is 1 to 4 % of its file's size, or more
-/// if keys have very long common prefixes.
+/// and a few dozen L0 files stall all writes of the store.
 const CHUNKS_MAX: usize = (4 << 30) / CHUNK_BYTES;
+/// Maximum size of an SST's index, which its builder holds in memory. With long keys, it is as large as the data.
+const INDEX_BYTES_MAX: usize = 32 << 20;
 
 /// The reason why a snapshot could not be received.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -56,6 +57,8 @@ struct OpenFile {
     /// The start key of the first chunk.
     start: Vec<u8>,
     chunks: usize,
+    /// The estimated size of its index, which has one key for each block.
+    index_bytes: usize,
 }
 
 impl SnapshotReceiver {
@@ -106,12 +109,17 @@ impl SnapshotReceiver {
         let name = format!("{}{}", self.prefix, self.files.len());
         let mut file = match self.open.take() {
             Some(file) => file,
-            None => OpenFile { builder: engine.begin_sst(&name)?, start: chunk.start.clone(), chunks: 0 },
+            None => {
+                OpenFile { builder: engine.begin_sst(&name)?, start: chunk.start.clone(), chunks: 0, index_bytes: 0 }
+            }
         };
         file.builder.add(&chunk.pairs)?;
         file.chunks += 1;
+        let weighted_keys =
+            chunk.pairs.iter().map(|(key, value)| key.len() * SST_BLOCK_BYTES.min(key.len() + value.len()));
+        file.index_bytes += weighted_keys.sum::<usize>() / SST_BLOCK_BYTES;
         let ends_span = self.decoder.spans.iter().any(|(_, end)| *end == chunk.end);
-        if ends_span || file.chunks >= CHUNKS_MAX {
+        if ends_span || file.chunks >= CHUNKS_MAX || file.index_bytes >= INDEX_BYTES_MAX {
             file.builder.finish(&file.start, &chunk.end)?;
             self.files.push(name);
         } else {
@@ -257,6 +265,23 @@ mod tests {
             receiver.accept(to, &frame)?;
         }
         Ok(receiver.finish().unwrap())
+    }
+
+    #[test]
+    fn long_keys_are_divided_among_several_files() {
+        let header = header(descriptor("a", "z"));
+        let (from, to) = (sender(&header.descriptor), MemoryEngine::new());
+        let usual_files = transfer(&from, &MemoryEngine::new(), &header).unwrap().len();
+        let (mut batch, prefix) = (WriteBatch::default(), "k".repeat(16_000));
+        let keys: Vec<_> = (0..3500).map(|number| user(&format!("{prefix}{number}"))).collect();
+        for key in &keys {
+            mvcc::write(&mut batch, key, Timestamp::from_wall(1), Some(b"value"), None);
+        }
+        from.write(&batch).unwrap();
+        let files = transfer(&from, &to, &header).unwrap();
+        assert_eq!(files.len(), usual_files + 1);
+        install(&to, header.id, &files, &[]).unwrap();
+        assert!(keys.iter().all(|key| mvcc::newest(&to, key).unwrap().is_some()));
     }
 
     #[test]

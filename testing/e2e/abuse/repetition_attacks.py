@@ -91,10 +91,19 @@ def one_default_in_many_scans(cluster):
     prepare(cluster, "DROP TABLE added")
 
 
+def one_prefix_in_many_keys(cluster):
+    """The keys take little disk space, but the indexes of RocksDB's files have each of them in full."""
+    with cluster.session(ATTACKER) as connection:
+        connection.execute("CREATE TEMP TABLE t (a int); CREATE INDEX ON t ((repeat('x', 15000) || a))")
+        for _ in range(150):
+            connection.execute("INSERT INTO t SELECT random() * 1e9 FROM generate_series(1, 100)")
+
+
 ATTACKS = [
     one_value_in_many_columns,
     one_value_in_many_keys_of_a_leaseholder,
     program_of_a_cancelled_statement,
     one_array_decoded_many_times,
     one_default_in_many_scans,
+    one_prefix_in_many_keys,
 ]
