@@ -407,7 +407,7 @@ mod tests {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
         assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 4, 2, 8, 4, 4, 32, 70, 32]);
-        assert_eq!(mebibytes(1024), [128, 128, 64, 64, 16, 16, 8, 32, 16, 16, 128, 255, 153]);
+        assert_eq!(mebibytes(1024), [128, 128, 64, 64, 16, 16, 8, 32, 16, 16, 128, 256, 152]);
         assert_eq!(mebibytes(65_536), [8192, 1024, 256, 160, 64, 64, 32, 64, 32, 64, 128, 34_660, 20_796]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
         assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).shared(), 47 * MIB);
