@@ -277,7 +277,7 @@ mod tests {
     }
 
     proptest! {
-        /// The model is a table of the amounts by child and user, from which each decision is computed anew.
+        /// The model is a table of the amounts by child and user, from which each decision is recomputed.
         #[test]
         fn grants_agree_with_a_model(steps in vec((0..3usize, 0..3usize, 0..1400usize), 0..60)) {
             let (total, children) = tree();
