@@ -75,7 +75,7 @@ impl<'a> Editor<'a> {
         &self.context.env
     }
 
-    pub(super) const fn snapshot(&self) -> &Snapshot {
+    pub(super) fn snapshot(&self) -> &Snapshot {
         &self.context.env.snapshot
     }
 

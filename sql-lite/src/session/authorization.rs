@@ -40,7 +40,7 @@ impl Shared {
     pub(super) async fn with_current_privileges(&self, env: &Environment) -> Result<Environment> {
         let snapshot = Box::pin(self.node.catalog.current(self.node.deadline())).await?;
         let later = Some(LaterCatalog { snapshot, as_of: None });
-        Ok(Environment { roles: self.roles(), later, ..env.clone() })
+        Ok(env.with(|env| (env.roles, env.later) = (self.roles(), later)))
     }
 
     /// Reads the roles again if `error` is a denial that was based on `known`. Returns a retryable error if the user

@@ -61,7 +61,7 @@ pub(super) async fn parameter_types(
     runner: &mut Runner,
 ) -> Result<Vec<DeclaredType>> {
     let env = match oids.iter().any(|oid| *oid >= Oid::FIRST_USER.0) {
-        true => Some(Box::new(Box::pin(current_scope(None, session, runner)).await?.env)),
+        true => Some(Box::pin(current_scope(None, session, runner)).await?.env),
         false => None,
     };
     let resolve = |oid: &u32| {

@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn work_that_never_yields_sees_a_cancel_request_and_its_deadline() {
-        let (handle, clock) = (CancelHandle::new(Arc::default()), Environment::for_test().clock);
+        let (handle, clock) = (CancelHandle::new(Arc::default()), Arc::clone(&Environment::for_test().clock));
         let run = |deadline: Option<Duration>| {
             handle.race(&*clock, deadline, Box::pin(async { handle.check_running(&*clock) })).now_or_never().unwrap()
         };

@@ -10,7 +10,9 @@ use std::sync::{Arc, Weak};
 
 use flotilla_kv::{Clock, LocalScan};
 use flotilla_sql_exec::exec::{ProgramHeader, run_program};
-use flotilla_sql_functions::context::{Caller, Environment, JobMemory, SessionState, Settings, WorkMeter};
+use flotilla_sql_functions::context::{
+    Caller, Environment, EnvironmentFields, JobMemory, SessionState, Settings, WorkMeter,
+};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{Oid, Snapshot, Statistics};
 use flotilla_sql_types::value::BaseType;
@@ -66,7 +68,7 @@ async fn run(node: Arc<NodeState>, scan: LocalScan, waiter: Weak<()>) -> Result<
         (CancelHandle::new(Arc::clone(&turns)), Temporaries::new(Arc::clone(&node), budget.clone()));
     let task = Arc::new(Task { cancel, temporaries, memory, waiter, clock: Arc::clone(&clock) });
     // The expressions depend only on the header, so the other fields have placeholder values.
-    let env = Environment {
+    let env = Environment::new(EnvironmentFields {
         snapshot: Snapshot::default(),
         statistics: Statistics::default(),
         database: Oid::NONE,
@@ -85,7 +87,7 @@ async fn run(node: Arc<NodeState>, scan: LocalScan, waiter: Weak<()>) -> Result<
         spill: node.memory.spill.account(&budget.consumer()),
         memory: budget,
         work: WorkMeter::new(turns),
-    };
+    });
     let deadline = scan.deadline();
     let mut work = pin!(run_program(scan, &env));
     let measured = poll_fn(|context| {

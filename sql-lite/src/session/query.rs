@@ -283,7 +283,7 @@ impl Query {
     ) -> Result<KeptPlan> {
         let (text, types, (snapshot, reads)) =
             (self.parsed.text.as_str(), parameters.types, scope.env.snapshot.recording());
-        let env = &Environment { snapshot, ..scope.env.clone() };
+        let env = &scope.env.with(|env| env.snapshot = snapshot);
         scope.cache.count_plan();
         let Some((shape, offset)) = shape else {
             let planned = plan_for(node, lists, None, parameters, env)?;

@@ -176,15 +176,15 @@ impl Rows {
     }
 
     /// Returns a result to which [`Self::extend`] adds the rows.
-    pub(super) fn empty(columns: Columns, tag: Tag, mut env: Environment, budget: &MemoryBudget) -> Self {
+    pub(super) fn empty(columns: Columns, tag: Tag, env: Environment, budget: &MemoryBudget) -> Self {
         let memory = budget.reserve();
-        env.statement_memory = budget.clone();
         Self { columns, tag, env, statement: None, source: None, stored: None, memory, position: 0, is_broken: false }
     }
 
     /// Returns an empty result with the same columns.
     pub(super) fn empty_like(&self, tag: Tag, budget: &MemoryBudget) -> Self {
-        let empty = Self::empty(Arc::clone(&self.columns), tag, self.env.clone(), budget);
+        let env = self.env.with(|env| env.statement_memory = budget.clone());
+        let empty = Self::empty(Arc::clone(&self.columns), tag, env, budget);
         Self { statement: self.statement.clone(), ..empty }
     }
 
@@ -237,7 +237,7 @@ impl Rows {
 
     /// Adopts the time limits and output settings of the statement that continues to read.
     pub(super) fn resume(&mut self, limits: TimeLimits, settings: Arc<Settings>) {
-        self.env.settings = settings;
+        self.env.set_settings(settings);
         if let Some((_, txn)) = &self.source {
             txn.set_limits(limits);
         }
@@ -312,7 +312,7 @@ impl Rows {
             self.source = batch.is_some().then_some(source);
             // The rows are formatted with the settings that their own calls of `set_config` have made.
             if let Some((settings, _)) = self.env.caller.session().map(|session| session.changed_settings()) {
-                self.env.settings = settings;
+                self.env.set_settings(settings);
             }
         }
         if batch.is_none() {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use flotilla_sql_exec::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
 use flotilla_sql_functions::context::{
-    Caller, CatalogRow, Environment, Login, MemoryBudget, Progress, SessionState, SessionTable, Settings, SpillAccount,
-    WorkMeter,
+    Caller, CatalogRow, Environment, EnvironmentFields, Login, MemoryBudget, Progress, SessionState, SessionTable,
+    Settings, SpillAccount, WorkMeter,
 };
 use flotilla_sql_planner::introspection;
 use flotilla_sql_types::error::Result;
@@ -225,7 +225,7 @@ impl Shared {
         if snapshot.has_temporary_schema() {
             self.temporary_schema.add_statistics(&mut statistics);
         }
-        Environment {
+        Environment::new(EnvironmentFields {
             snapshot,
             statistics,
             database: self.database,
@@ -234,6 +234,7 @@ impl Shared {
             user: Arc::clone(settings.identity.current_user().unwrap_or(&self.user)),
             session_user: Arc::clone(settings.identity.session_user().unwrap_or(&self.user)),
             roles: self.roles(),
+            statement_memory: self.total_memory.for_statement(settings.statement_memory),
             settings,
             transaction_time: transaction_time.unwrap_or(statement_time),
             statement_time,
@@ -241,10 +242,9 @@ impl Shared {
             rng: Arc::clone(&self.rng),
             caller: Arc::<Self>::clone(self),
             memory: self.memory.clone(),
-            statement_memory: self.statement_budget(),
             spill: self.spill.clone(),
             work: self.work.clone(),
-        }
+        })
     }
 
     /// Returns a new memory budget for a statement.

@@ -90,9 +90,9 @@ impl ExecContext {
             && is_admin(&self.env.user)
         {
             let later = Box::pin(self.catalog.later(self.txn().deadline())).await?;
-            current = Some(Box::new(Environment { later, ..self.env.clone() }));
+            current = Some(self.env.with(|env| env.later = later));
         }
-        let env = current.as_deref().unwrap_or(&self.env);
+        let env = current.as_ref().unwrap_or(&self.env);
         for access in &statement.accesses {
             // Virtual tables have no descriptor, and everyone may read them.
             let Some(descriptor) = self.env.snapshot.get(access.relation) else { continue };
@@ -136,7 +136,7 @@ impl ExecContext {
     pub(crate) async fn listing_env(&self) -> Result<Option<Environment>> {
         let Some(snapshot) = Box::pin(self.catalog.listed()).await? else { return Ok(None) };
         let later = Some(LaterCatalog { snapshot: self.catalog.snapshot(), as_of: None });
-        Ok(Some(Environment { snapshot, later, ..self.env.clone() }))
+        Ok(Some(self.env.with(|env| (env.snapshot, env.later) = (snapshot, later))))
     }
 }
 

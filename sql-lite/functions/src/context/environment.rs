@@ -1,6 +1,7 @@
 //! Everything that binding and expression evaluation may depend on, besides the rows.
 
 use std::borrow::Cow;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use flotilla_kv::Clock;
@@ -20,9 +21,14 @@ const LOOKUP_STEPS: usize = 4 << 10;
 /// The further work for each schema of the search path.
 const SCHEMA_STEPS: usize = 128;
 
-/// The state of the session and the catalog at the start of a statement. Cloning is cheap.
+/// The state of the session and the catalog at the start of a statement. Clones share the fields until one of them
+/// is changed, which copies all.
 #[derive(Clone)]
-pub struct Environment {
+pub struct Environment(Arc<EnvironmentFields>);
+
+/// The contents of an [`Environment`].
+#[derive(Clone)]
+pub struct EnvironmentFields {
     /// The descriptors, including the changes of the transaction's earlier statements.
     pub snapshot: Snapshot,
     /// The node's statistics of tables, with those that the transaction has collected.
@@ -53,7 +59,41 @@ pub struct Environment {
     pub work: WorkMeter,
 }
 
+impl Deref for Environment {
+    type Target = EnvironmentFields;
+
+    #[inline]
+    fn deref(&self) -> &EnvironmentFields {
+        &self.0
+    }
+}
+
+impl DerefMut for Environment {
+    fn deref_mut(&mut self) -> &mut EnvironmentFields {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
 impl Environment {
+    #[inline]
+    pub fn new(fields: EnvironmentFields) -> Self {
+        Self(Arc::new(fields))
+    }
+
+    /// Returns a copy to which `change` has been applied.
+    pub fn with(&self, change: impl FnOnce(&mut EnvironmentFields)) -> Self {
+        let mut env = self.clone();
+        change(&mut env);
+        env
+    }
+
+    /// Replaces the settings. Unlike an assignment, this copies nothing if they are the same.
+    pub fn set_settings(&mut self, settings: Arc<Settings>) {
+        if !Arc::ptr_eq(&self.settings, &settings) {
+            self.settings = settings;
+        }
+    }
+
     /// Returns the client's session. Fails in a job and in a pushed-down program, which must not depend on one.
     pub fn session(&self) -> Result<&dyn SessionState> {
         self.caller.session().ok_or_else(|| SqlError::internal("the expression needs a session"))

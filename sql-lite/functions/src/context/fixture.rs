@@ -160,7 +160,7 @@ impl Environment {
     /// Returns the environment of `root` in the default database of a new cluster.
     pub fn for_test() -> Self {
         let snapshot = Snapshot::initial();
-        Self {
+        Self::new(super::EnvironmentFields {
             database: snapshot.lookup(Oid::NONE, "flotilla").expect("a new cluster has this database"),
             snapshot,
             statistics: Statistics::default(),
@@ -179,6 +179,6 @@ impl Environment {
             statement_memory: MemoryBudget::unlimited(),
             spill: SpillSpace::for_test().account(&Consumer::Node),
             work: WorkMeter::default(),
-        }
+        })
     }
 }

@@ -15,7 +15,7 @@ mod work;
 
 pub use self::buffer::ChargedBytes;
 pub use self::caller::{Caller, CatalogRow, SessionState, SessionTable};
-pub use self::environment::Environment;
+pub use self::environment::{Environment, EnvironmentFields};
 pub use self::large_values::LARGE_BYTES;
 pub use self::memory::{
     JobMemory, LARGE_ROW_BYTES, MemoryBudget, NodeMemory, Reservation, evicted, grow_for_job, owner_consumer,

@@ -257,7 +257,7 @@ impl Environment {
     /// Returns the environment in which a referential action on `table` runs. As in PostgreSQL, that is the one of the
     /// table's owner, who wrote its defaults and constraints.
     pub fn as_owner_of(&self, table: &Header) -> Self {
-        Self { user: table.owner.as_str().into(), ..self.clone() }
+        self.with(|env| env.user = table.owner.as_str().into())
     }
 }
 

@@ -20,7 +20,7 @@ use crate::introspection::split_signature;
 /// 0.1 has such names that are not built in.
 pub(super) fn view_environment(view: &View, env: &Environment) -> Environment {
     let schemas = [env.schema_name(view.header.parent).unwrap_or("public"), "public"];
-    Environment { user: view.header.owner.as_str().into(), ..env.for_stored_text(&schemas) }
+    env.for_stored_text(&schemas).with(|env| env.user = view.header.owner.as_str().into())
 }
 
 /// Returns the elements of an array, or else the value itself.

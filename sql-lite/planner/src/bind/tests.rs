@@ -97,7 +97,7 @@ impl Caller for CountingSession {
 fn plan_counting(sql: &str, failing: Option<usize>) -> (Result<()>, usize) {
     let Ast::Postgres(ast) = parse(sql).unwrap().remove(0).ast else { panic!("{sql} is an extension") };
     let session = Arc::new(CountingSession { checks: AtomicUsize::new(0), failing });
-    let env = Environment { caller: Arc::<CountingSession>::clone(&session), ..Environment::for_test() };
+    let env = Environment::for_test().with(|env| env.caller = Arc::<CountingSession>::clone(&session));
     let result = bind_statement(&ast, None, &env).and_then(|statement| optimize(statement, &env));
     (result.map(drop), session.checks.load(Ordering::Relaxed))
 }
@@ -141,7 +141,7 @@ fn one_long_expression_or_function_call_stops_at_a_cancellation() {
     ] {
         let expr = bind_standalone(&parse_expr(sql).unwrap(), None, None, "a test", &Environment::for_test()).unwrap();
         let session = Arc::new(CountingSession { checks: AtomicUsize::new(0), failing: Some(0) });
-        let env = Environment { caller: session, ..Environment::for_test() };
+        let env = Environment::for_test().with(|env| env.caller = session);
         assert_eq!(expr.evaluate_on_row(&[], &env).err(), Some(statement_timeout()), "{sql}");
     }
 }

@@ -190,7 +190,7 @@ mod tests {
         let (left, array) = (Expr::var(Var(0), Type::INT8), Expr::new(ExprKind::Array(elements), Type::INT8.array()));
         let (op, left, array) = (QuantifiedOp::Compare(Comparison::Equal), left.into(), array.into());
         let test = Expr::new(ExprKind::Quantified { op, all: false, left, array }, Type::BOOL);
-        let env = Environment { memory: MemoryBudget::unlimited().for_session(free_bytes), ..Environment::for_test() };
+        let env = Environment::for_test().with(|env| env.memory = MemoryBudget::unlimited().for_session(free_bytes));
         let lists = InLists::default();
         let inputs = Inputs { slots: &[Datum::Int(9_999)], parameters: &[], env: &env, in_lists: Some(&lists) };
         assert!(test.holds_now(inputs)?);

@@ -6,7 +6,8 @@ use std::time::Duration;
 use flotilla_kv::Clock;
 use flotilla_sql_exec::catalog::TxnCatalog;
 use flotilla_sql_functions::context::{
-    Caller, Environment, JobMemory, SessionState, Settings, TIME_SLICE, Turns, WorkMeter, grow_for_job,
+    Caller, Environment, EnvironmentFields, JobMemory, SessionState, Settings, TIME_SLICE, Turns, WorkMeter,
+    grow_for_job,
 };
 use flotilla_sql_planner::introspection;
 use flotilla_sql_types::error::Result;
@@ -30,7 +31,7 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
     let temporaries = Mutex::new(catalog.catalog().memory().temporaries.share(&job.budget.consumer()).reservation());
     // Index expressions are immutable, so they depend on no user, setting, time or random number. Those fields have
     // placeholder values.
-    Environment {
+    Environment::new(EnvironmentFields {
         database: snapshot.get(table.parent).map_or(Oid::NONE, |schema| schema.header().parent),
         snapshot,
         statistics: Statistics::default(),
@@ -49,7 +50,7 @@ pub(crate) fn job_environment(catalog: &TxnCatalog, table: &Header) -> Environme
         spill: catalog.catalog().memory().spill.account(&job.budget.consumer()),
         caller: Arc::new(JobCaller { memory: job, temporaries, clock: Arc::clone(clock), turns, slice_start }),
         work,
-    }
+    })
 }
 
 /// Accounts for the memory and the CPU time of a job.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flotilla_sql_exec::exec::Execution;
 use flotilla_sql_exec::exec::write::RowInserter;
-use flotilla_sql_functions::context::{Environment, Progress};
+use flotilla_sql_functions::context::Progress;
 use flotilla_sql_planner::bind::bind_statement;
 use flotilla_sql_planner::optimize::optimize;
 use flotilla_sql_planner::plan::{OutputColumn, Statement};
@@ -122,7 +122,7 @@ pub(in crate::ddl) async fn select_into(editor: &mut Editor<'_>, statement: &Sel
 
 /// Plans a query without parameters, and returns it with its result columns.
 pub(in crate::ddl) fn bind_query(editor: &Editor<'_>, query: &NodeEnum) -> Result<(Arc<Statement>, Vec<OutputColumn>)> {
-    let env = Environment { snapshot: editor.context.catalog.for_planning(), ..editor.env().clone() };
+    let env = editor.env().with(|env| env.snapshot = editor.context.catalog.for_planning());
     let mut statement = optimize(bind_statement(query, None, &env)?, &env)?;
     let bytes = statement.size_bytes();
     statement.memory.resize_exactly(bytes)?;

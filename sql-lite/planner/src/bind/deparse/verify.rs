@@ -72,7 +72,7 @@ pub fn check_view(view: View, env: &Environment) -> Result<Arc<View>> {
 /// Checks that the definition in a dump of a view is one query, with the same columns and the same plan.
 fn read_view_back(view: &Arc<View>, caller: &Environment) -> Result<()> {
     // The definition can name types in schemas that the view's owner may not use.
-    let env = Environment { user: ROOT.into(), ..caller.for_stored_text(&[]) };
+    let env = caller.for_stored_text(&[]).with(|env| env.user = ROOT.into());
     let digest = |plan: &Plan, columns: &[Var]| Digester::new(true, &env).query(plan, columns);
     let (text, original) = write_view(view, &env, digest)?;
     let _text_memory = env.memory.reserve_bytes(text.len())?;
