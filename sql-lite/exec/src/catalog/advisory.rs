@@ -303,9 +303,12 @@ impl AdvisoryLocks {
 
     /// Unlike a rollback, a commit waits for the release, so the next `pg_try_advisory_lock` of any session succeeds.
     async fn release_unused(&mut self) {
-        if self.held.is_empty() {
-            return;
+        if !self.held.is_empty() {
+            Box::pin(self.release_and_weaken()).await;
         }
+    }
+
+    async fn release_and_weaken(&mut self) {
         self.show();
         for held in self.held.values_mut() {
             held.undo_upgrade().await;

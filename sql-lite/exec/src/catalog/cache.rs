@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_sql_functions::context::{NodeMemory, Scheduler};
 use flotilla_sql_types::codec::{relation_of, storage_span};
@@ -72,7 +73,8 @@ struct Shared {
     router: Router,
     memory: NodeMemory,
     scheduler: Scheduler,
-    cached: Mutex<Option<Version>>,
+    /// Is replaced only while `next_change` is locked.
+    cached: ArcSwapOption<Version>,
     /// Exists while a task waits for `cached` to change. Dropping it wakes those tasks.
     next_change: Mutex<Option<Signal>>,
     /// Held while descriptors are read, so that concurrent statements share one scan.
@@ -133,7 +135,7 @@ impl Catalog {
             router,
             memory,
             scheduler,
-            cached: Mutex::new(None),
+            cached: ArcSwapOption::empty(),
             next_change: Mutex::new(None),
             loading: AsyncMutex::new(()),
             is_renewing: AtomicBool::new(false),
@@ -197,7 +199,7 @@ impl Catalog {
 
     /// Returns the cut-off period of the cached version, without renewing that.
     pub(super) fn cached_period(&self) -> Duration {
-        self.0.cached.lock().as_ref().map_or(Duration::ZERO, |cached| cached.period)
+        self.latest().map_or(Duration::ZERO, |cached| cached.period)
     }
 
     /// Returns the mutex that the sessions of `user` hold while they create a job. All jobs take their id from one
@@ -225,18 +227,38 @@ impl Catalog {
     }
 
     pub(super) async fn current_version(&self, deadline: Duration) -> Result<Version> {
-        // An acknowledged change can be ahead of this node's clock by the maximum offset.
-        let limit = window::now(self.router())?.plus(self.router().clock().max_offset());
-        match self.cached() {
-            Some(cached) if cached.valid_until >= limit => Ok(cached),
-            _ => Box::pin(join(self.read(deadline), self.0.statistics.check_briefly())).await.0,
+        match self.cached_as_of(window::now(self.router())?) {
+            Some(cached) => Ok(cached),
+            None => self.read_with_statistics(deadline).await,
         }
     }
 
-    /// Returns the cached version, however old it is, and starts to renew it if half its usable time has passed.
+    pub(super) async fn read_with_statistics(&self, deadline: Duration) -> Result<Version> {
+        Box::pin(join(self.read(deadline), self.0.statistics.check_briefly())).await.0
+    }
+
+    /// Returns the cached version if it has all changes that were acknowledged before the clock read `now`.
+    pub(super) fn cached_as_of(&self, now: Timestamp) -> Option<Version> {
+        // An acknowledged change can be ahead of this node's clock by the maximum offset.
+        let limit = now.plus(self.router().clock().max_offset());
+        self.latest().inspect(|cached| self.renew_if_due(cached, now)).filter(|cached| cached.valid_until >= limit)
+    }
+
+    /// Returns the cached version, however old it is.
+    pub(super) fn latest(&self) -> Option<Version> {
+        self.0.cached.load().as_deref().cloned()
+    }
+
+    /// Like [`Self::latest`], and keeps the cache renewed.
     pub(super) fn cached(&self) -> Option<Version> {
-        let (cached, router) = (self.0.cached.lock().clone()?, self.router());
-        let remaining = cached.valid_until.since(router.clock().now().ok()?);
+        let cached = self.latest()?;
+        self.renew_if_due(&cached, self.router().clock().now().ok()?);
+        Some(cached)
+    }
+
+    /// Starts to renew `cached` if half its usable time has passed.
+    fn renew_if_due(&self, cached: &Version, now: Timestamp) {
+        let (router, remaining) = (self.router(), cached.valid_until.since(now));
         let is_due =
             cached.window.is_none() && remaining < (window::lead_time(router) + router.clock().max_offset()) / 2;
         if is_due && !self.0.is_renewing.swap(true, Ordering::AcqRel) {
@@ -248,7 +270,6 @@ impl Catalog {
                 drop(catalog.0.statistics.check_if_due());
             }));
         }
-        Some(cached)
     }
 
     /// Waits until the cached version is valid at least until `at`, and returns it. Reads nothing itself, so the caller
@@ -260,7 +281,7 @@ impl Catalog {
         };
         loop {
             let change = self.0.next_change.lock().get_or_insert_with(new_signal).1.clone();
-            let cached = self.0.cached.lock().clone();
+            let cached = self.latest();
             if let Some(cached) = cached.filter(|cached| cached.valid_until >= at) {
                 return cached;
             }
@@ -272,8 +293,12 @@ impl Catalog {
     /// announcement.
     pub(super) fn quiet_until(&self) -> Option<Timestamp> {
         let needed = self.router().clock().now().ok()?.plus(window::lead_time(self.router()) / 4);
-        let until = self.0.cached.lock().as_ref().filter(|cached| cached.window.is_none())?.valid_until;
-        (until >= needed).then_some(until)
+        self.without_window_until().filter(|until| *until >= needed)
+    }
+
+    /// Returns the timestamp up to which no window is open, unless the cached version knows of one.
+    pub(super) fn without_window_until(&self) -> Option<Timestamp> {
+        self.0.cached.load().as_deref().filter(|cached| cached.window.is_none()).map(|cached| cached.valid_until)
     }
 
     /// Names the table or index that has `key`, for an error. This sends no request, so it may not know a new table.
@@ -282,7 +307,7 @@ impl Catalog {
         if id == Oid::NONE {
             return Some("the catalog, probably because of a schema change".to_owned());
         }
-        let snapshot = self.0.cached.lock().as_ref()?.snapshot.clone();
+        let snapshot = self.latest()?.snapshot;
         let descriptor = snapshot.get(id)?;
         let relation = format!("{} \"{}\"", descriptor.kind(), descriptor.header().name);
         let mut secondary = snapshot.table(id).into_iter().flat_map(|table| table.indexes.iter().skip(1));
@@ -297,14 +322,14 @@ impl Catalog {
     pub(super) async fn read(&self, deadline: Duration) -> Result<Version> {
         ::metrics::counter!("flotilla_sql_catalog_reads_total").increment(1);
         let read = self.router().get(keys::state(), deadline).await?;
-        let find = |number| self.0.cached.lock().clone().filter(|cached| cached.number == number);
+        let find = |number| self.latest().filter(|cached| cached.number == number);
         let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
         let _loading = if find(state.version).is_none() { Some(self.0.loading.lock().await) } else { None };
         let version = self.version_of(&read, deadline).await?;
-        let mut cached = self.0.cached.lock();
-        if cached.as_ref().is_none_or(|old| (old.number, old.valid_until) <= (version.number, version.valid_until)) {
-            *cached = Some(version.clone());
-            *self.0.next_change.lock() = None;
+        let mut next_change = self.0.next_change.lock();
+        if self.latest().is_none_or(|old| (old.number, old.valid_until) <= (version.number, version.valid_until)) {
+            self.0.cached.store(Some(Arc::new(version.clone())));
+            *next_change = None;
         }
         Ok(version)
     }
@@ -312,7 +337,7 @@ impl Catalog {
     /// Returns the catalog as of a past timestamp.
     pub(super) async fn version_at(&self, at: Timestamp, deadline: Duration) -> Result<Version> {
         let covers = |cached: &Version| (cached.valid_from..=cached.valid_until).contains(&at);
-        let cached = self.0.cached.lock().clone().filter(covers);
+        let cached = self.latest().filter(covers);
         if let Some(cached) = cached {
             return Ok(cached);
         }
@@ -341,7 +366,7 @@ impl Catalog {
     /// Returns the descriptors of version `number`, which is the current one at timestamp `at`. They share the memory
     /// of those that the cached version has too.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        let cached = self.0.cached.lock().clone();
+        let cached = self.latest();
         let mut snapshot = match &cached {
             Some(cached) if cached.number == number => return Ok(cached.snapshot.clone()),
             _ if number == 0 => return Ok(Snapshot::initial()),

@@ -8,8 +8,6 @@
 //! it uses. The schema change that ends the epoch deletes that key, and the MVCC tombstone invalidates those guards. A
 //! change that affects neither readers nor writers, such as `COMMENT`, deletes no such key, so all guards stay valid.
 
-use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use flotilla_kv::{Condition, ConditionCache, Owner};
@@ -17,6 +15,7 @@ use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{Epochs, Header, Oid, Snapshot};
 use flotilla_types::{Key, KeySpan, Timestamp};
 use futures::future::BoxFuture;
+use smallvec::SmallVec;
 
 use super::cache::Catalog;
 use super::keys;
@@ -38,17 +37,8 @@ impl Guard {
         Self { relation: relation.id, writes, epoch }
     }
 
-    /// Returns the range of the guards of all writer epochs of `relation`.
-    pub(super) const fn of_writers(relation: Oid) -> RangeInclusive<Self> {
-        Self { relation, writes: true, epoch: 0 }..=Self { relation, writes: true, epoch: u64::MAX }
-    }
-
-    fn key(self) -> Key {
-        keys::epoch(self.relation, self.writes, self.epoch)
-    }
-
     pub(super) fn span(self) -> KeySpan {
-        KeySpan::point(self.key())
+        keys::epoch(self.relation, self.writes, self.epoch)
     }
 
     /// Returns whether the relation exists in `snapshot` and the epoch has not ended. Only the latest reader epoch is
@@ -59,6 +49,31 @@ impl Guard {
     }
 }
 
+/// A sorted set of guards. Each READ COMMITTED statement copies it, which for a few relations allocates nothing.
+#[derive(Clone, Default)]
+pub(super) struct Guards(SmallVec<[Guard; 8]>);
+
+impl Guards {
+    pub(super) fn all(&self) -> &[Guard] {
+        &self.0
+    }
+
+    pub(super) fn contains(&self, guard: &Guard) -> bool {
+        self.0.binary_search(guard).is_ok()
+    }
+
+    /// Returns whether any writer epoch of `relation` is guarded.
+    pub(super) fn has_writer(&self, relation: Oid) -> bool {
+        self.0.binary_search_by_key(&(relation, true), |guard| (guard.relation, guard.writes)).is_ok()
+    }
+
+    pub(super) fn insert(&mut self, guard: Guard) {
+        if let Err(position) = self.0.binary_search(&guard) {
+            self.0.insert(position, guard);
+        }
+    }
+}
+
 /// What a committing transaction relies on in the catalog, with the node's cache. The task that follows the table locks
 /// keeps that renewed for as long as the commit waits.
 pub(super) struct CatalogConditions {
@@ -66,7 +81,7 @@ pub(super) struct CatalogConditions {
     /// The owner of `used`.
     pub(super) owner: Owner,
     /// Empty unless the transaction writes.
-    pub(super) used: BTreeSet<Guard>,
+    pub(super) used: Guards,
     pub(super) locks: LockConditions,
 }
 
@@ -80,10 +95,10 @@ impl CatalogConditions {
         for (condition, valid_until) in self.locks.stored() {
             txn.rely_on(owners::LOCKS, condition, valid_until).await?;
         }
-        if self.used.is_empty() && self.locks.in_memory.is_empty() {
+        if self.used.all().is_empty() && self.locks.in_memory.is_empty() {
             return Ok(());
         }
-        let latest = self.catalog.cached();
+        let latest = self.catalog.latest();
         for (span, known) in &self.locks.in_memory {
             let valid_until = latest.as_ref().map_or(*known, |latest| latest.unrevoked_until(*known));
             txn.rely_on(owners::LOCKS, Condition::NotRevoked(span.clone()), valid_until).await?;
@@ -96,7 +111,7 @@ impl ConditionCache for CatalogConditions {
     fn valid_at(&self, at: Timestamp) -> BoxFuture<'_, Vec<(Owner, Condition, Timestamp)>> {
         Box::pin(async move {
             let latest = self.catalog.cached_until(at).await;
-            let guards = self.used.iter().filter(|guard| guard.holds_in(&latest.snapshot));
+            let guards = self.used.all().iter().filter(|guard| guard.holds_in(&latest.snapshot));
             let guards = guards.map(|guard| (self.owner, Condition::Guard(guard.span()), latest.valid_until));
             let locks = self.locks.in_memory.iter().map(|(span, known)| {
                 (owners::LOCKS, Condition::NotRevoked(span.clone()), latest.unrevoked_until(*known))
@@ -124,5 +139,5 @@ async fn commit_in_window(txn: &Transaction, start: Timestamp, state: Option<Sta
 pub(super) fn ended_epochs(relation: Oid, old: Epochs, new: Epochs) -> impl Iterator<Item = Key> {
     let readers = (old.readers..new.readers).map(move |epoch| Guard { relation, writes: false, epoch });
     let writers = (old.writers_min..new.writers_min).map(move |epoch| Guard { relation, writes: true, epoch });
-    readers.chain(writers).map(Guard::key)
+    readers.chain(writers).map(|guard| guard.span().start)
 }

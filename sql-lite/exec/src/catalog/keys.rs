@@ -9,10 +9,22 @@ use flotilla_sql_types::schema::{Oid, StorageId};
 use flotilla_types::{Key, KeySpan, RequestId, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smallvec::SmallVec;
+
+static PREFIX: LazyLock<Key> = LazyLock::new(|| relation_span(Oid::NONE).start);
 
 fn key(kind: u8, suffix: &[u8]) -> Key {
-    static PREFIX: LazyLock<Key> = LazyLock::new(|| relation_span(Oid::NONE).start);
     Key::new([PREFIX.as_bytes(), &[kind], suffix].concat())
+}
+
+/// Returns the span between two keys of one kind. They share an allocation, because each transaction needs such spans.
+fn span_between(kind: u8, start: &[u8], end: &[u8]) -> KeySpan {
+    let mut both = SmallVec::<[u8; 64]>::new();
+    for part in [PREFIX.as_bytes(), &[kind], start, PREFIX.as_bytes(), &[kind], end] {
+        both.extend_from_slice(part);
+    }
+    let mut rest = Bytes::from_owner(both);
+    KeySpan { start: Key::new(rest.split_to(PREFIX.as_bytes().len() + 1 + start.len())), end: Key::new(rest) }
 }
 
 /// Returns the key of the catalog's version and its schema change window.
@@ -51,11 +63,12 @@ pub(super) fn turn_of_user(user: &str) -> Key {
 }
 
 /// Returns the key that is deleted when an epoch of a relation's readers or writers ends. It never has a value.
-pub(super) fn epoch(relation: Oid, writes: bool, epoch: u64) -> Key {
-    let mut suffix = [u8::from(writes); 13];
-    suffix[..4].copy_from_slice(&relation.0.to_be_bytes());
-    suffix[5..].copy_from_slice(&epoch.to_be_bytes());
-    key(b'e', &suffix)
+pub(super) fn epoch(relation: Oid, writes: bool, epoch: u64) -> KeySpan {
+    let mut end = [0; 14];
+    end[..4].copy_from_slice(&relation.0.to_be_bytes());
+    end[4] = writes.into();
+    end[5..13].copy_from_slice(&epoch.to_be_bytes());
+    span_between(b'e', &end[..13], &end)
 }
 
 /// Returns the key that is deleted when a role is dropped. It never has a value. It is a system key like that of the
@@ -73,7 +86,7 @@ pub(super) fn lock(id: &[u8]) -> Key {
 /// The spans of consecutive levels are adjacent.
 pub(super) fn lock_revocation(object: Oid, level: u8) -> KeySpan {
     let [a, b, c, d] = object.0.to_be_bytes();
-    KeySpan { start: key(b'k', &[a, b, c, d, level]), end: key(b'k', &[a, b, c, d, level + 1]) }
+    span_between(b'k', &[a, b, c, d, level], &[a, b, c, d, level + 1])
 }
 
 /// Returns a key that belongs to the schema change window with the start `window`.

@@ -391,6 +391,11 @@ impl Sequences {
         value.ok_or_else(|| error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "lastval is not yet defined in this session"))
     }
 
+    /// Returns whether [`Self::end_statement`] has anything to do.
+    pub fn has_reserved(&self) -> bool {
+        !self.blocks.is_empty()
+    }
+
     /// Gives back the values that the statement reserved but did not use, if nobody has taken later ones.
     pub async fn end_statement(&mut self, deadline: Duration) {
         let (cached, ended): (_, BTreeMap<_, _>) =
@@ -399,7 +404,7 @@ impl Sequences {
         self.blocks.values_mut().for_each(|block| block.taken = 0);
         for block in ended.into_values().filter(|block| block.used != block.end) {
             // A failure only leaves a gap.
-            let _ = self.swap(block.key, block.end, block.used, deadline).await;
+            let _ = Box::pin(self.swap(block.key, block.end, block.used, deadline)).await;
         }
     }
 }

@@ -91,6 +91,10 @@ impl LockConditions {
         }
     }
 
+    pub(in crate::catalog) const fn is_empty(&self) -> bool {
+        self.in_memory.is_empty() && self.grants.is_empty() && self.requests.is_empty()
+    }
+
     /// Returns the start of the oldest window in which an exclusive lock has its request. The commit must lie in it.
     pub(in crate::catalog) fn window(&self) -> Option<Timestamp> {
         self.requests.iter().map(|request| request.window()).min()

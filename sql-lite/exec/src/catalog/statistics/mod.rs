@@ -11,10 +11,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use flotilla_kv::{Router, ScanRequest};
 use flotilla_sql_functions::context::{NodeMemory, owner_consumer};
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{Oid, Statistics};
+use flotilla_sql_types::schema::{DescriptorCharge, Oid, Statistics};
 use flotilla_sql_types::value::{DefaultFormat, from_text};
 use flotilla_types::Timestamp;
 use flotilla_types::budget::Budget;
@@ -48,7 +49,7 @@ struct Shared {
     memory: NodeMemory,
     /// Divides the space among the owners of tables. Statistics that do not fit lose their lists of values.
     space: Budget,
-    cached: Mutex<Statistics>,
+    cached: ArcSwap<Statistics>,
     /// The version of the [`Head`] that `cached` has reached, and when that was written. It is locked during a load.
     version: AsyncMutex<(u64, Timestamp)>,
     /// When the next check may start, on the monotonic clock. It is `Duration::MAX` during a check.
@@ -63,7 +64,7 @@ impl NodeStatistics {
             router,
             space: Budget::new(memory.budget.limit() / MEMORY_DIVISOR),
             memory,
-            cached: Mutex::default(),
+            cached: ArcSwap::default(),
             version: AsyncMutex::default(),
             next_check: Mutex::default(),
         }))
@@ -71,7 +72,15 @@ impl NodeStatistics {
 
     /// Returns the statistics that the node has.
     pub fn current(&self) -> Statistics {
-        self.0.cached.lock().clone()
+        Statistics::clone(&self.0.cached.load())
+    }
+
+    fn update(&self, change: impl Fn(&mut Statistics)) {
+        self.0.cached.rcu(|old| {
+            let mut new = Statistics::clone(old);
+            change(&mut new);
+            new
+        });
     }
 
     pub fn changed_rows(&self) -> &ChangedRows {
@@ -118,7 +127,7 @@ impl NodeStatistics {
                     let reads: Vec<_> = tables.iter().map(|id| router.get(keys::statistics(*id), deadline)).collect();
                     for (table, read) in tables.iter().zip(try_join_all(reads).await?) {
                         if read.row.and_then(|row| self.install(&row.value)).is_none() {
-                            self.0.cached.lock().remove(*table);
+                            self.update(|cached| cached.remove(*table));
                         }
                     }
                 }
@@ -144,8 +153,7 @@ impl NodeStatistics {
             }
             (span.start, at) = (chunk.resume.unwrap_or_else(|| span.end.clone()), Some(chunk.timestamp));
         }
-        let mut cached = self.0.cached.lock();
-        absent.into_iter().for_each(|table| cached.remove(table));
+        self.update(|cached| absent.iter().for_each(|table| cached.remove(*table)));
         Ok(())
     }
 
@@ -167,7 +175,8 @@ impl NodeStatistics {
         }
         let memory = self.0.memory.charge_current_descriptor(&owner, statistics.size_bytes());
         self.0.changed_rows.forget_until(table, statistics.collected_at);
-        self.0.cached.lock().insert(table, Arc::new(statistics), Some(Arc::new((space, memory))));
+        let (statistics, charge): (_, DescriptorCharge) = (Arc::new(statistics), Arc::new((space, memory)));
+        self.update(|cached| cached.insert(table, Arc::clone(&statistics), Some(Arc::clone(&charge))));
         Some(table)
     }
 }

@@ -163,9 +163,9 @@ impl TemporarySchema {
     }
 
     /// Returns the objects for [`Self::rollback_to`], or `None` if they are the committed ones.
-    pub(super) fn savepoint(&self) -> Option<TemporaryObjects> {
+    pub(super) fn savepoint(&self) -> Option<Box<TemporaryObjects>> {
         let state = self.0.lock();
-        state.committed.is_some().then(|| state.current.clone())
+        state.committed.is_some().then(|| Box::new(state.current.clone()))
     }
 
     pub(super) fn rollback_to(&self, savepoint: Option<&TemporaryObjects>) {
@@ -201,7 +201,7 @@ impl TemporarySchema {
         };
         let detail = match lease {
             _ if is_in_doubt => "The outcome of a transaction that has changed them is unknown.",
-            Some(lease) if !lease.is_held(catalog).await? => {
+            Some(lease) if !Box::pin(lease.is_held(catalog)).await? => {
                 "Its node was out of contact with the cluster, which has deleted their rows."
             }
             _ => return Ok(None),

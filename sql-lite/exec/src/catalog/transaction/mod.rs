@@ -7,12 +7,14 @@
 //! be unchanged. To read or commit above that timestamp, the transaction must check that no other has written to the
 //! span since, and fails with a retryable error otherwise. Neither normally costs a request.
 //!
-//! The transaction's own descriptor changes stay in memory until the commit (see [`commit`]). That must happen within
+//! The transaction's own descriptor changes stay in memory until the commit (see [`super::commit`]). That must happen within
 //! the *window*: an interval of timestamps that is announced in advance, so that nodes know how long their caches are
 //! valid (see [`window`]).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+mod end;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use flotilla_kv::{Owner, Router};
@@ -27,16 +29,13 @@ use smallvec::SmallVec;
 
 use super::cache::{Catalog, Version};
 use super::changes::Changes;
-use super::guards::{CatalogConditions, Guard};
+use super::guards::{Guard, Guards};
 use super::locks::{Access, LockId, LockMode, TxnLocks};
 use super::newer_tables::{NewerTables, OwnChange, RowUse, TableUse};
 use super::roles::{RolesSavepoint, TxnRoles};
 use super::temporary::{OnCommit, TemporaryObjects, TemporarySchema};
-use super::{StagedLoad, commit, size, window};
+use super::{StagedLoad, size, window};
 use crate::transaction::{Transaction, owners};
-
-/// Time for which a commit tries to store the statistics of one table.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The catalog with a transaction's uncommitted changes. Clones share the state.
 #[derive(Clone)]
@@ -47,7 +46,8 @@ struct Shared {
     txn: Transaction,
     as_of: Option<Timestamp>,
     locks: TxnLocks,
-    roles: TxnRoles,
+    /// Created by the first utility statement.
+    roles: OnceLock<TxnRoles>,
     /// `None` for a job, and for a read of the past.
     temporary: Option<TemporarySchema>,
     view: Mutex<View>,
@@ -59,10 +59,10 @@ struct View {
     /// The committed version on which the transaction works. `None` before its first statement.
     base: Option<Version>,
     /// `None` while there are no changes.
-    changes: Option<Changes>,
+    changes: Option<Box<Changes>>,
     /// The guards of the relations that the transaction has used.
-    used: BTreeSet<Guard>,
-    /// The timestamp up to which the guards were last renewed.
+    used: Guards,
+    /// The timestamp up to which all guards are known to be valid, or were last renewed.
     renewed_until: Timestamp,
     /// Whether a new attempt at the current statement would get the current descriptors.
     may_restart: bool,
@@ -104,11 +104,11 @@ enum Replan {
 /// The catalog state that a rollback to a savepoint restores.
 #[derive(Clone)]
 pub struct CatalogSavepoint {
-    changes: Option<Changes>,
-    used: BTreeSet<Guard>,
+    changes: Option<Box<Changes>>,
+    used: Guards,
     staged: Vec<StagedLoad>,
     statistics: Statistics,
-    temporary: Option<TemporaryObjects>,
+    temporary: Option<Box<TemporaryObjects>>,
     roles: RolesSavepoint,
 }
 
@@ -178,7 +178,7 @@ impl TxnCatalog {
     /// Returns whether the transaction has written rows or changed the schema.
     pub fn has_written_anything(&self) -> bool {
         let view = self.0.view.lock();
-        view.changes.is_some() || !view.changed_rows.is_empty() || self.0.roles.has_changes()
+        view.changes.is_some() || !view.changed_rows.is_empty() || self.has_changed_roles()
     }
 
     fn router(&self) -> &Router {
@@ -195,7 +195,13 @@ impl TxnCatalog {
 
     /// Starts a statement, which gets the current catalog version with the transaction's own changes. A read of the
     /// past keeps the version of its timestamp.
-    pub async fn begin_statement(&self) -> Result<()> {
+    pub fn begin_statement(&self) -> impl Future<Output = Result<()>> {
+        self.begin_statement_with(false)
+    }
+
+    /// Like [`Self::begin_statement`]. `has_just_begun` says that the transaction was begun for this statement and has
+    /// not waited since, so that its reading of the clock shows whether the cached version is current.
+    pub async fn begin_statement_with(&self, has_just_begun: bool) -> Result<()> {
         let Shared { catalog, txn, as_of, view, .. } = &*self.0;
         let (takes_snapshot, keeps_version) = {
             let mut view = view.lock();
@@ -212,7 +218,12 @@ impl TxnCatalog {
         }
         let version = match as_of {
             Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await?,
-            None => catalog.current_version(txn.deadline()).await?,
+            None => {
+                match catalog.cached_as_of(if has_just_begun { txn.began() } else { window::now(self.router())? }) {
+                    Some(cached) => cached,
+                    None => catalog.read_with_statistics(txn.deadline()).await?,
+                }
+            }
         };
         // Below `valid_from`, the data may not match the descriptors: an index may still lack entries.
         if takes_snapshot && txn.read_timestamp().await < Some(version.valid_from) {
@@ -230,7 +241,7 @@ impl TxnCatalog {
 
     fn set_version(&self, version: Version) -> Result<()> {
         let View { base, changes, newer_tables, .. } = &mut *self.0.view.lock();
-        if let Some(changes) = changes.as_mut().filter(|changes| changes.base.number != version.number) {
+        if let Some(changes) = changes.as_deref_mut().filter(|changes| changes.base.number != version.number) {
             *changes = changes.rebased(version.clone())?;
         }
         let number = version.number;
@@ -249,10 +260,10 @@ impl TxnCatalog {
     /// KV requests that would check those guards.
     async fn renew_guards(&self) -> Result<()> {
         self.guard_temporary_storage().await?;
-        if self.0.view.lock().used.is_empty() {
+        if self.0.view.lock().used.all().is_empty() {
             return Ok(());
         }
-        let Some(latest) = self.0.catalog.cached() else { return Ok(()) };
+        let Some(latest) = self.0.catalog.latest() else { return Ok(()) };
         let used = {
             let mut view = self.0.view.lock();
             if latest.valid_until <= view.renewed_until {
@@ -261,7 +272,7 @@ impl TxnCatalog {
             view.renewed_until = latest.valid_until;
             view.used.clone()
         };
-        for guard in used {
+        for guard in used.all() {
             if guard.holds_in(&latest.snapshot) {
                 self.0.txn.renew_guard(self.owner_of_epochs(), guard.span(), latest.valid_until).await?;
             }
@@ -362,7 +373,11 @@ impl TxnCatalog {
     }
 
     pub fn roles(&self) -> &TxnRoles {
-        &self.0.roles
+        self.0.roles.get_or_init(TxnRoles::default)
+    }
+
+    pub fn has_changed_roles(&self) -> bool {
+        self.0.roles.get().is_some_and(TxnRoles::has_changes)
     }
 
     /// Keeps the transaction from writing to existing tables, because [`Catalog::awaits_repair`] held when it began.
@@ -480,7 +495,7 @@ impl TxnCatalog {
             if view.used.contains(&guard) && locks.holds(id, mode) {
                 return Ok(());
             }
-            if writes && view.used.range(Guard::of_writers(id)).next().is_none() {
+            if writes && !view.used.has_writer(id) {
                 view.first_written = Some(id);
             }
             view.may_restart || (is_starting && !view.has_effects)
@@ -491,7 +506,7 @@ impl TxnCatalog {
         let has_waited = !locks.try_share(needed.clone().map(|(id, _)| id))
             && Box::pin(locks.acquire(needed.collect(), txn.limits().lock_timeout)).await?;
         let latest =
-            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.cached() };
+            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.latest() };
         let latest = latest.filter(|latest| latest.number >= header.version);
         let is_outdated = latest.as_ref().is_some_and(|latest| {
             !guard.holds_in(&latest.snapshot) || (has_waited && has_changed(&descriptor, &latest.snapshot))
@@ -521,8 +536,11 @@ impl TxnCatalog {
     /// Adds a guard that is valid for as long as the transaction's catalog version, and at least up to `valid_until`.
     async fn add_guard(&self, guard: Guard, valid_until: Timestamp) -> Result<()> {
         let of_base = self.0.view.lock().base.as_ref().map(|base| base.valid_until).unwrap_or_default();
-        self.0.txn.renew_guard(self.owner_of_epochs(), guard.span(), valid_until.max(of_base)).await?;
-        self.0.view.lock().used.insert(guard);
+        let valid_until = valid_until.max(of_base);
+        self.0.txn.renew_guard(self.owner_of_epochs(), guard.span(), valid_until).await?;
+        let mut view = self.0.view.lock();
+        view.renewed_until = if view.used.all().is_empty() { valid_until } else { valid_until.min(view.renewed_until) };
+        view.used.insert(guard);
         Ok(())
     }
 
@@ -576,7 +594,7 @@ impl TxnCatalog {
             return Err(self.outdated(&descriptor));
         }
         // As in PostgreSQL, a transaction that locks its tables before it reads sees all that was written to them.
-        let has_read = keeps_snapshot || !view.lock().used.is_empty();
+        let has_read = keeps_snapshot || !view.lock().used.all().is_empty();
         // Any other still commits above the previous holder. Without a wait, that has committed in a window.
         let now = window::now(self.router())?;
         if self.is_read_committed() || !has_read {
@@ -625,7 +643,7 @@ impl TxnCatalog {
     /// Like [`Self::lock_changes`], with `timeout` in place of `lock_timeout`.
     pub async fn lock_changes_within(&self, timeout: Option<Duration>) -> Result<()> {
         let Shared { catalog, txn, locks, view, .. } = &*self.0;
-        let needed = view.lock().changes.as_mut().map(Changes::take_needed_locks).unwrap_or_default();
+        let needed = view.lock().changes.as_deref_mut().map(Changes::take_needed_locks).unwrap_or_default();
         if needed.is_empty() {
             return Ok(());
         }
@@ -682,7 +700,8 @@ impl TxnCatalog {
         let mut view = self.0.view.lock();
         view.has_effects = true;
         let View { base, changes, has_announced, .. } = &mut *view;
-        let changes = changes.get_or_insert_with(|| Changes::new(base.clone().expect("a statement has begun")));
+        let changes =
+            changes.get_or_insert_with(|| Box::new(Changes::new(base.clone().expect("a statement has begun"))));
         changes.ids.insert(id);
         changes.unlocked.insert(id);
         let is_defaults = |changes: &Changes| matches!(changes.snapshot.get(id), Some(Descriptor::Defaults(_)));
@@ -776,7 +795,7 @@ impl TxnCatalog {
     /// Returns each changed descriptor as it was before the transaction and as it is now.
     pub fn changes(&self) -> Vec<(Option<Descriptor>, Option<Descriptor>)> {
         let view = self.0.view.lock();
-        let Some(Changes { base, snapshot, ids, .. }) = &view.changes else { return Vec::new() };
+        let Some(Changes { base, snapshot, ids, .. }) = view.changes.as_deref() else { return Vec::new() };
         let pairs = ids.iter().map(|id| (base.snapshot.get(*id).cloned(), snapshot.get(*id).cloned()));
         pairs.filter(|(before, after)| before.is_some() || after.is_some()).collect()
     }
@@ -796,7 +815,7 @@ impl TxnCatalog {
     pub fn charge_changes(&self, budget: &MemoryBudget) -> Result<()> {
         self.0.temporary.iter().try_for_each(|temporary| temporary.charge(budget))?;
         let mut view = self.0.view.lock();
-        let Some(Changes { snapshot, uncharged, .. }) = &mut view.changes else { return Ok(()) };
+        let Some(Changes { snapshot, uncharged, .. }) = view.changes.as_deref_mut() else { return Ok(()) };
         for id in uncharged.iter() {
             snapshot.charge(*id, |descriptor| budget.reserve_bytes(descriptor.size_bytes()))?;
         }
@@ -809,7 +828,7 @@ impl TxnCatalog {
         const ENTRY_BYTES: usize = 48;
         let view = self.0.view.lock();
         let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + changes.scanned.len());
-        (view.used.len() + changed) * ENTRY_BYTES
+        (view.used.all().len() + changed) * ENTRY_BYTES
     }
 
     pub fn savepoint(&self) -> CatalogSavepoint {
@@ -823,15 +842,17 @@ impl TxnCatalog {
             staged,
             statistics: statistics.clone(),
             temporary,
-            roles: self.0.roles.savepoint(),
+            roles: self.0.roles.get().map(TxnRoles::savepoint).unwrap_or_default(),
         }
     }
 
     /// Undoes the changes since `savepoint`, and keeps the table locks. The KV transaction must have been rolled back
     /// to the same point, which under READ COMMITTED has removed the later guards.
     pub fn rollback_to(&self, savepoint: &CatalogSavepoint) {
-        self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_ref()));
-        self.0.roles.rollback_to(savepoint.roles);
+        self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_deref()));
+        if let Some(roles) = self.0.roles.get() {
+            roles.rollback_to(savepoint.roles);
+        }
         let mut view = self.0.view.lock();
         view.changes.clone_from(&savepoint.changes);
         view.staged.clone_from(&savepoint.staged);
@@ -851,80 +872,6 @@ impl TxnCatalog {
     /// Releases the table locks of `scope` after [`Self::rollback_to`], except those whose guards that has kept.
     pub async fn release_lock_scope(&self, scope: LockScope) {
         self.0.locks.release_scope(scope.0, !self.is_read_committed()).await;
-    }
-
-    /// Writes the changes, if any, commits the KV transaction, and releases the table locks. Fails with a retryable
-    /// error if the changes conflict with a concurrent schema change. Every transaction commits through this.
-    pub async fn commit(&self) -> Result<Timestamp> {
-        let result = self.write_and_commit().await;
-        self.0.roles.end_transaction(Some(&result));
-        result
-    }
-
-    async fn write_and_commit(&self) -> Result<Timestamp> {
-        self.renew_guards().await?;
-        let (used, newer_tables) = {
-            let view = self.0.view.lock();
-            (view.used.iter().any(|guard| guard.writes).then(|| view.used.clone()), view.newer_tables.clone())
-        };
-        if let Some(newer_tables) = newer_tables {
-            Box::pin(newer_tables.end_reads()).await?;
-        }
-        let changes = {
-            let view = self.0.view.lock();
-            assert!(view.staged.is_empty(), "a transaction commits without its staged rows");
-            view.changes.as_ref().map(|changes| Box::new(changes.with_loads(view.loads.clone())))
-        };
-        let mut state = None;
-        if let Some(changes) = changes {
-            Box::pin(self.set_purpose_of_changes()).await?;
-            state = Some(Box::pin(commit::write_changes(&self.0.catalog, &self.0.txn, &changes, &self.0.roles)).await?);
-        } else if let Some(user) = self.0.roles.author() {
-            Box::pin(self.set_purpose_of_changes()).await?;
-            Box::pin(commit::write_roles(&self.0.catalog, &self.0.txn, &self.0.roles, &user)).await?;
-        }
-        let (catalog, owner, locks) = (self.0.catalog.clone(), self.owner_of_epochs(), self.0.locks.conditions());
-        CatalogConditions { catalog, owner, used: used.unwrap_or_default(), locks }.add_to(&self.0.txn, state).await?;
-        let result = self.0.txn.commit().await;
-        self.0.locks.release_all();
-        if let Some(temporary) = &self.0.temporary {
-            match &result {
-                Ok(_) => temporary.end_transaction(true),
-                Err(error) if error.state == SqlState::STATEMENT_COMPLETION_UNKNOWN => temporary.note_unknown_outcome(),
-                Err(_) => {}
-            }
-        }
-        let at = result?;
-        let statistics = self.report_changes(at);
-        if !statistics.is_empty() {
-            Box::pin(self.publish_statistics(statistics)).await;
-        }
-        Ok(at)
-    }
-
-    /// Passes the changes that have committed at `at` on to the automatic `ANALYZE`, and returns the statistics that
-    /// the transaction has collected.
-    fn report_changes(&self, at: Timestamp) -> Statistics {
-        let (counts, mut view) = (self.0.catalog.statistics().changed_rows(), self.0.view.lock());
-        view.changed_rows.retain(|(table, rows)| *rows > 0 && !table.is_temporary());
-        counts.add(&view.changed_rows, at);
-        if let Some(Changes { snapshot, ids, .. }) = &view.changes {
-            ids.iter().filter(|id| snapshot.table(**id).is_some()).for_each(|id| counts.request_check(*id));
-        }
-        std::mem::take(&mut view.statistics)
-    }
-
-    /// Stores the statistics of a transaction that has committed, which can therefore no longer fail.
-    async fn publish_statistics(&self, statistics: Statistics) {
-        let node = self.0.catalog.statistics();
-        for table in statistics.tables() {
-            let Some(new) = statistics.get(table) else { continue };
-            let deadline = self.router().clock().mono() + PUBLISH_TIMEOUT;
-            if let Err(error) = node.publish(self.router(), table, new, None, deadline).await {
-                tracing::info!(table = table.0, %error, "cannot store the statistics that a transaction has collected");
-                return;
-            }
-        }
     }
 
     /// Counts rows of `table` that the transaction has inserted, updated or deleted. A rollback to a savepoint does not
@@ -958,14 +905,6 @@ impl TxnCatalog {
     /// Adds the statistics of [`Self::set_statistics`] to those of the node.
     pub fn add_own_statistics(&self, statistics: &mut Statistics) {
         statistics.extend(&self.0.view.lock().statistics);
-    }
-
-    /// Rolls back the KV transaction, and releases the table locks.
-    pub async fn rollback(&self) {
-        self.0.roles.end_transaction(None);
-        self.0.txn.rollback().await;
-        self.0.locks.release_all();
-        self.0.temporary.iter().for_each(|temporary| temporary.end_transaction(false));
     }
 }
 
