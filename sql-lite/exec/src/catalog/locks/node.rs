@@ -2,9 +2,13 @@
 //!
 //! The task runs while a transaction of the node has locks, and then until the end of the window that it has joined. It
 //! looks for a new window several times within the lead time, so it has joined before any request can be stored.
+//!
+//! While the task is running and has found no window, a transaction takes shared locks without [`Registry`]'s mutex. It
+//! lists itself, locks its own state, and only then checks [`NodeLocks::is_quiet`]. The task clears that flag before it
+//! reads the requests or the list, so it either finds the new locks, or the transaction consults the registry.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -29,11 +33,17 @@ const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of one user's locks that a poll transfers, so that other users need not wait for all of them.
 const TRANSFERS_PER_USER_MAX: usize = 64;
+/// The number of parts of the list of transactions, each with its own mutex.
+const SHARDS: usize = 32;
 
 /// The table locks of a node's transactions.
 #[derive(Default)]
 pub(in crate::catalog) struct NodeLocks {
     pub(super) registry: Mutex<Registry>,
+    /// The transactions that have locks in memory, by their numbers.
+    txns: [Shard; SHARDS],
+    next_number: AtomicUsize,
+    is_quiet: AtomicBool,
     pub(super) request_ids: Mutex<RequestIds>,
     /// Held while the requests are read, so that an older result never replaces a newer one.
     polling: AsyncMutex<()>,
@@ -45,7 +55,34 @@ pub(in crate::catalog) struct NodeLocks {
     is_due: AtomicBool,
 }
 
+/// Aligned so that two shards share no cache line.
+#[derive(Default)]
+#[repr(align(64))]
+struct Shard(Mutex<BTreeMap<usize, Weak<Locks>>>);
+
 impl NodeLocks {
+    /// Lists a transaction, and returns the number with which to remove it.
+    pub(super) fn insert(&self, txn: Weak<Locks>) -> usize {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        self.txns[number % SHARDS].0.lock().insert(number, txn);
+        number
+    }
+
+    pub(super) fn remove(&self, number: usize) {
+        self.txns[number % SHARDS].0.lock().remove(&number);
+    }
+
+    /// Returns the listed transactions, beginning with the oldest.
+    fn transactions(&self) -> Vec<Weak<Locks>> {
+        let all: BTreeMap<_, _> = self.txns.iter().flat_map(|shard| shard.0.lock().clone()).collect();
+        all.into_values().collect()
+    }
+
+    /// Returns whether the task is between two polls, and the node knows of no window.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.is_quiet.load(Ordering::SeqCst)
+    }
+
     /// Starts the next poll at once, so that a request or an acknowledgement does not wait for [`POLL_INTERVAL`].
     pub(super) fn poll_now(&self) {
         self.is_due.store(true, Ordering::SeqCst);
@@ -60,11 +97,9 @@ impl NodeLocks {
     }
 }
 
-/// The transactions that have locks in memory, and the requests that they must respect.
+/// The requests that the transactions with locks in memory must respect.
 #[derive(Default)]
 pub(super) struct Registry {
-    txns: BTreeMap<u64, Weak<Locks>>,
-    last_number: u64,
     is_polled: bool,
     /// `None` unless a window is open or announced.
     joined: Option<Joined>,
@@ -84,18 +119,11 @@ struct Joined {
 }
 
 impl Registry {
-    /// Adds a transaction, and returns the number with which to remove it.
-    pub(super) fn insert(&mut self, txn: Weak<Locks>, catalog: &Catalog) -> u64 {
+    /// Starts the task unless it is running. The caller has listed its transaction.
+    pub(super) fn keep_polling(&mut self, catalog: &Catalog) {
         if !std::mem::replace(&mut self.is_polled, true) {
             catalog.router().tasks().spawn_detached(Box::pin(poll_while_needed(catalog.clone())));
         }
-        self.last_number += 1;
-        self.txns.insert(self.last_number, txn);
-        self.last_number
-    }
-
-    pub(super) fn remove(&mut self, number: u64) {
-        self.txns.remove(&number);
     }
 
     /// If a shared lock may be kept in memory, returns the timestamp up to which it cannot be revoked. `quiet_until` is
@@ -133,6 +161,7 @@ async fn poll_while_needed(catalog: Catalog) {
     let (node, clock) = (catalog.locks(), catalog.router().clock());
     let (mut has_more, mut wake_up) = (false, node.next_wake_up());
     loop {
+        let next_number = node.next_number.load(Ordering::Relaxed);
         if !has_more && !node.is_due.load(Ordering::SeqCst) {
             let _ = catalog.router().before(clock.mono() + POLL_INTERVAL, &mut wake_up).await;
         }
@@ -140,7 +169,11 @@ async fn poll_while_needed(catalog: Catalog) {
         node.is_due.store(false, Ordering::SeqCst);
         {
             let mut registry = node.registry.lock();
-            if registry.txns.is_empty() && registry.joined.is_none() {
+            node.is_quiet.store(false, Ordering::SeqCst);
+            // Short transactions keep the task running too, although none may be open at this moment.
+            let is_unused = next_number == node.next_number.load(Ordering::Relaxed)
+                && node.txns.iter().all(|shard| shard.0.lock().is_empty());
+            if is_unused && registry.joined.is_none() {
                 registry.is_polled = false;
                 return;
             }
@@ -158,8 +191,9 @@ async fn poll(catalog: &Catalog, deadline: Duration) -> Result<bool> {
     let requests = read_requests(catalog, deadline).await?;
     let (window, newest, acknowledged, requested, txns) = {
         let registry = node.registry.lock();
+        node.is_quiet.store(registry.joined.is_none() && catalog.quiet_until().is_some(), Ordering::SeqCst);
         let (Some(joined), Some(requested)) = (&registry.joined, registry.requested()) else { return Ok(false) };
-        let txns: Vec<_> = if requested.is_empty() { Vec::new() } else { registry.txns.values().cloned().collect() };
+        let txns: Vec<_> = if requested.is_empty() { Vec::new() } else { node.transactions() };
         (joined.window, joined.newest, joined.acknowledged.clone(), requested, txns)
     };
     drop(polling);
@@ -217,6 +251,7 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
         if registry.joined.as_ref().map(|joined| joined.window) != window {
             let new = |window| Joined { window, requested: None, newest: Timestamp::ZERO, acknowledged: None };
             registry.joined = window.map(new);
+            catalog.locks().is_quiet.store(false, Ordering::SeqCst);
         }
         if window.is_none() {
             registry.known_until = valid_until;
