@@ -200,6 +200,7 @@ pub fn bind_with_lists(
         vars: binder.vars.into_vars(),
         accesses: binder.relations.into_accesses(&binder.scope),
         writes: binder.writes,
+        uses: Default::default(),
         memory: binder.limits.into_memory(),
     })
 }

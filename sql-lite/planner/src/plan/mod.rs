@@ -10,6 +10,7 @@
 //! The binder's plan can be executed as it is. The optimizer only makes it faster, so the two can be compared in tests.
 
 mod branches;
+mod derived;
 mod display;
 mod domain;
 mod eval;
@@ -31,6 +32,7 @@ use flotilla_sql_types::schema::{DomainUse, Oid, Privilege};
 use flotilla_sql_types::value::Type;
 
 pub(crate) use self::branches::INDEXED_BRANCHES_MIN;
+use self::derived::{Derived, Uses};
 pub use self::display::*;
 pub(crate) use self::domain::BoundDomain;
 pub use self::eval::*;
@@ -62,6 +64,7 @@ pub struct Statement {
     /// Whether the plan modifies or locks rows, possibly in a CTE.
     pub writes: bool,
     pub memory: Reservation,
+    pub(crate) uses: Derived<Uses>,
 }
 
 impl Statement {

@@ -3,10 +3,11 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use flotilla_sql_types::codec::ScanDecoder;
 use flotilla_sql_types::schema::{Index, Oid, Table};
 use flotilla_types::{Isolation, Strength, Wait};
 
-use super::{Call, Expr, Modify, ValueRows, Var};
+use super::{Call, Derived, Expr, Modify, ValueRows, Var};
 
 /// A tree that yields rows. Unless stated otherwise, a node yields the variables of its input and keeps its order.
 #[derive(Debug, Clone, PartialEq)]
@@ -205,6 +206,8 @@ pub struct Scan {
     /// rows that the statement does not return, for which READ COMMITTED must not wait.
     pub early_lock: Option<Strength>,
     pub wait: Wait,
+    /// The decoders for the primary index, and for the scanned index if that is another.
+    pub(crate) decoders: [Derived<Arc<ScanDecoder>>; 2],
 }
 
 impl Scan {
@@ -223,6 +226,7 @@ impl Scan {
             lock: None,
             early_lock: None,
             wait: Wait::Block,
+            decoders: Default::default(),
         }
     }
 
@@ -254,7 +258,7 @@ impl Scan {
     /// Returns whether the index has all columns that the scan reads.
     pub fn is_covering(&self) -> bool {
         let (table, index) = (&self.table, &self.table.indexes[self.index]);
-        self.columns.iter().all(|(position, _)| table.covers(index, table.columns[*position].id))
+        self.index == 0 || self.columns.iter().all(|(position, _)| table.covers(index, table.columns[*position].id))
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
+use flotilla_sql_types::codec::ScanDecoder;
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::{FormatContext, Type, is_stable_cast};
 
@@ -226,6 +227,7 @@ impl<'a> Node<'a> {
     pub(crate) fn size_bytes(self) -> usize {
         let bytes = |node: Self| match node {
             Self::Expr(Expr { kind: ExprKind::Constant(value), .. }) => node.own_bytes() + value.size_bytes(),
+            Self::Plan(Plan::Scan(scan)) => node.own_bytes() + ScanDecoder::estimated_bytes(scan.columns.len()),
             _ => node.own_bytes(),
         };
         self.descendants().map(bytes).sum()
@@ -372,7 +374,11 @@ impl Plan {
             Self::Join(join) if join.kind == JoinKind::Anti => join.left.append_output_vars(vars),
             Self::Aggregate { group_by: kept, .. } | Self::Gather { columns: kept, .. } => vars.extend_from_slice(kept),
             Self::SetOperation { .. } | Self::Recursive(_) => {}
-            Self::With { input, .. } => input.append_output_vars(vars),
+            Self::With { input, .. }
+            | Self::Filter { input, .. }
+            | Self::Compute { input, .. }
+            | Self::Sort { input, .. }
+            | Self::Lock { input, .. } => input.append_output_vars(vars),
             _ => self.inputs().into_iter().for_each(|input| input.append_output_vars(vars)),
         }
         vars.extend(self.produced_vars());

@@ -24,8 +24,9 @@ pub use self::key::check_key_type;
 pub use self::region::{MOVE_MARKERS, after_region, in_region, region_of, region_span, span_in_region, without_region};
 pub use self::row::data_span;
 pub use self::row::{
-    FieldReader, IndexCodec, KEY_BYTES_MAX, RowDecoder, STORED_ROW_BYTES_MAX, Uncharged, ValueBudget, check_entry_size,
-    check_size, display_key, existence, last_column_id, relation_of, relation_span, storage_of, storage_span,
+    FieldReader, IndexCodec, KEY_BYTES_MAX, RowDecoder, STORED_ROW_BYTES_MAX, ScanDecoder, Uncharged, ValueBudget,
+    check_entry_size, check_size, display_key, existence, last_column_id, relation_of, relation_span, storage_of,
+    storage_span,
 };
 pub use self::sort_key::write_sort_key;
 use crate::error::{SqlError, error};

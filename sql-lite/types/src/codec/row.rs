@@ -311,6 +311,13 @@ impl<'a> IndexCodec<'a> {
         Ok(RowDecoder { prefix, region, own_keys, keys, fields })
     }
 
+    /// Like [`Self::decoder`], with the projection for the reads.
+    pub fn scan_decoder(&self, positions: &[usize], budget: &dyn ValueBudget) -> Result<ScanDecoder> {
+        let rows = self.decoder(positions, budget)?;
+        let projection = (positions.len() < self.table.columns.len()).then(|| rows.projection()).transpose()?;
+        Ok(ScanDecoder { rows, projection })
+    }
+
     /// Returns whether `column` is stored in a field that can take many times its size once it is decoded.
     pub fn may_expand(&self, column: &Column) -> bool {
         (column.ty.is_array || column.ty.base == BaseType::Jsonb) && self.key_slot(column).is_none()
@@ -399,6 +406,20 @@ pub struct RowDecoder {
     keys: Vec<(Order, Outputs)>,
     /// In ascending order of id.
     fields: Vec<FieldDecoder>,
+}
+
+/// What a scan needs to read chosen columns from one index.
+pub struct ScanDecoder {
+    pub rows: RowDecoder,
+    /// `None` if the scan uses the whole row, which may then be written back.
+    pub projection: Option<Projection>,
+}
+
+impl ScanDecoder {
+    /// Estimates the memory of a decoder for this number of columns without their missing values, in bytes.
+    pub const fn estimated_bytes(columns: usize) -> usize {
+        size_of::<Self>() + KEY_CAPACITY + columns * size_of::<FieldDecoder>()
+    }
 }
 
 struct FieldDecoder {

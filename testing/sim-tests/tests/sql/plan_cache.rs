@@ -232,3 +232,20 @@ fn a_statement_gets_another_plan_only_for_values_that_change_its_estimates() {
         }
     });
 }
+
+#[test]
+fn the_decoders_of_a_shared_plan_follow_its_indexes_and_missing_values() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let sessions = [sql.connect_read_committed(1), sql.connect_read_committed(1)];
+        sql.run(&sessions[0], "CREATE TABLE t (k int PRIMARY KEY, u int UNIQUE, v text); INSERT INTO t VALUES (1, 2)");
+        for missing in ["a".to_owned(), "b".repeat(5000), "c".to_owned()] {
+            sql.run(&sessions[0], &format!("ALTER TABLE t DROP v, ADD v text DEFAULT '{missing}'"));
+            for session in &sessions {
+                assert_eq!(sql.run(session, "SELECT v FROM t WHERE k = 1"), [missing.as_str()]);
+                // The scan decodes the secondary index, and the lock decodes the primary one.
+                assert_eq!(sql.run(session, "SELECT k, u FROM t WHERE u = 2 FOR UPDATE SKIP LOCKED"), ["1 2"]);
+            }
+        }
+    });
+}

@@ -8,12 +8,13 @@
 //!   `SKIP LOCKED`, so those rows are compared here.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_sql_functions::context::{Environment, Reservation};
 use flotilla_sql_planner::optimize::is_safe;
 use flotilla_sql_planner::plan::{KeyRange, LockTarget, Node, Plan, Scan};
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, in_region};
+use flotilla_sql_types::codec::{IndexCodec, ScanDecoder, in_region};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::value::Datum;
 use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
@@ -22,7 +23,6 @@ use smallvec::SmallVec;
 
 use super::recheck::Recheck;
 use super::rows::Spool;
-use super::scan::decoder_of;
 use super::{BATCH_BYTES, BATCH_ROWS, Demand, Operator, Runtime};
 use crate::exec::moves::Moves;
 use crate::exec::output::Mode;
@@ -61,8 +61,8 @@ struct Target<'p> {
     lock: &'p LockTarget,
     scan: &'p Scan,
     /// Decodes the columns of `scan` from the primary index.
-    decoder: RowDecoder,
-    _memory: Reservation,
+    decoder: Arc<ScanDecoder>,
+    _memory: Option<Reservation>,
     /// The statement's transaction, in which a locking read depends only on those columns.
     txn: Transaction,
     /// The keys of the newer versions that have been yielded, each alone and followed by the key that has led to it.
@@ -182,8 +182,9 @@ impl<'p> Target<'p> {
             _ => None,
         });
         let scan = scan.ok_or_else(|| SqlError::internal("a locked table has no scan"))?;
-        let (decoder, projection, _memory) = decoder_of(scan, 0, runtime)?;
-        Ok(Self { lock, scan, decoder, _memory, txn: runtime.context.txn().projected(projection), yielded: None })
+        let (decoder, _memory) = scan.decoder(0, runtime.memory())?;
+        let txn = runtime.context.txn().projected(decoder.projection.clone());
+        Ok(Self { lock, scan, decoder, _memory, txn, yielded: None })
     }
 
     /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
@@ -221,7 +222,7 @@ impl<'p> Target<'p> {
     /// Writes `row` to the slots. Returns whether that has changed any.
     fn load(&self, row: &Row, runtime: &mut Runtime<'p>) -> Result<bool> {
         let (mut is_changed, mut charged) = (false, Ok(()));
-        self.decoder.decode(&row.key, &row.value, runtime.memory(), |column, value| {
+        self.decoder.rows.decode(&row.key, &row.value, runtime.memory(), |column, value| {
             let var = self.scan.columns[column].1;
             is_changed |= !runtime.get(var).is_identical(&value);
             if charged.is_ok() {

@@ -17,7 +17,6 @@ mod encoder;
 mod expand;
 mod gather;
 mod join;
-mod liveness;
 mod lock;
 mod modify;
 mod reader;

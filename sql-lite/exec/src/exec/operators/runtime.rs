@@ -16,7 +16,6 @@ use futures::future::BoxFuture;
 
 use super::cte::{self, Ctes};
 use super::delivery::Delivery;
-use super::liveness::Liveness;
 use super::rows::Rows;
 use super::scan::Remaining;
 use super::subquery::{self, Subqueries};
@@ -43,7 +42,7 @@ pub(in crate::exec) struct Runtime<'p> {
     /// Set if there are at least [`CHARGED_SLOTS_MIN`] slots.
     slot_memory: Option<Box<SlotMemory>>,
     in_lists: InLists,
-    liveness: Liveness<'p>,
+    statement: &'p Statement,
     pub(super) subqueries: Subqueries<'p>,
     pub(super) ctes: Ctes<'p>,
     /// The virtual tables without keys that have been computed.
@@ -133,7 +132,7 @@ impl<'p> Runtime<'p> {
                 Box::new(SlotMemory { sizes: vec![0; statement.vars.count()], memory: context.memory.reserve() })
             }),
             in_lists: InLists::default(),
-            liveness: Liveness::new(statement),
+            statement,
             subqueries: Subqueries::default(),
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
@@ -200,7 +199,7 @@ impl<'p> Runtime<'p> {
 
     /// Returns whether something outside `plan` may read `var`.
     pub(super) fn is_live(&self, var: Var, plan: &Plan) -> bool {
-        self.liveness.is_live(var, plan)
+        self.statement.is_live(var, plan)
     }
 
     /// Removes what has been preloaded for `scan`.

@@ -20,7 +20,7 @@ use flotilla_types::ScanOutput;
 pub use self::program::ProgramHeader;
 pub use self::worker::run_program;
 use super::reader::{Source, SpanReader};
-use super::scan::{Remaining, decoder_of, start_spans};
+use super::scan::{Remaining, start_spans};
 use super::spans::span_bytes;
 use super::{Demand, Node, Operator, Runtime};
 use crate::transaction::Transaction;
@@ -98,7 +98,8 @@ impl<'p> Gather<'p> {
             self.state = State::Local;
             return self.continue_locally(runtime);
         };
-        let (_, projection, mut memory) = decoder_of(scan, scan.index, runtime)?;
+        let (decoder, memory) = scan.decoder(scan.index, runtime.memory())?;
+        let mut memory = memory.unwrap_or_else(|| runtime.memory().reserve());
         let spans = start_spans(scan_node, scan, runtime).await?;
         if scan.is_merged() {
             let remaining = Remaining { spans: spans.into(), program: Some(program), ..Remaining::default() };
@@ -112,7 +113,7 @@ impl<'p> Gather<'p> {
             reader.divide(scan, runtime);
         }
         // The transaction depends on all columns that the program reads, although it receives none of them.
-        let txn = runtime.context.txn().projected(projection);
+        let txn = runtime.context.txn().projected(decoder.projection.clone());
         self.state = State::Remote(Box::new(Remote {
             reader,
             txn,

@@ -13,12 +13,12 @@
 mod merge;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_kv::Projection;
-use flotilla_sql_functions::context::{LARGE_BYTES, Reservation};
+use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_planner::plan::{Plan, Scan};
-use flotilla_sql_types::codec::{IndexCodec, RowDecoder, existence, region_of};
+use flotilla_sql_types::codec::{IndexCodec, ScanDecoder, existence, region_of};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_types::{Key, KeySpan, PackedRows, Row, ScanOutput, Wait};
 
@@ -45,23 +45,6 @@ pub(super) fn entry_bytes((key, value): &Entry) -> usize {
 fn values_of(rows: Vec<Option<Row>>, runtime: &Runtime<'_>) -> Vec<Option<Bytes>> {
     rows.iter().flatten().for_each(|row| runtime.memory().allow_for_row(row.value.len()));
     rows.into_iter().map(|row| row.map(|row| row.value)).collect()
-}
-
-/// Returns the decoder for the columns of `scan` in the index at position `index`, the projection of its reads, and
-/// their memory. The projection is `None` if the scan uses the whole row, which may then be written back.
-pub(super) fn decoder_of(
-    scan: &Scan,
-    index: usize,
-    runtime: &Runtime<'_>,
-) -> Result<(RowDecoder, Option<Projection>, Reservation)> {
-    let table = &*scan.table;
-    let positions: Vec<usize> = scan.columns.iter().map(|(position, _)| *position).collect();
-    // Both have a copy of each missing value. The decoder charges the large ones itself.
-    let missing = positions.iter().filter_map(|position| table.columns[*position].missing_value.as_ref());
-    let memory = runtime.memory().reserve_bytes(missing.map(|text| text.len() + text.len().min(LARGE_BYTES)).sum())?;
-    let decoder = IndexCodec::new(table, &table.indexes[index]).decoder(&positions, runtime.memory())?;
-    let projection = (positions.len() < table.columns.len()).then(|| decoder.projection()).transpose()?;
-    Ok((decoder, projection, memory))
 }
 
 /// Evaluates the ranges of the scan node `plan` on the current slots, and records them for `EXPLAIN ANALYZE`.
@@ -104,9 +87,8 @@ pub(super) struct IndexScan<'p> {
     plan: &'p Plan,
     scan: &'p Scan,
     is_covering: bool,
-    decoder: RowDecoder,
-    projection: Option<Projection>,
-    _decoder_memory: Reservation,
+    decoder: Arc<ScanDecoder>,
+    _decoder_memory: Option<Reservation>,
     demand: Demand,
     /// Whether the ranges have been evaluated.
     has_started: bool,
@@ -132,14 +114,12 @@ pub(super) struct IndexScan<'p> {
 impl<'p> IndexScan<'p> {
     pub(super) fn new(plan: &'p Plan, scan: &'p Scan, runtime: &Runtime<'p>) -> Result<Self> {
         let is_covering = scan.is_covering();
-        let (decoder, projection, _decoder_memory) =
-            decoder_of(scan, if is_covering { scan.index } else { 0 }, runtime)?;
+        let (decoder, _decoder_memory) = scan.decoder(if is_covering { scan.index } else { 0 }, runtime.memory())?;
         Ok(Self {
             plan,
             scan,
             is_covering,
             decoder,
-            projection,
             _decoder_memory,
             demand: Demand::All,
             has_started: false,
@@ -168,7 +148,11 @@ impl<'p> IndexScan<'p> {
 
     /// Returns the handle with which to read the scanned index.
     pub(super) fn index_txn(&self, runtime: &Runtime<'p>) -> Transaction {
-        runtime.context.txn().projected(if self.is_covering { self.projection.clone() } else { Some(existence()) })
+        runtime.context.txn().projected(if self.is_covering {
+            self.decoder.projection.clone()
+        } else {
+            Some(existence())
+        })
     }
 
     /// Makes an opened scan yield `remaining`, instead of evaluating its ranges. The caller accounts for its memory.
@@ -300,7 +284,7 @@ impl<'p> IndexScan<'p> {
 
     /// Reads the rows of the first of some primary keys, like [`Self::get`]. Only `SKIP LOCKED` may miss a row.
     pub(super) async fn fetch(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Bytes>>> {
-        let txn = runtime.context.txn().projected(self.projection.clone());
+        let txn = runtime.context.txn().projected(self.decoder.projection.clone());
         let values = self.read_keys(&txn, keys, runtime).await?;
         if self.scan.wait != Wait::Skip && values.contains(&None) {
             let index = &self.scan.table.indexes[self.scan.index];
@@ -509,9 +493,9 @@ impl<'p> Operator<'p> for IndexScan<'p> {
     #[inline]
     fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
         if let Some((key, value)) = self.chunk.0.next_row(&mut self.chunk.1) {
-            runtime.decode(&self.decoder, &self.scan.columns, key, value)?;
+            runtime.decode(&self.decoder.rows, &self.scan.columns, key, value)?;
         } else if let Some((key, value)) = self.remaining.entries.pop_front() {
-            runtime.decode(&self.decoder, &self.scan.columns, key.as_bytes(), &value)?;
+            runtime.decode(&self.decoder.rows, &self.scan.columns, key.as_bytes(), &value)?;
         } else if self.has_unread() {
             return Ok(None);
         } else {
