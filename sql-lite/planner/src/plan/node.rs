@@ -285,7 +285,7 @@ impl KeyRange {
         index.unique && self.prefix.len() == index.keys.len() && !self.prefix.contains(&KeyValues::Null)
     }
 
-    pub(crate) const fn has_bounds(&self) -> bool {
+    pub const fn has_bounds(&self) -> bool {
         !matches!((&self.lower, &self.upper), (Bound::Unbounded, Bound::Unbounded))
     }
 

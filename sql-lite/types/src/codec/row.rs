@@ -168,6 +168,17 @@ impl<'a> IndexCodec<'a> {
         self.is_unique(values).then(|| self.key_prefix(values).map(Key::new)).transpose()
     }
 
+    /// Returns the span of [`Self::unique_key`]. Its bounds share one buffer.
+    pub fn unique_span(&self, values: &[Datum]) -> Result<Option<KeySpan>> {
+        if !self.is_unique(values) {
+            return Ok(None);
+        }
+        let mut bytes = self.key_prefix(values)?;
+        bytes.push(0);
+        let end = Bytes::from(bytes);
+        Ok(Some(KeySpan { start: Key::new(end.slice(..end.len() - 1)), end: Key::new(end) }))
+    }
+
     /// Returns the region of the entries whose first key columns equal `prefix`, if those include the region column.
     pub fn region_in<'v>(&self, prefix: &'v [Datum]) -> Option<&'v str> {
         let value = prefix.get(self.table.homing.as_ref()?.key_position(self.index)?)?;
@@ -188,22 +199,23 @@ impl<'a> IndexCodec<'a> {
         let column =
             self.index.keys.get(prefix.len()).ok_or_else(|| SqlError::internal("a bound has no key column"))?;
         let order = Order::of(column);
-        let entries_with = |value: &Datum| {
-            let mut bytes = bytes.clone();
-            key::encode_truncated(value, order, SEARCH_KEY_BYTES, &mut bytes).map(|()| prefix_span(bytes))
+        let first_with = |value: &Datum| {
+            let mut key = Vec::with_capacity(bytes.len() + KEY_CAPACITY);
+            key.extend_from_slice(&bytes);
+            key::encode_truncated(value, order, SEARCH_KEY_BYTES, &mut key).map(|()| Key::new(key))
         };
         let (first, last) = if order.descending { (upper, lower) } else { (lower, upper) };
         let start = match first {
-            Bound::Included(value) => entries_with(value)?.start,
-            Bound::Excluded(value) => entries_with(value)?.end,
-            Bound::Unbounded if order.nulls_first => entries_with(&Datum::Null)?.end,
+            Bound::Included(value) => first_with(value)?,
+            Bound::Excluded(value) => first_with(value)?.prefix_end(),
+            Bound::Unbounded if order.nulls_first => first_with(&Datum::Null)?.prefix_end(),
             Bound::Unbounded => Key::new(bytes.clone()),
         };
         let end = match last {
-            Bound::Included(value) => entries_with(value)?.end,
-            Bound::Excluded(value) => entries_with(value)?.start,
+            Bound::Included(value) => first_with(value)?.prefix_end(),
+            Bound::Excluded(value) => first_with(value)?,
             Bound::Unbounded if order.nulls_first => prefix_span(bytes).end,
-            Bound::Unbounded => entries_with(&Datum::Null)?.start,
+            Bound::Unbounded => first_with(&Datum::Null)?,
         };
         Ok((start < end).then_some(KeySpan { start, end }))
     }

@@ -149,6 +149,10 @@ impl<'p> Node<'p> {
             }
             Plan::Filter { input, predicate } => {
                 let is_implied = matches!(&**input, Plan::Scan(scan) if scan.implies(predicate));
+                // Only `EXPLAIN ANALYZE` needs an operator that passes all rows on.
+                if is_implied && runtime.profile.is_none() {
+                    return node(input);
+                }
                 Box::new(simple::Filter::new(node(input)?, (!is_implied).then_some(predicate)))
             }
             Plan::Compute { input, exprs } => Box::new(simple::Compute::new(node(input)?, exprs)),

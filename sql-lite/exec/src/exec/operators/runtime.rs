@@ -411,7 +411,14 @@ impl<'p> Runtime<'p> {
     /// Records a request for a row of `plan`. `start` is the result of `start_timer` before it.
     #[inline]
     pub(super) fn record_call(&mut self, plan: &Plan, start: Option<CallStart>, has_row: bool) {
-        let Some((start, end)) = start.and_then(|start| Some((start, self.start_timer()?))) else { return };
+        if let Some(start) = start {
+            self.record_timed_call(plan, start, has_row);
+        }
+    }
+
+    #[cold]
+    fn record_timed_call(&mut self, plan: &Plan, start: CallStart, has_row: bool) {
+        let Some(end) = self.start_timer() else { return };
         let time = end.time.saturating_sub(start.time);
         let spilled_bytes = end.unattributed_bytes.saturating_sub(start.unattributed_bytes);
         if let Some(profile) = &mut self.profile {
@@ -429,7 +436,7 @@ impl<'p> Runtime<'p> {
         &mut self,
         plan: &Plan,
         table: &Table,
-        request: BoxFuture<'_, Result<T>>,
+        request: impl Future<Output = Result<T>> + Unpin,
     ) -> Result<T> {
         let txn = self.context.txn();
         let before = self.profile.as_ref().map(|_| (txn.round_trips(), txn.traffic()));

@@ -56,6 +56,10 @@ impl<'p> Operator<'p> for Values<'p> {
         }
         Ok(true)
     }
+
+    fn try_next(&mut self, _: &mut Runtime<'p>) -> Result<Option<bool>> {
+        Ok((self.position == self.rows.len()).then_some(false))
+    }
 }
 
 /// Passes its input through. A barrier restricts only the optimizer.
@@ -381,7 +385,9 @@ impl<'p> Operator<'p> for Limit<'p> {
     }
 
     fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
-        let Some(remaining @ 2..) = self.remaining else { return Ok(None) };
+        let Some(remaining @ 2..) = self.remaining else {
+            return Ok((self.remaining == Some(0) && self.last.is_none()).then_some(false));
+        };
         let has_row = self.input.try_next(runtime)?;
         self.remaining = Some(remaining - usize::from(has_row.is_some()));
         Ok(has_row)

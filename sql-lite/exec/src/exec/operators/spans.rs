@@ -9,6 +9,7 @@ use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::Datum;
 use flotilla_types::KeySpan;
 use futures::future::BoxFuture;
+use smallvec::SmallVec;
 
 use super::Runtime;
 use crate::exec::regions::regions;
@@ -32,14 +33,19 @@ pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Ru
     let mut memory = runtime.memory().reserve();
     let mut spans = Vec::new();
     for range in &scan.ranges {
-        let Some(values) = RangeValues::evaluate(range, runtime).await? else { continue };
+        let mut values = RangeValues::new();
+        if !values.evaluate(range, runtime).await? {
+            continue;
+        }
         for number in 0..values.combinations {
             if let Some(span) = values.span(number, &codec)? {
                 // A single span is too small to matter, and is the common case.
                 memory.grow(if spans.is_empty() { 0 } else { span_bytes(&span) })?;
                 spans.push(span);
             }
-            runtime.tick().await;
+            if !runtime.try_tick() {
+                runtime.tick().await;
+            }
         }
     }
     merge(&mut spans);
@@ -142,46 +148,61 @@ pub(super) fn span_bytes(span: &KeySpan) -> usize {
 
 /// A [`KeyRange`] whose expressions have been evaluated.
 struct RangeValues {
-    /// The alternatives for each of the first keys.
-    prefix: Vec<Vec<Datum>>,
-    /// The size of the cross product of `prefix`.
+    /// The values of the first keys in the current combination.
+    prefix: SmallVec<[Datum; 3]>,
+    /// The positions in `prefix` of the keys that have a list of alternatives, each with that list.
+    lists: Vec<(usize, Vec<Datum>)>,
+    /// The size of the cross product of `lists`.
     combinations: usize,
     lower: Bound<Datum>,
     upper: Bound<Datum>,
 }
 
 impl RangeValues {
-    /// Returns `None` if no key can be in the range.
-    async fn evaluate<'p>(range: &'p KeyRange, runtime: &mut Runtime<'p>) -> Result<Option<Self>> {
-        let mut result = Self { prefix: Vec::new(), combinations: 1, lower: Bound::Unbounded, upper: Bound::Unbounded };
+    fn new() -> Self {
+        let (lower, upper) = (Bound::Unbounded, Bound::Unbounded);
+        Self { prefix: SmallVec::new(), lists: Vec::new(), combinations: 1, lower, upper }
+    }
+
+    /// Fills in the values of `range`. Returns false if no key can be in it.
+    async fn evaluate<'p>(&mut self, range: &'p KeyRange, runtime: &mut Runtime<'p>) -> Result<bool> {
         for key in &range.prefix {
+            if let KeyValues::Equal(expr) = key {
+                match runtime.eval(expr).await? {
+                    Datum::Null => return Ok(false),
+                    value => self.prefix.push(value),
+                }
+                continue;
+            }
             let values = alternatives(key, runtime).await?;
             if values.is_empty() {
-                return Ok(None);
+                return Ok(false);
             }
-            let combinations = result.combinations.saturating_mul(values.len());
-            if combinations > COMBINATIONS_MAX.max(values.len()).max(result.combinations) {
-                return Ok(Some(result));
+            let combinations = self.combinations.saturating_mul(values.len());
+            if combinations > COMBINATIONS_MAX.max(values.len()).max(self.combinations) {
+                return Ok(true);
             }
-            result.combinations = combinations;
-            result.prefix.push(values);
+            self.combinations = combinations;
+            self.lists.push((self.prefix.len(), values));
+            self.prefix.push(Datum::Null);
         }
-        result.lower = bound(&range.lower, runtime).await?;
-        result.upper = bound(&range.upper, runtime).await?;
+        if range.has_bounds() {
+            self.lower = bound(&range.lower, runtime).await?;
+            self.upper = bound(&range.upper, runtime).await?;
+        }
         let is_null = |bound: &_| matches!(bound, Bound::Included(Datum::Null) | Bound::Excluded(Datum::Null));
-        Ok(Some(result).filter(|result| !is_null(&result.lower) && !is_null(&result.upper)))
+        Ok(!is_null(&self.lower) && !is_null(&self.upper))
     }
 
     /// Returns the span for one element of the cross product.
-    fn span(&self, mut number: usize, codec: &IndexCodec<'_>) -> Result<Option<KeySpan>> {
-        let mut prefix = Vec::with_capacity(self.prefix.len());
-        for values in &self.prefix {
-            prefix.push(values[number % values.len()].clone());
+    fn span(&mut self, mut number: usize, codec: &IndexCodec<'_>) -> Result<Option<KeySpan>> {
+        for (position, values) in &self.lists {
+            self.prefix[*position] = values[number % values.len()].clone();
             number /= values.len();
         }
-        match codec.unique_key(&prefix)? {
-            Some(key) => Ok(Some(KeySpan::point(key))),
-            None => codec.span(&prefix, self.lower.as_ref(), self.upper.as_ref()),
+        match codec.unique_span(&self.prefix)? {
+            None => codec.span(&self.prefix, self.lower.as_ref(), self.upper.as_ref()),
+            point => Ok(point),
         }
     }
 }

@@ -387,7 +387,11 @@ impl<'p> Method<'p> for LookupJoin<'p> {
             return Ok(has_row.then_some(0));
         }
         let start = runtime.start_timer();
-        let has_row = self.right.next(runtime).await?;
+        let has_row = match self.right.try_next(runtime)? {
+            Some(has_row) => has_row,
+            // The future of a read is large, and most rows need none.
+            None => Box::pin(self.right.next(runtime)).await?,
+        };
         runtime.record_call(&self.join.right, start, has_row);
         Ok(has_row.then_some(0))
     }

@@ -13,6 +13,7 @@
 mod merge;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +21,8 @@ use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_planner::plan::{Plan, Scan};
 use flotilla_sql_types::codec::{IndexCodec, ScanDecoder, existence, region_of};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_types::{Key, KeySpan, PackedRows, Row, ScanOutput, Wait};
+use flotilla_types::{Key, KeySpan, PackedRows, Row, ScanOutput, Strength, Wait};
+use smallvec::SmallVec;
 
 use self::merge::RegionMerge;
 pub(super) use self::merge::precedes;
@@ -32,6 +34,8 @@ use crate::transaction::{KeyLock, Transaction};
 
 /// Maximum number of keys whose rows are fetched together.
 const FETCH_KEYS_MAX: usize = 16 << 10;
+/// The size up to which the entries of a scan count as part of the fixed charge for its execution, in bytes.
+const UNCHARGED_BYTES: usize = 512;
 
 fn key_bytes(key: &Key) -> usize {
     size_of::<Key>() + key.as_bytes().len()
@@ -41,9 +45,7 @@ pub(super) fn entry_bytes((key, value): &Entry) -> usize {
     key_bytes(key) + size_of::<Bytes>() + value.len()
 }
 
-/// Returns the values of `rows`, and lets the statement take the memory for large ones.
-fn values_of(rows: Vec<Option<Row>>, runtime: &Runtime<'_>) -> Vec<Option<Bytes>> {
-    rows.iter().flatten().for_each(|row| runtime.memory().allow_for_row(row.value.len()));
+fn values_of(rows: Vec<Option<Row>>) -> Vec<Option<Bytes>> {
     rows.into_iter().map(|row| row.map(|row| row.value)).collect()
 }
 
@@ -202,13 +204,40 @@ impl<'p> IndexScan<'p> {
     /// Like [`Self::get`], for stored keys.
     async fn get_stored(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Bytes>>> {
         let txn = self.index_txn(runtime);
-        let Some(strength) = self.scan.lock_at(txn.isolation()) else {
-            return self.read_keys(&txn, keys, runtime).await;
-        };
-        runtime.before_effect().await?;
-        let request = txn.lock_some(keys, KeyLock::Present(strength), self.scan.wait);
-        let rows = runtime.request(self.plan, &self.scan.table, request).await?;
-        Ok(values_of(rows, runtime))
+        match self.scan.lock_at(txn.isolation()) {
+            None => self.read_keys(&txn, keys, runtime).await,
+            lock => Box::pin(self.get_batch(&txn, keys, lock, runtime)).await.map(values_of),
+        }
+    }
+
+    /// Reads, and with `lock` locks, at least the first of `keys` in a batched get. Returns one element for each.
+    async fn get_batch(
+        &mut self,
+        txn: &Transaction,
+        keys: &[Key],
+        lock: Option<Strength>,
+        runtime: &mut Runtime<'p>,
+    ) -> Result<Vec<Option<Row>>> {
+        loop {
+            let rows = if let Some(strength) = lock {
+                runtime.before_effect().await?;
+                let request = txn.lock_some(keys, KeyLock::Present(strength), self.scan.wait);
+                runtime.request(self.plan, &self.scan.table, request).await?
+            } else {
+                let request = pin!(txn.get_some(&keys[..keys.len().min(BATCH_ROWS)], self.scan.wait));
+                runtime.request(self.plan, &self.scan.table, request).await?
+            };
+            let row_bytes = rows.iter().flatten().map(|row| row.value.len()).max().unwrap_or(0);
+            if lock.is_some() || runtime.try_admit(row_bytes) {
+                runtime.memory().allow_for_row(row_bytes);
+                if lock.is_none() && rows.len() == BATCH_ROWS {
+                    self.fetch_keys = self.fetch_keys.max(BATCH_ROWS + 1);
+                }
+                return Ok(rows);
+            }
+            drop(rows);
+            Box::pin(runtime.wait_for_admission(row_bytes)).await;
+        }
     }
 
     /// Reads the first of `keys` without locks: at least one, and as many as fit in a batch.
@@ -226,20 +255,7 @@ impl<'p> IndexScan<'p> {
                 return Ok(values);
             }
         }
-        let rows = loop {
-            let request = Box::pin(txn.get_some(&keys[..keys.len().min(BATCH_ROWS)], self.scan.wait));
-            let rows = runtime.request(self.plan, &self.scan.table, request).await?;
-            let row_bytes = rows.iter().flatten().map(|row| row.value.len()).max().unwrap_or(0);
-            if runtime.try_admit(row_bytes) {
-                break rows;
-            }
-            drop(rows);
-            Box::pin(runtime.wait_for_admission(row_bytes)).await;
-        };
-        if rows.len() == BATCH_ROWS {
-            self.fetch_keys = self.fetch_keys.max(BATCH_ROWS + 1);
-        }
-        Ok(values_of(rows, runtime))
+        Box::pin(self.get_batch(txn, keys, None, runtime)).await.map(values_of)
     }
 
     /// Reads `keys` in the order of the index. If they do not fit in a batch, lowers `fetch_keys`, and returns only the
@@ -332,17 +348,29 @@ impl<'p> IndexScan<'p> {
     /// Reads the next entries of the index, of which there may be none.
     async fn read(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
         let (wanted, spans) = (self.demand.read_size(self.full_requests), &mut self.remaining.spans);
-        let locks = self.scan.lock_at(runtime.context.txn().isolation()).is_some();
-        let batch_size = if locks { self.demand.lock_size(self.yielded) } else { wanted.unwrap_or(BATCH_ROWS) };
+        let lock = self.scan.lock_at(runtime.context.txn().isolation());
+        let batch_size =
+            if lock.is_some() { self.demand.lock_size(self.yielded) } else { wanted.unwrap_or(BATCH_ROWS) };
         let (batch_size, skips) = (batch_size.min(BATCH_ROWS), self.scan.wait == Wait::Skip);
         let points = spans.iter().take(batch_size).take_while(|span| span.is_point()).count();
-        let is_lookup = locks || skips || matches!(self.order, RegionOrder::Lookups);
+        let is_lookup = lock.is_some() || skips || matches!(self.order, RegionOrder::Lookups);
         if points > 0 && (is_lookup || wanted.is_some() || points == spans.len()) {
-            let keys: Vec<Key> = spans.iter().take(points).map(|span| span.start.clone()).collect();
-            let entries = self.get(&keys, runtime).await?;
-            self.full_requests += u32::from(entries.len() == batch_size);
-            self.remaining.spans.drain(..entries.len());
-            return self.add(entries.into_iter().flatten());
+            let keys: SmallVec<[Key; 1]> = spans.iter().take(points).map(|span| span.start.clone()).collect();
+            let count = if self.scan.is_local_first() {
+                let entries = Box::pin(self.search_regions(&keys, runtime)).await?;
+                let count = entries.len();
+                self.add(entries.into_iter().flatten())?;
+                count
+            } else {
+                let txn = self.index_txn(runtime);
+                let rows = self.get_batch(&txn, &keys, lock, runtime).await?;
+                let count = rows.len();
+                self.add(keys.into_iter().zip(rows).filter_map(|(key, row)| Some((key, row?.value))))?;
+                count
+            };
+            self.full_requests += u32::from(count == batch_size);
+            self.remaining.spans.drain(..count);
+            return Ok(());
         }
         if skips || (spans.len() == 1 && wanted.is_some_and(|rows| rows <= BATCH_ROWS)) {
             let rows_max = if self.is_covering { wanted.unwrap_or(0) } else { batch_size };
@@ -441,11 +469,11 @@ impl<'p> IndexScan<'p> {
                 Some(remaining) => self.remaining = remaining,
                 None => self.remaining.spans = start_spans(self.plan, self.scan, runtime).await?.into(),
             }
+            self.has_started = true;
             self.spans_memory.grow(self.remaining.spans.iter().skip(1).map(span_bytes).sum())?;
             if self.scan.table.homing.is_some() {
                 self.choose_order(runtime.env().gateway_region());
             }
-            self.has_started = true;
         }
         self.chunk = Default::default();
         self.entries_memory.clear();
@@ -463,7 +491,8 @@ impl<'p> IndexScan<'p> {
             }
             runtime.tick().await;
         }
-        self.entries_memory.grow(self.remaining.entries.iter().map(entry_bytes).sum())
+        let bytes: usize = self.remaining.entries.iter().map(entry_bytes).sum();
+        if bytes <= UNCHARGED_BYTES { Ok(()) } else { self.entries_memory.grow(bytes) }
     }
 
     /// Drops all rows that have not been yielded.
@@ -476,16 +505,17 @@ impl<'p> IndexScan<'p> {
 
 impl<'p> Operator<'p> for IndexScan<'p> {
     fn open(&mut self, _: &mut Runtime<'p>, demand: Demand) {
-        self.release();
-        (self.demand, self.has_started, self.full_requests, self.yielded) = (demand, false, 0, 0);
-        self.fetched.clear();
-        self.spans_memory.clear();
+        if std::mem::take(&mut self.has_started) {
+            self.release();
+            self.fetched.clear();
+            self.spans_memory.clear();
+        }
+        (self.demand, self.full_requests, self.yielded) = (demand, 0, 0);
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
         if !self.has_row() && self.has_unread() {
-            // The large future of a read is boxed separately, because a lookup join embeds this one.
-            Box::pin(self.refill(runtime)).await?;
+            self.refill(runtime).await?;
         }
         Ok(self.try_next(runtime)? == Some(true))
     }
