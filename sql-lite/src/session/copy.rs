@@ -149,8 +149,8 @@ async fn copy_out(
     let mut prefix = header.unwrap_or_default();
     while let Some(batch) = next {
         let (count, mut bytes) = (rows.position(), 0);
-        for row in batch {
-            let data = encoder.row(&std::mem::take(&mut prefix), &row, &env)?;
+        for index in 0..batch.len() {
+            let data = encoder.row(&std::mem::take(&mut prefix), batch.row(index), &env)?;
             bytes += data.len() as u64;
             outbox.send(Output::CopyData(data)).await?;
         }

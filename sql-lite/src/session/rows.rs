@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use flotilla_sql_exec::exec::{ExecContext, Execution};
+use flotilla_sql_exec::exec::{ExecContext, Execution, RowBatch};
 use flotilla_sql_exec::spill::{RowReader, RowStore};
 use flotilla_sql_exec::transaction::{TimeLimits, Transaction};
 use flotilla_sql_functions::context::{ChargedBytes, Environment, MemoryBudget, Reservation, Settings};
@@ -11,7 +11,7 @@ use flotilla_sql_planner::plan::{Command, Statement};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{DomainUse, Oid};
 use flotilla_sql_types::value::{
-    ByteSink, Datum, Limited, Type, put_text, row_bytes, set_binary_element_type, string_bytes, write_binary,
+    ByteSink, Datum, Limited, Type, put_text, set_binary_element_type, string_bytes, write_binary,
 };
 
 use super::request::Request;
@@ -22,10 +22,14 @@ use super::{Column, Format, Output};
 const BATCH_ROWS: usize = 256;
 /// A batch of stored rows also ends when they have this size, in bytes.
 const BATCH_BYTES: usize = 256 << 10;
+/// The size up to which a batch is not charged, in bytes. A session has only one at a time.
+const UNCHARGED_BATCH_BYTES: usize = 4 << 10;
+/// Encoded rows share a buffer until it has this size, in bytes.
+const BUFFER_BYTES: usize = 4 << 10;
+/// The space that is allocated for a value that is not a long string, in bytes.
+const USUAL_COLUMN_BYTES: usize = 16;
 /// Maximum size of an encoded result row, in bytes.
 const ROW_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of the scratch space that is kept for the next row, in bytes. It is not charged.
-const SCRATCH_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct ResultColumn {
@@ -111,6 +115,7 @@ impl Tag {
     }
 }
 
+#[inline]
 fn check_result_size(bytes: usize) -> Result<()> {
     if bytes > ROW_BYTES_MAX {
         return Err(error!(PROGRAM_LIMIT_EXCEEDED, "a result row exceeds {ROW_BYTES_MAX} bytes"));
@@ -136,12 +141,11 @@ struct Stored {
 }
 
 impl Stored {
-    async fn next_batch(&mut self, rows_max: usize) -> Result<Vec<Vec<Datum>>> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < rows_max && bytes < BATCH_BYTES && self.position < self.rows.len() {
+    async fn next_batch(&mut self, rows_max: usize) -> Result<RowBatch> {
+        let mut batch = RowBatch::default();
+        while batch.len() < rows_max && batch.bytes() < BATCH_BYTES && self.position < self.rows.len() {
             let row = self.rows.get(self.position, &mut self.reader).await?;
-            bytes += row_bytes(row);
-            batch.push(row.to_vec());
+            batch.push(row.iter().cloned());
             self.position += 1;
         }
         Ok(batch)
@@ -199,8 +203,8 @@ impl Rows {
     }
 
     /// Adds a batch of rows, which go to disk if there are many.
-    pub(super) async fn store(&mut self, rows: Vec<Vec<Datum>>) -> Result<()> {
-        self.extend(rows)?;
+    pub(super) async fn store(&mut self, rows: RowBatch) -> Result<()> {
+        self.extend(rows.into_rows())?;
         match &mut self.stored {
             Some(stored) => stored.rows.flush().await,
             None => Ok(()),
@@ -269,7 +273,7 @@ impl Rows {
     }
 
     /// Returns at least one and at most `rows_max` rows, or `None` if there are no more or `rows_max` is 0.
-    pub(super) async fn next_batch(&mut self, rows_max: u64) -> Result<Option<Vec<Vec<Datum>>>> {
+    pub(super) async fn next_batch(&mut self, rows_max: u64) -> Result<Option<RowBatch>> {
         self.begin_transfer()?;
         let rows_max = usize::try_from(rows_max).unwrap_or(usize::MAX);
         self.stored.take_if(|stored| rows_max > 0 && stored.position == stored.rows.len());
@@ -281,12 +285,14 @@ impl Rows {
             self.memory.clear();
             let batch = self.compute(rows_max).await?;
             // The caller keeps the batch for as long as its client does not read.
-            batch.iter().flatten().flatten().try_for_each(|value| self.memory.hold_shared(value))?;
+            if let Some(batch) = batch.as_ref().filter(|batch| batch.bytes() > UNCHARGED_BATCH_BYTES) {
+                batch.values().iter().try_for_each(|value| self.memory.hold_shared(value))?;
+            }
             batch
         };
-        let count = batch.as_ref().map_or(0, Vec::len);
+        let count = batch.as_ref().map_or(0, RowBatch::len);
         // Writing a number or an array as text costs more than the length of the result.
-        batch.iter().flatten().for_each(|row| self.env.work.add_values(row));
+        batch.iter().for_each(|batch| self.env.work.add_values(batch.values()));
         self.env.work.yield_if_due().await;
         if count == BATCH_ROWS {
             self.env.work.yield_after_batch().await;
@@ -304,7 +310,7 @@ impl Rows {
     }
 
     /// Computes the next batch of the `wanted` rows that the client has asked for.
-    async fn compute(&mut self, wanted: usize) -> Result<Option<Vec<Vec<Datum>>>> {
+    async fn compute(&mut self, wanted: usize) -> Result<Option<RowBatch>> {
         // An interruption must drop the execution. It may hold the transaction's mutex, which the rollback needs.
         let mut batch = None;
         if let Some(mut source) = self.source.take() {
@@ -330,26 +336,58 @@ impl Rows {
 
     /// Sends at most `rows_max` rows, and returns their number.
     pub(super) async fn send(&mut self, rows_max: u64, formats: &[Format], request: &mut Request<'_>) -> Result<u64> {
-        let (start, mut scratch) = (self.position, String::new());
+        let start = self.position;
         while let Some(batch) = self.next_batch(rows_max - (self.position - start)).await? {
-            for row in batch {
-                let message = self.encode(&row, formats, &mut scratch)?;
-                if scratch.capacity() > SCRATCH_BYTES_MAX {
-                    scratch = String::new();
+            let (count, mut next, mut lengths) = (column_count(self.columns.len())?, 0, Vec::new());
+            while next < batch.len() {
+                let mut data = self.encode_from(&batch, next, formats, &mut lengths)?;
+                next += lengths.len() + 1;
+                for length in &lengths {
+                    request.outbox.push(Output::DataRow { count, data: data.split_to(*length) });
                 }
-                request.outbox.send(message).await?;
+                // Only the last row of a buffer can be large. This charges it before it waits for the client.
+                request.outbox.send(Output::DataRow { count, data }).await?;
+            }
+            // After a short result, another call would find no row, and no memory worth freeing.
+            let is_short = batch.bytes() <= UNCHARGED_BATCH_BYTES && self.position == batch.len() as u64;
+            if is_short && self.stored.is_none() && self.source.take_if(|source| source.0.is_exhausted()).is_some() {
+                break;
             }
         }
         request.usage.rows = self.position - start;
         Ok(self.position - start)
     }
 
-    /// Returns the `DataRow` message for `row`. The caller must account for it.
-    fn encode(&self, row: &[Datum], formats: &[Format], scratch: &mut String) -> Result<Output> {
-        const USUAL_COLUMN_BYTES: usize = 16;
-        let mut data = ChargedBytes::for_message(&self.env.memory);
-        let out = &mut Limited::new(&mut data, check_result_size);
-        out.reserve_for(row.iter().map(|value| USUAL_COLUMN_BYTES.max(size_of::<i32>() + string_bytes(value))).sum())?;
+    /// Encodes the row `first` of `batch` and some that follow it into one buffer, for which the caller must account.
+    /// Sets `lengths` to those of all these rows but the last.
+    fn encode_from(
+        &self,
+        batch: &RowBatch,
+        first: usize,
+        formats: &[Format],
+        lengths: &mut Vec<usize>,
+    ) -> Result<BytesMut> {
+        let (mut data, mut scratch) = (ChargedBytes::for_message(&self.env.memory), String::new());
+        lengths.clear();
+        for index in first..batch.len() {
+            let (row, start) = (batch.row(index), data.len());
+            let bytes: usize =
+                row.iter().map(|value| USUAL_COLUMN_BYTES.max(size_of::<i32>() + string_bytes(value))).sum();
+            let later_bytes = if index == first { BUFFER_BYTES.min(bytes * (batch.len() - first - 1)) } else { 0 };
+            check_result_size(bytes)?;
+            data.reserve_for(bytes + if bytes < BUFFER_BYTES { later_bytes } else { 0 })?;
+            self.encode(row, formats, &mut scratch, &mut data)?;
+            if data.len() >= BUFFER_BYTES || index + 1 == batch.len() {
+                break;
+            }
+            lengths.push(data.len() - start);
+        }
+        Ok(into_bytes_mut(data.into_vec()))
+    }
+
+    /// Appends the values of the `DataRow` message for `row`.
+    fn encode(&self, row: &[Datum], formats: &[Format], scratch: &mut String, data: &mut ChargedBytes) -> Result<()> {
+        let out = &mut Limited::new(data, check_result_size);
         for (position, (value, column)) in row.iter().zip(&*self.columns).enumerate() {
             out.put(&(-1_i32).to_be_bytes())?;
             if value.is_null() {
@@ -369,6 +407,6 @@ impl Rows {
             out.written()[start - size_of::<i32>()..start].copy_from_slice(&(length as i32).to_be_bytes());
             self.env.add_work(length)?;
         }
-        Ok(Output::DataRow { count: column_count(self.columns.len())?, data: into_bytes_mut(data.into_vec()) })
+        Ok(())
     }
 }

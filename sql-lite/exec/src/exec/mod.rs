@@ -23,7 +23,7 @@ use std::task::Poll;
 
 use flotilla_sql_functions::context::{Environment, LaterCatalog, MemoryBudget};
 use flotilla_sql_functions::functions::Effect;
-use flotilla_sql_planner::plan::{Expr, Inputs, Interrupt, Plan, Results, Statement, Var, Work};
+use flotilla_sql_planner::plan::{Expr, Inputs, Interrupt, Plan, Results, Statement, Work};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{Privilege, Table};
 use flotilla_sql_types::value::Datum;
@@ -33,6 +33,7 @@ use futures::future::BoxFuture;
 pub use self::explain::{ExplainOptions, explain};
 use self::operators::{Demand, Node, Runtime};
 pub use self::operators::{ProgramHeader, run_program};
+pub use self::output::RowBatch;
 use self::output::{Mode, Output};
 use crate::catalog::{LockMode, RowUse, TxnCatalog};
 use crate::spill::{RowReader, RowStore};
@@ -170,12 +171,14 @@ pub struct Execution {
 
 impl Execution {
     /// Checks the privileges of `statement`, calls `use_relation`, and prepares to run it.
-    pub async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
+    pub async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, mut context: ExecContext) -> Result<Self> {
         context.authorize(&statement).await?;
-        let context = ExecContext { listed_rows: listed_rows(&statement.plan), ..context };
+        context.listed_rows = listed_rows(&statement.plan);
         let mode = if context.txn().isolation() == Isolation::ReadCommitted { Mode::Held } else { Mode::Open };
         let (output, memory) = (Arc::new(Output::new(mode, &context.memory)), context.memory.clone());
-        let task = Box::pin(run(Arc::clone(&statement), parameters, context, Arc::clone(&output)));
+        let (plan, rows) = (Arc::clone(&statement), Arc::clone(&output));
+        // The future of a function would hold two copies of each argument that it owns.
+        let task = Box::pin(async move { run(&plan, &parameters, &context, &rows).await });
         Ok(Self { task: Some(task), statement, output, memory })
     }
 
@@ -183,14 +186,19 @@ impl Execution {
     /// statement that modifies data runs to its end, including its constraint checks, in the first call. Without
     /// `RETURNING` it returns no rows.
     pub async fn next_batch(&mut self, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
-        self.next_of(usize::MAX, rows_max).await
+        Ok(self.next_of(usize::MAX, rows_max).await?.map(RowBatch::into_rows))
     }
 
     /// Like [`Self::next_batch`], for a client that may never ask for more than `wanted` further rows, which must not
     /// be 0. The statement has no effects for the rows after those.
-    pub async fn next_of(&mut self, wanted: usize, rows_max: usize) -> Result<Option<Vec<Vec<Datum>>>> {
+    pub async fn next_of(&mut self, wanted: usize, rows_max: usize) -> Result<Option<RowBatch>> {
         self.advance(wanted, rows_max.max(1)).await?;
         Ok(Some(self.output.take()).filter(|rows| !rows.is_empty()))
+    }
+
+    /// Returns whether the plan has ended, and all its rows have been returned.
+    pub fn is_exhausted(&self) -> bool {
+        self.task.is_none() && self.output.is_empty()
     }
 
     /// Runs a new READ COMMITTED statement to a point after which no concurrent write can make it fail. Call this for a
@@ -240,21 +248,16 @@ fn listed_rows(plan: &Plan) -> usize {
     }
 }
 
-async fn run(
-    statement: Arc<Statement>,
-    parameters: Vec<Datum>,
-    context: ExecContext,
-    output: Arc<Output>,
-) -> Result<()> {
+async fn run(statement: &Statement, parameters: &[Datum], context: &ExecContext, output: &Output) -> Result<()> {
     let bytes = EXECUTION_BYTES + statement.operators * OPERATOR_BYTES + statement.vars.count() * VARIABLE_BYTES;
     let _memory = context.memory.reserve_bytes(bytes)?;
-    let columns: Vec<Var> = statement.output.iter().flatten().map(|column| column.var).collect();
-    let mut runtime = Runtime::new(&statement, &parameters, &context);
+    let columns = statement.output.as_deref().unwrap_or_default();
+    let mut runtime = Runtime::new(statement, parameters, context);
     let mut root = Node::new(&statement.plan, &runtime)?;
     root.open(&mut runtime, Demand::All);
 
     if !(statement.writes && operators::modifies(&statement.plan)) {
-        runtime.deliver_to(&output, &statement.plan);
+        runtime.deliver_to(output, &statement.plan);
         // A read-only query that has not waited for a clock poll relies on being repeated (`session::read_only`).
         if context.is_restartable && context.env.settings.modes().is_read_only && context.txn().can_poll_quickly().await
         {
@@ -262,10 +265,7 @@ async fn run(
         }
         loop {
             match root.next(&mut runtime).await {
-                Ok(true) => {
-                    let row = runtime.values(&columns).collect();
-                    runtime.send(row).await?;
-                }
+                Ok(true) => runtime.send(columns).await?,
                 Ok(false) => return Ok(()),
                 Err(error) => return Err(runtime.fail(error).await),
             }
@@ -273,21 +273,25 @@ async fn run(
     }
 
     // The client must not see a row before all constraints have been checked.
-    let (mut rows, mut reader) = (RowStore::new(columns.len(), &context.env), RowReader::default());
+    let (mut returned, mut count) = (statement.output.is_some().then(|| RowStore::new(columns.len(), &context.env)), 0);
     while root.next(&mut runtime).await? {
-        rows.push(runtime.values(&columns))?;
-        rows.flush().await?;
+        count += 1;
+        if let Some(rows) = &mut returned {
+            rows.push(columns.iter().map(|column| runtime.read(column.var)))?;
+            rows.flush().await?;
+        }
     }
     drop(root);
     Box::pin(runtime.finish(&statement.plan)).await?;
     output.set_mode(Mode::Open);
-    if statement.output.is_some() {
+    if let Some(rows) = &returned {
+        let mut reader = RowReader::default();
         for index in 0..rows.len() {
-            let row = rows.get(index, &mut reader).await?.to_vec();
-            output.push(row);
+            let row = rows.get(index, &mut reader).await?;
+            output.push(row.iter().cloned());
             output.wait().await;
         }
     }
-    output.set_row_count(rows.len() as u64);
+    output.set_row_count(count);
     Ok(())
 }

@@ -35,11 +35,71 @@ pub(super) enum Mode {
     Detached,
 }
 
+/// Rows of equal width, in one allocation.
+#[derive(Default)]
+pub struct RowBatch {
+    values: Vec<Datum>,
+    width: usize,
+    len: usize,
+    bytes: usize,
+}
+
+impl RowBatch {
+    pub const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns the sum of [`row_bytes`].
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    #[inline]
+    pub fn row(&self, index: usize) -> &[Datum] {
+        &self.values[index * self.width..][..self.width]
+    }
+
+    /// Returns the values of all rows.
+    pub fn values(&self) -> &[Datum] {
+        &self.values
+    }
+
+    #[inline]
+    pub fn push(&mut self, row: impl Iterator<Item = Datum>) {
+        let start = self.values.len();
+        self.values.extend(row);
+        (self.width, self.len) = (self.values.len() - start, self.len + 1);
+        assert_eq!(self.values.len(), self.len * self.width, "a row has the wrong number of columns");
+        self.bytes += row_bytes(&self.values[start..]);
+    }
+
+    pub fn into_rows(self) -> Vec<Vec<Datum>> {
+        let (mut values, width) = (self.values.into_iter(), self.width);
+        (0..self.len).map(|_| values.by_ref().take(width).collect()).collect()
+    }
+}
+
+/// What the task does after it has added a row.
+pub(super) enum AfterRow {
+    /// It continues, with this result of [`Output::steps_ahead`].
+    Continue(Option<usize>),
+    /// It waits, because the batch is full.
+    Wait,
+    /// It stops holding the output, because the buffer is full.
+    Release,
+}
+
 pub(super) struct Output(Mutex<State>);
 
 struct State {
     mode: Mode,
-    rows: VecDeque<Vec<Datum>>,
+    /// The values of the rows that have not been taken, the number of those rows, and the sum of their [`row_bytes`].
+    values: VecDeque<Datum>,
+    rows: usize,
     bytes: usize,
     /// The memory of held rows.
     memory: Reservation,
@@ -55,14 +115,39 @@ struct State {
 
 impl State {
     fn is_full(&self) -> bool {
-        self.rows.len() >= self.rows_max || self.bytes >= BATCH_BYTES
+        self.rows >= self.rows_max || self.bytes >= BATCH_BYTES
+    }
+
+    fn is_ready(&self) -> bool {
+        matches!(self.mode, Mode::Open | Mode::Detached) && self.is_full()
+    }
+
+    fn steps_ahead(&self) -> Option<usize> {
+        match self.mode {
+            Mode::Held if self.rows >= self.wanted => Some(STEPS_AHEAD_MAX),
+            Mode::Detaching => Some(usize::MAX),
+            Mode::Open | Mode::Held | Mode::Detached => None,
+        }
     }
 }
 
 impl Output {
     pub(super) fn new(mode: Mode, budget: &MemoryBudget) -> Self {
-        let (rows, memory) = (VecDeque::new(), budget.reserve());
-        Self(Mutex::new(State { mode, rows, bytes: 0, memory, rows_max: 0, wanted: 0, row_count: 0, has_left: false }))
+        Self(Mutex::new(State {
+            mode,
+            values: VecDeque::new(),
+            rows: 0,
+            bytes: 0,
+            memory: budget.reserve(),
+            rows_max: 0,
+            wanted: 0,
+            row_count: 0,
+            has_left: false,
+        }))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().rows == 0
     }
 
     pub(super) fn mode(&self) -> Mode {
@@ -94,32 +179,47 @@ impl Output {
 
     /// Returns whether the task is paused, or is about to pause.
     pub(super) fn is_ready(&self) -> bool {
-        let state = self.0.lock();
-        matches!(state.mode, Mode::Open | Mode::Detached) && state.is_full()
+        self.0.lock().is_ready()
     }
 
     /// Removes the rows of the current batch.
-    pub(super) fn take(&self) -> Vec<Vec<Datum>> {
+    pub(super) fn take(&self) -> RowBatch {
         let state = &mut *self.0.lock();
         state.has_left = true;
-        if state.rows.len() <= state.rows_max {
-            state.bytes = 0;
+        let mut batch = RowBatch { width: state.values.len() / state.rows.max(1), ..RowBatch::default() };
+        if state.rows <= state.rows_max {
             state.memory.clear();
-            return std::mem::take(&mut state.rows).into();
+            (batch.values, batch.len, batch.bytes) =
+                (std::mem::take(&mut state.values).into(), state.rows, state.bytes);
+        } else {
+            (batch.values, batch.len) = (state.values.drain(..state.rows_max * batch.width).collect(), state.rows_max);
+            batch.bytes = (0..batch.len).map(|index| row_bytes(batch.row(index))).sum();
         }
-        let rows: Vec<_> = state.rows.drain(..state.rows_max).collect();
-        state.bytes -= rows.iter().map(|row| row_bytes(row)).sum::<usize>();
-        rows
+        (state.rows, state.bytes) = (state.rows - batch.len, state.bytes - batch.bytes);
+        batch
     }
 
-    /// Adds a row. Returns false if the output is held and its buffer is full.
-    pub(super) fn push(&self, row: Vec<Datum>) -> bool {
+    /// Adds a row.
+    #[inline]
+    pub(super) fn push(&self, row: impl ExactSizeIterator<Item = Datum>) -> AfterRow {
         let state = &mut *self.0.lock();
         let had_room = state.bytes < HELD_BYTES_MAX;
-        state.bytes += row_bytes(&row);
-        state.rows.push_back(row);
+        state.values.reserve(row.len());
+        state.bytes += row_bytes(&[]);
+        for value in row {
+            state.bytes += value.size_bytes();
+            state.values.push_back(value);
+        }
+        state.rows += 1;
         state.row_count += 1;
-        state.mode != Mode::Held || !state.is_full() || (had_room && state.memory.resize(state.bytes).is_ok())
+        if state.is_ready() {
+            AfterRow::Wait
+        } else if state.mode != Mode::Held || !state.is_full() || (had_room && state.memory.resize(state.bytes).is_ok())
+        {
+            AfterRow::Continue(state.steps_ahead())
+        } else {
+            AfterRow::Release
+        }
     }
 
     /// Pauses the task until more rows are requested, if there are enough for now.
@@ -130,16 +230,11 @@ impl Output {
     /// Returns the number of further rows that the client is waiting for.
     pub(super) fn rows_wanted(&self) -> usize {
         let state = self.0.lock();
-        state.wanted.saturating_sub(state.rows.len())
+        state.wanted.saturating_sub(state.rows)
     }
 
     /// Returns how many calls of operators are allowed, if the plan runs although no row is wanted.
     pub(super) fn steps_ahead(&self) -> Option<usize> {
-        let state = self.0.lock();
-        match state.mode {
-            Mode::Held if state.rows.len() >= state.wanted => Some(STEPS_AHEAD_MAX),
-            Mode::Detaching => Some(usize::MAX),
-            Mode::Open | Mode::Held | Mode::Detached => None,
-        }
+        self.0.lock().steps_ahead()
     }
 }

@@ -547,21 +547,28 @@ pub struct Reservation {
 impl Reservation {
     /// Adds `bytes` to the reservation. If a budget would be exceeded, leaves the reservation unchanged and fails with
     /// SQLSTATE 53200, or for a job as [`grow_for_job`] describes.
+    #[inline]
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.grow_in_steps(bytes, GRANULE_BYTES)
     }
 
+    #[inline]
     fn grow_in_steps(&mut self, bytes: usize, granule: usize) -> Result<()> {
         let used = self.used.saturating_add(bytes);
         if used > self.taken {
-            let more = (used - self.taken).checked_next_multiple_of(granule).unwrap_or(usize::MAX);
-            self.budget.take(more).or_else(|_| {
-                self.budget.release_unused();
-                self.budget.take(more)
-            })?;
-            self.taken += more;
+            self.take((used - self.taken).checked_next_multiple_of(granule).unwrap_or(usize::MAX))?;
         }
         self.used = used;
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn take(&mut self, bytes: usize) -> Result<()> {
+        self.budget.take(bytes).or_else(|_| {
+            self.budget.release_unused();
+            self.budget.take(bytes)
+        })?;
+        self.taken += bytes;
         Ok(())
     }
 
@@ -583,6 +590,7 @@ impl Reservation {
     }
 
     /// Accounts for keeping a value that others may keep too. A large one is charged only once in the statement.
+    #[inline]
     pub fn hold_shared(&mut self, value: &Datum) -> Result<()> {
         self.budget.track(value)?;
         self.grow(value.size_bytes().min(LARGE_BYTES))
@@ -594,6 +602,7 @@ impl Reservation {
     }
 
     /// Accounts for `bytes` in total. Fails like [`Self::grow`].
+    #[inline]
     pub fn resize(&mut self, bytes: usize) -> Result<()> {
         self.shrink(self.used.saturating_sub(bytes));
         self.grow(bytes - self.used)

@@ -108,6 +108,7 @@ pub fn collect_row(values: impl Iterator<Item = Result<Datum>>) -> Result<Vec<Da
 }
 
 /// Estimates the memory of a row that is held in a `Vec`, in bytes.
+#[inline]
 pub fn row_bytes(row: &[Datum]) -> usize {
     size_of::<Vec<Datum>>() + row.iter().map(Datum::size_bytes).sum::<usize>()
 }

@@ -71,7 +71,7 @@ pub fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, out: &mu
             Some(name) => out.push_str(&name),
             None => append(oid, out),
         },
-        Datum::Int(value) => append(value, out),
+        Datum::Int(value) => out.push_str(itoa::Buffer::new().format(*value)),
         Datum::Float(value) => float::write(*value, ty.base, context.extra_float_digits(), out),
         Datum::Numeric(value) => append(value, out),
         Datum::Text(value) | Datum::Bpchar(value) => push_text(out, value, context)?,
@@ -91,6 +91,7 @@ pub fn write_text(value: &Datum, ty: Type, context: &dyn FormatContext, out: &mu
 }
 
 /// Like [`write_text`], for a sink. Only values whose text has a maximum size pass through `scratch` as a whole.
+#[inline]
 pub fn put_text(
     value: &Datum,
     ty: Type,
@@ -101,6 +102,7 @@ pub fn put_text(
     const STEP_BYTES: usize = 2 << 10;
     match value {
         Datum::Text(text) | Datum::Bpchar(text) => out.put(text.as_bytes()),
+        Datum::Int(value) if ty.is_integer() => out.put(itoa::Buffer::new().format(*value).as_bytes()),
         Datum::Jsonb(json) => put_display(json, out),
         Datum::Bytes(bytes) => {
             let is_escaped = context.style().is_bytea_escaped;

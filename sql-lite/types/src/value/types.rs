@@ -262,6 +262,7 @@ impl Type {
     }
 
     /// Returns whether this is `smallint`, `integer` or `bigint`.
+    #[inline]
     pub const fn is_integer(self) -> bool {
         matches!(self, Self::INT2 | Self::INT4 | Self::INT8)
     }

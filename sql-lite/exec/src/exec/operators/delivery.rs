@@ -3,15 +3,14 @@
 //! A plan that runs ahead of its client must not do anything that the client could notice. It pauses before it locks a
 //! row or calls a function with an effect, and it keeps an error in its data until the client reaches it.
 
-use flotilla_sql_planner::plan::{Node, Plan};
+use flotilla_sql_planner::plan::{Node, OutputColumn, Plan};
 use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::value::Datum;
 use flotilla_types::{Isolation, KeySpan};
 use futures::future::BoxFuture;
 
 use super::Runtime;
 use super::spans::statement_spans;
-use crate::exec::output::{Mode, Output};
+use crate::exec::output::{AfterRow, Mode, Output};
 
 pub(super) struct Delivery<'p> {
     output: &'p Output,
@@ -44,14 +43,23 @@ impl<'p> Runtime<'p> {
         self.delivery = Some(Delivery { output, root, steps_ahead: output.steps_ahead() });
     }
 
-    /// Adds a row to the output. If that fills a batch, pauses until the next one is requested.
-    pub(in crate::exec) async fn send(&mut self, row: Vec<Datum>) -> Result<()> {
-        let Some(delivery) = &mut self.delivery else { return Err(SqlError::internal("a plan has no output")) };
-        if !delivery.output.push(row) {
-            return self.pause(Mode::Open).await;
+    /// Adds the current row to the output. If that fills a batch, pauses until the next one is requested.
+    pub(in crate::exec) async fn send(&mut self, columns: &[OutputColumn]) -> Result<()> {
+        let Some(Delivery { output, .. }) = self.delivery else {
+            return Err(SqlError::internal("a plan has no output"));
+        };
+        let next = output.push(columns.iter().map(|column| self.read(column.var)));
+        let steps_ahead = match next {
+            AfterRow::Continue(steps_ahead) => steps_ahead,
+            AfterRow::Wait => {
+                output.wait().await;
+                output.steps_ahead()
+            }
+            AfterRow::Release => return self.pause(Mode::Open).await,
+        };
+        if let Some(delivery) = &mut self.delivery {
+            delivery.steps_ahead = delivery.steps_ahead.or(steps_ahead);
         }
-        delivery.output.wait().await;
-        delivery.steps_ahead = delivery.steps_ahead.or(delivery.output.steps_ahead());
         Ok(())
     }
 

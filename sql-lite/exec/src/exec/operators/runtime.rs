@@ -227,7 +227,8 @@ impl<'p> Runtime<'p> {
     }
 
     /// Returns a value that the caller will hash, compare or store, and accounts for that work.
-    fn read(&self, var: Var) -> Datum {
+    #[inline]
+    pub(in crate::exec) fn read(&self, var: Var) -> Datum {
         self.env().work.add(self.get(var).work_steps());
         self.get(var).clone()
     }
