@@ -151,6 +151,18 @@ impl Hlc {
         Self { last: bound, bound, max_offset }
     }
 
+    /// Creates a clock from the results of [`Self::last`] and [`Self::bound`], for a caller that keeps them in atomics.
+    #[must_use]
+    pub const fn from_parts(last: Timestamp, bound: Timestamp, max_offset: Duration) -> Self {
+        Self { last, bound, max_offset }
+    }
+
+    /// Returns the highest reading taken or received so far. It may exceed the upper bound.
+    #[must_use]
+    pub const fn last(&self) -> Timestamp {
+        self.last
+    }
+
     /// Raises the upper bound. Call this only after the new bound is durable.
     pub fn raise_bound(&mut self, bound: Timestamp) {
         self.bound = self.bound.max(bound);

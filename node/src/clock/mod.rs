@@ -6,6 +6,7 @@
 //!
 //! A gateway has no store, and so no upper bound. It trusts its clock only while the nodes confirm it (verifier.rs).
 
+mod atomic;
 mod verifier;
 
 use std::sync::LazyLock;
@@ -14,9 +15,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_types::{ClockError, Hlc, StoreId, Timestamp, nanoseconds};
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::atomic::{AtomicTimestamp, PhysicalTime};
 use self::verifier::ClockVerifier;
 pub use self::verifier::Unverified;
 
@@ -41,11 +43,15 @@ pub struct Readings {
     pub mono: Duration,
 }
 
-/// The node's HLC, limited by a durable upper bound. It is shared by all threads and tasks, and its lock is never held
-/// while blocking.
+/// The node's HLC, limited by a durable upper bound. All threads and tasks share it, and a reading takes no lock.
 #[derive(Debug)]
 pub struct NodeClock {
-    state: Mutex<State>,
+    /// The parts of the [`Hlc`].
+    last: AtomicTimestamp,
+    bound: AtomicTimestamp,
+    physical: PhysicalTime,
+    /// On a gateway, the highest timestamp of an incoming message.
+    received: AtomicTimestamp,
     max_offset: Duration,
     origin: Instant,
     /// Notified when the upper bound rises.
@@ -62,29 +68,16 @@ pub struct NodeClock {
     skew_ns: AtomicI64,
 }
 
-#[derive(Debug)]
-struct State {
-    hlc: Hlc,
-    /// The physical component of the HLC. It never steps back within a process. It also never stops, because leases and
-    /// store support would then never expire: while the wall clock is behind it, it advances at a quarter of real
-    /// speed.
-    physical: Duration,
-    /// Monotonic time at which `physical` was last updated.
-    updated_at: Duration,
-    /// The highest timestamp of an incoming message.
-    received: Timestamp,
-}
-
 impl NodeClock {
     /// Creates a clock that issues no timestamps until its upper bound is raised. `max_offset` is the maximum tolerated
     /// offset between any two clocks in the cluster.
     #[must_use]
     pub fn new(max_offset: Duration) -> Self {
-        let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
-        let state =
-            Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO, received: Timestamp::ZERO });
         Self {
-            state,
+            last: AtomicTimestamp::default(),
+            bound: AtomicTimestamp::default(),
+            physical: PhysicalTime::default(),
+            received: AtomicTimestamp::default(),
             max_offset,
             origin: Instant::now(),
             bound_raised: Notify::new(),
@@ -109,9 +102,9 @@ impl NodeClock {
     /// Restarts the HLC at `bound`, the upper bound persisted by the previous run, so that new timestamps exceed all
     /// earlier ones.
     pub fn start_at(&self, bound: Timestamp) {
-        let mut state = self.state();
-        state.hlc = Hlc::starting_at(bound, self.max_offset);
-        drop(state);
+        // In the other order, a concurrent reading could be below the bound and still be issued.
+        self.last.set(bound);
+        self.bound.set(bound);
         self.bound_raised.notify_waiters();
     }
 
@@ -120,10 +113,7 @@ impl NodeClock {
     /// # Errors
     /// The timestamp would exceed the durable upper bound, because the store is starting or its log disk is stalled.
     pub fn now(&self) -> Result<Timestamp, ClockError> {
-        let readings = self.read_once();
-        let mut state = self.state();
-        let physical = state.physical(readings);
-        state.hlc.now(physical)
+        self.step(Hlc::now)
     }
 
     /// Waits until the durable upper bound permits a timestamp, and returns [`NodeClock::now`].
@@ -139,10 +129,7 @@ impl NodeClock {
 
     /// Returns the current HLC value without checking the upper bound. The result must not leave the node.
     pub fn peek(&self) -> Timestamp {
-        let readings = self.readings();
-        let mut state = self.state();
-        let physical = state.physical(readings);
-        state.hlc.peek(physical)
+        self.step(Hlc::peek)
     }
 
     /// Forwards the clock to the timestamp of an incoming message. Must be called before the message is processed
@@ -152,16 +139,28 @@ impl NodeClock {
     /// The sender's clock is too far ahead, or `remote` exceeds this store's durable upper bound. The caller must drop
     /// the message.
     pub fn forward(&self, remote: Timestamp) -> Result<(), ClockError> {
-        let readings = self.readings();
-        let mut state = self.state();
-        let physical = state.physical(readings);
-        state.received = state.received.max(remote);
-        state.hlc.forward(remote, physical)
+        if self.verifier.is_some() {
+            self.received.raise(remote);
+        }
+        self.step(|hlc, physical| hlc.forward(remote, physical))
+    }
+
+    /// Applies `change` atomically to the HLC, with the current physical time.
+    fn step<T>(&self, change: impl Fn(&mut Hlc, Duration) -> T) -> T {
+        let physical = self.physical_time();
+        loop {
+            let last = self.last.get();
+            let mut hlc = Hlc::from_parts(last, self.bound.get(), self.max_offset);
+            let result = change(&mut hlc, physical);
+            if hlc.last() == last || self.last.replace(last, hlc.last()) {
+                return result;
+            }
+        }
     }
 
     /// Raises the HLC upper bound. `bound` must already be durable.
     pub fn raise_bound(&self, bound: Timestamp) {
-        self.state().hlc.raise_bound(bound);
+        self.bound.raise(bound);
         self.started.store(true, Ordering::Relaxed);
         self.bound_raised.notify_waiters();
     }
@@ -175,7 +174,7 @@ impl NodeClock {
     /// Returns the durable HLC upper bound.
     #[must_use]
     pub fn bound(&self) -> Timestamp {
-        self.state().hlc.bound()
+        self.bound.get()
     }
 
     /// Returns the maximum tolerated offset between two clocks in the cluster.
@@ -198,30 +197,37 @@ impl NodeClock {
         self.origin.checked_add(mono).unwrap_or_else(|| Instant::now() + Duration::from_secs(3600))
     }
 
-    /// Reads the wall clock and the monotonic clock together. Retries if the thread was descheduled between the two
-    /// reads, which would look like a clock step.
+    /// Reads the wall clock and the monotonic clock together.
     #[must_use]
     pub fn readings(&self) -> Readings {
-        let mut before = self.origin.elapsed();
+        self.read_with_mono(Self::wall)
+    }
+
+    /// Reads `wall` and the monotonic clock. Retries if the thread was descheduled between the two reads, which would
+    /// look like a clock step.
+    fn read_with_mono(&self, wall: fn(&Self) -> Duration) -> Readings {
+        let read = || Readings { wall: wall(self), mono: self.mono() };
+        let mut before = self.mono();
         for _ in 0..3 {
-            let readings = self.read_once();
+            let readings = read();
             if readings.mono - before < Duration::from_millis(2) {
                 return readings;
             }
             before = readings.mono;
         }
-        self.read_once()
+        read()
     }
 
-    /// Reads the wall clock, and then the monotonic clock. That suffices for a timestamp, which is as old after a pause
-    /// between the two reads as after a pause that follows them.
-    fn read_once(&self) -> Readings {
+    fn physical_time(&self) -> Duration {
+        self.physical.read(|| self.wall(), || self.mono())
+    }
+
+    fn wall(&self) -> Duration {
         // A wall clock set before 1970 reads as 1970. The startup wait and the comparison with peers detect that.
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let skew_ns = self.skew_ns.load(Ordering::Relaxed);
         let skew = Duration::from_nanos(skew_ns.unsigned_abs());
-        let wall = if skew_ns < 0 { wall.saturating_sub(skew) } else { wall + skew };
-        Readings { wall, mono: self.origin.elapsed() }
+        if skew_ns < 0 { wall.saturating_sub(skew) } else { wall + skew }
     }
 
     /// Marks the clock as untrusted, or as trusted again. An untrusted clock may issue timestamps below those that
@@ -264,18 +270,12 @@ impl NodeClock {
 
     /// Returns readings of the clock that timestamps come from, which is ahead of the wall clock after a step back.
     fn physical_readings(&self) -> Readings {
-        let readings = self.readings();
-        let mut state = self.state();
-        Readings { wall: state.physical(readings), mono: state.updated_at }
+        self.read_with_mono(Self::physical_time)
     }
 
     /// Offsets the wall clock by `skew_ns` nanoseconds from now on. For tests.
     pub fn set_skew_ns(&self, skew_ns: i64) {
         self.skew_ns.store(skew_ns, Ordering::Relaxed);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -291,12 +291,11 @@ impl flotilla_kv::Clock for NodeClock {
 
     fn reached_by_a_store(&self) -> Timestamp {
         // A gateway receives messages only from stores.
-        if self.verifier.is_some() { self.state().received } else { Timestamp::MAX }
+        if self.verifier.is_some() { self.received.get() } else { Timestamp::MAX }
     }
 
     fn physical(&self) -> Timestamp {
-        let readings = self.read_once();
-        Timestamp::from_wall(nanoseconds(self.state().physical(readings)))
+        Timestamp::from_wall(nanoseconds(self.physical_time()))
     }
 
     fn mono(&self) -> Duration {
@@ -314,16 +313,6 @@ impl flotilla_kv::Clock for NodeClock {
     fn yield_to_io(&self) -> BoxFuture<'static, ()> {
         // Tokio wakes the task only after it has polled its I/O driver.
         Box::pin(tokio::task::yield_now())
-    }
-}
-
-impl State {
-    fn physical(&mut self, Readings { wall, mono }: Readings) -> Duration {
-        // `mono` may be stale if another thread read the clocks later but took the lock first.
-        let elapsed = mono.saturating_sub(self.updated_at);
-        self.physical = wall.max(self.physical + elapsed / 4);
-        self.updated_at += elapsed;
-        self.physical
     }
 }
 
@@ -363,18 +352,16 @@ mod tests {
     }
 
     #[test]
-    fn physical_time_advances_while_the_wall_clock_is_behind() {
-        let clock = NodeClock::new(Duration::from_millis(250));
-        let mut state = clock.state();
-        let mut physical = |wall, mono| {
-            state.physical(Readings { wall: Duration::from_secs(wall), mono: Duration::from_secs(mono) }).as_secs()
-        };
-        assert_eq!(physical(5000, 10), 5000);
-        assert_eq!(physical(5010, 20), 5010);
-        assert_eq!(physical(4020, 32), 5013, "a step back by 1000 seconds");
-        assert_eq!(physical(4010, 20), 5013, "a stale reading has no effect");
-        assert_eq!(physical(5020, 1032), 5263);
-        assert_eq!(physical(5420, 1432), 5420, "the wall clock has caught up");
+    fn concurrent_readings_are_distinct_and_above_a_received_one() {
+        let clock = NodeClock::for_gateway(Duration::from_secs(3600));
+        // Only the logical counter advances from here on.
+        let received = clock.peek().plus(Duration::from_secs(1800));
+        clock.forward(received).unwrap();
+        let read = || (0..10_000).map(|_| clock.now().unwrap()).collect::<Vec<_>>();
+        let each = std::thread::scope(|scope| [(); 4].map(|()| scope.spawn(read)).map(|thread| thread.join().unwrap()));
+        let mut all = each.concat();
+        all.sort_unstable();
+        assert!(all[0] > received && all.is_sorted_by(|a, b| a < b));
     }
 
     #[test]
