@@ -81,20 +81,31 @@ pub trait Transport: Send + Sync + 'static {
 
 /// The time until which a transfer delays the response to one attempt. The transport writes it, and the router restarts
 /// the attempt's timeout from it. Clones share the value.
-#[derive(Debug, Clone, Default)]
-pub struct AttemptProgress(Arc<AtomicU64>);
+#[derive(Debug, Clone)]
+pub struct AttemptProgress(Option<Arc<AtomicU64>>);
+
+impl Default for AttemptProgress {
+    fn default() -> Self {
+        Self(Some(Arc::default()))
+    }
+}
 
 impl AttemptProgress {
+    /// Records nothing, because an attempt at the local store has no transfer.
+    pub(crate) const LOCAL: Self = Self(None);
+
     /// Records that the request, or a message that it or its response may be queued behind, counts as moving until
     /// `until` on [`Clock::mono`]. Other traffic must not be recorded, because it would hide a store that hangs.
     pub fn record(&self, until: Duration) {
-        self.0.fetch_max(nanoseconds(until), Ordering::Relaxed);
+        if let Some(latest) = &self.0 {
+            latest.fetch_max(nanoseconds(until), Ordering::Relaxed);
+        }
     }
 
     /// Returns the latest recorded time, or `None` if no transfer was recorded.
     #[must_use]
     pub fn until(&self) -> Option<Duration> {
-        let nanos = self.0.load(Ordering::Relaxed);
+        let nanos = self.0.as_ref()?.load(Ordering::Relaxed);
         (nanos != 0).then(|| Duration::from_nanos(nanos))
     }
 }
@@ -173,6 +184,11 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Returns a future that completes after `time`.
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
+
+    /// Returns a future that completes when [`Self::mono`] has reached `at`.
+    fn sleep_until(&self, at: Duration) -> BoxFuture<'static, ()> {
+        self.sleep(at.saturating_sub(self.mono()))
+    }
 
     /// Returns the maximum offset between the clocks of any two nodes.
     fn max_offset(&self) -> Duration;

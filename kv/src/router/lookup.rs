@@ -46,7 +46,18 @@ pub(super) enum Records {
 impl Router {
     /// Returns the descriptor for `target`, from the cache if possible and otherwise from the addressing records.
     pub(crate) async fn find(&self, target: &Target, deadline: Duration) -> Result<Arc<RangeDescriptor>, KvError> {
-        self.find_unless_suspect(target, None, deadline).await
+        if let Some(found) = self.find_cached(target) {
+            return Ok(found);
+        }
+        // Boxed, so that the rare lookup does not enlarge the future of every caller.
+        Box::pin(self.find_unless_suspect(target, None, deadline)).await
+    }
+
+    pub(super) fn find_cached(&self, target: &Target) -> Option<Arc<RangeDescriptor>> {
+        match target {
+            Target::Key(key) => self.shared.cache.owner(key),
+            Target::Before(end) => self.shared.cache.owner_below(end),
+        }
     }
 
     /// Returns the end of the range that contains `key`, in order to divide a batch into requests. Returns `Key::MAX`
@@ -68,10 +79,7 @@ impl Router {
     ) -> Result<Arc<RangeDescriptor>, KvError> {
         let (cache, mut wait_until) = (&self.shared.cache, None);
         let _lookup = loop {
-            let (cached, key) = match target {
-                Target::Key(key) => (cache.owner(key), key),
-                Target::Before(end) => (cache.owner_below(end), end),
-            };
+            let (cached, Target::Key(key) | Target::Before(key)) = (self.find_cached(target), target);
             if let Some(found) = cached.filter(|found| !suspect.is_some_and(|suspect| Arc::ptr_eq(suspect, found))) {
                 return Ok(found);
             }

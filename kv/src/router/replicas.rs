@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use dashmap::DashMap;
 use flotilla_types::{RangeDescriptor, RangeId, StoreId, Term, nanoseconds};
+use rustc_hash::FxBuildHasher;
 
 /// A breaker's initial pause. It is short because a broken connection may recover at once, with its replica still
 /// leading.
@@ -47,8 +48,8 @@ struct Breaker {
 /// Leader hints and circuit breakers, shared by all requests of a router.
 #[derive(Debug, Default)]
 pub(crate) struct Replicas {
-    leaders: DashMap<RangeId, Hint>,
-    breakers: DashMap<(RangeId, StoreId), Breaker>,
+    leaders: DashMap<RangeId, Hint, FxBuildHasher>,
+    breakers: DashMap<(RangeId, StoreId), Breaker, FxBuildHasher>,
     /// Stores that let a request time out and have not responded since, with the time of their next probe. A hung store
     /// leads many ranges, and tracking it as a whole avoids paying one timeout per range.
     unresponsive: DashMap<StoreId, Duration>,
@@ -108,6 +109,10 @@ impl Replicas {
 
     /// Returns whether the replica's breaker allows a request now. If a probe is due, this request becomes the probe.
     fn breaker_allows(&self, range: RangeId, store: StoreId, mono: Duration) -> bool {
+        // Check first, because `get_mut` takes the shard's write lock and this runs for every request.
+        if !self.breakers.contains_key(&(range, store)) {
+            return true;
+        }
         let Some(mut breaker) = self.breakers.get_mut(&(range, store)) else { return true };
         if mono < breaker.probe_at {
             return false;

@@ -306,6 +306,13 @@ impl flotilla_kv::Clock for NodeClock {
         Box::pin(tokio::time::sleep(time))
     }
 
+    fn sleep_until(&self, at: Duration) -> BoxFuture<'static, ()> {
+        match self.origin.checked_add(at) {
+            Some(instant) => Box::pin(tokio::time::sleep_until(instant.into())),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+
     fn max_offset(&self) -> Duration {
         Self::max_offset(self)
     }

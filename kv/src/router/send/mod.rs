@@ -30,24 +30,25 @@
 //! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result. A
 //! transaction's read that waits for a lock until shortly before its deadline always fails as `Locked`.
 
+mod kind;
 mod result;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, LockedBy, Origin, RangeDescriptor, RangeError, RangeReply,
-    RangeRequest, Reply, RestoreOp, ScanResult, StoreId, Term, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write,
-    WriteResult, rounded,
+    CLOSED_TIMESTAMP_LAG, Command, Key, LockedBy, Origin, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
+    ScanResult, StoreId, Term, Timestamp, TxnRejection, rounded,
 };
 use futures::future::{BoxFuture, Either, select};
 use smallvec::SmallVec;
 
+use self::kind::{CommandKind, Operation};
 use super::relay::Route;
 use crate::backoff::Backoff;
 use crate::router::Shared;
 use crate::trace::{self, Attempt};
-use crate::{AttemptProgress, KvError, RetryReason, Router, SendError};
+use crate::{AttemptProgress, KvError, RetryReason, Router, SendError, SharedSpan};
 
 /// Network time allowed for a response, on top of the timeout that the replica is given for execution.
 const RESPONSE_SLACK: Duration = Duration::from_millis(250);
@@ -182,6 +183,20 @@ struct Choice {
     leader: Option<StoreId>,
 }
 
+/// An attempt that has been passed to the transport.
+struct InFlight {
+    choice: Choice,
+    command: CommandKind,
+    response: BoxFuture<'static, Result<RangeReply, SendError>>,
+    progress: AttemptProgress,
+    span: Option<SharedSpan>,
+    /// The monotonic time at which it was sent.
+    started: Duration,
+    /// The replica's timeout, and how long to wait for the response.
+    timeout: Duration,
+    wait: Duration,
+}
+
 /// The retry state of one request.
 struct Attempts {
     /// The monotonic time at which the lookup for the current attempt began.
@@ -285,11 +300,11 @@ impl Attempts {
     /// transaction's own lock first. A `DeleteRange` stays ambiguous, because other transactions can insert keys
     /// between the keys that it locked. So does a one-phase commit, because a deposed leader may have rejected it.
     /// `Pushed` is an exception: the coordinator does not conclude from it that no copy of the commit is applied.
-    fn reject_txn_op(&self, command: &Command, rejection: Failed) -> Next {
+    fn reject_txn_op(&self, command: CommandKind, rejection: Failed) -> Next {
         let is_pushed = matches!(rejection, Failed::Rejected(TxnRejection::Pushed { .. }));
-        match (&self.maybe_applied, command) {
-            (_, Command::Txn { op: TxnOp::Commit(_), .. }) if is_pushed => Next::Fail(rejection),
-            (Some(message), Command::Txn { op: TxnOp::DeleteRange { .. } | TxnOp::Commit(_), .. }) => {
+        match (&self.maybe_applied, command.operation) {
+            (_, Operation::OnePhaseCommit) if is_pushed => Next::Fail(rejection),
+            (Some(message), Operation::TxnDeleteRange | Operation::OnePhaseCommit) => {
                 Next::Fail(KvError::Ambiguous { message: message.clone() }.into())
             }
             _ => Next::Fail(rejection),
@@ -310,8 +325,8 @@ impl Attempts {
     }
 
     /// Records that the last attempt of `command` may have been applied, for the reason in `message`.
-    fn record_unknown_result(&mut self, command: &Command, message: String) {
-        if !only_reads(command) {
+    fn record_unknown_result(&mut self, command: CommandKind, message: String) {
+        if !command.only_reads {
             self.maybe_applied = Some(message);
         }
     }
@@ -332,33 +347,6 @@ impl Attempts {
             Some(message) => KvError::Ambiguous { message: format!("{message}; a retry was rejected: {error}") },
             None => error,
         }))
-    }
-}
-
-/// Returns whether `reply` could be contradicted by another copy of the same request.
-///
-/// A conditional write that wrote nothing leaves no record for deduplication, so a delayed copy may still succeed. The
-/// retry of a transactional `DeleteRange` may cover only part of the span after a split, so the keys that an earlier
-/// attempt deleted in the other part would go unreported.
-fn duplicate_may_contradict(command: &Command, reply: &Reply) -> bool {
-    match (command, reply) {
-        (_, Reply::Write(WriteResult::ConditionFailed { .. })) => true,
-        (
-            Command::Write { write: Write::ConditionalTxn(txn), .. },
-            Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(succeeded), rows: Some(_) }),
-        ) => !txn.branch(*succeeded).iter().any(ConditionalOp::writes),
-        (_, Reply::Txn { result: TxnOpResult::Deleted { .. }, .. }) => true,
-        (_, Reply::Txn { result: TxnOpResult::Compared { swapped: false, .. }, .. }) => true,
-        _ => false,
-    }
-}
-
-/// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
-fn only_reads(command: &Command) -> bool {
-    match command {
-        Command::Read { .. } | Command::Feed(_) | Command::Restore { op: RestoreOp::FirstRow(_), .. } => true,
-        Command::Txn { op, .. } => !op.locks(),
-        _ => false,
     }
 }
 
@@ -393,9 +381,18 @@ impl Router {
                 if attempts.began >= deadline {
                     return Err(attempts.deadline_error().into());
                 }
-                let Some(descriptor) = self.look_up(target, deadline, &mut attempts).await? else { continue };
-                let mut command = match build(&descriptor) {
-                    Action::Send(command) => command,
+                // The rare steps are boxed, so that they do not enlarge the future of every request.
+                let (descriptor, mono) = match self.find_cached(target).filter(|_| attempts.suspect.is_none()) {
+                    Some(cached) => (cached, attempts.began),
+                    None => match Box::pin(self.look_up(target, deadline, &mut attempts)).await? {
+                        Some(found) => (found, shared.clock.mono()),
+                        None => continue,
+                    },
+                };
+                let attempt = match build(&descriptor) {
+                    // The lookup has taken the remaining time. A write that is sent now could only become ambiguous.
+                    Action::Send(_) if mono >= deadline => return Err(attempts.deadline_error().into()),
+                    Action::Send(command) => self.start_attempt(command, &descriptor, mono, deadline, &mut attempts),
                     Action::Reject(error) if attempts.was_rejected => match attempts.reject(error) {
                         Next::Fail(failed) => return Err(failed),
                         _ => continue,
@@ -406,30 +403,28 @@ impl Router {
                         continue;
                     }
                 };
-                // The lookup may have taken the remaining time. A write that is sent now could only become ambiguous.
-                if shared.clock.mono() >= deadline {
-                    return Err(attempts.deadline_error().into());
-                }
-                let Some(choice) = self.choose_replica(&descriptor, &mut command, &attempts) else {
-                    self.end_round(&descriptor, deadline, &mut attempts).await?;
+                let Some(mut attempt) = attempt else {
+                    Box::pin(self.end_round(&descriptor, deadline, &mut attempts)).await?;
                     continue;
                 };
-                let next = match self.attempt(choice.store, &descriptor, &command, deadline, &mut attempts).await {
+                let (choice, command) = (attempt.choice, attempt.command);
+                let next = match self.await_response(&mut attempt, &descriptor, deadline, &mut attempts).await {
                     Ok(reply) => {
-                        self.record_success(choice, descriptor.range, &command);
+                        self.record_success(choice, descriptor.range, command);
                         // An unanswered attempt may still be in flight and find its condition satisfied.
                         return match attempts.maybe_applied {
-                            Some(message) if duplicate_may_contradict(&command, &reply.reply) => {
+                            Some(message) if command.duplicate_may_contradict(&reply.reply) => {
                                 Err(KvError::Ambiguous { message }.into())
                             }
                             _ => Ok((reply, descriptor)),
                         };
                     }
                     Err(error) => {
-                        self.record_lock_wait(&error, &command, deadline, &mut attempts);
-                        self.handle_failure(error, choice, &descriptor, &command, &mut attempts)
+                        self.record_lock_wait(&error, command, deadline, &mut attempts);
+                        self.handle_failure(error, choice, &descriptor, command, &mut attempts)
                     }
                 };
+                drop(attempt);
                 match next {
                     Next::Replica => attempts.tried.push(choice.store),
                     Next::Route => attempts.new_round(),
@@ -450,8 +445,7 @@ impl Router {
     ) -> Result<Option<Arc<RangeDescriptor>>, KvError> {
         let shared = &self.shared;
         let found = match attempts.suspect.take_if(|_| !attempts.was_rejected) {
-            // Boxed, so that the rare lookup does not enlarge the future of every request.
-            Some(suspect) => Ok(Box::pin(self.find_again(target, suspect, deadline)).await),
+            Some(suspect) => Ok(self.find_again(target, suspect, deadline).await),
             None => self.find_unless_suspect(target, attempts.suspect.as_ref(), deadline).await,
         };
         match found {
@@ -481,15 +475,16 @@ impl Router {
         &self,
         descriptor: &RangeDescriptor,
         command: &mut Command,
+        mono: Duration,
         attempts: &Attempts,
     ) -> Option<Choice> {
-        let Shared { clock, replicas, .. } = &*self.shared;
-        let near = if attempts.tried.is_empty() { self.nearest(descriptor, command) } else { None };
+        let replicas = &self.shared.replicas;
+        let leader = replicas.leader(descriptor.range);
+        let near = if attempts.tried.is_empty() { self.nearest(descriptor, command, leader) } else { None };
         let suits_holder = self.prepare_for_holder(descriptor, command);
         let seeks_holder = suits_holder && attempts.tries_holder && near.is_none();
         let holder = if seeks_holder { self.near_holder(descriptor, &attempts.tried) } else { None };
-        let (near, leader) = (near.or(holder), replicas.leader(descriptor.range));
-        let store = near.or_else(|| replicas.choose(descriptor, &attempts.tried, clock.mono()))?;
+        let store = near.or(holder).or_else(|| replicas.choose(descriptor, &attempts.tried, mono))?;
         Some(Choice { store, suits_holder, is_holder: holder.is_some(), leader })
     }
 
@@ -529,43 +524,58 @@ impl Router {
     /// that has not closed the timestamp, or that finds an intent, responds with `NotLeaseholder`.
     ///
     /// Also returns it if the leader is unknown, because a wrong guess in another datacenter would cost more.
-    fn nearest(&self, descriptor: &RangeDescriptor, command: &Command) -> Option<StoreId> {
+    fn nearest(&self, descriptor: &RangeDescriptor, command: &Command, leader: Option<StoreId>) -> Option<StoreId> {
         let Shared { clock, replicas, transport, .. } = &*self.shared;
         let is_closed = |at| clock.now().is_ok_and(|now| at <= now.minus(CLOSED_TIMESTAMP_LAG));
-        let seeks_leader = || replicas.leader(descriptor.range).is_none() && self.may_be_remote(descriptor, None);
+        let seeks_leader = || leader.is_none() && self.may_be_remote(descriptor, None);
         if !command.historical_timestamp().is_some_and(is_closed) && !seeks_leader() {
             return None;
         }
         replicas.nearest(descriptor, clock.mono(), |store| transport.distance(store))
     }
 
-    async fn attempt(
+    /// Sends `command` to the next replica, at the monotonic time `started`. Returns `None` if none is left to try.
+    fn start_attempt(
         &self,
-        store: StoreId,
+        mut command: Command,
         descriptor: &RangeDescriptor,
-        command: &Command,
+        started: Duration,
+        deadline: Duration,
+        attempts: &mut Attempts,
+    ) -> Option<InFlight> {
+        let (shared, choice) = (&self.shared, self.choose_replica(descriptor, &mut command, started, attempts)?);
+        let (store, route, kind) = (choice.store, shared.routes.get(choice.store), CommandKind::of(&command));
+        let (left, delay) = (deadline.saturating_sub(started), shared.replicas.delay(store, started));
+        let (limit, timeout, wait) = self.time_limits(store, route, &command, left, delay, attempts);
+        let conclusive = wait - timeout >= CONCLUSIVE_SLACK + delay;
+        attempts.sent = Sent { limit, conclusive, relayed: route.is_some() };
+        let span = trace::begin_attempt(descriptor.range, store, &command);
+        let origin = Origin { trace: span.as_ref().map(|span| span.context()), ..self.origin };
+        let request = RangeRequest { range: descriptor.range, timeout, origin, command };
+        let is_local = store == self.gateway_id().store();
+        let progress = if is_local { AttemptProgress::LOCAL } else { AttemptProgress::default() };
+        let response = self.dispatch(store, route, request, progress.clone());
+        Some(InFlight { choice, command: kind, response, progress, span, started, timeout, wait })
+    }
+
+    /// Waits for the response to `attempt` within its time limits.
+    async fn await_response(
+        &self,
+        attempt: &mut InFlight,
+        descriptor: &RangeDescriptor,
         deadline: Duration,
         attempts: &mut Attempts,
     ) -> Result<RangeReply, SendError> {
-        let shared = &self.shared;
-        let (started, route) = (shared.clock.mono(), shared.routes.get(store));
-        let (left, delay) = (deadline.saturating_sub(started), shared.replicas.delay(store, started));
-        let (limit, timeout, wait) = self.time_limits(store, route, command, left, delay, attempts);
-        let conclusive = wait - timeout >= CONCLUSIVE_SLACK + delay;
-        attempts.sent = Sent { limit, conclusive, relayed: route.is_some() };
-        let span = trace::begin_attempt(descriptor.range, store, command);
-        let origin = Origin { trace: span.as_ref().map(|span| span.context()), ..self.origin };
-        let request = RangeRequest { range: descriptor.range, timeout, origin, command: command.clone() };
-        let progress = AttemptProgress::default();
-        let mut sent = self.dispatch(store, route, request, progress.clone());
-        let (mut time_left, mut ends_at) = (wait, started + wait);
+        let (shared, store, started, wait) = (&self.shared, attempt.choice.store, attempt.started, attempt.wait);
+        let (mut mono, mut ends_at) = (started, started + wait);
         // A historical read may be served without a quorum.
-        let checks_quorum = self.fails_when_cut_off && command.historical_timestamp().is_none();
-        let may_be_late = route.is_none() && limit != Limit::Half;
+        let checks_quorum = self.fails_when_cut_off && !attempt.command.is_historical;
+        let may_be_late = !attempts.sent.relayed && attempts.sent.limit != Limit::Half;
         let response = loop {
             let may_end_soon = checks_quorum || shared.clock.unusable_for().is_some();
-            let pause = time_left.min(if may_end_soon { CUT_OFF_CHECK_INTERVAL } else { CLOCK_CHECK_INTERVAL });
-            if let Either::Left((response, _)) = select(&mut sent, shared.clock.sleep(pause)).await {
+            let check_at = mono + if may_end_soon { CUT_OFF_CHECK_INTERVAL } else { CLOCK_CHECK_INTERVAL };
+            let timer = shared.clock.sleep_until(check_at.min(ends_at));
+            if let Either::Left((response, _)) = select(&mut attempt.response, timer).await {
                 break response;
             }
             if (checks_quorum && self.has_lost_quorum(descriptor))
@@ -575,15 +585,14 @@ impl Router {
                 let range = descriptor.range;
                 break Err(SendError::Lost(format!("this node cannot reach a quorum of the replicas of {range}")));
             }
-            time_left = ends_at.saturating_sub(shared.clock.mono());
-            if !time_left.is_zero() {
+            mono = shared.clock.mono();
+            if mono < ends_at {
                 continue;
             }
             // The replica's timeout begins when the request arrives, so the whole wait follows the transfer.
-            let mono = shared.clock.mono();
             let is_late = || may_be_late && mono < deadline.min(started + wait + LATENESS_MAX);
             let next_check = || (is_late() && shared.transport.is_live(store)).then_some(mono + LIVE_CHECK_INTERVAL);
-            let transfer_ends = progress.until().map(|until| until + wait).filter(|expires| *expires > mono);
+            let transfer_ends = attempt.progress.until().map(|until| until + wait).filter(|expires| *expires > mono);
             let Some(expires) = transfer_ends.or_else(next_check) else {
                 // Missing the caller's deadline does not show that a live store has failed. A probe measures its delay.
                 attempts.sent.conclusive &= !(may_be_late && mono >= deadline && shared.transport.is_live(store));
@@ -595,13 +604,13 @@ impl Router {
                 break Err(SendError::Lost(format!("a slow transfer to or from {store} outlasted the timeout")));
             }
             ends_at = expires.min(deadline);
-            time_left = ends_at - mono;
         };
         attempts.responded = matches!(response, Err(SendError::Range(_))).then_some(store);
         let duration = shared.clock.mono().saturating_sub(started);
-        if may_be_late && duration >= shared.config.attempt_timeout && !matches!(command, Command::Admin(_)) {
-            self.record_slow_attempt(store, &response, (timeout, duration));
+        if may_be_late && duration >= shared.config.attempt_timeout && attempt.command.operation != Operation::Admin {
+            self.record_slow_attempt(store, &response, (attempt.timeout, duration));
         }
+        let span = attempt.span.take();
         trace::record_attempt(Attempt { range: descriptor.range, store, duration }, span, response.as_ref().err());
         response.iter().for_each(|reply| trace::record_reply(&reply.reply));
         response
@@ -685,11 +694,13 @@ pub(crate) fn scanned(reply: Reply) -> Result<ScanResult, KvError> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Isolation, KeySpan, Priority, RequestId, Seq, Strength, TxnHeader, TxnId, TxnMeta, Wait};
+    use flotilla_types::{
+        Isolation, KeySpan, Priority, RequestId, Seq, Strength, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult, Wait,
+    };
 
     use super::*;
 
-    fn step(op: TxnOp) -> Command {
+    fn step(op: TxnOp) -> CommandKind {
         let (id, at) = (RequestId::new(1, 1, 1), Timestamp::from_wall(1));
         let meta = TxnMeta {
             id: TxnId::from(id),
@@ -702,7 +713,7 @@ mod tests {
             gateway: flotilla_types::GatewayId::UNKNOWN,
         };
         let header = TxnHeader { wait: Wait::Error, ..TxnHeader::new(meta, at, Seq(2)) };
-        Command::Txn { header: Box::new(header), op }
+        CommandKind::of(&Command::Txn { header: Box::new(header), op })
     }
 
     #[test]
@@ -713,22 +724,19 @@ mod tests {
         let of_key = step(TxnOp::Get { key: Key::MIN, lock: Some(Strength::Exclusive) });
         let mut attempts = Attempts::new(Backoff::new(Duration::ZERO, Duration::ZERO), OVERLOAD_RETRIES);
         let is_definite = |next: Next| matches!(next, Next::Fail(Failed::Rejected(_)));
-        assert!(is_definite(attempts.reject_txn_op(&of_span, reject())));
+        assert!(is_definite(attempts.reject_txn_op(of_span, reject())));
         attempts.maybe_applied = Some("no response".to_owned());
-        assert!(is_definite(attempts.reject_txn_op(&of_key, reject())));
-        assert!(matches!(
-            attempts.reject_txn_op(&of_span, reject()),
-            Next::Fail(Failed::Kv(KvError::Ambiguous { .. }))
-        ));
+        assert!(is_definite(attempts.reject_txn_op(of_key, reject())));
+        assert!(matches!(attempts.reject_txn_op(of_span, reject()), Next::Fail(Failed::Kv(KvError::Ambiguous { .. }))));
     }
 
     #[test]
     fn replies_that_a_duplicate_could_contradict_are_detected() {
         let compare = step(TxnOp::CompareAndSet { key: Key::MIN, expected: None, new: None });
         let reject = Reply::Txn { result: TxnOpResult::Compared { swapped: false, actual: None }, locked: None };
-        assert!(duplicate_may_contradict(&compare, &reject));
+        assert!(compare.duplicate_may_contradict(&reject));
         let delete = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let deleted = Reply::Txn { result: TxnOpResult::Deleted { keys: Vec::new(), resume: None }, locked: None };
-        assert!(duplicate_may_contradict(&delete, &deleted), "a split may have narrowed the retried span");
+        assert!(delete.duplicate_may_contradict(&deleted), "a split may have narrowed the retried span");
     }
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Command, LockedBy, RangeDescriptor, RangeError, RangeId, StoreId, Term, TxnOp, TxnRejection};
+use flotilla_types::{LockedBy, RangeDescriptor, RangeError, RangeId, StoreId, Term, TxnRejection};
 
+use super::kind::{CommandKind, Operation};
 use super::{Attempts, Choice, Failed, Limit, NOT_READY_PAUSE, Next, Sent};
 use crate::{KvError, Router, SendError};
 
@@ -14,13 +15,15 @@ const MEMORY_RETRIES_MAX: u32 = 30;
 
 impl Router {
     /// Records that the chosen replica has served `command`.
-    pub(super) fn record_success(&self, choice: Choice, range: RangeId, command: &Command) {
+    pub(super) fn record_success(&self, choice: Choice, range: RangeId, command: CommandKind) {
         let (shared, Choice { store, suits_holder, is_holder, leader }) = (&self.shared, choice);
         shared.replicas.record_response(range, store);
-        if command.historical_timestamp().is_some() {
+        if command.is_historical {
             // Any replica may have served it.
         } else if is_holder && leader.is_some() {
             shared.holders.record_success(range, store, shared.clock.mono());
+        } else if suits_holder && leader == Some(store) {
+            // The hint is right, or has been replaced by a newer one.
         } else if !suits_holder || shared.replicas.leader(range) == leader {
             // This may be a holder, which responds like the leader, so it replaces no newer hint.
             shared.replicas.record_leader(range, store);
@@ -31,7 +34,7 @@ impl Router {
     pub(super) fn record_lock_wait(
         &self,
         error: &SendError,
-        command: &Command,
+        command: CommandKind,
         deadline: Duration,
         attempts: &mut Attempts,
     ) {
@@ -55,7 +58,7 @@ impl Router {
         error: SendError,
         Choice { store, suits_holder, is_holder, .. }: Choice,
         descriptor: &Arc<RangeDescriptor>,
-        command: &Command,
+        command: CommandKind,
         attempts: &mut Attempts,
     ) -> Next {
         let shared = &self.shared;
@@ -107,7 +110,7 @@ impl Router {
         error: RangeError,
         store: StoreId,
         descriptor: &RangeDescriptor,
-        command: &Command,
+        command: CommandKind,
         attempts: &mut Attempts,
     ) -> Next {
         let shared = &self.shared;
@@ -167,7 +170,7 @@ impl Router {
                 let is_storage = queue == RangeError::ENGINE_QUEUE || queue == RangeError::SPLIT_QUEUE;
                 // A load has its own retry loop, in which an overload postpones the deadline.
                 let waits = ((self.waits_for_storage && is_storage) || queue == RangeError::COMMIT_QUEUE)
-                    && !matches!(command, Command::Bulk(_));
+                    && command.operation != Operation::Bulk;
                 attempts.pause_for(KvError::Overloaded { queue, retry_after }, retry_after, !waits)
             }
             RangeError::NotReady { range, reason } => {
@@ -238,10 +241,9 @@ fn describe(error: &RangeError, store: StoreId) -> String {
 }
 
 /// Returns the lock for which `command` has waited until it timed out, if it is a transaction's read, locking or not.
-fn blocker_of_read<'a>(command: &Command, error: &'a SendError) -> Option<&'a LockedBy> {
+fn blocker_of_read(command: CommandKind, error: &SendError) -> Option<&LockedBy> {
     let SendError::Range(RangeError::Txn(TxnRejection::LockTimeout(by))) = error else { return None };
-    let Command::Txn { op, .. } = command else { return None };
-    matches!(op, TxnOp::Get { .. } | TxnOp::GetMany { .. } | TxnOp::Scan { .. } | TxnOp::ScanMany(_)).then_some(by)
+    (command.operation == Operation::TxnRead).then_some(by)
 }
 
 #[cfg(test)]
