@@ -24,6 +24,7 @@ use flotilla_types::{
     RequestId, SafetyRule, StoreId, Timestamp, WorkClass, nanoseconds,
 };
 use futures::future::{Either, select};
+use metrics::Counter;
 use parking_lot::Mutex;
 
 use self::cache::RangeCache;
@@ -83,6 +84,8 @@ pub(crate) struct Shared {
     pub(crate) collect_queue: CollectQueue,
     pub(crate) clock_polls: ClockPolls,
     pub(crate) txn_memory: TxnMemory,
+    /// The counter of each commit path, because a lookup by name and label allocates and takes a lock.
+    pub(crate) commit_counters: [OnceLock<Counter>; 5],
     pub(crate) watches: Mutex<WatchRegistry>,
     /// See [`Router::set_change_sorter`].
     pub(crate) change_sorter: OnceLock<Box<dyn ChangeSorter>>,
@@ -137,6 +140,7 @@ impl Router {
             collect_queue: CollectQueue::default(),
             clock_polls: ClockPolls::default(),
             txn_memory,
+            commit_counters: Default::default(),
             cluster_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             request_counter,
             txn_age_cap: AtomicU64::new(u64::MAX),
@@ -339,7 +343,7 @@ impl Router {
     #[must_use]
     pub fn open_transactions(&self, max: usize) -> (usize, Vec<OpenTxn>) {
         let registry = &self.shared.registry;
-        (registry.count(), registry.oldest(max, self.shared.clock.mono()))
+        (registry.count(), registry.oldest(max, self.shared.clock.physical()))
     }
 
     /// Returns the current lock waits in ranges that this node leads.
@@ -350,6 +354,6 @@ impl Router {
 
     /// Updates the gauges for open transactions, their locks and their buffers. Called on demand, off the hot path.
     pub fn update_gauges(&self) {
-        self.shared.registry.update_gauges(self.shared.txn_memory.buffered_bytes(), self.shared.clock.mono());
+        self.shared.registry.update_gauges(self.shared.txn_memory.buffered_bytes(), self.shared.clock.physical());
     }
 }

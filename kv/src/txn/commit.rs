@@ -20,9 +20,10 @@ use flotilla_types::{
     AbortCause, Command, EndKind, EndTxn, Isolation, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp,
     Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, ready};
 
 use super::cleanup::divide_locks;
+use super::metrics::CommitPath;
 use super::parts::{Timestamps, Validation};
 use super::read::refresh::refresh_failed;
 use super::step::unexpected_reply;
@@ -88,7 +89,32 @@ impl Txn {
     ///
     /// # Errors
     /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
-    pub fn commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
+    pub fn commit(mut self, deadline: Duration) -> impl Future<Output = Result<Committed, KvError>> + Send + Unpin {
+        let Some(at) = self.read_timestamp().filter(|read| self.has_nothing_to_await(*read)) else {
+            return Either::Right(self.await_commit(deadline));
+        };
+        self.commit_read_only();
+        Either::Left(ready(Ok(Committed { at })))
+    }
+
+    /// Returns whether a commit at the read timestamp `read` needs no record, no validation and no commit wait.
+    fn has_nothing_to_await(&self, read: Timestamp) -> bool {
+        self.state.is_active()
+            && self.record.meta().is_none()
+            && self.conditions.fences().next().is_none()
+            && self.conditions.expired(Validation::ReadOnlyCommit, read).next().is_none()
+            && !self.options.strict
+            && self.timestamps.last_reading() >= Some(read)
+            && self.router.shared.clock.unusable_for().is_none()
+    }
+
+    fn commit_read_only(&mut self) {
+        assert!(self.writes.buffer().is_empty(), "transaction {} has buffered writes but no record", self.record.id());
+        self.state.commit_read_only();
+        metrics::count_commit(&self.router, CommitPath::ReadOnly);
+    }
+
+    fn await_commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
         Box::pin(async move {
             // A commit frees memory. It locks only the keys of writes whose memory is reserved already.
             self.held.exempt_from_share();
@@ -136,7 +162,8 @@ impl Txn {
         }
     }
 
-    /// Commits a transaction whose fences have been read.
+    /// Commits a transaction whose fences have been read. [`Self::has_nothing_to_await`] must cover every check that
+    /// this makes without a record.
     pub(super) fn commit_now(&mut self, deadline: Duration) -> BoxFuture<'_, Result<Committed, KvError>> {
         Box::pin(async move {
             self.state.check_not_interrupted()?;
@@ -145,15 +172,9 @@ impl Txn {
             }
             let at = match self.record.meta().cloned() {
                 None => {
-                    assert!(
-                        self.writes.buffer().is_empty(),
-                        "transaction {} has buffered writes but no record",
-                        self.record.id()
-                    );
                     let read = self.timestamps()?.read;
                     self.validate(Validation::ReadOnlyCommit, read, deadline).await?;
-                    self.state.commit_read_only();
-                    metrics::count_commit("read_only");
+                    self.commit_read_only();
                     read
                 }
                 Some(meta) => match self.commit_record(&meta, deadline).await {
@@ -252,7 +273,7 @@ impl Txn {
         }
         if let Some(at) = self.commit_in_one_phase(meta, &layer.writes, deadline).await? {
             self.mark_committed();
-            metrics::count_commit("one_phase");
+            metrics::count_commit(&self.router, CommitPath::OnePhase);
             return Ok(Some(at));
         }
         self.prepare_commit(deadline).await?;
@@ -485,7 +506,8 @@ impl Txn {
             let (reply, _) = self.router.send(&Target::Key(meta.anchor.clone()), deadline, build).await?;
             let Reply::Ended(outcome) = reply.reply else { return Err(unexpected_reply().into()) };
             if matches!(outcome, Outcome::Committed { .. }) {
-                metrics::count_commit(if remaining.is_empty() && !locks.is_empty() { "local" } else { "explicit" });
+                let is_local = remaining.is_empty() && !locks.is_empty();
+                metrics::count_commit(&self.router, if is_local { CommitPath::Local } else { CommitPath::Explicit });
                 if condensed.is_some() || !remaining.is_empty() {
                     let locks = condensed.map_or_else(|| Locks::Keys(remaining.into_iter().collect()), Locks::Spans);
                     self.router.clean_up(meta.clone(), outcome, self.writes.ignored().to_vec(), locks);

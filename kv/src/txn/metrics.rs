@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ::metrics::{counter, histogram};
 
-use crate::KvError;
+use crate::{KvError, Router};
 
 /// The error that kept a transaction from committing, with its `reason` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,9 +33,27 @@ impl From<&KvError> for Cause {
     }
 }
 
+/// The way in which a transaction has committed (docs/design/transactions.md, "Ways to commit").
+#[derive(Clone, Copy)]
+pub(super) enum CommitPath {
+    ReadOnly,
+    OnePhase,
+    Parallel,
+    Local,
+    Explicit,
+}
+
 /// Counts a commit, labelled with its commit path.
-pub(super) fn count_commit(path: &'static str) {
-    counter!("flotilla_txn_commits_total", "path" => path).increment(1);
+pub(super) fn count_commit(router: &Router, path: CommitPath) {
+    let label = match path {
+        CommitPath::ReadOnly => "read_only",
+        CommitPath::OnePhase => "one_phase",
+        CommitPath::Parallel => "parallel",
+        CommitPath::Local => "local",
+        CommitPath::Explicit => "explicit",
+    };
+    let register = || counter!("flotilla_txn_commits_total", "path" => label);
+    router.shared.commit_counters[path as usize].get_or_init(register).increment(1);
 }
 
 /// Counts a transaction that ended without a commit. `default_reason` is the label to use if no error caused that.

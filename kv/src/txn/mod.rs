@@ -150,7 +150,9 @@ impl Router {
     /// Fails if the clock is unavailable, or if the causality token or the historical timestamp is further ahead than
     /// the maximum clock offset.
     pub fn begin(&self, options: TxnOptions) -> Result<Txn, KvError> {
-        self.begin_with_id(self.request_id()?, options)
+        let id = self.request_id()?;
+        self.check_timestamps_of(&options)?;
+        Ok(self.begin_as(id, options, id.into()))
     }
 
     /// Begins a transaction whose id is `id`, which must be unique and have the current time as its issue time.
@@ -158,14 +160,19 @@ impl Router {
     /// # Errors
     /// See [`Router::begin`].
     pub fn begin_with_id(&self, id: RequestId, options: TxnOptions) -> Result<Txn, KvError> {
-        let upper_bound = self.max_cluster_time()?;
+        self.shared.clock.now()?;
+        self.check_timestamps_of(&options)?;
+        Ok(self.begin_as(id, options, id.into()))
+    }
+
+    /// Rejects a historical timestamp or a causality token that is ahead of every node's clock.
+    fn check_timestamps_of(&self, options: &TxnOptions) -> Result<(), KvError> {
         if let Some(AsOf::At(timestamp)) = options.as_of
-            && timestamp > upper_bound
+            && timestamp > self.max_cluster_time()?
         {
             return Err(KvError::FutureTimestamp { timestamp });
         }
-        options.causality_token.map_or(Ok(()), |token| check_token(token, upper_bound))?;
-        Ok(self.begin_as(id, options, id.into()))
+        options.causality_token.map_or(Ok(()), |token| check_token(token, self.max_cluster_time()?))
     }
 
     /// Returns the current time plus the maximum clock offset. No node's clock can be ahead of that.
@@ -326,29 +333,34 @@ impl Txn {
         if let Some(timestamps) = self.timestamps.apply_poll() {
             return Ok(timestamps);
         }
-        let (now, limit) = (self.router.shared.clock.now()?, self.router.max_cluster_time()?);
-        let timestamps = self.timestamps.start(&self.options, now, limit);
+        let now = self.read_clock()?;
         let (shared, options) = (&self.router.shared, &self.options);
-        shared.registry.insert(
-            self.record.id(),
-            options.isolation,
-            options.priority,
-            self.record.heartbeat(),
-            shared.clock.mono(),
-        );
-        Ok(timestamps)
+        shared.registry.insert(self.record.id(), options.isolation, options.priority, self.record.heartbeat(), now);
+        Ok(self.timestamps.start(options, now, now.plus(shared.clock.max_offset())))
     }
 
-    /// Fails if the transaction exceeds the maximum age, either now or at timestamp `at`. Historical transactions are
-    /// exempt: they block nothing, and can run until GC reaches their timestamp. So are those that only read a fixed
-    /// snapshot.
+    fn read_clock(&mut self) -> Result<Timestamp, KvError> {
+        self.timestamps.read_clock(&*self.router.shared.clock)
+    }
+
+    /// Returns the clock reading that [`Self::check_usable`] has taken, or a later one.
+    fn last_reading(&mut self) -> Result<Timestamp, KvError> {
+        self.timestamps.last_reading().map_or_else(|| self.read_clock(), Ok)
+    }
+
+    /// Fails if the transaction exceeds the maximum age, either now or at timestamp `at`.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
+        self.check_age_at(at.max(self.router.shared.clock.now().unwrap_or_default()))
+    }
+
+    /// Fails if the transaction exceeds the maximum age at timestamp `at`. Historical transactions are exempt: they
+    /// block nothing, and can run until GC reaches their timestamp. So are those that only read a fixed snapshot.
+    fn check_age_at(&self, at: Timestamp) -> Result<(), KvError> {
         let Some(max) = self.record.heartbeat().age_max(&self.router) else { return Ok(()) };
         let is_exempt =
             self.options.as_of.is_some() || (self.timestamps.has_fixed_snapshot() && self.record.meta().is_none());
         let Some(timestamps) = self.timestamps.get().filter(|_| !is_exempt) else { return Ok(()) };
-        let now = self.router.shared.clock.now().unwrap_or_default();
-        if now.max(at) <= timestamps.started.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
+        if at <= timestamps.started.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
     }
 
     /// Returns the error for a transaction whose record is aborted: `TxnTooOld` if that applies, else `TxnAborted`.

@@ -203,7 +203,7 @@ impl Router {
         let Reply::Write(WriteResult::ConditionalTxn { succeeded, rows }) = reply.reply else {
             return Err(KvError::Ambiguous { message: "unexpected reply type for a transaction".to_owned() });
         };
-        super::metrics::count_commit("one_phase");
+        super::metrics::count_commit(self, super::metrics::CommitPath::OnePhase);
         Ok(TxnResult { succeeded: succeeded.unwrap_or(true), rows: rows.unwrap_or_default(), at: reply.timestamp })
     }
 

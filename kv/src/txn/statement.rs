@@ -30,23 +30,26 @@ impl Txn {
     fn begin_attempt(&mut self) -> Result<(), KvError> {
         self.check_usable(false)?;
         self.timestamps.clear_deferred_limit();
-        if self.statement.begin() { self.take_snapshot() } else { Ok(()) }
+        // The snapshot must follow the statement's arrival, and `check_usable` has just read the clock.
+        if self.statement.begin() { self.last_reading().map(|now| self.take_snapshot(now)) } else { Ok(()) }
     }
 
     /// Takes a new snapshot if the transaction is READ COMMITTED and each step is a statement.
     pub(super) fn start_statement(&mut self) -> Result<(), KvError> {
-        if self.statement.has_snapshot_per_step() { self.take_snapshot() } else { Ok(()) }
+        if self.statement.has_snapshot_per_step() {
+            self.read_clock().map(|now| self.take_snapshot(now))
+        } else {
+            Ok(())
+        }
     }
 
-    fn take_snapshot(&mut self) -> Result<(), KvError> {
+    fn take_snapshot(&mut self, now: Timestamp) {
         let clock = &self.router.shared.clock;
-        let now = clock.now()?;
         // Only a statement of several steps can be restarted by an uncertain version.
         let poll = if self.statement.is_explicit() { self.router.join_clock_poll_if_near() } else { None };
         let drops_local_limit = self.router.follows(SafetyRule::LimitPerStatement);
         self.timestamps.take_snapshot(now, now.plus(clock.max_offset()), poll, drops_local_limit);
         self.reads.clear();
-        Ok(())
     }
 
     /// Like [`Self::begin_statement`], but keeps the uncertainty limit, and streamed writes stay hidden. Use it for

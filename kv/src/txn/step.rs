@@ -127,8 +127,10 @@ impl Txn {
     /// Checks that the transaction can take another step. `locks` is set if the step writes or locks keys.
     pub(super) fn check_usable(&mut self, locks: bool) -> Result<(), KvError> {
         self.state.check_active()?;
+        // The first call of `timestamps` reads the clock itself. A failure matters only to a step that needs a reading.
+        let now = if self.timestamps.get().is_some() { self.read_clock().ok() } else { None };
         let read = self.timestamps()?.read;
-        self.check_age(read)?;
+        self.check_age_at(read.max(now.unwrap_or_default()))?;
         if locks && self.options.as_of.is_some() {
             let message = "a historical transaction cannot lock or write keys".to_owned();
             return Err(KvError::Invalid { message });
@@ -258,11 +260,20 @@ impl Txn {
 
     /// Builds the header of an operation. Its first key, `first`, becomes the anchor if none has been chosen yet.
     pub(super) fn header(&mut self, first: &Key, seq: Seq, wait: Wait) -> Result<TxnHeader, KvError> {
+        if self.record.meta().is_none() && self.timestamps.get().is_some() {
+            // The step may have waited since it began, and a range creates no record for an old `anchored_at`.
+            self.read_clock()?;
+        }
+        Ok(TxnHeader { recent_views: self.writes.recent_views(), ..self.first_read_header(first, seq, wait)? })
+    }
+
+    /// Like [`Self::header`], for the first read at a snapshot, if that takes no locks.
+    pub(super) fn first_read_header(&mut self, first: &Key, seq: Seq, wait: Wait) -> Result<TxnHeader, KvError> {
         let Timestamps { started, read, write, limit } = self.timestamps()?;
         let meta = match self.record.meta() {
             Some(meta) => meta.clone(),
             None => {
-                let now = self.router.shared.clock.now()?;
+                let now = self.last_reading()?;
                 self.record.propose_meta(first, started, now, &self.options, self.router.gateway_id())
             }
         };
@@ -278,7 +289,7 @@ impl Txn {
             ignored: self.writes.ignored().to_vec(),
             reacquire_below: self.writes.ignored().reacquire_below(),
             keep_from: self.writes.keep_from(seq),
-            recent_views: self.writes.recent_views(),
+            recent_views: Vec::new(),
             can_forward,
             historical: self.options.as_of.is_some(),
             wait,

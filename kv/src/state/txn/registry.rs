@@ -13,9 +13,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_types::{Isolation, Key, Priority, PushResult, PushTxn, TxnId};
+use flotilla_types::{Isolation, Key, Priority, PushResult, PushTxn, Timestamp, TxnId};
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
+use rustc_hash::FxBuildHasher;
 
 use super::heartbeat::Heartbeat;
 use crate::KvError;
@@ -62,8 +63,8 @@ pub struct LockWait {
 }
 
 struct Listed {
-    /// The time of the first operation, on the router's monotonic clock.
-    began: Duration,
+    /// The clock reading of the first operation.
+    began: Timestamp,
     isolation: Isolation,
     priority: Priority,
     heartbeat: Arc<Heartbeat>,
@@ -72,7 +73,8 @@ struct Listed {
 /// The transactions open at this gateway. An entry is removed when its `Txn` is dropped.
 #[derive(Default)]
 pub(crate) struct Registry {
-    open: DashMap<TxnId, Listed>,
+    /// The node hashes the ids that users other than `root` choose, so a fast hash function is enough.
+    open: DashMap<TxnId, Listed, FxBuildHasher>,
     gauges: OnceLock<Gauges>,
 }
 
@@ -90,7 +92,7 @@ impl Registry {
         isolation: Isolation,
         priority: Priority,
         heartbeat: &Arc<Heartbeat>,
-        began: Duration,
+        began: Timestamp,
     ) {
         self.open.insert(id, Listed { began, isolation, priority, heartbeat: Arc::clone(heartbeat) });
     }
@@ -101,7 +103,7 @@ impl Registry {
 
     /// Returns the `max` oldest transactions, oldest first. Never holds a map shard lock while taking a transaction's
     /// lock.
-    pub(crate) fn oldest(&self, max: usize, mono: Duration) -> Vec<OpenTxn> {
+    pub(crate) fn oldest(&self, max: usize, now: Timestamp) -> Vec<OpenTxn> {
         let entries = self.open.iter().map(|entry| {
             let Listed { began, isolation, priority, heartbeat } = entry.value();
             (*began, *entry.key(), *isolation, *priority, Arc::clone(heartbeat))
@@ -114,7 +116,7 @@ impl Registry {
                 let locks = heartbeat.locks();
                 (locks.count(), locks.keys().iter().take(LOCKS_LISTED).cloned().collect())
             };
-            let (age, anchor, aborted) = (mono.saturating_sub(began), heartbeat.anchor(), heartbeat.is_aborted());
+            let (age, anchor, aborted) = (now.since(began), heartbeat.anchor(), heartbeat.is_aborted());
             OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted }
         });
         open.collect()
@@ -126,7 +128,7 @@ impl Registry {
     }
 
     /// Sets the gauges for open transactions, their locks and their buffers.
-    pub(crate) fn update_gauges(&self, buffer_bytes: usize, mono: Duration) {
+    pub(crate) fn update_gauges(&self, buffer_bytes: usize, now: Timestamp) {
         let gauges = self.gauges.get_or_init(|| Gauges {
             open: gauge!("flotilla_txn_open"),
             locks: gauge!("flotilla_txn_locks_held"),
@@ -134,17 +136,17 @@ impl Registry {
             buffers: gauge!("flotilla_txn_buffer_bytes"),
         });
         gauges.open.set(self.open.len() as f64);
-        let (locks, holder_age) = self.locks(mono);
+        let (locks, holder_age) = self.locks(now);
         gauges.locks.set(locks as f64);
         gauges.holder_age.set(holder_age.as_secs_f64());
         gauges.buffers.set(buffer_bytes as f64);
     }
 
     /// Returns the number of locks, and the age of the oldest transaction that has any and is not long-lived.
-    fn locks(&self, mono: Duration) -> (usize, Duration) {
+    fn locks(&self, now: Timestamp) -> (usize, Duration) {
         let all: Vec<_> = self.open.iter().map(|entry| (entry.began, Arc::clone(&entry.heartbeat))).collect();
         let all = all.iter().map(|(began, heartbeat)| {
-            let age = if heartbeat.is_long_lived() { Duration::ZERO } else { mono.saturating_sub(*began) };
+            let age = if heartbeat.is_long_lived() { Duration::ZERO } else { now.since(*began) };
             (heartbeat.locks().count(), age)
         });
         let holders = all.filter(|(locks, _)| *locks > 0);
@@ -202,7 +204,7 @@ impl Waits {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{PushKind, RequestId, Timestamp, TxnMeta, keys};
+    use flotilla_types::{PushKind, RequestId, TxnMeta, keys};
 
     use super::*;
 

@@ -8,11 +8,12 @@
 //! that it reads and then writes are therefore never widened over their neighbours.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use flotilla_types::condensed::{key_bytes, merge_overlaps, widen};
 use flotilla_types::{Key, KeySpan, Seq};
+use smallvec::SmallVec;
 
 use super::{Savepoint, WriteSet};
 use crate::state::txn::buffer::Mutation;
@@ -75,11 +76,15 @@ fn index_of(key: &Key) -> Index {
     index
 }
 
+/// The index of a span's start key, and its projection, which is `None` for whole values.
+type Group = (Index, Option<Projection>);
+type Spans = SmallVec<[KeySpan; 1]>;
+
 /// The spans that a transaction has read.
 #[derive(Debug, Default)]
 pub(crate) struct ReadSet {
-    /// The spans by the index of their start key and by their projection, which is `None` for whole values.
-    groups: BTreeMap<(Index, Option<Projection>), Vec<KeySpan>>,
+    /// Sorted by group. Most statements make one read, which needs no allocation.
+    groups: SmallVec<[(Group, Spans); 1]>,
     span_count: usize,
     key_bytes: usize,
     /// The value of `key_bytes` after the spans were last condensed.
@@ -147,7 +152,11 @@ impl ReadSet {
 
     /// Forgets all spans, so that the read timestamp can move without a refresh.
     pub(crate) fn clear(&mut self) {
-        self.restore(Self::default());
+        self.is_replaceable = false;
+        // All other fields that `restore` replaces describe the groups.
+        if !self.is_empty() {
+            self.restore(Self::default());
+        }
     }
 
     /// Estimates whether another transaction could invalidate a read, because none of `locks` protects it.
@@ -209,7 +218,7 @@ impl ReadSet {
 
     /// Returns all spans. They are not sorted, and may overlap or be empty.
     pub(crate) fn spans(&self) -> impl Iterator<Item = &KeySpan> + Clone {
-        self.groups.values().flatten()
+        self.groups.iter().flat_map(|(_, spans)| spans.iter())
     }
 
     /// Returns the spans of each group with their projection, which is `None` if whole values were read.
@@ -224,8 +233,20 @@ impl ReadSet {
 
     /// Returns whether the whole value of `key` is in one of the most recently read spans of its index.
     pub(crate) fn recently_read(&self, key: &Key) -> bool {
-        let spans = self.groups.get(&(index_of(key), None)).into_iter().flatten();
-        spans.rev().take(RECENT_READS).any(|span| span.contains(key))
+        let Ok(position) = self.search(&(index_of(key), None)) else { return false };
+        self.groups[position].1.iter().rev().take(RECENT_READS).any(|span| span.contains(key))
+    }
+
+    fn search(&self, group: &Group) -> Result<usize, usize> {
+        self.groups.binary_search_by(|(other, _)| other.cmp(group))
+    }
+
+    /// Returns the position of `group`, which is added if it is new.
+    fn find_or_add(&mut self, group: Group) -> usize {
+        self.search(&group).unwrap_or_else(|position| {
+            self.groups.insert(position, (group, Spans::new()));
+            position
+        })
     }
 
     fn memory_bytes(&self) -> usize {
@@ -234,7 +255,7 @@ impl ReadSet {
 
     fn insert(&mut self, span: KeySpan, projection: Option<Projection>) {
         let mut group = (index_of(&span.start), projection);
-        if let Some(projection) = group.1.as_ref().filter(|_| !self.groups.contains_key(&group)) {
+        if let Some(projection) = group.1.as_ref().filter(|_| self.search(&group).is_err()) {
             let bytes = self.projection_bytes + OVERHEAD_BYTES + projection.description.len();
             if bytes <= PROJECTION_BYTES_MAX {
                 self.projection_bytes = bytes;
@@ -242,7 +263,8 @@ impl ReadSet {
                 group.1 = None;
             }
         }
-        let spans = self.groups.entry(group).or_default();
+        let position = self.find_or_add(group);
+        let spans = &mut self.groups[position].1;
         if spans.last() == Some(&span) {
             return;
         }
@@ -261,26 +283,31 @@ impl ReadSet {
 
     /// Sorts the spans of each group, and merges those that overlap. The set covers the same keys as before.
     pub(crate) fn merge_overlaps(&mut self) {
-        self.groups.values_mut().for_each(merge_overlaps);
-        self.measure();
+        self.condense(merge_overlaps);
     }
 
     /// Widens the spans of each group whose keys exceed an equal part of `bytes_max`.
     fn widen(&mut self, bytes_max: usize) {
         let each = bytes_max / self.groups.len().max(1);
-        self.groups.values_mut().for_each(|spans| widen(spans, each));
-        self.measure();
+        self.condense(|spans| widen(spans, each));
     }
 
     /// Makes all reads count as reads of whole values.
     fn drop_projections(&mut self) {
         for ((index, _), spans) in std::mem::take(&mut self.groups) {
-            self.groups.entry((index, None)).or_default().extend(spans);
+            let position = self.find_or_add((index, None));
+            self.groups[position].1.extend(spans);
         }
         self.projection_bytes = 0;
     }
 
-    fn measure(&mut self) {
+    /// Applies `change` to the spans of each group, and measures the result.
+    fn condense(&mut self, change: impl Fn(&mut Vec<KeySpan>)) {
+        for (_, spans) in &mut self.groups {
+            let mut list = std::mem::take(spans).into_vec();
+            change(&mut list);
+            *spans = Spans::from_vec(list);
+        }
         self.span_count = self.spans().count();
         self.key_bytes = self.spans().map(key_bytes).sum();
         self.condensed_bytes = self.key_bytes;

@@ -33,6 +33,8 @@ pub(crate) struct TxnTimestamps {
     current: Option<Timestamps>,
     /// The highest timestamp that was passed to [`Self::commit_at_or_above`].
     commit_min: Timestamp,
+    /// The result of the last [`Self::read_clock`], unless that has failed.
+    last_reading: Option<Timestamp>,
     clock_poll: Option<Arc<ClockPoll>>,
     local_limit: Option<Arc<LocalLimit>>,
     /// Whether a scan of the current statement has not waited for the uncertainty limit, and should move there later.
@@ -53,6 +55,18 @@ impl TxnTimestamps {
             None => Timestamps { started: floor, read: floor, write: floor, limit: limit.max(floor) },
         };
         *self.current.insert(timestamps)
+    }
+
+    /// Reads `clock`, and keeps the reading for [`Self::last_reading`].
+    pub(crate) fn read_clock(&mut self, clock: &dyn Clock) -> Result<Timestamp, KvError> {
+        self.last_reading = None;
+        Ok(*self.last_reading.insert(clock.now()?))
+    }
+
+    /// Returns a timestamp that this node's clock has reached. Every statement and every step reads the clock when it
+    /// begins, so the result is no older than the current one of those.
+    pub(crate) const fn last_reading(&self) -> Option<Timestamp> {
+        self.last_reading
     }
 
     /// Applies `change`, and raises the write timestamp and the limit to the read timestamp.

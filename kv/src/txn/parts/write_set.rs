@@ -12,6 +12,7 @@ use bytes::Bytes;
 use flotilla_types::budget::Reservation;
 use flotilla_types::{Key, Purpose, Seq, SeqRange, Timestamp};
 use futures::channel::oneshot;
+use smallvec::SmallVec;
 
 use crate::TxnConfig;
 use crate::state::txn::buffer::{Full, Layer, Mutation, WriteBuffer, cost};
@@ -97,7 +98,7 @@ pub(crate) struct GroupWritten {
 /// The writes that a transaction has accepted, and the sequence numbers that it has used and rolled back.
 pub(crate) struct WriteSet {
     seq: Seq,
-    savepoints: Vec<Seq>,
+    savepoints: SmallVec<[Seq; 4]>,
     ignored: Ignored,
     buffer: WriteBuffer,
     stream: WriteStream,
@@ -116,7 +117,7 @@ impl WriteSet {
     pub(crate) fn new(buffer: WriteBuffer, options: &TxnOptions, config: &TxnConfig) -> Self {
         Self {
             seq: Seq::default(),
-            savepoints: Vec::new(),
+            savepoints: SmallVec::new(),
             ignored: Ignored::default(),
             buffer,
             stream: WriteStream::default(),

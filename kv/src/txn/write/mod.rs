@@ -177,8 +177,9 @@ impl Txn {
             }
             let batch = Batch::new(Some(Strength::Exclusive), EXISTING_BYTES_MAX, without_skip(wait), deadline);
             let locking = LockOptions { omit_values: true, ..self.held.lock_if(LockIf::Absent) };
-            let mut existing = self.read_keys(absent, Batch { locking, ..batch }).await?;
-            if let Some((key, _)) = existing.pop_first() {
+            if !absent.is_empty()
+                && let Some((key, _)) = self.read_keys(absent, Batch { locking, ..batch }).await?.pop_first()
+            {
                 return Err(KvError::KeyExists { key });
             }
             self.write_keys(last.into_iter().collect(), wait, deadline).await

@@ -285,7 +285,7 @@ impl Txn {
             "transaction {} has staged its record with condensed locks",
             self.record.id()
         );
-        metrics::count_commit("parallel");
+        metrics::count_commit(&self.router, metrics::CommitPath::Parallel);
         if let Some(meta) = self.record.meta() {
             let locks = self.held.all().keys().clone();
             self.router.finish_staged(meta.clone(), at, self.writes.ignored().to_vec(), locks, self.may_be_local());
