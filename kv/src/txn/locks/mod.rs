@@ -177,7 +177,7 @@ impl Txn {
             if retries.must_move_from(header.read) {
                 return Err(lock_lost(None, None));
             }
-            for (key, _) in responses.iter().flat_map(|(_, keys)| keys) {
+            for (key, _) in keys.iter().zip(responses).filter(|(_, result)| result.is_some()) {
                 self.held.record_replacement(key);
             }
         }

@@ -8,8 +8,9 @@
 //! There is one request per key instead of one per range with `Wait::Skip`, which decides for each key whether to skip
 //! it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_types::{
@@ -17,6 +18,7 @@ use flotilla_types::{
     TxnHeader, TxnOp, TxnOpResult, Wait,
 };
 use futures::future::{BoxFuture, join_all};
+use smallvec::SmallVec;
 
 use crate::router::send::{Action, Failed, Target};
 use crate::txn::Txn;
@@ -49,8 +51,11 @@ pub(crate) enum KeyRead {
     Skipped,
 }
 
-/// The results of one request, and the timestamp at which they are valid.
-type Response = (Timestamp, Vec<(Key, KeyRead)>);
+/// The result for each key of a batch that has one, and the timestamp at which it is valid.
+pub(crate) type Results = SmallVec<[Option<(Timestamp, KeyRead)>; 1]>;
+
+/// The reply to one request, and the number of its keys.
+type Response = Result<(RangeReply, usize), Failed>;
 
 /// The options that all requests of a batch share.
 #[derive(Clone, Copy)]
@@ -150,23 +155,34 @@ impl Txn {
         self.get_many_with(request, locking, is_best_effort, wait, deadline).await
     }
 
-    async fn get_many_with(
+    fn get_many_with(
         &mut self,
         GetManyRequest { keys, lock, bytes_max }: GetManyRequest,
         locking: LockOptions,
         is_best_effort: bool,
         wait: Wait,
         deadline: Duration,
-    ) -> Result<Vec<Option<Row>>, KvError> {
+    ) -> BoxFuture<'_, Result<Vec<Option<Row>>, KvError>> {
         let locking = if lock.is_some() { locking } else { LockOptions::default() };
         let batch = Batch { lock, locking, is_best_effort, bytes_max, wait, deadline };
-        let found = self.read_keys(keys.iter().cloned().collect(), batch).await;
-        let found = self.end_step(found).await?;
-        let rows: Vec<_> = keys.iter().map(|key| found.get(key).cloned()).collect();
-        if rows.iter().flatten().map(Row::size_bytes).sum::<u64>() > bytes_max {
-            return Err(KvError::ResultTooLarge { max: bytes_max });
-        }
-        Ok(rows)
+        Box::pin(async move {
+            let mut sorted = Cow::Borrowed(&keys[..]);
+            if !keys.is_sorted_by(|a, b| a < b) {
+                sorted.to_mut().sort_unstable();
+                sorted.to_mut().dedup();
+            }
+            let mut rows = match self.read_sorted(&sorted, &batch).await {
+                Ok(rows) => rows,
+                failed => return self.end_step(failed).await,
+            };
+            if let Cow::Owned(sorted) = sorted {
+                rows = keys.iter().map(|key| rows[sorted.partition_point(|other| other < key)].clone()).collect();
+            }
+            if rows.iter().flatten().map(Row::size_bytes).sum::<u64>() > bytes_max {
+                return Err(KvError::ResultTooLarge { max: bytes_max });
+            }
+            Ok(rows)
+        })
     }
 
     /// Returns the rows that exist among `keys`, including the transaction's own writes. The result may be incomplete
@@ -177,111 +193,130 @@ impl Txn {
         batch: Batch,
     ) -> BoxFuture<'_, Result<BTreeMap<Key, Row>, KvError>> {
         Box::pin(async move {
-            self.check_usable(batch.lock.is_some())?;
             let keys: Vec<Key> = keys.into_iter().collect();
-            self.prepare_for_keys(&keys, batch.lock.is_some(), batch.wait, batch.deadline).await?;
-            self.start_statement()?;
-            self.read_prepared(keys, batch).await
+            self.read_sorted(&keys, &batch).await.map(by_key)
         })
     }
 
-    /// Implements [`Self::read_keys`] for sorted and distinct keys, of which none has a streamed write in flight.
-    pub(crate) async fn read_prepared(
-        &mut self,
-        mut stored: Vec<Key>,
-        batch: Batch,
-    ) -> Result<BTreeMap<Key, Row>, KvError> {
-        let lock = batch.lock;
-        let buffered: Vec<Key> =
-            stored.extract_if(.., |key| self.held.buffer_serves(key, lock, &self.writes)).collect();
-        let at = self.timestamps()?.write;
-        let buffered = buffered.iter().filter_map(|key| self.writes.buffer().row(key, at).flatten());
-        let mut rows: BTreeMap<_, _> = buffered.map(|row| (row.key.clone(), row)).collect();
-        let Some(first) = stored.first() else { return Ok(rows) };
-        self.writes.next_seq();
-        if lock.is_some() {
-            // Track the keys before sending, because a lock may be acquired even if the response is lost.
-            self.require_record(first)?;
-            self.track_locks(stored.iter().cloned())?;
-            self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
-            self.state.start_write();
-        }
-        let found = self.read_at_one_timestamp(&stored, batch).await;
-        self.state.finish_write();
-        for (key, read) in found? {
-            match read {
-                KeyRead::Row(row) => drop(rows.insert(key.clone(), row)),
-                KeyRead::Absent => {}
-                KeyRead::Skipped => continue,
-            }
-            if batch.is_snapshot_read() {
-                self.reads.record(KeySpan::point(key));
-            }
-        }
-        Ok(rows)
+    /// Like [`Self::read_keys`], for sorted and distinct keys. Returns one entry for each.
+    async fn read_sorted(&mut self, keys: &[Key], batch: &Batch) -> Result<Vec<Option<Row>>, KvError> {
+        self.check_usable(batch.lock.is_some())?;
+        self.prepare_for_keys(keys, batch.lock.is_some(), batch.wait, batch.deadline).await?;
+        self.start_statement()?;
+        self.read_rows(keys, batch).await
     }
 
-    /// Reads `keys`, which are sorted and distinct, until all of them have been read at the transaction's read
-    /// timestamp.
-    async fn read_at_one_timestamp(&mut self, keys: &[Key], batch: Batch) -> Result<BTreeMap<Key, KeyRead>, KvError> {
-        let (mut done, mut retries) = (BTreeMap::new(), Retries::new(batch.lock.is_some()));
-        loop {
-            let size = |read: &KeyRead| if let KeyRead::Row(row) = read { row.size_bytes() } else { 0 };
-            let left = batch.bytes_max.checked_sub(done.values().map(size).sum());
-            let rest: Vec<Key> = keys.iter().filter(|key| !done.contains_key(*key)).cloned().collect();
-            let (Some(first), Some(bytes_max)) = (rest.first(), left) else { return Ok(done) };
-            let mut header = TxnHeader { locking: batch.locking, ..self.header(first, self.writes.seq(), batch.wait)? };
-            if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
-                header.read_seq = None;
+    /// Implements [`Self::read_keys`] for sorted and distinct keys, of which none has a streamed write in flight.
+    pub(crate) async fn read_prepared(&mut self, keys: Vec<Key>, batch: Batch) -> Result<BTreeMap<Key, Row>, KvError> {
+        self.read_rows(&keys, &batch).await.map(by_key)
+    }
+
+    /// Like [`Self::read_prepared`], with one entry for each key.
+    async fn read_rows(&mut self, keys: &[Key], batch: &Batch) -> Result<Vec<Option<Row>>, KvError> {
+        let stored = select_keys(keys, |index| !self.held.buffer_serves(&keys[index], batch.lock, &self.writes));
+        let (at, mut results) = (self.timestamps()?.write, Results::new());
+        if let Some(first) = stored.first() {
+            self.writes.next_seq();
+            if batch.lock.is_some() {
+                // Track the keys before sending, because a lock may be acquired even if the response is lost.
+                self.require_record(first)?;
+                self.track_locks(stored.iter().cloned())?;
+                self.count_bytes(stored.iter().map(|key| key.as_bytes().len()).sum())?;
+                self.state.start_write();
             }
-            self.timestamps.lower_limit(&mut header, rest.iter().cloned().map(KeySpan::point));
-            if batch.locking.newest {
-                // An earlier lock may have shown a commit above the limit. Its other writes can still be intents, which
-                // the range would ignore, so a row that it has moved would be at neither of its keys.
-                header.limit = header.limit.max(header.write);
+            let done = self.read_at_one_timestamp(&stored, batch, &mut results).await;
+            self.state.finish_write();
+            done?;
+        }
+        let mut results = stored.iter().zip(&mut results).peekable();
+        let row = |key: &Key| {
+            let Some((_, result)) = results.next_if(|(stored, _)| *stored == key) else {
+                return self.writes.buffer().row(key, at).flatten();
+            };
+            let row = match result.take()?.1 {
+                KeyRead::Row(row) => Some(row),
+                KeyRead::Absent => None,
+                KeyRead::Skipped => return None,
+            };
+            if batch.is_snapshot_read() {
+                self.reads.record(KeySpan::point(key.clone()));
             }
-            // With bounded staleness, replicas would otherwise choose a later timestamp every time.
-            header.can_forward &= !header.historical || (retries.is_first_attempt() && done.is_empty());
-            let results = self.read_concurrently(&header, &rest, Batch { bytes_max, ..batch }, &mut retries).await?;
+            row
+        };
+        Ok(keys.iter().map(row).collect())
+    }
+
+    /// Reads `keys`, which are sorted and distinct, into `done`, until all of them have been read at the transaction's
+    /// read timestamp, or their rows exceed the size limit.
+    async fn read_at_one_timestamp(&mut self, keys: &[Key], batch: &Batch, done: &mut Results) -> Result<(), KvError> {
+        done.resize_with(keys.len(), || None);
+        let mut retries = Retries::new(batch.lock.is_some());
+        while done.iter().any(Option::is_none) {
+            let Some(bytes_max) = batch.bytes_max.checked_sub(size_bytes(done)) else { break };
+            let rest = select_keys(keys, |index| done[index].is_none());
+            let header = self.batch_header(&rest, batch, retries.is_first_attempt() && rest.len() == keys.len())?;
+            let results = self.read_concurrently(&header, &rest, Batch { bytes_max, ..*batch }, &mut retries).await?;
+            for (missing, result) in done.iter_mut().filter(|result| result.is_none()).zip(results) {
+                *missing = result;
+            }
             if retries.must_move_from(header.read) {
                 retries.begin_next(self, || keys.iter().cloned().map(KeySpan::point).collect(), batch.deadline).await?;
-                done.clear();
             }
             let read = self.timestamps()?.read;
-            done.extend(results.into_iter().filter(|(at, _)| *at == read).flat_map(|(_, keys)| keys));
+            for result in done.iter_mut() {
+                result.take_if(|(at, _)| *at != read);
+            }
         }
+        Ok(())
     }
 
-    /// Sends one round of concurrent requests for some of `keys`. Returns the successful responses, and records
-    /// the conflicts in `retries`.
+    /// Builds the header for a round of requests for `keys`, of which there must be one.
+    fn batch_header(&mut self, keys: &[Key], batch: &Batch, is_first_round: bool) -> Result<TxnHeader, KvError> {
+        let mut header = if is_first_round && batch.lock.is_none() && self.reads.is_empty() {
+            self.first_read_header(&keys[0], self.writes.seq(), batch.wait)
+        } else {
+            self.header(&keys[0], self.writes.seq(), batch.wait)
+        }?;
+        header.locking = batch.locking;
+        if batch.lock.is_some() && batch.locking.condition != LockIf::Present {
+            header.read_seq = None;
+        }
+        self.timestamps.lower_limit(&mut header, keys.iter().cloned().map(KeySpan::point));
+        if batch.locking.newest {
+            // An earlier lock may have shown a commit above the limit. Its other writes can still be intents, which the
+            // range would ignore, so a row that it has moved would be at neither of its keys.
+            header.limit = header.limit.max(header.write);
+        }
+        // With bounded staleness, replicas would otherwise choose a later timestamp every time.
+        header.can_forward &= !header.historical || is_first_round;
+        Ok(header)
+    }
+
+    /// Sends one round of concurrent requests for some of `keys`. Returns the results of the successful ones at the
+    /// positions of their keys, and records the conflicts in `retries`.
     pub(crate) async fn read_concurrently(
         &mut self,
         header: &TxnHeader,
         keys: &[Key],
         batch: Batch,
         retries: &mut Retries,
-    ) -> Result<Vec<Response>, KvError> {
-        let (router, heartbeat) = (self.router.clone(), Arc::clone(self.record.heartbeat()));
-        let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
-        let keys_max = if skips { 1 } else { GROUP_MAX };
-        let sizes: Vec<_> = keys.iter().map(|key| (key, key.as_bytes().len())).collect();
-        let mut groups = router.group_by_range(header, &sizes, keys_max, batch.deadline).await;
-        groups.truncate(CONCURRENT_READS);
-        let each = Batch { bytes_max: (batch.bytes_max / groups.len() as u64).min(RESPONSE_BYTES_MAX), ..batch };
-        let requests: Vec<_> =
-            groups.iter().map(|group| read_group(&router, header, &keys[group.clone()], each)).collect();
-        let Some(responses) = heartbeat.unless_aborted(join_all(requests)).await else { return Err(self.aborted()) };
-
-        let (mut results, mut failure) = (Vec::new(), None);
-        for (group, response) in groups.into_iter().zip(responses) {
+    ) -> Result<Results, KvError> {
+        let responses = {
+            let requests = pin!(read_groups(&self.router, header, keys, &batch));
+            self.record.heartbeat().unless_aborted(requests).await
+        };
+        let Some(responses) = responses else { return Err(self.aborted()) };
+        let (mut results, mut failure) = (Results::new(), None);
+        for (start, response) in responses {
             match response {
                 Ok((reply, sent)) => {
                     let at = reply.timestamp.max(header.read);
                     retries.record_response(at);
-                    results.push((at, self.handle_rows(reply, &keys[group][..sent], batch)?));
+                    results.resize_with(start, || None);
+                    self.handle_rows(reply, &keys[start..][..sent], batch, |read| results.push(Some((at, read))))?;
                 }
                 Err(failed) => {
-                    if let Err(error) = retries.record_failure(self, failed, &keys[group.start]) {
+                    if let Err(error) = retries.record_failure(self, failed, &keys[start]) {
                         failure = Some(more_severe(failure, error));
                     }
                 }
@@ -290,24 +325,30 @@ impl Txn {
         failure.map_or(Ok(results), Err)
     }
 
-    /// Records the locks in the response to a read of `keys`, and returns the result for each key that it covers.
-    fn handle_rows(&mut self, reply: RangeReply, keys: &[Key], batch: Batch) -> Result<Vec<(Key, KeyRead)>, KvError> {
-        let (ScanResult { rows, resume, .. }, locked) = match self.handle_reply(reply)? {
-            (TxnOpResult::Row(row), locked) => {
-                (ScanResult { rows: row.into_iter().collect(), ..ScanResult::default() }, locked)
-            }
-            (TxnOpResult::Rows(found), locked) => (found, locked),
+    /// Records the locks in the response to a read of `keys`. Passes the result of each covered key to `accept`.
+    fn handle_rows(
+        &mut self,
+        reply: RangeReply,
+        keys: &[Key],
+        batch: Batch,
+        mut accept: impl FnMut(KeyRead),
+    ) -> Result<(), KvError> {
+        let (row, ScanResult { rows, resume, .. }, locked) = match self.handle_reply(reply)? {
+            (TxnOpResult::Row(row), locked) => (row, ScanResult::default(), locked),
+            (TxnOpResult::Rows(found), locked) => (None, found, locked),
             _ => return Err(unexpected_reply()),
         };
         let keys = &keys[..resume.map_or(keys.len(), |resume| keys.partition_point(|key| *key < resume))];
         // A row that exists only in the buffer gets the same response as a skipped one.
         let is_own_row =
             batch.locking.condition == LockIf::Present && keys.iter().any(|key| self.writes.buffer().contains(key));
-        if batch.lock.is_some() && batch.wait == Wait::Skip && locked.is_none() && rows.is_empty() && !is_own_row {
-            return Ok(keys.iter().map(|key| (key.clone(), KeyRead::Skipped)).collect());
+        let is_empty = locked.is_none() && row.is_none() && rows.is_empty();
+        if batch.lock.is_some() && batch.wait == Wait::Skip && is_empty && !is_own_row {
+            keys.iter().for_each(|_| accept(KeyRead::Skipped));
+            return Ok(());
         }
-        let (mut rows, at) = (rows.into_iter().peekable(), self.timestamps()?.write);
-        let read = |key: &Key| {
+        let (mut rows, at) = (row.into_iter().chain(rows).peekable(), self.timestamps()?.write);
+        for key in keys {
             let stored = rows.next_if(|row| row.key == *key);
             let is_locked = match batch.locking.condition {
                 LockIf::Always => true,
@@ -318,10 +359,48 @@ impl Txn {
             if let (Some(strength), Some(granted_at), true) = (batch.lock, locked, is_relied_on) {
                 self.held.confirm_lock(key, strength, granted_at, &self.writes);
             }
-            (key.clone(), self.writes.buffer().row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row))
-        };
-        Ok(keys.iter().map(read).collect())
+            accept(self.writes.buffer().row(key, at).unwrap_or(stored).map_or(KeyRead::Absent, KeyRead::Row));
+        }
+        Ok(())
     }
+}
+
+/// Returns the keys at the positions that `is_selected` accepts.
+fn select_keys(keys: &[Key], is_selected: impl Fn(usize) -> bool) -> Cow<'_, [Key]> {
+    if (0..keys.len()).all(&is_selected) {
+        return Cow::Borrowed(keys);
+    }
+    (0..keys.len()).filter(|index| is_selected(*index)).map(|index| keys[index].clone()).collect()
+}
+
+fn size_bytes(results: &Results) -> u64 {
+    results.iter().map(|result| if let Some((_, KeyRead::Row(row))) = result { row.size_bytes() } else { 0 }).sum()
+}
+
+fn by_key(rows: Vec<Option<Row>>) -> BTreeMap<Key, Row> {
+    rows.into_iter().flatten().map(|row| (row.key.clone(), row)).collect()
+}
+
+/// Divides `keys` into requests, and sends the first of those concurrently. Returns their responses in order, each with
+/// the position of its first key.
+async fn read_groups(
+    router: &Router,
+    header: &TxnHeader,
+    keys: &[Key],
+    batch: &Batch,
+) -> SmallVec<[(usize, Response); 1]> {
+    if keys.len() == 1 {
+        return SmallVec::from_buf([(0, read_group(router, header, keys, *batch).await)]);
+    }
+    let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
+    let keys_max = if skips { 1 } else { GROUP_MAX };
+    let sizes: Vec<_> = keys.iter().map(|key| (key, key.as_bytes().len())).collect();
+    let mut groups = router.group_by_range(header, &sizes, keys_max, batch.deadline).await;
+    groups.truncate(CONCURRENT_READS);
+    let each = Batch { bytes_max: (batch.bytes_max / groups.len() as u64).min(RESPONSE_BYTES_MAX), ..*batch };
+    let requests: Vec<_> = groups.iter().map(|group| read_group(router, header, &keys[group.clone()], each)).collect();
+    let responses = join_all(requests).await;
+    groups.iter().map(|group| group.start).zip(responses).collect()
 }
 
 /// Reads keys that lay in one range at lookup time. Returns the response and the number of keys in the request, which
@@ -331,7 +410,7 @@ async fn read_group(
     header: &TxnHeader,
     keys: &[Key],
     Batch { lock, bytes_max, deadline, .. }: Batch,
-) -> Result<(RangeReply, usize), Failed> {
+) -> Response {
     let mut sent = 1;
     let build = |owner: &RangeDescriptor| {
         sent = keys.iter().take_while(|key| owner.span.contains(key)).count().max(1);
