@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
 mod addressing;
+mod costs;
 mod faults;
 mod holders;
 mod lookups;

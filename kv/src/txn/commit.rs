@@ -116,6 +116,9 @@ impl Txn {
 
     fn await_commit(mut self, deadline: Duration) -> BoxFuture<'static, Result<Committed, KvError>> {
         Box::pin(async move {
+            // A commit makes no read that could be uncertain.
+            self.statement.take_wants_poll();
+            self.timestamps.leave_poll();
             // A commit frees memory. It locks only the keys of writes whose memory is reserved already.
             self.held.exempt_from_share();
             if let Some(purpose) = self.writes.purpose_of_values() {

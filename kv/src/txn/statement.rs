@@ -18,6 +18,8 @@ impl Txn {
     ///
     /// Under READ COMMITTED this takes a new snapshot. A step that finds a newer version refreshes the statement's
     /// earlier reads. If that fails with `RetryTxn`, the caller can roll back to a savepoint and repeat the statement.
+    /// A clock poll makes that rare. The statement joins one with any request other than a first [`Self::get_many`]
+    /// without locks. Call [`Self::start_clock_poll`] before a long wait outside the transaction.
     ///
     /// # Errors
     /// Fails if the transaction cannot take another step, or the clock is unavailable.
@@ -45,10 +47,8 @@ impl Txn {
 
     fn take_snapshot(&mut self, now: Timestamp) {
         let clock = &self.router.shared.clock;
-        // Only a statement of several steps can be restarted by an uncertain version.
-        let poll = if self.statement.is_explicit() { self.router.join_clock_poll_if_near() } else { None };
         let drops_local_limit = self.router.follows(SafetyRule::LimitPerStatement);
-        self.timestamps.take_snapshot(now, now.plus(clock.max_offset()), poll, drops_local_limit);
+        self.timestamps.take_snapshot(now, now.plus(clock.max_offset()), drops_local_limit);
         self.reads.clear();
     }
 

@@ -260,6 +260,9 @@ impl Txn {
 
     /// Builds the header of an operation. Its first key, `first`, becomes the anchor if none has been chosen yet.
     pub(super) fn header(&mut self, first: &Key, seq: Seq, wait: Wait) -> Result<TxnHeader, KvError> {
+        if self.statement.take_wants_poll() {
+            self.start_clock_poll();
+        }
         if self.record.meta().is_none() && self.timestamps.get().is_some() {
             // The step may have waited since it began, and a range creates no record for an old `anchored_at`.
             self.read_clock()?;
@@ -267,7 +270,8 @@ impl Txn {
         Ok(TxnHeader { recent_views: self.writes.recent_views(), ..self.first_read_header(first, seq, wait)? })
     }
 
-    /// Like [`Self::header`], for the first read at a snapshot, if that takes no locks.
+    /// Like [`Self::header`], for the first read at a snapshot, if that takes no locks. It needs no clock
+    /// poll, because its timestamp can move above an uncertain version without a refresh.
     pub(super) fn first_read_header(&mut self, first: &Key, seq: Seq, wait: Wait) -> Result<TxnHeader, KvError> {
         let Timestamps { started, read, write, limit } = self.timestamps()?;
         let meta = match self.record.meta() {

@@ -17,7 +17,7 @@ use flotilla_kv::{AttemptProgress, Clock, Router, RouterConfig, SendError, Tasks
 use flotilla_types::{
     Admin, BatchOp, ClockError, Command, Generation, Key, KeySpan, PeerStatus, RangeDescriptor, RangeError, RangeId,
     RangeReply, RangeRequest, Read, ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row,
-    ScanResult, SplitExpiry, StoreId, Term, Timestamp, Write, WriteResult, keys,
+    ScanResult, SplitExpiry, StoreId, Term, Timestamp, TxnOp, TxnOpResult, Write, WriteResult, keys,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -443,7 +443,13 @@ impl State {
             Command::Read { at, read } => self.read(*at, read, now),
             Command::Write { id, write } => self.write(*id, write, now),
             Command::Admin(admin) => self.admin(&descriptor, admin, now),
-            other => panic!("these tests have no transactions: {other:?}"),
+            Command::Txn { header, op: TxnOp::Get { key, lock: None } } => {
+                let at = ReadAt::Timestamp { timestamp: header.read, limit: header.limit };
+                let RangeReply { timestamp, reply } = self.read(at, &Read::Get { key: key.clone() }, now)?;
+                let Reply::Get(row) = reply else { panic!("a get returned {reply:?}") };
+                Ok(RangeReply { timestamp, reply: Reply::Txn { result: TxnOpResult::Row(row), locked: None } })
+            }
+            other => panic!("the transactions of these tests only get single keys: {other:?}"),
         }
     }
 

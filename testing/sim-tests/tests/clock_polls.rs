@@ -20,9 +20,11 @@ fn cluster() -> Cluster {
     Cluster::over_datacenters(1, 5, Duration::from_millis(1))
 }
 
+/// Begins a statement that is going to wait outside its transaction.
 fn statement(router: &Router) -> Result<Txn, KvError> {
     let mut txn = router.begin(TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() })?;
     txn.begin_statement()?;
+    txn.start_clock_poll();
     Ok(txn)
 }
 
@@ -63,6 +65,24 @@ fn a_statement_ignores_a_commit_that_follows_its_poll_and_need_not_wait() {
         read(&mut txn, deadline).await
     });
     assert_eq!(done.unwrap().result.unwrap(), Some(2));
+}
+
+#[test]
+fn a_statement_joins_a_poll_with_its_second_read_or_its_first_lock() {
+    for (reads, lock, expected) in [(1, None, Some(1)), (2, None, None), (1, Some(Strength::Shared), None)] {
+        let done = cluster().call(5, LONG, move |router, deadline| async move {
+            let mut txn = router.begin(TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() })?;
+            txn.begin_statement()?;
+            for number in 0..reads {
+                let request = GetManyRequest { keys: vec![keys::user(&[number])], lock, bytes_max: 1024 };
+                txn.get_many(request, Wait::Block, deadline).await?;
+            }
+            pause(&router).await;
+            commit(&router, 1, deadline).await?;
+            read(&mut txn, deadline).await
+        });
+        assert_eq!(done.unwrap().result, Ok(expected), "{reads} reads with {lock:?}");
+    }
 }
 
 #[test]

@@ -14,6 +14,8 @@ pub(crate) struct Statement {
     /// The work class of the handle that began the transaction.
     work_class: WorkClass,
     is_explicit: bool,
+    /// Whether the statement should still join a clock poll.
+    wants_poll: bool,
     /// The resume key of the last scan, if that scan is incomplete.
     scan_resume: Option<Key>,
     scanned: ScanMeter,
@@ -28,7 +30,14 @@ impl Statement {
     /// Begins a statement that the caller has marked. Returns whether it needs a new snapshot.
     pub(crate) fn begin(&mut self) -> bool {
         (self.is_explicit, self.scanned) = (true, ScanMeter::default());
+        self.wants_poll = self.has_own_snapshot;
         self.has_own_snapshot
+    }
+
+    /// Returns true once for each explicit statement with a snapshot of its own. Only a statement of several steps can
+    /// be restarted by an uncertain version.
+    pub(crate) fn take_wants_poll(&mut self) -> bool {
+        std::mem::take(&mut self.wants_poll)
     }
 
     /// Returns whether the caller marks the start of each statement. Otherwise every step is a statement.

@@ -102,19 +102,13 @@ impl TxnTimestamps {
         to.max(self.commit_min)
     }
 
-    /// Takes a new snapshot at the clock reading `now`, with a new `limit` and a `poll` that was joined after that
-    /// reading. Only a simulation that omits a safety rule clears `drops_local_limit`.
-    pub(crate) fn take_snapshot(
-        &mut self,
-        now: Timestamp,
-        limit: Timestamp,
-        poll: Option<Arc<ClockPoll>>,
-        drops_local_limit: bool,
-    ) {
+    /// Takes a new snapshot at the clock reading `now`, with a new `limit`. Only a simulation that omits a safety rule
+    /// clears `drops_local_limit`.
+    pub(crate) fn take_snapshot(&mut self, now: Timestamp, limit: Timestamp, drops_local_limit: bool) {
         // The write timestamp is above the commits of all earlier holders of this transaction's locks, which this
         // node's clock need not be.
         self.update(|current| (current.read, current.limit) = (now.max(current.write), limit));
-        self.clock_poll = poll;
+        self.clock_poll = None;
         self.local_limit.take_if(|_| drops_local_limit);
     }
 
@@ -134,6 +128,11 @@ impl TxnTimestamps {
     /// Returns the poll of the snapshot, which `join` provides if there is none.
     pub(crate) fn poll_or_join(&mut self, join: impl FnOnce() -> Arc<ClockPoll>) -> Arc<ClockPoll> {
         Arc::clone(self.clock_poll.get_or_insert_with(join))
+    }
+
+    /// Leaves a poll that has no result yet, which is skipped if no other transaction holds it.
+    pub(crate) fn leave_poll(&mut self) {
+        self.clock_poll.take_if(|poll| poll.limit.get().is_none());
     }
 
     fn polled_limit(&self) -> Option<Timestamp> {
@@ -255,7 +254,8 @@ mod tests {
                 }
                 _ => {
                     let (earlier, next_poll, is_same_statement) = (timestamps.clone(), new_poll(), kind == 4);
-                    timestamps.take_snapshot(at(now), at(now + MAX_OFFSET), Some(Arc::clone(&next_poll)), true);
+                    timestamps.take_snapshot(at(now), at(now + MAX_OFFSET), true);
+                    timestamps.poll_or_join(|| Arc::clone(&next_poll));
                     reads.extend(pushes.iter().chain([&now]));
                     if is_same_statement {
                         timestamps.restore_limits(earlier);

@@ -100,6 +100,28 @@ fn only_the_changed_row_is_checked_again() {
 }
 
 #[test]
+fn a_lookup_after_a_short_wait_reads_the_snapshot_of_its_statement() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect_read_committed(1), sql.connect_read_committed(2));
+        sql.run(&a, SCHEMA);
+        for wait in ["pg_sleep(0.15)", "pg_advisory_xact_lock(1)", "pg_advisory_lock(1)"] {
+            sql.run(&a, RESET);
+            sql.cluster.run_for(Duration::from_secs(30));
+            let query = format!("SELECT CASE WHEN {wait} IS NOT NULL THEN (SELECT v FROM t WHERE k = 1) END");
+            // A statement that has to read the catalog would join a clock poll for that.
+            sql.run(&b, &format!("{query}; SELECT pg_advisory_unlock_all()"));
+            sql.run(&a, "BEGIN; SELECT pg_advisory_xact_lock(1)");
+            let pending = sql.start(&b, &query, Recorder::default());
+            sql.cluster.run_for(Duration::from_millis(60));
+            sql.run(&a, "UPDATE t SET v = 11 WHERE k = 1; COMMIT");
+            let rows: Vec<_> = sql.wait(&pending).unwrap().rows().iter().map(|row| row.join(" ")).collect();
+            assert_eq!(rows, ["10"], "{wait}");
+        }
+    });
+}
+
+#[test]
 fn a_cascade_finds_a_child_whose_primary_key_has_changed() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);

@@ -110,6 +110,15 @@ impl<'p> Runtime<'p> {
         Ok(())
     }
 
+    /// Call this before a wait outside the transaction. The commits during it would otherwise be uncertain for the
+    /// statement's remaining reads.
+    pub(super) async fn before_wait(&mut self) {
+        let txn = self.context.txn();
+        if txn.isolation() == Isolation::ReadCommitted {
+            txn.start_clock_poll().await;
+        }
+    }
+
     /// Waits until no concurrent write can make the remaining reads of the statement fail.
     fn end_uncertainty(&mut self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {

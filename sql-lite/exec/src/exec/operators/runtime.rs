@@ -389,6 +389,9 @@ impl<'p> Runtime<'p> {
         if effect.prevents_retry() {
             self.before_lasting_effect().await?;
         }
+        if matches!(effect, Effect::Sleep | Effect::AdvisoryLock { wait: true, .. }) {
+            self.before_wait().await;
+        }
         let result = self.context.effects.call(effect, args, self.context).await?;
         if effect == Effect::SetConfig {
             self.changed_env.get_or_insert_with(|| Box::new(self.context.env.clone())).adopt_current_settings();
