@@ -9,11 +9,14 @@ use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use flotilla_sql_lite::{STACK_BYTES, clear_pattern_cache};
-use parking_lot::Mutex;
+use flotilla_types::nanoseconds;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
+
+use crate::clock::NodeClock;
 
 /// The number of polls after which a busy thread looks for I/O events. A poll can take milliseconds here, so tokio's
 /// default of 61 would delay new messages for too long.
@@ -94,39 +97,34 @@ fn discard_unused_stack() {
 /// Detects slow polls of a connection's future, after which the session lets other users go first. It measures elapsed
 /// time, so it also covers work that the SQL layer's estimates of CPU cost omit.
 #[derive(Default)]
-pub(crate) struct PollTimer(Mutex<Polls>);
-
-#[derive(Default)]
-struct Polls {
-    /// The start of the latest poll.
-    started: Option<Instant>,
-    was_slow: bool,
-}
-
-impl Polls {
-    fn update(&mut self) {
-        self.was_slow |= self.started.is_some_and(|started| started.elapsed() >= SLOW_POLL);
-    }
+pub(crate) struct PollTimer {
+    /// The start of the latest poll on the monotonic clock, in nanoseconds.
+    started: AtomicU64,
+    was_slow: AtomicBool,
 }
 
 impl PollTimer {
-    /// Runs `work`, and measures each poll.
-    pub(crate) async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
-        std::future::poll_fn(|context| {
-            self.0.lock().started = Some(Instant::now());
+    /// Runs `work`, and measures each poll. Only `work` may call the other methods.
+    pub(crate) fn run<F: Future>(&self, clock: &NodeClock, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        std::future::poll_fn(move |context| {
+            let started = clock.mono();
+            self.started.store(nanoseconds(started), Ordering::Relaxed);
             let polled = work.as_mut().poll(context);
-            self.0.lock().update();
+            if clock.mono() >= started + SLOW_POLL {
+                self.was_slow.store(true, Ordering::Relaxed);
+            }
             polled
         })
-        .await
     }
 
-    /// Returns whether a poll since the last call was slow, including the current one. Call this only from the future
-    /// passed to [`Self::run`], because time between polls would otherwise count as part of the latest one.
-    pub(crate) fn take_was_slow(&self) -> bool {
-        let mut polls = self.0.lock();
-        polls.update();
-        std::mem::take(&mut polls.was_slow)
+    /// Returns the start of the current poll, on the monotonic clock.
+    pub(crate) fn started(&self) -> Duration {
+        Duration::from_nanos(self.started.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether a poll since the last call was slow, including the current one up to `now`.
+    pub(crate) fn take_was_slow(&self, now: Duration) -> bool {
+        self.was_slow.swap(false, Ordering::Relaxed) || now >= self.started() + SLOW_POLL
     }
 }
 
@@ -200,14 +198,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_poll_is_reported_during_it_and_after_it() {
-        let timer = PollTimer::default();
+        let (timer, clock) = (PollTimer::default(), NodeClock::new(Duration::from_secs(1)));
         let work = async {
             std::thread::sleep(SLOW_POLL);
-            assert!(timer.take_was_slow());
+            assert!(timer.take_was_slow(clock.mono()));
             tokio::task::yield_now().await;
-            assert!(timer.take_was_slow());
+            assert!(timer.take_was_slow(clock.mono()));
         };
-        timer.run(std::pin::pin!(work)).await;
+        timer.run(&clock, std::pin::pin!(work)).await;
     }
 
     #[test]

@@ -32,6 +32,8 @@
 //! - The crates do no I/O of their own and depend on no async runtime. Time, randomness and the temporary file come
 //!   from the [`Engine`], so the simulator runs the same code as a node.
 
+// The future of a statement nests those of the layers below without boxing them.
+#![recursion_limit = "512"]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod ddl;

@@ -1,8 +1,8 @@
 //! Encodes and buffers the messages to a client. A large buffer counts against the user's share of the memory.
 
-use bytes::BytesMut;
+use bytes::{BufMut as _, BytesMut};
 use flotilla_sql_lite::{Column, Format, Notice, Output, Severity, SqlError, SqlState, TransactionStatus};
-use pgwire::messages::data::{DataRow, FieldDescription, NoData, RowDescription};
+use pgwire::messages::data::{DataRow, NoData};
 use pgwire::messages::{Message, copy, extendedquery, response};
 use tokio::io::{AsyncWriteExt, WriteHalf};
 
@@ -66,7 +66,7 @@ impl Writer {
     pub(super) fn push_output(&mut self, output: Output) -> Result<(), SqlError> {
         let formats = |format, columns: i16| vec![i16::from(format == Format::Binary); columns.unsigned_abs().into()];
         match output {
-            Output::RowDescription(columns) => self.push_columns(Some(columns)),
+            Output::RowDescription(columns) => self.push_columns(Some(columns.into_iter())),
             Output::DataRow { count, data } => self.push_row(&DataRow::new(data, count)),
             Output::CommandComplete(tag) => self.push(&response::CommandComplete::new(tag)),
             Output::EmptyQuery => self.push(&response::EmptyQueryResponse::new()),
@@ -94,14 +94,30 @@ impl Writer {
     }
 
     /// Buffers a `RowDescription`, or `NoData` for `None`.
-    pub(super) fn push_columns(&mut self, columns: Option<Vec<Column>>) -> Result<(), SqlError> {
+    pub(super) fn push_columns<Name: AsRef<str>>(
+        &mut self,
+        columns: Option<impl ExactSizeIterator<Item = Column<Name>>>,
+    ) -> Result<(), SqlError> {
         let Some(columns) = columns else { return self.push(&NoData::new()) };
-        let field = |column: Column| {
-            let Column { name, table_oid, column_number, type_oid, type_length, type_modifier, format } = column;
-            let (table, format) = (table_oid.cast_signed(), (format == Format::Binary).into());
-            FieldDescription::new(name, table, column_number, type_oid, type_length, type_modifier, format)
-        };
-        self.push(&RowDescription::new(columns.into_iter().map(field).collect()))
+        // pgwire's message would need a copy of each name, and libpq asks for a description with each execution.
+        let (start, buffer) = (self.buffer.len() + 1, &mut self.buffer);
+        buffer.put_slice(b"T\0\0\0\0");
+        buffer.put_u16(columns.len() as u16);
+        for column in columns {
+            buffer.put_slice(column.name.as_ref().as_bytes());
+            let mut fixed = [0_u8; 19];
+            let mut rest = &mut fixed[1..];
+            rest.put_u32(column.table_oid);
+            rest.put_i16(column.column_number);
+            rest.put_u32(column.type_oid);
+            rest.put_i16(column.type_length);
+            rest.put_i32(column.type_modifier);
+            rest.put_i16((column.format == Format::Binary).into());
+            buffer.put_slice(&fixed);
+        }
+        let length = (buffer.len() - start) as u32;
+        buffer[start..start + size_of::<u32>()].copy_from_slice(&length.to_be_bytes());
+        Ok(())
     }
 
     /// Buffers an `ErrorResponse`. `sql` is the text that the error's offset refers to, or empty if it is unknown.
@@ -129,8 +145,12 @@ impl Writer {
         let _ = self.stream.shutdown().await;
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.buffer.len() >= BUFFER_BYTES
+    }
+
     pub(super) async fn flush_if_full(&mut self) -> Result<(), SqlError> {
-        if self.buffer.len() >= BUFFER_BYTES { self.flush().await } else { Ok(()) }
+        if self.is_full() { self.flush().await } else { Ok(()) }
     }
 
     /// Writes the buffered messages. If the future is dropped, the unwritten bytes stay in the buffer.

@@ -8,14 +8,16 @@
 //! Output is buffered, so that a pipeline of requests is answered with few writes. The buffer is sent with
 //! `ReadyForQuery`, at `Flush`, after an error or a notification, before a wait for `COPY` data, and when it is full.
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_sql_lite::{Client, Output, Session, SqlError, SqlState, StatementRef, TransactionStatus};
+use flotilla_sql_lite::{
+    BlockId, CancelHandle, Client, Output, Session, SqlError, SqlState, StatementRef, TransactionStatus,
+};
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
@@ -29,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use super::Server;
 use super::backend::{Writer, connection_lost};
 use super::frontend::{Request, Target, tag, violation};
-use super::input::{Input, Received};
+use super::input::{Batch, Input, Received};
 use crate::auth::Principal;
 use crate::listener::Stream;
 use crate::rpc::{Buffers, Reservation};
@@ -50,7 +52,8 @@ pub(super) async fn run(
     closing: &CancellationToken,
 ) {
     let (cancel, (sender, batches)) = (session.cancel_handle(), mpsc::channel(1));
-    let transport = Transport { writer, batches, frames: VecDeque::new(), copy_memory: None };
+    let transport = Transport { writer, batches, frames: Batch::default(), copy_memory: None };
+    let timer = PollTimer::default();
     let mut connection = Connection {
         server,
         session,
@@ -60,6 +63,9 @@ pub(super) async fn run(
         was_admin: None,
         skips_to_sync: false,
         is_ready: true,
+        timer: &timer,
+        now: Duration::ZERO,
+        checked_in: None,
     };
     let is_closing = AtomicBool::new(false);
     let drain_expired = async {
@@ -95,13 +101,12 @@ pub(super) async fn run(
         std::future::pending().await
     };
     let result = {
-        let timer = PollTimer::default();
-        let serve = pin!(connection.serve(&is_closing, &timer));
+        let serve = pin!(connection.serve(&is_closing));
         // `Transport::next` and `Connection::serve` rely on this order.
         tokio::select! {
             biased;
             result = read_and_terminate => result,
-            result = timer.run(serve) => result,
+            result = timer.run(&server.clock, serve) => result,
         }
     };
     // Drop the session first to release its locks. Sending the error can block if the client is not reading.
@@ -110,6 +115,11 @@ pub(super) async fn run(
     if let Err(error) = result {
         transport.writer.close(&error).await;
     }
+}
+
+/// Returns whether two messages are in the order in which a client runs one prepared statement.
+const fn continues(previous: u8, next: u8) -> bool {
+    matches!((previous, next), (b'B', b'D' | b'E') | (b'D', b'E') | (b'E', tag::SYNC))
 }
 
 fn shutting_down() -> SqlError {
@@ -121,9 +131,9 @@ fn shutting_down() -> SqlError {
 struct Transport {
     writer: Writer,
     /// The frames from [`Input::run`], in one batch for each read of the socket.
-    batches: mpsc::Receiver<Vec<Received>>,
+    batches: mpsc::Receiver<Batch>,
     /// The frames of the current batch that have not been handled yet.
-    frames: VecDeque<Received>,
+    frames: Batch,
     /// Covers the latest `CopyData` message while the statement processes it.
     copy_memory: Option<Box<Reservation>>,
 }
@@ -132,7 +142,7 @@ impl Transport {
     /// Returns the next message. This is cancel safe: no message is lost if the future is dropped.
     async fn next(&mut self) -> Result<Received, SqlError> {
         loop {
-            if let Some(frame) = self.frames.pop_front() {
+            if let Some(frame) = self.frames.pop() {
                 return Ok(frame);
             }
             // The sender runs in this task and is polled first, so no waker is needed. A task that wakes itself is
@@ -142,19 +152,20 @@ impl Transport {
                 Err(TryRecvError::Empty) => Poll::Pending,
                 Err(TryRecvError::Disconnected) => Poll::Ready(Err(connection_lost("end of file"))),
             });
-            let batch = receive.await?;
-            self.frames = batch.into();
+            self.frames = receive.await?;
         }
     }
 }
 
 impl Client for Transport {
-    fn send(&mut self, messages: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>> {
-        let pushed = messages.into_iter().try_for_each(|message| self.writer.push_output(message));
-        Box::pin(async move {
-            pushed?;
-            self.writer.flush_if_full().await
-        })
+    fn send(&mut self, messages: &mut dyn Iterator<Item = Output>) -> BoxFuture<'_, Result<(), SqlError>> {
+        for message in messages {
+            if let Err(error) = self.writer.push_output(message) {
+                return Box::pin(std::future::ready(Err(error)));
+            }
+        }
+        // The second future has no size, so its box allocates nothing.
+        if self.writer.is_full() { Box::pin(self.writer.flush()) } else { Box::pin(poll_fn(|_| Poll::Ready(Ok(())))) }
     }
 
     fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>> {
@@ -182,7 +193,7 @@ impl Client for Transport {
                     tag::FLUSH | tag::SYNC => {}
                     tag::TERMINATE => {
                         // The socket is not read after this message, so only the message loop can end the session.
-                        self.frames.push_front(message);
+                        self.frames = Batch::of(message);
                         return Err(connection_lost("the client closed the connection during COPY from stdin"));
                     }
                     tag => return Err(violation(format!("unexpected message type {tag:#04x} during COPY from stdin"))),
@@ -205,6 +216,11 @@ struct Connection<'a> {
     /// False from an extended-protocol message until the next `ReadyForQuery`. An implicit transaction may be open
     /// during that time although the session's status is `Idle`, so a drain must not close the connection yet.
     is_ready: bool,
+    timer: &'a PollTimer,
+    /// The monotonic time at which the current statement's first message was taken.
+    now: Duration,
+    /// The start of the poll in which the clock was checked for that statement.
+    checked_in: Option<Duration>,
 }
 
 impl Connection<'_> {
@@ -217,28 +233,19 @@ impl Connection<'_> {
     }
 
     /// Handles messages until the client sends `Terminate`. The caller sends a returned error as `FATAL`.
-    async fn serve(&mut self, is_closing: &AtomicBool, timer: &PollTimer) -> Result<(), SqlError> {
-        let cancel = self.session.cancel_handle();
+    async fn serve(&mut self, is_closing: &AtomicBool) -> Result<(), SqlError> {
+        let (cancel, mut previous) = (self.session.cancel_handle(), tag::SYNC);
         self.send_ready().await?;
         loop {
-            let is_idle = self.is_ready && self.session.status() == TransactionStatus::Idle;
-            let idle_timeout = self.session.idle_timeout().map(|(timeout, error)| async move {
-                tokio::time::sleep(timeout).await;
-                error
-            });
-            // This needs no waker, because the caller waits for both events in the same task.
-            let must_end = poll_fn(|_| {
-                let closed = || (is_idle && is_closing.load(Ordering::Relaxed)).then(shutting_down);
-                cancel.termination().or_else(closed).map_or(Poll::Pending, Poll::Ready)
-            });
-            let frame = tokio::select! {
-                biased;
-                error = must_end => return Err(error),
-                frame = self.next_message(is_idle) => frame?,
-                Some(error) = OptionFuture::from(idle_timeout) => return Err(error),
-            };
-            // A pipeline of messages that need no I/O would otherwise never yield.
-            self.session.wait_for_turn(timer.take_was_slow()).await;
+            let poll_start = self.timer.started();
+            let frame = self.receive(&cancel, is_closing).await?;
+            let has_waited = self.timer.started() != poll_start;
+            if !continues(std::mem::replace(&mut previous, frame.tag), frame.tag) || has_waited {
+                self.now = if has_waited { self.timer.started() } else { self.server.clock.mono() };
+                self.checked_in = None;
+                // A pipeline of statements that need no I/O would otherwise never yield.
+                self.session.wait_for_turn(self.timer.take_was_slow(self.now)).await;
+            }
             match frame.tag {
                 tag::TERMINATE => return Ok(()),
                 tag::SYNC => {
@@ -263,6 +270,27 @@ impl Connection<'_> {
                 }
                 tag => return Err(violation(format!("invalid frontend message type {tag}"))),
             }
+        }
+    }
+
+    /// Returns the next message, or the error with which the session must end instead.
+    async fn receive(&mut self, cancel: &CancelHandle, is_closing: &AtomicBool) -> Result<Received, SqlError> {
+        let is_idle = self.is_ready && self.session.status() == TransactionStatus::Idle;
+        let must_end =
+            || cancel.termination().or_else(|| (is_idle && is_closing.load(Ordering::Relaxed)).then(shutting_down));
+        if let Some(frame) = self.transport.frames.pop() {
+            return must_end().map_or(Ok(frame), Err);
+        }
+        let idle_timeout = self.session.idle_timeout().map(|(timeout, error)| async move {
+            tokio::time::sleep(timeout).await;
+            error
+        });
+        tokio::select! {
+            biased;
+            // This needs no waker, because `run` waits for both events in the same task.
+            error = poll_fn(|_| must_end().map_or(Poll::Pending, Poll::Ready)) => Err(error),
+            frame = self.next_message(is_idle) => frame,
+            Some(error) = OptionFuture::from(idle_timeout) => Err(error),
         }
     }
 
@@ -294,10 +322,8 @@ impl Connection<'_> {
     /// only if the connection must close.
     async fn handle(&mut self, message: Received) -> Result<bool, SqlError> {
         let discarded_sql = message.discarded_sql();
-        let (request, _memory) = match message.into_frame() {
-            Ok((frame, memory)) => (frame.into_request(), memory),
-            Err(error) => (Err(error), None),
-        };
+        let frame = message.into_frame();
+        let request = frame.as_ref().map_err(SqlError::clone).and_then(|(frame, _memory)| frame.request());
         let statement = request.as_ref().map_or(discarded_sql.as_deref().map(StatementRef::Text), Request::statement);
         let ending = statement.and_then(|statement| self.session.block_ended_by(statement));
         let result = match &request {
@@ -306,14 +332,18 @@ impl Connection<'_> {
         };
         self.transport.copy_memory = None;
         let Err(error) = result else { return Ok(true) };
-        self.session.fail(&error, ending).await;
         let sql = match &request {
-            Ok(Request::Query(sql) | Request::Parse { sql, .. }) => sql,
+            Ok(Request::Query(sql) | Request::Parse { sql, .. }) => *sql,
             _ => "",
         };
-        self.push_error(&error, sql).await?;
+        Box::pin(self.fail(&error, sql, ending)).await.map(|()| false)
+    }
+
+    async fn fail(&mut self, error: &SqlError, sql: &str, ending: Option<BlockId>) -> Result<(), SqlError> {
+        self.session.fail(error, ending).await;
+        self.push_error(error, sql).await?;
         // As in PostgreSQL, an error is sent at once.
-        self.transport.writer.flush().await.map(|()| false)
+        self.transport.writer.flush().await
     }
 
     /// Buffers the error of a message, or returns the fatal error if the session has been terminated or
@@ -331,15 +361,18 @@ impl Connection<'_> {
         }
     }
 
-    async fn execute(&mut self, request: &Request) -> Result<(), SqlError> {
+    async fn execute(&mut self, request: &Request<'_>) -> Result<(), SqlError> {
         if matches!(request, Request::Query(_) | Request::Execute { .. }) {
             self.follow_roles();
         }
-        let Self { server, session, transport, .. } = self;
+        let Self { server, session, transport, timer, now, checked_in, .. } = self;
         // HAZARD: with a wrong clock, a read could miss acknowledged writes. `Parse` and `Bind` need the check too,
-        // because they read the catalog as of the current time.
-        if !matches!(request, Request::Close(_)) {
-            server.check_clock().await?;
+        // because they read the catalog as of the current time. The messages of one statement share a check, unless
+        // the task has waited between them.
+        if !matches!(request, Request::Close(_)) && *checked_in != Some(timer.started()) {
+            let physical = server.check_clock().await?;
+            session.set_arrival(timer.started().max(*now), physical);
+            *checked_in = Some(timer.started());
         }
         match request {
             Request::Query(sql) => session.simple_query(sql, transport).await,
@@ -354,15 +387,13 @@ impl Connection<'_> {
             Request::Describe(Target::Statement(name)) => {
                 let description = session.describe_statement(name).await?;
                 transport.writer.push(&ParameterDescription::new(description.parameters))?;
-                transport.writer.push_columns(description.columns)
+                transport.writer.push_columns(description.columns.map(Vec::into_iter))
             }
-            Request::Describe(Target::Portal(name)) => {
-                transport.writer.push_columns(session.describe_portal(name).await?)
-            }
+            Request::Describe(Target::Portal(name)) => transport.writer.push_columns(session.describe_portal(name)?),
             Request::Execute { portal, rows_max } => {
                 // If `Sync` is next, the session commits an implicit transaction within `Execute`, where it can retry a
                 // failed commit. Only a `Sync` from the same read of the socket is seen here.
-                let sync_follows = transport.frames.front().is_some_and(|frame| frame.tag == tag::SYNC);
+                let sync_follows = transport.frames.next_tag() == Some(tag::SYNC);
                 session.execute(portal, *rows_max, sync_follows, transport).await
             }
             Request::Close(target) => {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes, BytesMut};
 use flotilla_sql_lite::{Format, SqlError, SqlState, StatementRef};
+use smallvec::SmallVec;
 
 /// Maximum size of a message before and after authentication, in bytes.
 pub(super) const STARTUP_BYTES_MAX: usize = 10_000;
@@ -26,16 +27,19 @@ pub(super) struct Frame {
 }
 
 /// The messages that run or describe statements.
-pub(super) enum Request {
-    Query(String),
-    Parse { name: String, sql: String, types: Vec<u32> },
-    Bind { portal: String, statement: String, formats: Vec<Format>, values: Vec<Option<Bytes>>, results: Vec<Format> },
-    Describe(Target),
-    Execute { portal: String, rows_max: usize },
-    Close(Target),
+pub(super) enum Request<'a> {
+    Query(&'a str),
+    Parse { name: &'a str, sql: &'a str, types: Vec<u32> },
+    Bind { portal: &'a str, statement: &'a str, formats: Formats, values: Values, results: Formats },
+    Describe(Target<'a>),
+    Execute { portal: &'a str, rows_max: usize },
+    Close(Target<'a>),
 }
 
-impl Request {
+type Formats = SmallVec<[Format; 8]>;
+type Values = SmallVec<[Option<Bytes>; 2]>;
+
+impl Request<'_> {
     /// Returns the statement that the request prepares, describes or runs.
     pub(super) fn statement(&self) -> Option<StatementRef<'_>> {
         Some(match self {
@@ -49,9 +53,9 @@ impl Request {
     }
 }
 
-pub(super) enum Target {
-    Statement(String),
-    Portal(String),
+pub(super) enum Target<'a> {
+    Statement(&'a str),
+    Portal(&'a str),
 }
 
 /// The type bytes of the messages that the connection handles without decoding them.
@@ -97,7 +101,7 @@ pub(super) fn split_frame(buffer: &mut BytesMut, tagged: bool, bytes_max: usize)
 
 impl Frame {
     pub(super) fn into_startup(self) -> Result<Startup, SqlError> {
-        let mut body = Body(self.body);
+        let mut body = Body(&self.body);
         let version = (body.u16()?, body.u16()?);
         if version == CANCEL_CODE {
             return Ok(Startup::Cancel { process_id: body.i32()?, secret: body.i32()? });
@@ -109,21 +113,21 @@ impl Frame {
         let mut parameters = BTreeMap::new();
         loop {
             match body.string()? {
-                name if name.is_empty() => return body.finish(Startup::Connect { minor_version, parameters }),
-                name => parameters.insert(name, body.string()?),
+                "" => return body.finish(Startup::Connect { minor_version, parameters }),
+                name => parameters.insert(name.to_owned(), body.string()?.to_owned()),
             };
         }
     }
 
     /// Decodes a `SASLInitialResponse` into the mechanism and the first message.
     pub(super) fn into_sasl_initial(self) -> Result<(String, Bytes), SqlError> {
-        let mut body = Body(self.body);
-        let response = (body.string()?, body.value()?.unwrap_or_default());
+        let mut body = Body(&self.body);
+        let response = (body.string()?.to_owned(), self.body.slice_ref(body.value()?.unwrap_or_default()));
         body.finish(response)
     }
 
-    pub(super) fn into_request(self) -> Result<Request, SqlError> {
-        let mut body = Body(self.body);
+    pub(super) fn request(&self) -> Result<Request<'_>, SqlError> {
+        let mut body = Body(&self.body);
         let request = match self.tag {
             tag::QUERY => Request::Query(body.string()?),
             tag::PARSE => Request::Parse {
@@ -135,7 +139,7 @@ impl Frame {
                 portal: body.string()?,
                 statement: body.string()?,
                 formats: body.list(Body::format)?,
-                values: body.list(Body::value)?,
+                values: body.list(|body| Ok(body.value()?.map(|value| self.body.slice_ref(value))))?,
                 results: body.list(Body::format)?,
             },
             b'D' => Request::Describe(body.target()?),
@@ -153,13 +157,13 @@ impl Frame {
 }
 
 /// The unread part of a message.
-struct Body(Bytes);
+struct Body<'a>(&'a [u8]);
 
 fn truncated<E>(_: E) -> SqlError {
     violation("insufficient data left in message")
 }
 
-impl Body {
+impl<'a> Body<'a> {
     fn u16(&mut self) -> Result<u16, SqlError> {
         self.0.try_get_u16().map_err(truncated)
     }
@@ -168,20 +172,22 @@ impl Body {
         self.0.try_get_i32().map_err(truncated)
     }
 
-    fn string(&mut self) -> Result<String, SqlError> {
+    fn string(&mut self) -> Result<&'a str, SqlError> {
         let end = self.0.iter().position(|byte| *byte == 0).ok_or_else(|| violation("invalid string in message"))?;
-        String::from_utf8(self.0.split_to(end + 1)[..end].to_vec()).map_err(|_| {
+        let (text, rest) = self.0.split_at(end);
+        self.0 = &rest[1..];
+        str::from_utf8(text).map_err(|_| {
             SqlError::new(SqlState::CHARACTER_NOT_IN_REPERTOIRE, "invalid byte sequence for encoding \"UTF8\"")
         })
     }
 
-    fn value(&mut self) -> Result<Option<Bytes>, SqlError> {
+    fn value(&mut self) -> Result<Option<&'a [u8]>, SqlError> {
         match self.i32()? {
             -1 => Ok(None),
-            length => match usize::try_from(length) {
-                Ok(length) if length <= self.0.len() => Ok(Some(self.0.split_to(length))),
-                _ => Err(truncated(())),
-            },
+            length => {
+                let length = usize::try_from(length).map_err(truncated)?;
+                self.0.split_off(..length).map(Some).ok_or_else(|| truncated(()))
+            }
         }
     }
 
@@ -193,7 +199,7 @@ impl Body {
         }
     }
 
-    fn target(&mut self) -> Result<Target, SqlError> {
+    fn target(&mut self) -> Result<Target<'a>, SqlError> {
         match self.0.try_get_u8().map_err(truncated)? {
             b'S' => self.string().map(Target::Statement),
             b'P' => self.string().map(Target::Portal),
@@ -201,7 +207,7 @@ impl Body {
         }
     }
 
-    fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T, SqlError>) -> Result<Vec<T>, SqlError> {
+    fn list<T, L: FromIterator<T>>(&mut self, item: impl Fn(&mut Self) -> Result<T, SqlError>) -> Result<L, SqlError> {
         (0..self.u16()?).map(|_| item(self)).collect()
     }
 
@@ -217,9 +223,11 @@ mod tests {
     #[test]
     fn every_truncation_of_a_bind_message_is_rejected() {
         let body = Bytes::from_static(b"p\0s\0\0\x01\0\x01\0\x02\xff\xff\xff\xff\0\0\0\x02ab\0\0");
-        let decode = |body| Frame { tag: b'B', body }.into_request();
-        let Ok(Request::Bind { values, .. }) = decode(body.clone()) else { panic!("the whole message is valid") };
-        assert_eq!(values, [None, Some(Bytes::from_static(b"ab"))]);
-        assert!((0..body.len()).all(|length| decode(body.slice(..length)).is_err()));
+        let decode = |body| match (Frame { tag: b'B', body }).request() {
+            Ok(Request::Bind { values, .. }) => Some(values.into_vec()),
+            _ => None,
+        };
+        assert_eq!(decode(body.clone()).unwrap(), [None, Some(Bytes::from_static(b"ab"))]);
+        assert!((0..body.len()).all(|length| decode(body.slice(..length)).is_none()));
     }
 }

@@ -55,7 +55,7 @@ fn decode(tag: Option<u8>, body: Bytes) -> Option<bool> {
             Exchange::begin(&first, b"salt", 1, "nonce").ok().map(|_| true)
         }
         Some(tag::SYNC | tag::FLUSH | tag::TERMINATE | tag::COPY_DATA | tag::COPY_DONE | tag::COPY_FAIL) => Some(false),
-        Some(_) => frame.into_request().ok().map(|_| true),
+        Some(_) => frame.request().ok().map(|_| true),
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::backend::{connection_lost, out_of_memory};
-use super::frontend::{Frame, MESSAGE_BYTES_MAX, frame_bytes, split_frame, tag};
+use super::frontend::{Frame, MESSAGE_BYTES_MAX, frame_bytes, tag};
 use crate::auth::Principal;
 use crate::rpc::{Buffers, Reservation};
 
@@ -19,8 +19,8 @@ use crate::rpc::{Buffers, Reservation};
 const READ_BYTES: usize = 16 << 10;
 /// A message of up to this size may stay incomplete. libpq holds back the end of its `COPY` data until it has more.
 const UNTIMED_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of messages in a batch. Each takes more memory than the shortest ones have on the wire.
-const BATCH_MAX: usize = 512;
+/// The further size of a new buffer, so that it lasts for many short reads.
+const SPARE_BYTES: usize = 4 << 10;
 /// The part of a discarded message that is kept, to tell whether it was meant to end the transaction.
 const KEPT_BYTES: usize = 1 << 10;
 /// The size of the type byte and the length.
@@ -54,6 +54,33 @@ impl Received {
     }
 }
 
+/// The messages of one read of the socket that have not been handled yet.
+#[derive(Default)]
+pub(super) struct Batch {
+    /// A message that precedes `rest`.
+    first: Option<Received>,
+    /// Complete messages, as they were on the wire.
+    rest: Bytes,
+}
+
+impl Batch {
+    pub(super) fn of(message: Received) -> Self {
+        Self { first: Some(message), rest: Bytes::new() }
+    }
+
+    pub(super) fn next_tag(&self) -> Option<u8> {
+        self.first.as_ref().map(|first| first.tag).or_else(|| self.rest.first().copied())
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Received> {
+        self.first.take().or_else(|| {
+            let tag = self.rest.try_get_u8().ok()?;
+            let length = self.rest.get_u32() as usize - size_of::<u32>();
+            Some(Received { tag, body: Ok(self.rest.split_to(length)), memory: None })
+        })
+    }
+}
+
 /// The receiving half of a connection.
 pub(super) struct Input<R> {
     pub(super) reader: R,
@@ -67,7 +94,7 @@ pub(super) struct Input<R> {
 impl<R: AsyncRead + Unpin> Input<R> {
     /// Sends the complete messages of each read to `batches`. Returns only on end of file, an I/O error, an invalid
     /// message length or a stall.
-    pub(super) async fn run(mut self, batches: &mpsc::Sender<Vec<Received>>) -> SqlError {
+    pub(super) async fn run(mut self, batches: &mpsc::Sender<Batch>) -> SqlError {
         loop {
             if let Err(error) = self.step(batches).await {
                 return error;
@@ -75,22 +102,26 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
     }
 
-    async fn step(&mut self, batches: &mpsc::Sender<Vec<Received>>) -> Result<(), SqlError> {
-        let frames = std::iter::from_fn(|| split_frame(&mut self.buffer, true, MESSAGE_BYTES_MAX).transpose());
-        let small = |Frame { tag, body }| Received { tag, body: Ok(body), memory: None };
-        let batch: Vec<_> = frames.take(BATCH_MAX).map(|frame| frame.map(small)).collect::<Result<_, _>>()?;
-        if !batch.is_empty() {
-            send(batches, batch).await;
+    async fn step(&mut self, batches: &mpsc::Sender<Batch>) -> Result<(), SqlError> {
+        let (mut end, mut has_terminate) = (0, false);
+        while let Some(bytes) = frame_bytes(&self.buffer[end..], true, MESSAGE_BYTES_MAX)?
+            && end + bytes <= self.buffer.len()
+        {
+            has_terminate |= self.buffer[end] == tag::TERMINATE;
+            end += bytes;
+        }
+        if end > 0 {
+            send(batches, Batch { first: None, rest: self.buffer.split_to(end).freeze() }, has_terminate).await;
             return Ok(());
         }
         match frame_bytes(&self.buffer, true, MESSAGE_BYTES_MAX)? {
-            Some(bytes) if bytes > READ_BYTES => self.read_large(bytes - HEADER_BYTES, batches).await,
+            Some(bytes) if bytes > READ_BYTES => Box::pin(self.read_large(bytes - HEADER_BYTES, batches)).await,
             _ => self.read().await,
         }
     }
 
     /// Reads the message at the start of the buffer, whose body has `length` bytes.
-    async fn read_large(&mut self, length: usize, batches: &mpsc::Sender<Vec<Received>>) -> Result<(), SqlError> {
+    async fn read_large(&mut self, length: usize, batches: &mpsc::Sender<Batch>) -> Result<(), SqlError> {
         let tag = self.buffer.split_to(HEADER_BYTES)[0];
         let client = self.buffers.client(&self.principal.consumer());
         let (mut body, mut memory, mut missing) = (Some(Vec::new()), client.reservation(), length);
@@ -101,7 +132,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
             if let Some(body) = body.take_if(|body| !memory.append(body, &self.buffer[..count], length)) {
                 let start = body.into_iter().chain(self.buffer[..count].iter().copied()).take(KEPT_BYTES).collect();
                 memory.resize(0);
-                send(batches, vec![Received { tag, body: Err(start), memory: None }]).await;
+                let batch = Batch::of(Received { tag, body: Err(start), memory: None });
+                send(batches, batch, tag == tag::TERMINATE).await;
                 waiting.0 = Instant::now();
             }
             self.buffer.advance(count);
@@ -120,14 +152,17 @@ impl<R: AsyncRead + Unpin> Input<R> {
             }
         }
         if let Some(body) = body {
-            send(batches, vec![Received { tag, body: Ok(body.into()), memory: Some(Box::new(memory)) }]).await;
+            let batch = Batch::of(Received { tag, body: Ok(body.into()), memory: Some(Box::new(memory)) });
+            send(batches, batch, tag == tag::TERMINATE).await;
         }
         Ok(())
     }
 
     /// Reads from the socket once. This is cancel safe.
     async fn read(&mut self) -> Result<(), SqlError> {
-        self.buffer.reserve(READ_BYTES);
+        if self.buffer.capacity() - self.buffer.len() < READ_BYTES {
+            self.buffer.reserve(READ_BYTES + SPARE_BYTES);
+        }
         match self.reader.read_buf(&mut self.buffer).await.map_err(connection_lost)? {
             0 => Err(connection_lost("end of file")),
             _ => Ok(()),
@@ -137,8 +172,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
 
 /// Sends a batch. Never completes if it has `Terminate`: the end of file that follows would terminate the session, and
 /// the requests before `Terminate` must still run.
-async fn send(batches: &mpsc::Sender<Vec<Received>>, batch: Vec<Received>) {
-    let has_terminate = batch.iter().any(|message| message.tag == tag::TERMINATE);
+async fn send(batches: &mpsc::Sender<Batch>, batch: Batch, has_terminate: bool) {
     if batches.send(batch).await.is_err() || has_terminate {
         std::future::pending::<()>().await;
     }

@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use flotilla_sql_lite::{Engine, EngineConfig, EngineServices, Roles, SqlError, SqlState};
 use flotilla_system::auth::Catalog;
+use flotilla_types::Timestamp;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -222,12 +223,21 @@ impl Server {
     }
 
     /// Fails unless the clock is trusted, now or shortly. A transaction with a timestamp in the past would miss
-    /// acknowledged writes.
-    async fn check_clock(&self) -> Result<(), SqlError> {
+    /// acknowledged writes. Returns the physical time.
+    async fn check_clock(&self) -> Result<Timestamp, SqlError> {
+        let physical = || flotilla_kv::Clock::physical(&*self.clock);
+        let now = physical();
+        if now < self.clock.bound() && self.clock.is_trusted() {
+            return Ok(now);
+        }
+        Box::pin(self.wait_for_clock()).await.map(|()| physical())
+    }
+
+    async fn wait_for_clock(&self) -> Result<(), SqlError> {
         // After a pause of the process, the HLC upper bound needs one fsync to catch up. If the disk is stalled, the
         // statement itself fails when it needs a timestamp.
         if self.clock.now().is_err() {
-            let _ = Box::pin(tokio::time::timeout(CLOCK_TIMEOUT, self.clock.wait_for_now())).await;
+            let _ = tokio::time::timeout(CLOCK_TIMEOUT, self.clock.wait_for_now()).await;
         }
         let mut waited = Duration::ZERO;
         while !self.clock.is_trusted() {

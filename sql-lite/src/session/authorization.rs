@@ -20,8 +20,12 @@ impl Shared {
     /// Returns the node's roles with the changes of the open transaction. If a concurrent change conflicts with those,
     /// they are left out, and the commit fails.
     pub(super) fn roles(&self) -> Arc<auth::Catalog> {
-        let committed = self.node.roles.current();
-        self.txn_roles.lock().apply_to(&committed).unwrap_or(committed)
+        self.with_own_changes(self.node.roles.current())
+    }
+
+    pub(super) fn with_own_changes(&self, committed: Arc<auth::Catalog>) -> Arc<auth::Catalog> {
+        let own = self.txn_roles.lock();
+        if own.has_changes() { own.apply_to(&committed).unwrap_or(committed) } else { committed }
     }
 
     /// Returns the role whose privileges the next statement has.

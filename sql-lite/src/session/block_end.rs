@@ -31,7 +31,9 @@ impl Session {
     /// Returns the open block if `statement` is meant to end it. Call this before the message is handled.
     #[must_use]
     pub fn block_ended_by(&self, statement: StatementRef<'_>) -> Option<BlockId> {
-        let ends = |prepared: &Prepared| prepared.query.as_ref().is_some_and(|it| may_end_transaction(&it.parsed.text));
+        let ends = |prepared: &Prepared| {
+            prepared.query.as_ref().is_some_and(|it| it.ends_failure() && may_end_transaction(&it.parsed.text))
+        };
         self.open_block().filter(|_| match statement {
             StatementRef::Text(sql) => may_end_transaction(sql),
             StatementRef::Prepared(name) => self.shared.prepared.get(name).is_ok_and(|prepared| ends(&prepared)),
@@ -43,7 +45,7 @@ impl Session {
     /// message's [`Self::block_ended_by`]. If that block is still open, terminates the session with `error`.
     pub async fn fail(&mut self, error: &SqlError, ending: Option<BlockId>) {
         self.runner.fail().await;
-        self.show_idle();
+        self.show_idle(None);
         // As in PostgreSQL, an invalid message only fails the block.
         let is_invalid = matches!(
             error.state,

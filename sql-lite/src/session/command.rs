@@ -71,18 +71,18 @@ pub(super) struct Executor<'a, 'c> {
 
 impl Executor<'_, '_> {
     /// Starts the statement, or continues it if `unsent` has its rows. Returns the message that completes it.
-    pub(super) async fn run(mut self, unsent: &mut Option<Rows>) -> Result<Output> {
+    pub(super) async fn run(mut self, unsent: &mut Option<Box<Rows>>) -> Result<Output> {
         self.session.check_interrupts().await?;
         let mut rows = if let Some(mut rows) = unsent.take() {
             self.session.note_side_effect();
-            rows.authorize_again(self.session).await?;
+            Box::pin(rows.authorize_again(self.session)).await?;
             rows.resume(self.request.limits(), self.session.current_settings());
             rows
         } else {
             loop {
                 let mut error = match self.start().await {
                     Ok(Outcome::Done(tag)) => return Ok(Output::CommandComplete(tag)),
-                    Ok(Outcome::Rows(rows)) => break *rows,
+                    Ok(Outcome::Rows(rows)) => break rows,
                     Err(error) => error,
                 };
                 let work = self.txn.work.as_ref().filter(|_| self.call.query.parsed.as_of.is_none());
@@ -111,7 +111,7 @@ impl Executor<'_, '_> {
             has_plan(node)
                 || matches!(node, NodeEnum::CopyStmt(_) | NodeEnum::ExecuteStmt(_) | NodeEnum::ExplainStmt(_))
         };
-        if !self.portals.bound_queries().is_empty() && query.node().is_some_and(may_write) {
+        if !self.portals.is_empty() && query.node().is_some_and(may_write) {
             Box::pin(cursor::start_bound_queries(self)).await?;
         }
         let Some(node) = query.node() else { return Box::pin(self.change_schema()).await };
@@ -143,7 +143,7 @@ impl Executor<'_, '_> {
             NodeEnum::VariableSetStmt(set) => Box::pin(utility::set(self, set)).await,
             NodeEnum::VariableShowStmt(show) => utility::show(self, &show.name),
             NodeEnum::ConstraintsSetStmt(set) => Box::pin(self.set_constraints(set)).await,
-            NodeEnum::DiscardStmt(discard) => self.discard(discard.target()).await,
+            NodeEnum::DiscardStmt(discard) => Box::pin(self.discard(discard.target())).await,
             NodeEnum::ListenStmt(listen) => {
                 self.session.notifications.change(ChannelChange::Listen(listen.conditionname.as_str().into()))?;
                 Ok(Outcome::done("LISTEN"))
@@ -182,7 +182,9 @@ impl Executor<'_, '_> {
     /// Like [`Self::begin_statement`], but the caller must call [`write_staged_loads`] for the tables that it may use.
     pub(super) async fn begin_beside_loads(&mut self) -> Result<ExecContext> {
         let (session, limits) = (self.session, self.request.limits());
-        session.current_settings().identity.check(&session.roles())?;
+        if session.settings.lock().current().identity.is_assumed() {
+            session.current_settings().identity.check(&session.roles())?;
+        }
         let context = if let Some(time) = &self.call.query.parsed.as_of {
             if self.txn.block != Block::Implicit {
                 return Err(SqlError::unsupported("AS OF SYSTEM TIME on a statement in a transaction block")
@@ -420,7 +422,8 @@ impl Executor<'_, '_> {
         let (session, text) = (self.session, &query.summary().normalized);
         let work = self.work()?;
         *session.txn_roles.lock() = work.catalog.roles().clone();
-        let result = work.schema_changes.execute(&query.parsed, text, &session.login, position, &context).await?;
+        let result =
+            work.schema_changes(session).execute(&query.parsed, text, &session.login, position, &context).await?;
         self.txn.commits_at_once = result.commits_at_once;
         result.notices.into_iter().for_each(|notice| self.request.notify(notice));
         match ddl::result_columns(&query.parsed.ast) {

@@ -54,9 +54,9 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         columns: prepared.columns.clone(),
         statement: Arc::new(prepared),
         parameters: Vec::new(),
-        formats: vec![if has(BINARY) { Format::Binary } else { Format::Text }],
+        formats: smallvec::smallvec![if has(BINARY) { Format::Binary } else { Format::Text }],
         has_started: true,
-        rows: Some(rows),
+        rows: Some(Box::new(rows)),
         cursor: Some(Arc::clone(&cursor)),
         number: executor.portals.next_number(),
         memory: session.memory.reserve_bytes(cursor.text.len())?,
@@ -104,7 +104,7 @@ pub(super) async fn fetch(executor: &mut Executor<'_, '_>, statement: &FetchStmt
         }
         return Ok(Outcome::Rows(Box::new(fetched)));
     }
-    let formats = if call.prepared.is_some() { call.formats } else { &portal.formats };
+    let formats = if call.prepared.is_some() { call.formats } else { &portal.formats[..] };
     if call.prepared.is_none() {
         executor.request.outbox.push(Output::RowDescription(describe(&rows.columns, formats)));
     }
@@ -139,7 +139,7 @@ async fn start_portal(executor: &mut Executor<'_, '_>, name: &str) -> Result<boo
     let mut rows = Rows::lazy(plan, parameters, context).await?;
     rows.settle().await?;
     let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
-    (portal.rows, portal.has_started) = (Some(rows), true);
+    (portal.rows, portal.has_started) = (Some(Box::new(rows)), true);
     Ok(true)
 }
 

@@ -96,6 +96,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
         }
         (Effect::AdvisoryLock { shared, transactional, wait }, key) => {
             let (key, txn) = (advisory_key(key)?, context.txn());
+            session.note_advisory_lock();
             let is_held = session.advisory_locks.lock().await.lock(key, shared, transactional, wait, txn).await?;
             if is_held && !transactional {
                 session.note_side_effect();

@@ -28,6 +28,7 @@ use super::plan_cache::{PlanCache, PlanCacheTotals};
 use super::processor::ScanProcessor;
 use super::read_only::FirstQueries;
 use super::report::{self, BusySession};
+use super::request::Arrival;
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use super::signal::{RemoteSessions, Signal, SignalOutcome};
@@ -390,6 +391,10 @@ impl NodeState {
     /// Returns the wall time as a `timestamptz`.
     pub(super) fn wall_time(&self) -> i64 {
         i64::try_from(self.router.clock().physical().wall / 1000).unwrap_or(i64::MAX)
+    }
+
+    pub(super) fn read_clocks(&self) -> Arrival {
+        Arrival { mono: self.now(), wall: self.wall_time() }
     }
 
     /// Returns the deadline for a request that starts now, outside a transaction.

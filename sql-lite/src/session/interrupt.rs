@@ -44,8 +44,8 @@ struct Signals {
 #[derive(Clone, Copy, Default)]
 struct PollTimes {
     deadline: Option<Duration>,
-    /// When the poll began, or last released its thread.
-    slice_start: Duration,
+    /// When the poll first called `check_running`, or last released its thread. Most polls end without such a call.
+    slice_start: Option<Duration>,
 }
 
 impl CancelHandle {
@@ -133,30 +133,34 @@ impl CancelHandle {
 
     /// Fails if [`Self::race`] would drop its work now. This is for the parts of that work that cannot yield.
     pub(super) fn check_running(&self, clock: &dyn Clock) -> Result<()> {
-        let PollTimes { deadline, slice_start } = *self.0.latest_poll.lock();
+        let now = clock.mono();
+        let (deadline, slice_start) = {
+            let mut poll = self.0.latest_poll.lock();
+            (poll.deadline, *poll.slice_start.get_or_insert(now))
+        };
         let check = || {
             self.check()?;
             if deadline.is_some_and(|deadline| clock.mono() >= deadline) { Err(statement_timeout()) } else { Ok(()) }
         };
         check()?;
-        if clock.mono() >= slice_start + TIME_SLICE {
+        if now >= slice_start + TIME_SLICE {
             self.0.turns.release_thread(&|| check().is_err());
-            self.0.latest_poll.lock().slice_start = clock.mono();
+            self.0.latest_poll.lock().slice_start = Some(clock.mono());
             check()?;
         }
         Ok(())
     }
 
     /// Runs `work`, but drops it if it is waiting or yielding when it is interrupted or `deadline` passes.
-    pub(super) async fn race<T>(
+    pub(super) fn race<T>(
         &self,
         clock: &dyn Clock,
         deadline: Option<Duration>,
         mut work: impl Future<Output = Result<T>> + Unpin,
-    ) -> Result<T> {
+    ) -> impl Future<Output = Result<T>> {
         let mut timer = None;
-        poll_fn(|context| {
-            *self.0.latest_poll.lock() = PollTimes { deadline, slice_start: clock.mono() };
+        poll_fn(move |context| {
+            *self.0.latest_poll.lock() = PollTimes { deadline, slice_start: None };
             if let Poll::Ready(result) = work.poll_unpin(context) {
                 return Poll::Ready(result);
             }
@@ -169,7 +173,6 @@ impl CancelHandle {
             }
             Poll::Pending
         })
-        .await
     }
 }
 

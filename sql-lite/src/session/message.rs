@@ -17,9 +17,9 @@ pub enum Format {
 
 /// One field of a `RowDescription` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Column {
+pub struct Column<Name = String> {
     /// The name.
-    pub name: String,
+    pub name: Name,
     /// The OID of the table, or 0 if the column is computed.
     pub table_oid: u32,
     /// The number of the column in that table, or 0.
@@ -91,7 +91,7 @@ pub enum Output {
 pub trait Client: Send {
     /// Sends messages. The client may buffer them, and waits while its buffer is full. The session itself holds back
     /// the output of a statement for as long as it might retry it.
-    fn send(&mut self, messages: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>>;
+    fn send(&mut self, messages: &mut dyn Iterator<Item = Output>) -> BoxFuture<'_, Result<(), SqlError>>;
     /// Flushes the output and returns the next piece of `COPY FROM STDIN` data, or `None` after `CopyDone`.
     fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>>;
 }

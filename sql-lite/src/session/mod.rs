@@ -62,10 +62,10 @@ use flotilla_kv::in_span;
 use flotilla_sql_functions::context::Settings;
 use flotilla_sql_functions::parse::{find_traceparent, split_statements};
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::schema::Snapshot;
 use flotilla_sql_types::value::{Datum, Type};
-use flotilla_types::TraceParent;
-use futures::future::{Either, select};
+use flotilla_types::{Timestamp, TraceParent};
+use futures::future::{BoxFuture, Either, select};
+use smallvec::SmallVec;
 
 pub use self::block_end::{BlockId, StatementRef};
 use self::calls::{Calls, before_parsing, check_script, simple_call};
@@ -77,11 +77,11 @@ use self::interrupt::catch_panic;
 pub use self::message::{Client, Column, Description, Format, Output, TransactionStatus};
 pub use self::plan_cache::PlanCacheTotals;
 use self::portal::Portal;
-use self::prepared::{Prepared, Registration};
+use self::prepared::{ParameterContext, Prepared, Registration};
 pub use self::processor::ScanProcessor;
 use self::query::parse_queries;
 pub use self::report::BusySession;
-use self::request::Request;
+use self::request::{Arrival, Request};
 use self::runner::Runner;
 use self::shared::Shared;
 pub use self::signal::{RemoteSessions, Signal, SignalOutcome};
@@ -99,27 +99,40 @@ pub struct Session {
     skipped_settings: Vec<SqlError>,
     /// The trace context of the last statement.
     traceparent: Option<TraceParent>,
+    /// See [`Self::set_arrival`].
+    arrival: Option<Arrival>,
 }
 
 impl Session {
     fn new(shared: Arc<Shared>) -> Self {
         let runner = Runner::new(Arc::clone(&shared));
-        Self { runner, shared, reported: None, skipped_settings: Vec::new(), traceparent: None }
+        Self { runner, shared, reported: None, skipped_settings: Vec::new(), traceparent: None, arrival: None }
     }
 
-    /// Lets the sessions of other users go first if this one's user takes much CPU time. Call this before each message.
+    /// Lets the sessions of other users go first if this one's user takes much CPU time. Call this for each statement.
     /// `was_slow` says whether the session has kept its thread for milliseconds since the last call.
     pub async fn wait_for_turn(&mut self, was_slow: bool) {
         self.shared.work.yield_before_message(was_slow).await;
     }
 
+    /// Supplies the monotonic and the physical time for the next messages, up to the first that runs a statement. They
+    /// must follow without a wait. Without this call, each message reads the clocks. Snapshots never use these times.
+    pub const fn set_arrival(&mut self, mono: Duration, physical: Timestamp) {
+        self.arrival = Some(Arrival { mono, wall: (physical.wall / 1000).cast_signed() });
+    }
+
+    fn begin_request<'a>(&mut self, client: &'a mut dyn Client) -> Request<'a> {
+        let arrival = self.arrival.take().unwrap_or_else(|| self.shared.node.read_clocks());
+        Request::new(&self.shared, arrival, Some(client))
+    }
+
     /// Runs a query string, including the commit of its implicit transaction.
     pub async fn simple_query(&mut self, sql: &str, client: &mut dyn Client) -> Result<(), SqlError> {
         let span = self.begin_span("sql.query", |_| find_traceparent(sql).map(|(parent, _)| parent));
-        let mut request = Request::new(&self.shared, Some(client));
+        let mut request = self.begin_request(client);
         let result = in_span(span.as_ref(), pin!(catch_panic(pin!(self.run_query_string(sql, &mut request))))).await;
         finish_span(span, &result);
-        self.respond(result, request).await
+        self.respond(result, &mut request).await
     }
 
     /// Prepares a statement. A parameter type of 0 is inferred.
@@ -162,11 +175,11 @@ impl Session {
         self.end_message(result).await
     }
 
-    /// Returns the result columns of a portal, or `None` if it returns no rows.
-    pub async fn describe_portal(&mut self, name: &str) -> Result<Option<Vec<Column>>, SqlError> {
-        let portal = self.runner.portals.get_mut(name).ok_or_else(|| portal::missing("portal", name));
-        let result = portal.map(|portal| Some(rows::describe(portal.columns.as_ref()?, &portal.formats)));
-        self.end_message(result).await
+    /// Returns the result columns of a portal, or `None` if it returns no rows. After an error, call [`Self::fail`].
+    pub fn describe_portal(&self, name: &str) -> Result<Option<impl ExactSizeIterator<Item = Column<&str>>>, SqlError> {
+        let portal = self.runner.portals.get(name).ok_or_else(|| portal::missing("portal", name));
+        let portal = portal.inspect_err(statistics::count_error)?;
+        Ok(portal.columns.as_ref().map(|columns| rows::fields::<&str>(columns, &portal.formats)))
     }
 
     /// Runs a portal for at most `rows_max` rows, or 0 for all. If `sync_follows`, the next message is known to be a
@@ -179,14 +192,14 @@ impl Session {
         client: &mut dyn Client,
     ) -> Result<(), SqlError> {
         let span = self.begin_span("sql.execute", |session| session.runner.portals.get(portal)?.statement.traceparent);
-        let mut request = Request::new(&self.shared, Some(client));
+        let mut request = self.begin_request(client);
         let result = in_span(
             span.as_ref(),
             pin!(catch_panic(pin!(self.run_portal(portal, rows_max, sync_follows, &mut request)))),
         )
         .await;
         finish_span(span, &result);
-        self.respond(result, request).await
+        self.respond(result, &mut request).await
     }
 
     /// Drops a prepared statement, if it exists.
@@ -201,10 +214,16 @@ impl Session {
 
     /// Ends the implicit transaction, if there is one.
     pub async fn sync(&mut self) -> Result<(), SqlError> {
-        let commits = self.runner.txn.is_some() && self.status() == TransactionStatus::Idle;
-        let span = if commits && self.traceparent.is_some() { self.begin_span("sql.sync", |_| None) } else { None };
-        let mut request = Request::new(&self.shared, None);
-        let result = in_span(span.as_ref(), pin!(catch_panic(pin!(self.runner.commit_implicit(&mut request))))).await;
+        if self.runner.txn.is_none() {
+            self.runner.portals.end_transaction(true);
+            return Ok(());
+        }
+        if self.status() != TransactionStatus::Idle {
+            return Ok(());
+        }
+        let span = if self.traceparent.is_some() { self.begin_span("sql.sync", |_| None) } else { None };
+        let mut request = Request::new(&self.shared, self.shared.node.read_clocks(), None);
+        let result = in_span(span.as_ref(), pin!(catch_panic(self.runner.commit_pending(&mut request)))).await;
         finish_span(span, &result);
         self.end_message(result).await
     }
@@ -224,11 +243,11 @@ impl Session {
     /// Returns the reported settings that have changed since the last call, for `ParameterStatus` messages.
     pub fn take_changed_settings(&mut self) -> Vec<(String, String)> {
         self.shared.follow_roles();
-        let current = self.shared.current_settings();
-        let before = self.reported.replace(Arc::clone(&current));
-        if before.as_ref().is_some_and(|before| Arc::ptr_eq(before, &current)) {
+        if self.reported.as_ref().is_some_and(|reported| Arc::ptr_eq(reported, self.shared.settings.lock().current())) {
             return Vec::new();
         }
+        let current = self.shared.current_settings();
+        let before = self.reported.replace(Arc::clone(&current));
         let mut old = before.iter().flat_map(|before| before.reported());
         let changed = current.reported().filter(|setting| old.next() != Some(*setting));
         changed.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
@@ -272,7 +291,7 @@ impl Session {
         }
         let queries = parse_queries(sql, &self.shared)?;
         if queries.is_empty() {
-            self.runner.commit_implicit(request).await?;
+            self.runner.commit_pending(request).await?;
             request.outbox.push(Output::EmptyQuery);
         }
         let call = |(position, query)| simple_call(query, queries.len() == 1, position + 1 == queries.len());
@@ -315,12 +334,15 @@ impl Session {
     ) -> Result<Portal> {
         let statement = self.shared.prepared.get(name)?;
         self.check_accepts(&statement)?;
-        let env = if statement.needs_catalog() {
-            Box::pin(describe::current_scope(None, &self.shared, &mut self.runner)).await?.env
+        let parameters = if statement.needs_catalog() {
+            let env = Box::pin(describe::current_scope(None, &self.shared, &mut self.runner)).await?.env;
+            let mut parameters = statement.decode_parameters(name, parameter_formats, values, &env)?;
+            statement.check_domains(&mut parameters, &env)?;
+            parameters
         } else {
-            self.shared.environment(Snapshot::default())
+            let context = ParameterContext { session: &self.shared, settings: &self.shared.current_settings() };
+            statement.decode_parameters(name, parameter_formats, values, &context)?
         };
-        let parameters = statement.decode_parameters(name, parameter_formats, values, &env)?;
         let columns = describe::result_columns(&statement, &self.shared, &mut self.runner.portals)?;
         let (given, needed) = (formats.len(), columns.as_ref().map_or(formats.len(), |columns| columns.len()));
         if given > 1 && given != needed {
@@ -333,7 +355,7 @@ impl Session {
             statement,
             parameters,
             columns,
-            formats: formats.to_vec(),
+            formats: SmallVec::from_slice(formats),
             has_started: false,
             rows: None,
             cursor: None,
@@ -383,22 +405,29 @@ impl Session {
         let shared = Arc::clone(&self.shared);
         shared.cancel.reset();
         shared.follow_roles();
-        shared.activity.lock().statement_time = shared.node.wall_time();
-        let deadline = shared.current_settings().statement_timeout.map(|timeout| shared.node.now() + timeout);
+        let Arrival { mono, wall } = self.arrival.unwrap_or_else(|| shared.node.read_clocks());
+        shared.activity.lock().statement_time = wall;
+        let deadline = shared.settings.lock().current().statement_timeout.map(|timeout| mono + timeout);
         (shared, deadline)
     }
 
     async fn end_message<T>(&mut self, result: Result<T>) -> Result<T> {
-        if let Err(error) = &result {
-            statistics::count_error(error);
+        match result {
+            Ok(value) => Ok(value),
+            Err(error) => Err(self.fail_message(error).await),
+        }
+    }
+
+    /// Fails the transaction, and returns the error for the client.
+    fn fail_message(&mut self, error: SqlError) -> BoxFuture<'_, SqlError> {
+        Box::pin(async move {
+            statistics::count_error(&error);
             if error.state == flotilla_sql_types::error::SqlState::DEADLOCK_DETECTED {
                 self.shared.counters.count_deadlock();
             }
-            self.shared.audit_denial(error);
+            self.shared.audit_denial(&error);
             self.runner.fail().await;
-        }
-        self.show_idle();
-        result.map_err(|error| {
+            self.show_idle(None);
             match error.conflict_key.as_ref().and_then(|key| self.shared.node.catalog.describe_key(key)) {
                 Some(object) => error.with_detail(format!("The conflict is on {object}.")),
                 None => error,
@@ -407,11 +436,11 @@ impl Session {
     }
 
     /// Ends a message that ran statements, and sends the rest of their output.
-    async fn respond(&mut self, result: Result<()>, mut request: Request<'_>) -> Result<()> {
+    async fn respond(&mut self, result: Result<()>, request: &mut Request<'_>) -> Result<()> {
         let result = self.end_message(result).await;
+        self.show_idle(Some(request.end_time()));
         // Only termination ends this wait. A cancel request must not report an error for a committed transaction.
-        let cancel = self.cancel_handle();
-        let sent = match select(pin!(request.outbox.flush()), pin!(cancel.terminated())).await {
+        let sent = match select(pin!(request.outbox.flush()), pin!(self.shared.cancel.terminated())).await {
             Either::Left((sent, _)) => sent,
             Either::Right((reason, _)) => Err(reason),
         };
@@ -419,7 +448,8 @@ impl Session {
         self.end_message(sent).await
     }
 
-    fn show_idle(&self) {
+    /// Updates the state in `pg_stat_activity`. `now` is the wall time, if the caller has it.
+    fn show_idle(&self, now: Option<i64>) {
         let state = match self.status() {
             TransactionStatus::Idle => "idle",
             TransactionStatus::InTransaction => "idle in transaction",
@@ -427,7 +457,7 @@ impl Session {
         };
         let mut activity = self.shared.activity.lock();
         if std::mem::replace(&mut activity.state, state) != state {
-            activity.idle_since = self.shared.node.wall_time();
+            activity.idle_since = now.unwrap_or_else(|| self.shared.node.wall_time());
         }
     }
 }

@@ -25,8 +25,8 @@ impl Session {
         // The records that arrive meanwhile wait for the next call, so that this one ends.
         let count = if self.runner.txn.is_none() { shared.notifications.queued_records() } else { 0 };
         for _ in 0..count {
-            let messages = shared.notifications.take_record().into_iter().map(Output::Notification).collect();
-            match select(client.send(messages), pin!(shared.cancel.terminated())).await {
+            let sent = client.send(&mut shared.notifications.take_record().into_iter().map(Output::Notification));
+            match select(sent, pin!(shared.cancel.terminated())).await {
                 Either::Left((sent, _)) => sent?,
                 Either::Right((reason, _)) => return Err(reason),
             }

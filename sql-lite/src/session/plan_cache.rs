@@ -23,6 +23,7 @@ use flotilla_sql_types::schema::{DescriptorCharge, Oid, Reads, SnapshotIdentity,
 use flotilla_sql_types::value::{Datum, TextStyle, Type};
 use flotilla_types::budget::{Budget, Consumer};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 /// The node's SQL memory divided by this is the size of the cache.
 const CACHE_DIVISOR: usize = 16;
@@ -305,10 +306,10 @@ impl PlanCache {
 
     /// Returns the variants of the shape of `key`, newest first. Comparing their literals can take long, so that is
     /// done without the lock.
-    pub(super) fn variants(&self, key: &CacheKey<'_>) -> Vec<Arc<Variant>> {
+    pub(super) fn variants(&self, key: &CacheKey<'_>) -> SmallVec<[Arc<Variant>; 4]> {
         let Entries { users, clock, .. } = &mut *self.entries.lock();
         let entry = users.get_mut(key.user).and_then(|user| user.shapes.get_mut(&key.shape.text));
-        let Some(entry) = entry else { return Vec::new() };
+        let Some(entry) = entry else { return SmallVec::new() };
         *clock += 1;
         entry.used_at = *clock;
         entry.variants.iter().map(|stored| Arc::clone(&stored.variant)).collect()

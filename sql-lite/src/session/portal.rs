@@ -13,6 +13,7 @@ use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::value::Datum;
 use parking_lot::Mutex;
 use pg_query::NodeEnum;
+use smallvec::SmallVec;
 
 use super::Format;
 use super::prepared::Prepared;
@@ -28,9 +29,9 @@ pub(super) struct Portal {
     pub(super) parameters: Vec<Datum>,
     /// `None` if the statement returns no rows.
     pub(super) columns: Option<Columns>,
-    pub(super) formats: Vec<Format>,
+    pub(super) formats: SmallVec<[Format; 16]>,
     pub(super) has_started: bool,
-    pub(super) rows: Option<Rows>,
+    pub(super) rows: Option<Box<Rows>>,
     /// Set if `DECLARE` created the portal.
     pub(super) cursor: Option<Arc<Cursor>>,
     /// Orders the portal among the session's portals and savepoints.
@@ -103,6 +104,10 @@ impl Portals {
         Ok(())
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
     pub(super) fn get(&self, name: &str) -> Option<&Portal> {
         self.by_name.get(name)
     }
@@ -135,7 +140,9 @@ impl Portals {
 
     /// Closes the portals that do not outlive a commit.
     pub(super) fn close_unless_holdable(&mut self) {
-        self.by_name.retain(|_, portal| portal.is_holdable());
+        if !self.is_empty() {
+            self.by_name.retain(|_, portal| portal.is_holdable());
+        }
     }
 
     /// Closes the portals of the transaction, except for holdable cursors if it has committed.
@@ -153,7 +160,7 @@ impl Portals {
             let Some(rows) = portal.rows.as_mut().filter(|rows| rows.is_lazy()) else { continue };
             rows.resume(limits, session.current_settings());
             // A failure breaks the portal, which a retry of the current statement would not repair.
-            rows.materialize().await.inspect_err(|_| session.note_side_effect())?;
+            Box::pin(rows.materialize()).await.inspect_err(|_| session.note_side_effect())?;
         }
         Ok(())
     }

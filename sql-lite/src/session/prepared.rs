@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_sql_functions::context::{Environment, Reservation};
+use flotilla_sql_functions::context::{Caller, Environment, Reservation, Settings};
 use flotilla_sql_planner::bind::bind_domain;
 use flotilla_sql_planner::plan::Statement;
-use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{DeclaredType, DomainUse};
-use flotilla_sql_types::value::{Datum, Type, cast, check_row_size, collect_row, decode_utf8, from_binary, from_text};
+use flotilla_sql_types::value::{
+    BaseType, Datum, FormatContext, TextStyle, TimeZone, Type, cast, check_row_size, collect_row, decode_utf8,
+    from_binary, from_text,
+};
 use flotilla_types::TraceParent;
 use parking_lot::Mutex;
 
@@ -17,6 +20,7 @@ use super::Format;
 use super::plan_cache::Scope;
 use super::query::{Invocation, Query};
 use super::rows::{Columns, format_at, output_columns};
+use super::shared::Shared;
 
 /// Maximum number of prepared statements in a session.
 const STATEMENTS_MAX: usize = 10_000;
@@ -74,7 +78,7 @@ impl Prepared {
         oids
     }
 
-    /// Returns whether [`Self::decode_parameters`] needs an environment with the descriptors.
+    /// Returns whether the parameters need an environment with the descriptors, and [`Self::check_domains`].
     pub(super) fn needs_catalog(&self) -> bool {
         !self.domains.is_empty() || self.parameters.iter().any(|ty| ty.base.is_reg() || ty.enum_id().is_some())
     }
@@ -100,7 +104,7 @@ impl Prepared {
         name: &str,
         formats: &[Format],
         values: &[Option<Bytes>],
-        env: &Environment,
+        context: &dyn FormatContext,
     ) -> Result<Vec<Datum>> {
         let (given, needed) = (values.len(), self.parameters.len());
         if formats.len() > 1 && formats.len() != given {
@@ -117,13 +121,49 @@ impl Prepared {
         let decode = |(position, (value, ty)): (usize, (&Option<Bytes>, &Type))| {
             let Some(bytes) = value else { return Ok(Datum::Null) };
             let value = match format_at(formats, position) {
-                Format::Text => decode_utf8(bytes).and_then(|text| from_text(text, *ty, env)),
-                Format::Binary => from_binary(bytes, *ty, env),
+                Format::Text => decode_utf8(bytes).and_then(|text| from_text(text, *ty, context)),
+                Format::Binary => from_binary(bytes, *ty, context),
             };
             value.map_err(|error| error.with(|fields| fields.context = Some(format!("parameter ${}", position + 1))))
         };
-        let mut values = collect_row(values.iter().zip(&self.parameters).enumerate().map(decode))?;
-        self.check_domains(&mut values, env).map(|()| values)
+        collect_row(values.iter().zip(&self.parameters).enumerate().map(decode))
+    }
+}
+
+/// The part of an [`Environment`] on which the parameters depend, unless [`Prepared::needs_catalog`] holds.
+pub(super) struct ParameterContext<'a> {
+    pub(super) session: &'a Shared,
+    pub(super) settings: &'a Settings,
+}
+
+impl FormatContext for ParameterContext<'_> {
+    fn time_zone(&self) -> &TimeZone {
+        &self.settings.time_zone
+    }
+
+    fn extra_float_digits(&self) -> i32 {
+        self.settings.extra_float_digits
+    }
+
+    fn style(&self) -> TextStyle {
+        self.settings.style
+    }
+
+    fn transaction_time(&self) -> i64 {
+        let activity = self.session.activity.lock();
+        activity.transaction_time.unwrap_or(activity.statement_time)
+    }
+
+    fn object_name(&self, _: BaseType, _: u32) -> Option<String> {
+        None
+    }
+
+    fn object_oid(&self, _: BaseType, _: &str) -> Result<u32> {
+        Err(SqlError::internal("a parameter needs the catalog"))
+    }
+
+    fn reserve_temporary(&self, bytes: usize) -> Result<()> {
+        self.session.work.reserve_if_due(bytes, |bytes| self.session.reserve_temporary(bytes))
     }
 }
 

@@ -35,11 +35,11 @@ pub(super) struct Query {
     /// Whether the text is that of a `PREPARE` statement around the query.
     is_in_prepare: bool,
     /// The syntax tree of a statement that has not been planned yet.
-    tree: Mutex<Option<Tree>>,
+    tree: Mutex<Option<Box<Tree>>>,
     /// The long lists of a query that `parsed` contains, such as that of `EXPLAIN`.
     lists: Option<Arc<LongLists>>,
-    /// The shape with which the statement was found in the cache, until it is planned.
-    shape: Mutex<Option<Shape>>,
+    /// The shape with which the statement was found in the cache and the variant that it matched, until it is planned.
+    shape: Mutex<Option<(Shape, Arc<Variant>)>>,
     plan: Mutex<Option<KeptPlan>>,
     summary: OnceLock<Arc<Summary>>,
     /// The memory of `parsed`, unless its tree is empty. All statements of a query string share one reservation.
@@ -122,7 +122,7 @@ impl Query {
             Ast::Postgres(node) if has_plan(node) => {
                 let empty = empty_like(node);
                 let (node, lists) = (std::mem::replace(node, empty), Arc::clone(lists));
-                query.tree = Mutex::new(Some(Tree { node, lists, _memory: Arc::clone(memory) }));
+                query.tree = Mutex::new(Some(Box::new(Tree { node, lists, _memory: Arc::clone(memory) })));
             }
             _ => (query.lists, query.memory) = (Some(Arc::clone(lists)), Some(Arc::clone(memory))),
         }
@@ -142,7 +142,7 @@ impl Query {
             Self::without_tree(Parsed { text: text.to_owned(), offset, ast: ast.clone(), as_of: as_of.clone() });
         query.summary = OnceLock::from(query.summarize(Arc::clone(normalized)));
         if variant.plan.is_some() {
-            query.shape = Mutex::new(Some(shape));
+            query.shape = Mutex::new(Some((shape, variant)));
         } else {
             query.memory = Some(Arc::new(session.memory.reserve_bytes(*tree_bytes).ok()?));
         }
@@ -218,10 +218,11 @@ impl Query {
     }
 
     fn find_or_plan(&self, parameters: Parameters<'_>, scope: &Scope) -> Result<KeptPlan> {
-        let (known, mut tree) = (self.shape.lock().take(), self.tree.lock());
+        let ((known, matched), mut tree) = (self.shape.lock().take().unzip(), self.tree.lock());
         let may_share = scope.may_share && scope.version.is_some() && !self.is_in_prepare;
         let shape = if may_share { known.or_else(|| Shape::of(&self.parsed.text)) } else { None };
-        let kept = match (shape.as_ref().and_then(|shape| self.find_plan(shape, parameters, scope)), &*tree) {
+        let found = shape.as_ref().and_then(|shape| self.find_plan(shape, matched, parameters, scope));
+        let kept = match (found, tree.as_deref()) {
             (Some((plan, literals)), _) => self.keep(plan, literals, &scope.env)?,
             (None, Some(Tree { node, lists, .. })) => {
                 self.plan_tree(node, lists, shape.as_ref().map(|shape| (shape, self.parsed.offset)), parameters, scope)?
@@ -235,17 +236,19 @@ impl Query {
     }
 
     /// Returns a plan from the cache, and the values of its literals. If one of them is invalid for its type, this
-    /// returns `None`, and the binder reports the error with its position.
+    /// returns `None`, and the binder reports the error with its position. The cache is not locked if `matched` fits.
     fn find_plan(
         &self,
         shape: &Shape,
+        matched: Option<Arc<Variant>>,
         Parameters { types, values: parameters }: Parameters<'_>,
         scope: &Scope,
     ) -> Option<(Arc<CachedPlan>, Vec<Datum>)> {
         let key = CacheKey { user: scope.env.login_user(), text: &self.parsed.text, shape };
         let is_valid = |variant: &Variant| variant.plan.as_ref().is_some_and(|plan| plan.is_valid(types, scope));
         let value = |&(token, ty): &(usize, Type)| from_text(&shape.literals[token].text(key.text), ty, &scope.env);
-        for variant in scope.cache.variants(&key).into_iter().filter(|it| it.matches(&key) && is_valid(it)) {
+        let others = std::iter::once_with(|| scope.cache.variants(&key)).flatten().filter(|it| it.matches(&key));
+        for variant in matched.into_iter().chain(others).filter(|it| is_valid(it)) {
             scope.env.check_canceled().ok()?;
             let values = collect_row(variant.uses.slots.iter().map(value)).ok()?;
             let plan = variant.plan.as_ref()?;

@@ -62,7 +62,7 @@ impl Reader {
 impl Executor<'_, '_> {
     /// Decides [`Reader::awaits_poll`] for the statement that is about to begin.
     pub(super) fn prepare_reader(&mut self) {
-        let (session, query, modes) = (self.session, self.call.query, self.session.current_settings().modes());
+        let (session, query, modes) = (self.session, self.call.query, self.session.modes());
         let Some(reader) = self.txn.reader.as_mut().filter(|_| modes.isolation != Isolation::ReadCommitted) else {
             return;
         };
@@ -88,7 +88,7 @@ impl SqlTransaction {
 
     /// Records that a statement has failed with `error`. Returns that, with a hint if a declaration would have helped.
     pub(super) fn note_failure(&self, error: SqlError, session: &Shared) -> SqlError {
-        let modes = session.current_settings().modes();
+        let modes = session.modes();
         let is_conflict = error.state == SqlState::SERIALIZATION_FAILURE && error.conflict_key.is_some();
         let is_avoidable = self.work.as_ref().is_some_and(|work| !work.is_read_committed() && !work.has_fixed_snapshot);
         let Some(reader) = self.reader.as_ref().filter(|_| is_conflict && is_avoidable) else { return error };
@@ -105,7 +105,7 @@ impl SqlTransaction {
     /// Prepares the commit. A `READ ONLY` transaction may write temporary tables and notifications. No other
     /// transaction reads those, so they are no reason to validate its reads.
     pub(super) async fn end_declared_reads(&mut self, session: &Shared) -> Result<()> {
-        let is_declared = self.reader.is_some() && session.current_settings().modes().is_read_only;
+        let is_declared = self.reader.is_some() && session.modes().is_read_only;
         let Some(work) = self.work.as_ref().filter(|_| is_declared) else { return Ok(()) };
         work.catalog.txn().serialize_at_snapshot().await
     }

@@ -13,6 +13,7 @@ use flotilla_kv::Backoff;
 use flotilla_sql_exec::transaction::TimeLimits;
 use flotilla_sql_functions::context::MemoryBudget;
 use flotilla_sql_types::error::{ErrorFields, Notice, Result, Severity, SqlError, SqlState};
+use smallvec::SmallVec;
 
 use super::shared::Shared;
 use super::statistics::Usage;
@@ -32,7 +33,7 @@ const STARVED_AFTER: Duration = Duration::from_secs(5);
 pub(super) struct Outbox<'a> {
     /// `None` for `Sync`, which has no output of its own.
     client: Option<&'a mut dyn Client>,
-    held: Vec<Output>,
+    held: SmallVec<[Output; 3]>,
     held_bytes: usize,
     /// The number of messages that have been passed to the client.
     sent: usize,
@@ -62,7 +63,10 @@ impl Outbox<'_> {
     pub(super) async fn flush(&mut self) -> Result<()> {
         let Some(client) = self.client.as_mut().filter(|_| !self.held.is_empty()) else { return Ok(()) };
         (self.sent, self.held_bytes) = (self.sent + self.held.len(), 0);
-        client.send(std::mem::take(&mut self.held)).await
+        let sent = client.send(&mut self.held.drain(..));
+        // A client that does not read must not keep a long list allocated.
+        self.held.shrink_to_fit();
+        sent.await
     }
 
     /// Returns the next piece of `COPY FROM STDIN` data. This passes on the `CopyIn` message, which rules out a retry.
@@ -100,11 +104,22 @@ pub(super) struct Retries {
     give_up_at: Duration,
 }
 
+/// The readings of the clocks at the start of a message.
+#[derive(Clone, Copy)]
+pub(super) struct Arrival {
+    pub(super) mono: Duration,
+    /// A `timestamptz`.
+    pub(super) wall: i64,
+}
+
 pub(super) struct Request<'a> {
     pub(super) outbox: Outbox<'a>,
     /// The totals of the current statement.
     pub(super) usage: Usage,
     session: Arc<Shared>,
+    arrival: Arrival,
+    /// Whether a statement has taken its time from `arrival`.
+    has_begun: bool,
     /// When the first attempt of the current statement started, on the monotonic clock.
     started: Duration,
     limits: TimeLimits,
@@ -116,15 +131,17 @@ pub(super) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    pub(super) fn new(session: &Arc<Shared>, client: Option<&'a mut dyn Client>) -> Self {
+    pub(super) fn new(session: &Arc<Shared>, arrival: Arrival, client: Option<&'a mut dyn Client>) -> Self {
         session.cancel.reset();
         session.is_repeating.store(false, Ordering::Relaxed);
         session.follow_roles();
         let mut request = Self {
-            outbox: Outbox { client, held: Vec::new(), held_bytes: 0, sent: 0, memory: session.memory.clone() },
+            outbox: Outbox { client, held: SmallVec::new(), held_bytes: 0, sent: 0, memory: session.memory.clone() },
             usage: Usage::default(),
             session: Arc::clone(session),
-            started: session.node.now(),
+            arrival,
+            has_begun: false,
+            started: arrival.mono,
             limits: TimeLimits::default(),
             retries: None,
             is_in_statement: false,
@@ -136,13 +153,24 @@ impl<'a> Request<'a> {
 
     /// Applies the current settings to the statement that starts or is repeated.
     pub(super) fn update_limits(&mut self) {
-        let settings = self.session.current_settings();
+        let settings = self.session.settings.lock();
+        let settings = settings.current();
         let deadline = settings.statement_timeout.map(|timeout| self.started + timeout);
         self.limits = TimeLimits { deadline, lock_timeout: settings.lock_timeout };
     }
 
     pub(super) const fn limits(&self) -> TimeLimits {
         self.limits
+    }
+
+    /// Returns the `statement_timestamp()` of a statement that starts now.
+    pub(super) fn begin_statement(&mut self) -> i64 {
+        if std::mem::replace(&mut self.has_begun, true) { self.session.node.wall_time() } else { self.arrival.wall }
+    }
+
+    /// Returns the time of the last [`Self::end_statement`], as a `timestamptz`.
+    pub(super) const fn end_time(&self) -> i64 {
+        self.arrival.wall + self.started.saturating_sub(self.arrival.mono).as_micros() as i64
     }
 
     /// Returns the duration and totals of the current statement, and starts measuring the next.

@@ -73,8 +73,16 @@ pub(super) fn format_at(formats: &[Format], position: usize) -> Format {
 
 /// Returns the fields of a `RowDescription` message.
 pub(super) fn describe(columns: &[ResultColumn], formats: &[Format]) -> Vec<Column> {
-    let field = |(position, column): (usize, &ResultColumn)| Column {
-        name: column.name.clone(),
+    fields(columns, formats).collect()
+}
+
+/// Like [`describe`], with names that may be borrowed.
+pub(super) fn fields<'a, Name: From<&'a str>>(
+    columns: &'a [ResultColumn],
+    formats: &'a [Format],
+) -> impl ExactSizeIterator<Item = Column<Name>> {
+    let field = move |(position, column): (usize, &'a ResultColumn)| Column {
+        name: Name::from(&column.name[..]),
         table_oid: column.source.map_or(0, |(table, _)| table.0),
         column_number: column.source.and_then(|(_, number)| i16::try_from(number).ok()).unwrap_or(0),
         type_oid: column.array_of.map_or(column.ty.oid(), DomainUse::oid),
@@ -82,7 +90,7 @@ pub(super) fn describe(columns: &[ResultColumn], formats: &[Format]) -> Vec<Colu
         type_modifier: if column.array_of.is_some() { -1 } else { column.ty.modifier },
         format: format_at(formats, position),
     };
-    columns.iter().enumerate().map(field).collect()
+    columns.iter().enumerate().map(field)
 }
 
 /// Returns the number of columns as the protocol sends it.

@@ -15,6 +15,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use flotilla_kv::current_span;
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
@@ -35,7 +36,7 @@ use super::statistics::StatementKey;
 use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus, notifications};
-use crate::ddl::{TxnPosition, audit_commit};
+use crate::ddl::{SchemaChanges, TxnPosition, audit_commit};
 use crate::notify::NotifySavepoint;
 
 /// Runs the statements of a session, and owns its current transaction and its portals.
@@ -83,11 +84,13 @@ impl Runner {
     pub(super) fn run<'a>(
         &'a mut self,
         mut calls: Calls<'a>,
-        rows: &'a mut Option<Rows>,
+        rows: &'a mut Option<Box<Rows>>,
         request: &'a mut Request<'_>,
     ) -> BoxFuture<'a, Result<()>> {
         // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
-        Box::pin(async move {
+        // With `Box::pin`, it would be built on the stack and then copied.
+        let memory = Box::new_uninit();
+        let run = async move {
             while calls.count() > 0 {
                 match self.run_transaction(calls, rows, request).await {
                     Ok(count) => calls = calls.after(count),
@@ -98,7 +101,9 @@ impl Runner {
                 }
             }
             Ok(())
-        })
+        };
+        let run = Box::write(memory, run);
+        Box::into_pin(run)
     }
 
     /// Runs `calls` until the transaction ends or none is left, and retries the transaction if possible. Returns the
@@ -106,7 +111,7 @@ impl Runner {
     async fn run_transaction(
         &mut self,
         calls: Calls<'_>,
-        rows: &mut Option<Rows>,
+        rows: &mut Option<Box<Rows>>,
         request: &mut Request<'_>,
     ) -> Result<usize> {
         let (checkpoint, begins_here) = (request.checkpoint(), self.txn.is_none());
@@ -119,8 +124,8 @@ impl Runner {
             match result {
                 Err(error) if begins_here && request.may_retry(checkpoint, &error) => {
                     *rows = None;
-                    self.roll_back().await;
-                    request.rewind(checkpoint).await?;
+                    Box::pin(self.roll_back()).await;
+                    Box::pin(request.rewind(checkpoint)).await?;
                 }
                 result => return result,
             }
@@ -130,7 +135,7 @@ impl Runner {
     async fn attempt_transaction(
         &mut self,
         calls: Calls<'_>,
-        rows: &mut Option<Rows>,
+        rows: &mut Option<Box<Rows>>,
         request: &mut Request<'_>,
     ) -> Result<usize> {
         for position in 0..calls.count() {
@@ -167,7 +172,7 @@ impl Runner {
         &mut self,
         text: &str,
         is_last: bool,
-        rows: &mut Option<Rows>,
+        rows: &mut Option<Box<Rows>>,
         request: &mut Request<'_>,
     ) -> Result<Output> {
         let query = parse_statement(text, &self.session)?;
@@ -178,11 +183,11 @@ impl Runner {
     async fn run_statement(
         &mut self,
         call: &Call<'_>,
-        rows: &mut Option<Rows>,
+        rows: &mut Option<Box<Rows>>,
         request: &mut Request<'_>,
     ) -> Result<Output> {
         let session = Arc::clone(&self.session);
-        self.show_activity(call.query);
+        self.show_activity(call.query, request.begin_statement());
         self.check_accepts(call.query)?;
         request.update_limits();
         let position = match (self.txn.is_none() && call.is_only, call.is_last) {
@@ -199,11 +204,11 @@ impl Runner {
         if position == TxnPosition::Only && only_fills_new_table(call.query) {
             // A schema change commits well after its snapshot, so a source that keeps changing would fail every
             // validation of its reads. The statement reads one snapshot at any level, and changes no existing row.
-            let mut modes = session.current_settings().modes();
+            let mut modes = session.modes();
             modes.isolation = Isolation::ReadCommitted;
             session.settings.lock().set_modes(modes);
         }
-        let is_read_committed = session.current_settings().modes().isolation == Isolation::ReadCommitted;
+        let is_read_committed = session.modes().isolation == Isolation::ReadCommitted;
         let outer_retries = is_read_committed.then(|| request.suspend_retries());
         let result = loop {
             let attempt = Attempt::begin(&session, txn, request);
@@ -211,11 +216,12 @@ impl Runner {
             let is_restartable = request.usage.retries == 0 && (attempt.is_first || is_read_committed);
             let portals = &mut self.portals;
             let executor = Executor { session: &session, txn, portals, request, call, position, is_restartable };
-            match session.interruptible(deadline, Box::pin(executor.run(rows))).await {
+            let result = session.interruptible(deadline, pin!(executor.run(rows))).await;
+            match result {
                 Ok(completion) => break Ok(completion),
                 Err(error) => {
                     let error = session.confirm_denial(error, &roles).await;
-                    if let Err(error) = attempt.prepare_retry(error, &session, txn, request).await {
+                    if let Err(error) = Box::pin(attempt.prepare_retry(error, &session, txn, request)).await {
                         break Err(txn.note_failure(error, &session));
                     }
                 }
@@ -226,19 +232,22 @@ impl Runner {
         }
         txn.end_statement().await;
         request.usage.round_trips += txn.work.as_mut().map_or(0, Work::take_round_trips);
-        session.sequences.lock().await.end_statement(session.node.deadline()).await;
+        let mut sequences = session.sequences.lock().await;
+        if sequences.has_reserved() {
+            sequences.end_statement(session.node.deadline()).await;
+        }
         result
     }
 
     /// Shows `query` as the session's running statement in `pg_stat_activity`.
-    fn show_activity(&self, query: &Query) {
+    fn show_activity(&self, query: &Query, time: i64) {
         let summary = Arc::clone(query.summary());
         if let Some(span) = current_span() {
             span.set_text("db.query.text", &summary.normalized);
         }
         let mut activity = self.session.activity.lock();
         activity.state = "active";
-        activity.statement_time = self.session.node.wall_time();
+        activity.statement_time = time;
         activity.query = Some(summary);
         activity.progress = None;
     }
@@ -292,9 +301,9 @@ impl Runner {
             Kind::TransStmtRelease if is_implicit => Err(needs_block("RELEASE SAVEPOINT")),
             Kind::TransStmtRollbackTo if is_implicit => Err(needs_block("ROLLBACK TO SAVEPOINT")),
             Kind::TransStmtSavepoint => {
-                txn.add_savepoint(name, session, self.portals.next_number()).await.map(|()| "SAVEPOINT")
+                Box::pin(txn.add_savepoint(name, session, self.portals.next_number())).await.map(|()| "SAVEPOINT")
             }
-            Kind::TransStmtRelease => txn.release_savepoint(name).await.map(|()| "RELEASE"),
+            Kind::TransStmtRelease => Box::pin(txn.release_savepoint(name)).await.map(|()| "RELEASE"),
             Kind::TransStmtRollbackTo => {
                 let portal_number = session.unless_terminated(Box::pin(txn.roll_back_to(name, session))).await??;
                 self.portals.close_after(portal_number);
@@ -323,20 +332,26 @@ impl Runner {
         Ok(if commits { "COMMIT" } else { "ROLLBACK" })
     }
 
+    /// Calls [`Self::commit_implicit`] for a message that has no statement.
+    pub(super) fn commit_pending<'a>(&'a mut self, request: &'a mut Request<'_>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.commit_implicit(request))
+    }
+
     /// Commits the implicit transaction, and waits for the index builds that it has started. Does nothing if a block is
     /// open, so `COMMIT` first makes its block implicit. After an error, the caller must roll back.
     ///
     /// The error of an index build is returned although the transaction has committed.
-    pub(super) async fn commit_implicit(&mut self, request: &mut Request<'_>) -> Result<()> {
+    async fn commit_implicit(&mut self, request: &mut Request<'_>) -> Result<()> {
         if self.status() != TransactionStatus::Idle {
             return Ok(());
         }
         let (session, deadline) = (Arc::clone(&self.session), request.limits().deadline);
         self.portals.close_unless_holdable();
-        let mut committed = None;
         if let Some(txn) = self.txn.as_mut().filter(|txn| txn.work.is_some()) {
             // Only `WITH HOLD` cursors are left. Read their remaining rows while the transaction still exists.
-            session.interruptible(deadline, pin!(self.portals.materialize(&session, request.limits()))).await?;
+            if !self.portals.is_empty() {
+                session.interruptible(deadline, pin!(self.portals.materialize(&session, request.limits()))).await?;
+            }
             if txn.work.as_ref().is_some_and(|work| !work.deferred.is_empty()) {
                 Box::pin(check_deferred(&session, txn, request)).await?;
             }
@@ -346,8 +361,14 @@ impl Runner {
         if let Some(txn) = self.txn.as_mut().filter(|_| has_notify_commands) {
             Box::pin(notifications::before_commit(&session, txn, request.limits())).await?;
         }
-        if let Some(txn) = self.txn.as_mut().filter(|txn| txn.work.is_some()) {
-            committed = Box::pin(commit_work(&session, txn, request)).await?;
+        let (mut schema_changes, mut changed_roles) = (None, false);
+        if let Some(txn) = &mut self.txn
+            && let Some(work) = &mut txn.work
+        {
+            changed_roles = work.catalog.has_changed_roles();
+            commit_work(&session, work, request).await?;
+            schema_changes = work.schema_changes.take();
+            txn.work = None;
         }
         // No retry may go back to a point before the commit.
         session.note_side_effect();
@@ -356,14 +377,12 @@ impl Runner {
         if has_notify_commands {
             Box::pin(notifications::after_commit(&session)).await;
         }
-        let Some(Work { mut schema_changes, changed_roles, .. }) = committed else { return Ok(()) };
         if changed_roles {
             session.node.roles.refresh(session.node.deadline()).await;
         }
-        let result = session.interruptible(deadline, pin!(schema_changes.after_commit().map(Ok))).await;
-        match result {
-            Ok(built) => built,
-            Err(cause) => Box::pin(schema_changes.interrupt_builds(cause)).await,
+        match schema_changes {
+            Some(mut changes) => Box::pin(await_builds(&session, &mut changes, deadline)).await,
+            None => Ok(()),
         }
     }
 
@@ -378,10 +397,13 @@ impl Runner {
 
     async fn end_transaction(&mut self, is_committed: bool) {
         self.portals.end_transaction(is_committed);
-        if self.txn.take().is_some() {
+        if self.txn.is_some() {
+            self.txn = None;
             self.session.activity.lock().end_transaction();
             self.session.counters.count_transaction(is_committed);
-            self.session.advisory_locks.lock().await.end_transaction().await;
+            if self.session.has_used_advisory_locks() {
+                self.session.advisory_locks.lock().await.end_transaction().await;
+            }
         }
     }
 
@@ -446,34 +468,42 @@ async fn check_deferred(session: &Arc<Shared>, txn: &mut SqlTransaction, request
     Ok(())
 }
 
-/// Commits the KV transaction. Returns its [`Work`], which the caller needs for the steps after the commit, or `None`
-/// if no statement has begun a KV transaction.
-async fn commit_work(
-    session: &Arc<Shared>,
-    txn: &mut SqlTransaction,
-    request: &mut Request<'_>,
-) -> Result<Option<Work>> {
-    let Some(work) = &mut txn.work else { return Ok(None) };
-    let (context, limits) = (work.context(session), request.limits());
-    context.txn().set_limits(limits);
+/// Waits for the index builds of a transaction that has committed.
+async fn await_builds(session: &Shared, schema_changes: &mut SchemaChanges, deadline: Option<Duration>) -> Result<()> {
+    let result = session.interruptible(deadline, pin!(schema_changes.after_commit().map(Ok))).await;
+    match result {
+        Ok(built) => built,
+        Err(cause) => Box::pin(schema_changes.interrupt_builds(cause)).await,
+    }
+}
+
+/// Commits the KV transaction.
+async fn commit_work(session: &Arc<Shared>, work: &mut Work, request: &mut Request<'_>) -> Result<()> {
+    let limits = request.limits();
+    work.catalog.txn().set_limits(limits);
     work.apply_fence(session).await?;
     work.writer_roles.check(session)?;
-    work.writer_roles.commit_after_grants(context.txn()).await?;
-    work.changed_roles = work.catalog.roles().has_changes();
-    let prepare = async {
-        context.catalog.admit_changes().await?;
-        work.schema_changes.before_commit(&context).await
-    };
-    session.interruptible(limits.deadline, pin!(prepare)).await?;
+    work.writer_roles.commit_after_grants(work.catalog.txn()).await?;
+    let has_objects = work.schema_changes.is_some() || work.catalog.may_commit_objects();
+    if has_objects {
+        let prepare = Box::pin(async {
+            let context = work.context(session);
+            context.catalog.admit_changes().await?;
+            work.schema_changes(session).before_commit(&context).await
+        });
+        session.interruptible(limits.deadline, prepare).await?;
+    }
     session.check_interrupts().await?;
-    work.rely_on_advisory_locks(session).await?;
+    if session.has_used_advisory_locks() {
+        work.rely_on_advisory_locks(session).await?;
+    }
     // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
-    let audited = audit_commit(&session.login.auditor, &context.catalog);
-    let result = context.catalog.commit().await;
+    let audited = if has_objects { audit_commit(&session.login.auditor, &work.catalog) } else { Vec::new() };
+    let result = work.catalog.commit().await;
     for action in audited {
         action.finish(result.as_ref().map(drop).map_err(|error| error.state.code()));
     }
     request.usage.round_trips += work.take_round_trips();
     session.notifications.set_committed_at(result?);
-    Ok(txn.work.take())
+    Ok(())
 }

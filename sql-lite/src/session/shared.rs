@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use flotilla_kv::Router;
 use flotilla_sql_exec::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
 use flotilla_sql_functions::context::{
     Caller, CatalogRow, Environment, EnvironmentFields, Login, MemoryBudget, Progress, SessionState, SessionTable,
-    Settings, SpillAccount, WorkMeter,
+    Settings, SpillAccount, TransactionModes, WorkMeter,
 };
 use flotilla_sql_planner::introspection;
 use flotilla_sql_types::error::Result;
@@ -45,6 +46,8 @@ const ROLLBACK_GRACE: Duration = Duration::from_millis(100);
 /// Nothing in here may hold an [`Environment`], which would form a reference cycle.
 pub(super) struct Shared {
     pub(super) node: Arc<NodeState>,
+    /// The node's router, for requests on behalf of the user.
+    pub(super) router: Router,
     pub(super) process_id: i32,
     pub(super) cancel_secret: i32,
     /// The user who has logged in, and whose shares the session uses. Privileges are those of [`Self::current_role`].
@@ -58,6 +61,8 @@ pub(super) struct Shared {
     pub(super) cancel: CancelHandle,
     /// Everything that the session holds: `memory`, and the budgets of its statements.
     pub(super) total_memory: MemoryBudget,
+    /// Whether `total_memory` is charged to an administrator.
+    has_admin_share: AtomicBool,
     pub(super) memory: MemoryBudget,
     pub(super) temporaries: Temporaries,
     spill: SpillAccount,
@@ -68,6 +73,7 @@ pub(super) struct Shared {
     pub(super) sequences: AsyncMutex<Sequences>,
     pub(super) temporary_schema: TemporarySchema,
     pub(super) advisory_locks: AsyncMutex<AdvisoryLocks>,
+    has_used_advisory_locks: AtomicBool,
     pub(super) notifications: Notifications,
     client_address: Option<SocketAddr>,
     server_address: Option<SocketAddr>,
@@ -146,7 +152,8 @@ impl Shared {
         let cancel = CancelHandle::new(Arc::clone(&turns));
         let (notifier, handle) = (Arc::clone(&node.notifier), cancel.clone());
         let terminate = move |reason| handle.terminate(reason);
-        let advisory = AdvisoryLocks::new(router, database, memory.clone(), locks.clone(), Arc::new(terminate.clone()));
+        let advisory =
+            AdvisoryLocks::new(router.clone(), database, memory.clone(), locks.clone(), Arc::new(terminate.clone()));
         Self {
             notifications: Notifications::new(
                 notifier,
@@ -184,6 +191,9 @@ impl Shared {
             temporary_schema: TemporarySchema::default(),
             sequences: AsyncMutex::new(Sequences::new(node.catalog.clone())),
             advisory_locks: AsyncMutex::new(advisory),
+            has_used_advisory_locks: AtomicBool::new(false),
+            router,
+            has_admin_share: AtomicBool::new(consumer.is_privileged()),
             client_address: options.client_address,
             server_address: options.server_address,
             system_identifier: options.system_identifier,
@@ -205,9 +215,10 @@ impl Shared {
 
     /// Updates `is_superuser` and the session's share of the memory, if the user has gained or lost the role `admin`.
     pub(super) fn follow_roles(&self) {
-        let is_admin = self.node.is_admin(&self.user);
-        self.settings.lock().follow_roles(&self.roles());
-        if self.total_memory.consumer().is_privileged() != is_admin {
+        let committed = self.node.roles.current();
+        let is_admin = committed.is_admin(&self.user);
+        self.settings.lock().follow_roles(&self.with_own_changes(committed));
+        if self.has_admin_share.swap(is_admin, Ordering::Relaxed) != is_admin {
             self.total_memory.move_to(&self.node.memory.budget.share(&Consumer::user(&self.user, is_admin)));
         }
     }
@@ -215,6 +226,20 @@ impl Shared {
     /// Returns the settings that are in effect.
     pub(super) fn current_settings(&self) -> Arc<Settings> {
         Arc::clone(self.settings.lock().current())
+    }
+
+    /// Returns the modes of the current transaction.
+    pub(super) fn modes(&self) -> TransactionModes {
+        self.settings.lock().current().modes()
+    }
+
+    /// Records that the session requests an advisory lock. Until then, its statements skip `advisory_locks`.
+    pub(super) fn note_advisory_lock(&self) {
+        self.has_used_advisory_locks.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_used_advisory_locks(&self) -> bool {
+        self.has_used_advisory_locks.load(Ordering::Relaxed)
     }
 
     /// Returns the environment of the current statement.
@@ -258,16 +283,16 @@ impl Shared {
     }
 
     /// Runs `work` until it ends, the session is interrupted, or `deadline` passes.
-    pub(super) async fn interruptible<T>(
+    pub(super) fn interruptible<T>(
         &self,
         deadline: Option<Duration>,
         mut work: impl Future<Output = Result<T>> + Unpin,
-    ) -> Result<T> {
-        let measured = poll_fn(|context| {
+    ) -> impl Future<Output = Result<T>> {
+        let measured = poll_fn(move |context| {
             let _measurement = self.temporaries.begin_poll();
             work.poll_unpin(context)
         });
-        self.cancel.race(&**self.node.router.clock(), deadline, measured).await
+        self.cancel.race(&**self.node.router.clock(), deadline, measured)
     }
 
     /// Runs `rollback`, but drops it soon after the session is terminated, and then returns the reason. A range that
@@ -286,7 +311,9 @@ impl Shared {
 
     /// Fails if the session is interrupted. Ends it if it has lost an advisory lock or its temporary tables.
     pub(super) async fn check_interrupts(&self) -> Result<()> {
-        if let Err(error) = self.advisory_locks.lock().await.check().await {
+        if self.has_used_advisory_locks()
+            && let Err(error) = self.advisory_locks.lock().await.check().await
+        {
             self.cancel.terminate(error);
         }
         if let Some(error) = self.temporary_schema.find_loss(&self.node.catalog).await? {

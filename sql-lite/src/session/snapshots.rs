@@ -35,7 +35,7 @@ pub(super) fn import(session: &Shared, txn: &mut SqlTransaction, identifier: &st
     if txn.is_started() || txn.as_of.is_some() {
         return Err(error!(ACTIVE_SQL_TRANSACTION, "SET TRANSACTION SNAPSHOT must be called before any query"));
     }
-    if session.current_settings().modes().isolation == Isolation::ReadCommitted {
+    if session.modes().isolation == Isolation::ReadCommitted {
         let message = "a snapshot-importing transaction must have isolation level SERIALIZABLE or REPEATABLE READ";
         return Err(error!(FEATURE_NOT_SUPPORTED, "{message}"));
     }

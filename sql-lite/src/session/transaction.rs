@@ -41,9 +41,8 @@ pub(super) enum Block {
 pub(super) struct Work {
     pub(super) catalog: TxnCatalog,
     pub(super) deferred: DeferredChecks,
-    pub(super) schema_changes: SchemaChanges,
-    /// Whether the commit changes users or roles, so that the node should read them again.
-    pub(super) changed_roles: bool,
+    /// Created by the first statement or commit that needs it.
+    pub(super) schema_changes: Option<Box<SchemaChanges>>,
     pub(super) writer_roles: WriterRoles,
     /// The `Environment::later` of the current statement.
     later: Option<LaterCatalog>,
@@ -65,7 +64,7 @@ struct Mark {
 impl Work {
     /// Begins a KV transaction and its first statement.
     pub(super) async fn begin(session: &Shared, as_of: Option<Timestamp>, limits: TimeLimits) -> Result<Self> {
-        Self::begin_with(session, as_of, limits, false).await
+        Box::pin(Self::begin_with(session, as_of, limits, false)).await
     }
 
     /// Like [`Self::begin`]. With `awaits_poll`, calls [`Transaction::poll_before_reading`].
@@ -76,10 +75,10 @@ impl Work {
         awaits_poll: bool,
     ) -> Result<Self> {
         // This comes first, so that the transaction's timestamp is above the end of the repair.
-        let awaits_repair = session.node.catalog.awaits_repair(as_of, session.node.deadline()).await?;
-        let isolation = session.current_settings().modes().isolation;
-        let options = TxnOptions { isolation, as_of: as_of.map(AsOf::At), ..TxnOptions::default() };
-        let txn = Transaction::begin(&session.node.router.for_user(&session.user), options)?;
+        let awaits_repair = session.node.catalog.awaits_repair(as_of, || session.node.deadline()).await?;
+        let modes = session.modes();
+        let options = TxnOptions { isolation: modes.isolation, as_of: as_of.map(AsOf::At), ..TxnOptions::default() };
+        let txn = Transaction::begin(&session.router, options)?;
         txn.set_limits(limits);
         txn.charge_to(&session.memory).await?;
         let mut work = Self {
@@ -89,13 +88,12 @@ impl Work {
                 as_of.is_none().then(|| session.temporary_schema.clone()),
             ),
             deferred: DeferredChecks::default(),
-            schema_changes: SchemaChanges::new(session.node.ddl.clone()),
-            changed_roles: false,
+            schema_changes: None,
             writer_roles: WriterRoles::new(session),
             later: None,
             fences: Fences::default(),
             is_historical: as_of.is_some(),
-            has_fixed_snapshot: as_of.is_none() && super::snapshots::is_fixed(session.current_settings().modes()),
+            has_fixed_snapshot: as_of.is_none() && super::snapshots::is_fixed(modes),
             is_single_statement: false,
             counted_round_trips: 0,
         };
@@ -110,11 +108,15 @@ impl Work {
         } else if awaits_poll {
             Box::pin(work.catalog.txn().poll_before_reading()).await?;
         }
-        work.catalog.begin_statement().await?;
+        work.catalog.begin_statement_with(!work.has_fixed_snapshot && !awaits_poll).await?;
         if as_of.is_some() {
             work.later = session.later_catalog(&work.catalog).await?;
         }
         Ok(work)
+    }
+
+    pub(super) fn schema_changes(&mut self, session: &Shared) -> &mut SchemaChanges {
+        self.schema_changes.get_or_insert_with(|| Box::new(SchemaChanges::new(session.node.ddl.clone())))
     }
 
     /// Returns whether the next statement is prepared with this transaction's descriptors instead of the node's.
@@ -124,7 +126,10 @@ impl Work {
 
     /// Applies the setting `flotilla.fence`. Call this before a statement takes its snapshot, and before the commit.
     pub(super) async fn apply_fence(&mut self, session: &Shared) -> Result<()> {
-        if self.is_historical { Ok(()) } else { self.fences.add_current(session, self.catalog.txn()).await }
+        if self.is_historical || session.settings.lock().current().fence.is_none() {
+            return Ok(());
+        }
+        Box::pin(self.fences.add_current(session, self.catalog.txn())).await
     }
 
     /// Makes the commit depend on the session's advisory locks. A single query writes no row and reads one snapshot,
@@ -146,9 +151,10 @@ impl Work {
     /// Returns the context of the current statement, with the latest descriptors of the transaction.
     pub(super) fn context(&self, session: &Arc<Shared>) -> ExecContext {
         let mut env = session.environment(self.catalog.for_planning());
-        env.later.clone_from(&self.later);
-        self.catalog.add_own_statistics(&mut env.statistics);
-        env.awaits_repair = self.catalog.awaits_repair();
+        let fields = &mut *env;
+        fields.later.clone_from(&self.later);
+        self.catalog.add_own_statistics(&mut fields.statistics);
+        fields.awaits_repair = self.catalog.awaits_repair();
         if self.is_historical {
             let modes = TransactionModes { is_read_only: true, ..env.settings.modes() };
             Arc::make_mut(&mut env.settings).set_modes(modes);
@@ -252,7 +258,7 @@ impl SqlTransaction {
     pub(super) fn chained_modes(&self, session: &Shared) -> TransactionModes {
         match self.block {
             Block::Failed => self.savepoints.last().map_or(self.first_modes, |last| last.settings.current().modes()),
-            Block::Implicit | Block::Explicit => session.current_settings().modes(),
+            Block::Implicit | Block::Explicit => session.modes(),
         }
     }
 
@@ -294,8 +300,10 @@ impl SqlTransaction {
                 slot.insert(work)
             }
         };
-        let holders = session.advisory_locks.lock().await.holders();
-        work.catalog.txn().set_dependents(holders);
+        if session.has_used_advisory_locks() {
+            let holders = session.advisory_locks.lock().await.holders();
+            work.catalog.txn().set_dependents(holders);
+        }
         if work.is_read_committed() {
             self.statement_start = Some(work.mark().await?);
         }
@@ -304,9 +312,10 @@ impl SqlTransaction {
 
     /// Ends the running statement, and keeps its changes.
     pub(super) async fn end_statement(&mut self) {
-        if let (Some(work), Some(mark)) = (&mut self.work, self.statement_start.take()) {
-            work.release(mark).await;
+        if let (Some(work), Some(mark)) = (&self.work, &self.statement_start) {
+            work.catalog.txn().release(mark.data).await;
         }
+        self.statement_start = None;
     }
 
     /// Undoes the running statement so that it can be repeated, and returns whether that was possible. `is_first` says

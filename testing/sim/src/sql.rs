@@ -176,7 +176,7 @@ pub struct Recorder {
 }
 
 impl Client for Recorder {
-    fn send(&mut self, messages: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>> {
+    fn send(&mut self, messages: &mut dyn Iterator<Item = Output>) -> BoxFuture<'_, Result<(), SqlError>> {
         self.output.extend(messages);
         Box::pin(async { Ok(()) })
     }

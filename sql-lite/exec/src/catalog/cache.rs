@@ -475,12 +475,12 @@ impl Catalog {
 
     /// Returns whether the tables await their repair after a recovery from a lost quorum, now or else at `as_of`. Their
     /// indexes and sequences may then disagree with their rows.
-    pub async fn awaits_repair(&self, as_of: Option<Timestamp>, deadline: Duration) -> Result<bool> {
+    pub async fn awaits_repair(&self, as_of: Option<Timestamp>, deadline: impl Fn() -> Duration) -> Result<bool> {
         let repaired_at = match self.0.repaired_at.get() {
             Some(at) => Some(*at),
             None => {
                 let plan = self.0.applied_plan.get().map(String::as_str);
-                let read = Box::pin(nodes::tables_repaired_at(self.router(), plan, deadline)).await?;
+                let read = Box::pin(nodes::tables_repaired_at(self.router(), plan, deadline())).await?;
                 read.map(|at| *self.0.repaired_at.get_or_init(|| at))
             }
         };

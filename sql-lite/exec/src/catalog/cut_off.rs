@@ -45,7 +45,7 @@ impl Catalog {
         let stored = self.read(deadline).await?.period;
         self.keep_row_ids_ahead();
         drop(self.statistics().check_if_due());
-        self.awaits_repair(None, deadline).await?;
+        self.awaits_repair(None, || deadline).await?;
         if stored != wanted {
             store_period(self.router(), deadline).await?;
         }

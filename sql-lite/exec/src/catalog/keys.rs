@@ -62,7 +62,7 @@ pub(super) fn turn_of_user(user: &str) -> Key {
     key(b'u', user.as_bytes())
 }
 
-/// Returns the key that is deleted when an epoch of a relation's readers or writers ends. It never has a value.
+/// Returns the span of the key that is deleted when an epoch of a relation's readers or writers ends. It has no value.
 pub(super) fn epoch(relation: Oid, writes: bool, epoch: u64) -> KeySpan {
     let mut end = [0; 14];
     end[..4].copy_from_slice(&relation.0.to_be_bytes());

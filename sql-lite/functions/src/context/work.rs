@@ -153,7 +153,7 @@ impl WorkMeter {
     /// Adds up temporary memory, and calls `reserve` with the sum once that is worthwhile. If that fails, the following
     /// calls try again.
     #[inline]
-    pub(super) fn reserve_if_due(&self, bytes: usize, reserve: impl FnOnce(usize) -> Result<()>) -> Result<()> {
+    pub fn reserve_if_due(&self, bytes: usize, reserve: impl FnOnce(usize) -> Result<()>) -> Result<()> {
         const DUE_BYTES: usize = 64 << 10;
         let sum = self.0.unreserved.load(Ordering::Relaxed).saturating_add(bytes);
         self.0.unreserved.store(sum.min(DUE_BYTES), Ordering::Relaxed);

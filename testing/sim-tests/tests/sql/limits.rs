@@ -224,7 +224,7 @@ fn a_panic_fails_only_its_transaction() {
     struct Panicking;
 
     impl Client for Panicking {
-        fn send(&mut self, _: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>> {
+        fn send(&mut self, _: &mut dyn Iterator<Item = Output>) -> BoxFuture<'_, Result<(), SqlError>> {
             Box::pin(async { Ok(()) })
         }
 

@@ -60,6 +60,11 @@ impl Identity {
         self.role().or_else(|| self.session_user())
     }
 
+    /// Returns whether `SET ROLE` or `SET SESSION AUTHORIZATION` is in effect. [`Self::check`] succeeds otherwise.
+    pub const fn is_assumed(&self) -> bool {
+        self.role.is_some() || self.session_user.is_some()
+    }
+
     /// Returns whether the current user is an administrator.
     pub fn is_admin(&self, roles: &auth::Catalog) -> bool {
         self.is_member(auth::ADMIN, roles)

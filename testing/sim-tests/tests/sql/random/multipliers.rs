@@ -117,7 +117,7 @@ fn expand(text: &str) -> String {
 struct Discarding;
 
 impl Client for Discarding {
-    fn send(&mut self, _: Vec<Output>) -> BoxFuture<'_, Result<(), SqlError>> {
+    fn send(&mut self, _: &mut dyn Iterator<Item = Output>) -> BoxFuture<'_, Result<(), SqlError>> {
         Box::pin(async { Ok(()) })
     }
 
