@@ -21,7 +21,6 @@ use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use super::plan_cache::{CacheKey, CachedPlan, Scope, Syntax, Variant};
 use super::shared::Shared;
-use super::statistics::StatementMetrics;
 
 /// Maximum length of a text whose syntax tree is certainly small, in bytes.
 const SHORT_TEXT_BYTES_MAX: usize = 128;
@@ -56,9 +55,8 @@ struct Tree {
 pub(super) struct Summary {
     /// The start of the text without its constants.
     pub(super) normalized: Arc<str>,
-    /// The label of the statement in `metrics`.
+    /// The label of the statement in the metrics.
     pub(super) kind: &'static str,
-    pub(super) metrics: StatementMetrics,
     start: String,
 }
 
@@ -334,7 +332,7 @@ impl Query {
         let text = &self.parsed.text;
         let is_short = text.len() <= PUBLIC_TEXT_CHARS_MAX;
         let start = if is_short { text.clone() } else { text.chars().take(PUBLIC_TEXT_CHARS_MAX).collect() };
-        Arc::new(Summary { normalized, kind: self.kind(), metrics: StatementMetrics::new(self.kind()), start })
+        Arc::new(Summary { normalized, kind: self.kind(), start })
     }
 
     /// Returns the label of the statement in metrics.
