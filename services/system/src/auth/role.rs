@@ -183,7 +183,12 @@ pub(super) fn with_memberships<'a>(roles: &'a Roles, name: &'a str) -> BTreeSet<
 
 /// Returns `name` and all roles whose privileges it inherits.
 pub(super) fn with_inherited<'a>(roles: &'a Roles, name: &'a str) -> BTreeSet<&'a str> {
-    reachable(roles, name, |member, role| !member.no_inherit || role == ADMIN)
+    reachable(roles, name, inherits)
+}
+
+/// Returns whether `member` has the privileges of `role`, of which it is a direct member.
+fn inherits(member: &Role, role: &str) -> bool {
+    !member.no_inherit || role == ADMIN
 }
 
 /// Follows the memberships from `name` for which `counts(member, role)` holds.
@@ -209,8 +214,21 @@ pub(super) fn is_member(roles: &Roles, name: &str, role: &str) -> bool {
     if [role, ADMIN, ROOT].contains(&name) {
         return true;
     }
-    let inherited = with_inherited(roles, name);
-    inherited.contains(role) || inherited.contains(ADMIN)
+    // Each SQL statement asks this several times. Unlike `with_inherited`, it allocates only for nested memberships.
+    let (mut next, mut pending, mut seen) = (roles.get(name), Vec::new(), BTreeSet::new());
+    while let Some(member) = next {
+        for parent in member.member_of.iter().map(String::as_str).filter(|parent| inherits(member, parent)) {
+            let Some(found) = roles.get(parent) else { continue };
+            if [role, ADMIN].contains(&parent) {
+                return true;
+            }
+            if !found.member_of.is_empty() && seen.insert(parent) {
+                pending.push(found);
+            }
+        }
+        next = pending.pop();
+    }
+    false
 }
 
 /// Returns whether `name` may grant `role` to anybody and revoke it.
