@@ -36,7 +36,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
-.PHONY: explore soak e2e-upgrade
+.PHONY: explore soak e2e-follow-load e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
 define HELP
@@ -79,6 +79,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      killed. Needs 27 GiB of disk space.  ARGS="--size 256MiB"
   e2e-merges         Empty 1,000 ranges and drop ten split tables, and wait until fewer than ten ranges remain.
                      ARGS="--nodes 5"
+  e2e-follow-load    Load one node after another through SQL, gRPC and etcd, and check that the leaders follow.
   e2e-regions        Run nine processes in three regions behind delays. Compare their latency with the planner's, and
                      check reads at read lease holders while nodes are killed, paused and cut off.  ARGS="--help"
   e2e-tutorial       Run the multi-region tutorial against flotilla demo --regions, and check its output and its
@@ -269,6 +270,9 @@ e2e-lifecycle: build
 
 e2e-merges: build
 	@testing/e2e/run placement/merges $(ARGS)
+
+e2e-follow-load: build
+	@testing/e2e/run placement/follow_load $(ARGS)
 
 e2e-regions: build
 	@testing/e2e/run regions/faults $(ARGS)

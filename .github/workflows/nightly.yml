@@ -39,6 +39,7 @@ jobs:
           # The default size needs more disk space than a hosted runner has.
           - e2e-lifecycle ARGS="--size 256MiB"
           - e2e-merges
+          - e2e-follow-load
           - e2e-monitoring
           - e2e-placement
           - e2e-python

@@ -8,8 +8,10 @@ use flotilla_types::StoreId;
 use crate::Reason;
 use crate::view::Slot;
 
-/// For how long a transferred leader is not moved again because of load.
+/// For how long a transferred leader is not moved again to relieve its store.
 const LEADER_COOLDOWN: Duration = Duration::from_secs(60);
+/// For how long a leader that has followed its load does not do so again. The new leader has measured it by then.
+const FOLLOW_COOLDOWN: Duration = Duration::from_secs(15);
 /// The pause after the first failed operator of a range. It doubles with each further failure.
 const BACKOFF_FIRST: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
@@ -50,8 +52,8 @@ impl Aspect {
 pub(crate) struct History {
     /// Until when balancing must not move a range's replica to or from a store.
     replica_cooldowns: BTreeMap<(Slot, StoreId), Duration>,
-    /// When each range's leader was last transferred, and from which store.
-    transfers: BTreeMap<Slot, (Duration, StoreId)>,
+    /// When each range's leader was last transferred, from which store, and why.
+    transfers: BTreeMap<Slot, (Duration, StoreId, Reason)>,
     /// The number of consecutive failed operators, and the time of the last one.
     failures: BTreeMap<(Slot, Aspect), (u32, Duration)>,
     /// When a range was last reported as unsplittable.
@@ -67,18 +69,23 @@ impl History {
         self.replica_cooldowns.get(&(slot, store)).is_some_and(|until| now < *until)
     }
 
-    pub(crate) fn record_transfer(&mut self, slot: Slot, from: StoreId, now: Duration) {
-        self.transfers.insert(slot, (now, from));
+    pub(crate) fn record_transfer(&mut self, slot: Slot, from: StoreId, reason: Reason, now: Duration) {
+        self.transfers.insert(slot, (now, from, reason));
     }
 
     /// Returns a key that orders possible transfers: last those that would undo the previous one, and first those of
     /// leaders that have been in place the longest.
     pub(crate) fn transfer_penalty(&self, slot: Slot, to: StoreId) -> Option<(bool, Duration)> {
-        self.transfers.get(&slot).map(|(at, from)| (*from == to, *at))
+        self.transfers.get(&slot).map(|(at, from, _)| (*from == to, *at))
     }
 
     pub(crate) fn leader_is_cooling(&self, slot: Slot, now: Duration) -> bool {
-        self.transfers.get(&slot).is_some_and(|(at, _)| now - *at < LEADER_COOLDOWN)
+        self.transfers.get(&slot).is_some_and(|(at, ..)| now - *at < LEADER_COOLDOWN)
+    }
+
+    pub(crate) fn has_just_followed_load(&self, slot: Slot, now: Duration) -> bool {
+        let last = self.transfers.get(&slot);
+        last.is_some_and(|(at, _, reason)| *reason == Reason::FollowLoad && now - *at < FOLLOW_COOLDOWN)
     }
 
     pub(crate) fn record_outcome(&mut self, slot: Slot, aspect: Aspect, succeeded: bool, now: Duration) {
@@ -125,7 +132,7 @@ impl History {
     /// Forgets entries that no longer have an effect.
     pub(crate) fn prune(&mut self, now: Duration) {
         self.replica_cooldowns.retain(|_, until| now < *until);
-        self.transfers.retain(|_, (at, _)| now - *at < MEMORY);
+        self.transfers.retain(|_, (at, ..)| now - *at < MEMORY);
         self.failures.retain(|_, (_, at)| now - *at < MEMORY);
         self.notices.retain(|_, at| now - *at < MEMORY);
     }

@@ -30,6 +30,8 @@ pub struct Status {
     /// The median of the round trips between the datacenters of two regions, or within one. Has each pair that has been
     /// measured once, with the lesser region first.
     pub round_trips: BTreeMap<(Locality, Locality), Duration>,
+    /// The stores for which `follow-load` would help, with the requests per second that each would no longer forward.
+    pub follow_load_hints: BTreeMap<StoreId, f64>,
 }
 
 /// The number of ranges, in total and by problem. A range can have several problems.

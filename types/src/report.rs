@@ -26,6 +26,8 @@ pub struct StoreReport {
 pub struct StoreHealth {
     /// The number of CPU cores available to the node. Leaders are distributed in proportion to it.
     pub cpus: u32,
+    /// The part of those cores that no process has used since the previous report, in percent. `None` if unknown.
+    pub spare_cpu_percent: Option<u32>,
     /// The size of the store's file system, in bytes. Replicas are distributed in proportion to it.
     pub capacity_bytes: u64,
     /// The free space of the store's file system, in bytes.
@@ -86,6 +88,7 @@ pub struct RangeReport {
     /// The recent load. `None` until this leader has measured it for long enough; the previous figure then still holds.
     pub load: Option<RangeLoad>,
     /// The requests per second of `load`, by the store of the gateway that sent them. May omit minor gateways.
+    /// Omits the writes to an etcd log, which its leader's node sends wherever the clients are.
     pub gateways: Vec<(StoreId, f32)>,
     /// The range's successor list: see [`RangeDescriptor::election_order`].
     pub successors: Vec<StoreId>,

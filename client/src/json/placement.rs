@@ -41,6 +41,9 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
     let unsatisfiable = status.unsatisfiable.iter();
     let unsatisfiable =
         unsatisfiable.map(|policy| json!({ "span": policy_span(policy.span.as_ref()), "reason": policy.reason }));
+    let hints = status.follow_load_hints.iter();
+    let hints =
+        hints.map(|hint| json!({ "node": hint.node_id, "requests_per_second": whole(hint.requests_per_second) }));
     json!({
         "driver": status.driver_node_id,
         "ready": status.ready,
@@ -58,6 +61,7 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
         "blocked": blocked.collect::<Value>(),
         "round_trips": round_trips.collect::<Value>(),
         "unsatisfiable": unsatisfiable.collect::<Value>(),
+        "follow_load_hints": hints.collect::<Value>(),
     })
 }
 

@@ -279,6 +279,7 @@ impl StoreHandle {
         let (space, watermark_bytes) = *shared.space.lock();
         StoreHealth {
             cpus: shared.cpus,
+            spare_cpu_percent: super::cpu::spare_percent(shared.cpus),
             capacity_bytes: space.total,
             available_bytes: space.free,
             watermark_bytes,

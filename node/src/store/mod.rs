@@ -19,6 +19,7 @@
 
 mod command;
 mod config;
+mod cpu;
 mod disk;
 mod fatal;
 mod fault_marker;

@@ -10,7 +10,7 @@ use flotilla_types::{RangeId, StoreId, stable_hash};
 
 use super::level::{Band, EPSILON, Level, Pool};
 use crate::Reason;
-use crate::plan::{Budget, Context, Plan, Priority, Step, fit_after_swap, swapped};
+use crate::plan::{Budget, Context, Plan, Priority, Step, fit_after_swap, has_followed_load, swapped};
 use crate::topology::Domain;
 use crate::view::{PolicyId, Range, Slot, Store, View};
 
@@ -62,9 +62,10 @@ pub(super) fn find(cx: &Context<'_>, quantity: Quantity) -> Option<Plan> {
     sources(view, quantity).into_iter().find_map(|from| {
         let drawn = view.sample(&view.tallies.get(from.id).held, quantity.policy(), stable_hash(cx.seed, from.id.0));
         let movable = drawn.take(RANGES_DRAWN).filter(|(slot, range)| {
-            let hosts_driver = range.descriptor.range == RangeId::SYSTEM && range.leader == Some(from.id);
+            // The driver runs on the leader of the system range.
+            let leader_must_stay = range.descriptor.range == RangeId::SYSTEM || has_followed_load(view, range);
             quantity.of_range(range) > 0.0
-                && !hosts_driver
+                && !(leader_must_stay && range.leader == Some(from.id))
                 && super::may_move_replicas(cx, *slot, range)
                 && Budget::new(cx, range, Some(from.id), Priority::Balance).can_send(1)
                 && !cx.history.replica_is_cooling(*slot, from.id, cx.now)

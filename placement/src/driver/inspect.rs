@@ -5,11 +5,37 @@ use std::time::Duration;
 
 use flotilla_types::{Locality, SplitAdvice, StoreId};
 
-use crate::view::{Range, Slot, View};
+use crate::view::{MainGateways, PolicyId, Range, Slot, View};
 use crate::{
-    ClusterSnapshot, DatacenterStatus, HotRange, ListedRange, Membership, Notice, NoticeKind, Problems, RangePage,
-    RangeQuery, RangeSnapshot, StoreSnapshot, StoreStatus, Totals, UnsatisfiablePolicy, VoterProgress,
+    ClusterSnapshot, DatacenterStatus, HotRange, LeaderPolicy, ListedRange, Membership, Notice, NoticeKind, Problems,
+    RangePage, RangeQuery, RangeSnapshot, StoreSnapshot, StoreStatus, Totals, UnsatisfiablePolicy, VoterProgress,
 };
+
+/// `follow-load` is suggested if it would make this many requests per second local, and this share of a gateway's.
+const HINT_REQUESTS_MIN: f64 = 10.0;
+const HINT_SHARE_MIN: f64 = 0.2;
+
+/// Returns the requests per second that each gateway would no longer forward if spread leaders followed their load.
+pub(super) fn follow_load_hints(view: &View) -> BTreeMap<StoreId, f64> {
+    let main_gateways = MainGateways::measure(&view.tallies);
+    let (mut hints, mut sent) = (BTreeMap::<StoreId, f64>::new(), BTreeMap::<StoreId, f64>::new());
+    for ((policy, gateway, is_quiet), requests) in view.tallies.forwarded.rates() {
+        let store = view.stores.get(gateway);
+        if policy != PolicyId::SYSTEM
+            && view.policies.get(policy).policy.leaders == LeaderPolicy::Spread
+            && (!is_quiet || main_gateways.get(&policy) == Some(&gateway))
+            && store.is_balance_target()
+            && !store.is_short_of_cpu
+        {
+            *hints.entry(gateway).or_default() += requests;
+        }
+    }
+    for ((_, gateway), requests) in view.tallies.sent.rates() {
+        *sent.entry(gateway).or_default() += requests;
+    }
+    hints.retain(|gateway, requests| *requests >= HINT_REQUESTS_MIN.max(HINT_SHARE_MIN * sent[gateway]));
+    hints
+}
 
 pub(super) fn stores(view: &View) -> Vec<StoreStatus> {
     let members = view.stores.iter().filter(|store| store.membership != Membership::Removed);

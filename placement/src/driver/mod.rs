@@ -137,6 +137,7 @@ impl Driver {
             operators: self.scheduler.operators.statuses(&self.view, now),
             blocked: self.scheduler.backlog.blocked(&self.view),
             unsatisfiable: self.view.policies.unsatisfiable().to_vec(),
+            follow_load_hints: inspect::follow_load_hints(&self.view),
         }
     }
 
@@ -287,6 +288,9 @@ impl Driver {
     fn run_round(&mut self, settings: &Settings, now: Duration, actions: &mut Vec<Action>) {
         self.update_store_states(settings, now, actions);
         self.is_active |= self.poller.has_polled_all_stores() && self.descriptor_read.was_attempted;
+        if self.view.update_main_gateways(now) {
+            self.scheduler.check_all(&self.view);
+        }
         self.scheduler.diagnose_pending(&mut self.view);
         let is_diagnosed = !self.scheduler.has_undiagnosed(&self.view);
         // Until the ranges of a failed store have reported their new leaders, the other stores' counts are too low.

@@ -130,7 +130,7 @@ impl Operators {
                         history.record_outcome(slot, Aspect::of(operator.reason), true, now);
                     }
                     if let Some(from) = operator.transfers_from {
-                        history.record_transfer(slot, from, now);
+                        history.record_transfer(slot, from, operator.reason, now);
                     }
                     let has_cooldown = operator.reason > Reason::Diversity || operator.reason == Reason::LowDiskSpace;
                     for store in operator.affected_stores.iter().filter(|_| has_cooldown) {

@@ -24,9 +24,14 @@ const SETTLING_TIME: Duration = Duration::from_secs(10);
 /// A store is slow if its log syncs take longer than this, and `SLOW_FACTOR` times as long as the median store's.
 const SLOW_SYNC: Duration = Duration::from_millis(50);
 const SLOW_FACTOR: u32 = 4;
-/// For how long a store must be slow before it gives up its leaders, and fast again before it gets them back.
-const SLOW_AFTER: Duration = Duration::from_secs(10);
-const FAST_AFTER: Duration = Duration::from_secs(60);
+/// A store is short of CPU if less than the first percentage is spare, while another store has at least the second. It
+/// recovers only at the third, because giving up leaders frees some of its CPU, which must not bring them back.
+const CPU_SHORT_BELOW: u32 = 10;
+const CPU_SPARE_ELSEWHERE: u32 = 30;
+const CPU_RECOVERED: u32 = 60;
+/// For how long a store must be slow or short of CPU before it gives up leaders, and well before it gets them back.
+const CONDITION_STARTS_AFTER: Duration = Duration::from_secs(10);
+const CONDITION_ENDS_AFTER: Duration = Duration::from_secs(60);
 
 /// The polling state of all stores that have not been removed.
 #[derive(Debug, Default)]
@@ -55,9 +60,25 @@ struct Polled {
     unreachable: Vec<(StoreId, Duration)>,
     /// When the last report arrived that left no changes for a further page.
     complete_at: Option<Duration>,
-    is_slow: bool,
-    /// Since when the store's sync time has contradicted `is_slow`.
-    speed_changed_at: Option<Duration>,
+    slow: Condition,
+    short_of_cpu: Condition,
+}
+
+/// A condition of a store that starts and ends only if the measurements agree for some time.
+#[derive(Debug, Default)]
+struct Condition {
+    holds: bool,
+    /// Since when the measurements have contradicted `holds`.
+    contradicted_at: Option<Duration>,
+}
+
+impl Condition {
+    fn update(&mut self, is_measured: bool, now: Duration) {
+        let delay = if is_measured { CONDITION_STARTS_AFTER } else { CONDITION_ENDS_AFTER };
+        if is_measured == self.holds || now - *self.contradicted_at.get_or_insert(now) >= delay {
+            (self.holds, self.contradicted_at) = (is_measured, None);
+        }
+    }
 }
 
 impl Polled {
@@ -67,12 +88,20 @@ impl Polled {
 
     fn update_speed(&mut self, health: &StoreHealth, median_sync: Duration, now: Duration) {
         let threshold = SLOW_SYNC.max(median_sync.saturating_mul(SLOW_FACTOR));
-        let looks_slow = health.log_sync > if self.is_slow { threshold / 2 } else { threshold };
-        if looks_slow == self.is_slow {
-            self.speed_changed_at = None;
-        } else if now - *self.speed_changed_at.get_or_insert(now) >= if looks_slow { SLOW_AFTER } else { FAST_AFTER } {
-            (self.is_slow, self.speed_changed_at) = (looks_slow, None);
-        }
+        self.slow.update(health.log_sync > if self.slow.holds { threshold / 2 } else { threshold }, now);
+    }
+
+    /// `spare_max` is the most CPU that any store has to spare. If all are busy, as nodes that share their cores are,
+    /// forwarding requests would only add work.
+    fn update_cpu(&mut self, health: &StoreHealth, spare_max: Option<u32>, now: Duration) {
+        let is_short = health.spare_cpu_percent.is_some_and(|spare| {
+            if self.short_of_cpu.holds {
+                spare < CPU_RECOVERED
+            } else {
+                spare < CPU_SHORT_BELOW && spare_max >= Some(CPU_SPARE_ELSEWHERE)
+            }
+        });
+        self.short_of_cpu.update(is_short, now);
     }
 
     /// Decides whether the store, which is failing, is dead. `unreachable_for` has an entry for each of the
@@ -95,7 +124,7 @@ impl Polled {
     }
 }
 
-/// A store's state or stability changed, or it started or stopped shedding replicas.
+/// A store's state or stability changed, or it started or stopped shedding replicas or being short of CPU.
 pub(super) struct Transition {
     pub(super) store: StoreId,
     /// False if its state is the same, or if this driver has only just learned it.
@@ -215,14 +244,18 @@ impl Poller {
         let mut syncs: Vec<_> = syncs.filter(|sync| !sync.is_zero()).collect();
         syncs.sort_unstable();
         let median_sync = syncs.get(syncs.len() / 2).copied().unwrap_or_default();
+        let targets = stores.iter().filter(|store| store.is_balance_target());
+        let spare_max = targets.filter_map(|store| store.health.spare_cpu_percent).max();
 
         let mut transitions = Vec::new();
         for store in stores.iter_mut() {
-            let before = (store.state, store.is_stable, store.sheds_replicas);
+            let before = (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu);
             (store.state, store.is_stable) = match self.stores.get_mut(&store.id) {
                 None => (StoreState::Removed, false),
                 Some(polled) => {
                     polled.update_speed(&store.health, median_sync, now);
+                    polled.update_cpu(&store.health, spare_max, now);
+                    store.is_short_of_cpu = polled.short_of_cpu.holds;
                     let is_failing = polled.failing_since.is_some();
                     let unreachable_for = unreachable_for.get(&store.id).map_or(&[][..], Vec::as_slice);
                     match polled.last_seen {
@@ -230,7 +263,7 @@ impl Poller {
                         _ if is_failing && store.state == StoreState::Dead => (StoreState::Dead, false),
                         Some(seen) if !is_failing || now - seen < SUSPECT_AFTER => {
                             let has_settled = polled.recovered_at.is_none_or(|at| now - at >= SETTLING_TIME);
-                            (live_state(store, polled.is_slow), !is_failing && has_settled)
+                            (live_state(store, polled.slow.holds), !is_failing && has_settled)
                         }
                         _ if is_failing && polled.is_dead(unreachable_for, working_stores, dead_after, now) => {
                             (StoreState::Dead, false)
@@ -240,7 +273,7 @@ impl Poller {
                 }
             };
             store.update_shedding();
-            if before != (store.state, store.is_stable, store.sheds_replicas) {
+            if before != (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu) {
                 let is_state_change = before.0 != store.state && !first_seen.contains(&store.id);
                 transitions.push(Transition { store: store.id, is_state_change });
             }

@@ -3,20 +3,15 @@
 use flotilla_types::{RangeId, ReplicaKind, StoreId};
 
 use super::snapshots::can_take_over;
-use super::{Context, Obstacle};
+use super::{Context, Obstacle, follow};
 use crate::view::{Range, Slot, Store, View};
 use crate::{LeaderPolicy, Reason, StoreState};
 
-/// A range with fewer requests per second gains too little from following its load.
-const FOLLOW_REQUESTS_MIN: f32 = 10.0;
-/// A leader follows the load if that reduces the mean distance to the gateways to less than this fraction. The margin
-/// keeps a range with clients in several places from moving back and forth.
-const FOLLOW_GAIN: f64 = 0.7;
 /// Balancing may increase a leader's cost by this factor. It is small enough never to admit a less preferred pin.
 const COST_SLACK: f64 = 1.1;
 
 /// Returns how much the range's policy dislikes a leader on `store`: the position of its locality among the pins, or
-/// the mean distance to the gateways in seconds.
+/// its distance from the gateways.
 fn cost(view: &View, range: &Range, store: StoreId) -> f64 {
     match &view.rules(range).policy.leaders {
         LeaderPolicy::Spread => 0.0,
@@ -24,14 +19,16 @@ fn cost(view: &View, range: &Range, store: StoreId) -> f64 {
             let locality = &view.stores.get(store).location.locality;
             pins.iter().take_while(|pin| !locality.matches(pin)).count() as f64
         }
-        LeaderPolicy::FollowLoad if range.load.requests < FOLLOW_REQUESTS_MIN => 0.0,
-        LeaderPolicy::FollowLoad => {
-            let weighted = |(gateway, requests): &(StoreId, f32)| {
-                view.stores.distance(*gateway, store).as_secs_f64() * f64::from(*requests)
-            };
-            range.details().gateways.iter().map(weighted).sum::<f64>() / f64::from(range.load.requests)
-        }
+        LeaderPolicy::FollowLoad => follow::cost(view, range, store),
     }
+}
+
+/// Returns whether the range's leader follows its load, and is on the gateway that sends most of it.
+pub(crate) fn has_followed_load(view: &View, range: &Range) -> bool {
+    view.rules(range).policy.leaders == LeaderPolicy::FollowLoad
+        && range
+            .main_gateway()
+            .is_some_and(|gateway| range.leader == Some(gateway) && !view.stores.get(gateway).is_short_of_cpu)
 }
 
 /// Returns whether the range's replica on `store` is a voter that could take over at once.
@@ -82,7 +79,7 @@ fn must_leave(view: &View, range: &Range, leader: StoreId) -> bool {
 /// Returns the voters that suit the range's policy clearly better than its leader.
 fn better_voters(view: &View, range: &Range, leader: StoreId) -> impl Iterator<Item = StoreId> {
     let follows_load = view.rules(range).policy.leaders == LeaderPolicy::FollowLoad;
-    let limit = cost(view, range, leader) * if follows_load { FOLLOW_GAIN } else { 1.0 };
+    let limit = cost(view, range, leader) * if follows_load { follow::required_gain(view, range) } else { 1.0 };
     let voters = range.voters().into_iter();
     voters.filter(move |store| cost(view, range, *store) < limit && is_suitable(view, range, view.stores.get(*store)))
 }
@@ -109,7 +106,7 @@ pub(super) fn need(view: &View, range: &Range) -> Option<Reason> {
 pub(super) fn relocate(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<StoreId, Obstacle> {
     let (view, range) = (cx.view, cx.view.range(slot));
     let leader = view.live_leader(range).ok_or(Obstacle::NoLeaderCandidate)?;
-    if reason == Reason::FollowLoad && cx.history.leader_is_cooling(slot, cx.now) {
+    if reason == Reason::FollowLoad && cx.history.has_just_followed_load(slot, cx.now) {
         return Err(Obstacle::Backoff);
     }
     let mut candidates = if must_leave(view, range, leader) {

@@ -4,6 +4,7 @@
 //! as many ranges as the budgets allow. All functions here are pure: they read a [`Context`] and return a [`Plan`].
 
 mod diagnose;
+mod follow;
 mod holders;
 mod leader;
 mod merge;
@@ -19,7 +20,7 @@ use flotilla_types::{ConfTarget, Key, StoreId, stable_hash};
 pub use self::diagnose::Problems;
 pub(crate) use self::diagnose::diagnose;
 pub(crate) use self::holders::handover;
-pub(crate) use self::leader::{may_move_leader, successors_with};
+pub(crate) use self::leader::{has_followed_load, may_move_leader, successors_with};
 pub(crate) use self::merge::{Merges, plan_merge, should_merge};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
 pub(crate) use self::scatter::Scatter;

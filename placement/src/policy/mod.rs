@@ -138,7 +138,8 @@ pub enum LeaderPolicy {
     /// The leader is in the first of these localities that has a healthy voter. One voter is placed in each of them,
     /// as far as the rest of the policy permits.
     Pinned(Vec<Locality>),
-    /// The leader moves to the datacenter closest to the gateways that send most of the range's requests.
+    /// The leader moves to the voter closest to the gateways that send most of the range's requests. That is the
+    /// gateway's own, unless it is short of CPU.
     FollowLoad,
 }
 

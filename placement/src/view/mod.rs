@@ -8,6 +8,7 @@
 //! generation of a key's owner only rises. A range is therefore gone once another one holds its start key at a higher
 //! generation. The same rule rejects a late report of it.
 
+mod gateways;
 mod policies;
 mod range;
 mod stores;
@@ -21,6 +22,7 @@ use flotilla_types::{Key, RangeDescriptor, RangeId, RangeLoad, RangeReport, Stor
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
+pub(crate) use self::gateways::MainGateways;
 use self::policies::Policies;
 pub(crate) use self::range::{Intent, PolicyId, Range, Slot, StoreList};
 pub(crate) use self::stores::{FailoverUnit, Store, Stores};
@@ -28,7 +30,7 @@ use self::tallies::Listing;
 pub(crate) use self::tallies::{Counters, RangeSet, Tallies, failover_target};
 use crate::layout::Rules;
 use crate::topology::Location;
-use crate::{DerivedPolicies, Member, PolicySet};
+use crate::{DerivedPolicies, LeaderPolicy, Member, PolicySet};
 
 /// The locations of a short list of stores.
 pub(crate) type Locations<'a> = SmallVec<[&'a Location; 5]>;
@@ -39,6 +41,7 @@ pub(crate) struct View {
     pub(crate) stores: Stores,
     pub(crate) policies: Policies,
     pub(crate) tallies: Tallies,
+    pub(crate) main_gateways: MainGateways,
     /// The last reading of the wall clock.
     pub(crate) wall: Timestamp,
     ranges: Vec<Range>,
@@ -57,6 +60,7 @@ impl Default for View {
             stores: Stores::default(),
             policies: Policies::new(PolicySet::default(), Arc::default(), &[]),
             tallies: Tallies::default(),
+            main_gateways: MainGateways::default(),
             wall: Timestamp::ZERO,
             ranges: Vec::new(),
             slots: FxHashMap::default(),
@@ -259,17 +263,20 @@ impl View {
             range.size_bytes /= 2;
             range.load =
                 RangeLoad { requests: range.load.requests / 2.0, written_bytes: range.load.written_bytes / 2.0 };
+            range.edit_details(|details| details.gateways.iter_mut().for_each(|(_, requests)| *requests /= 2.0));
         });
         if let Some(child) = child.filter(|_| is_new) {
             let Range { leader, size_bytes, load, ref successors, .. } = *self.range(parent);
             // A replica that lags has not applied the split, so it lacks the right half as well.
             let (successors, lagging) = (successors.clone(), self.range(parent).details().lagging.clone());
             let holders = self.range(parent).details().holders.clone();
+            let gateways = self.range(parent).details().gateways.clone();
             self.update(child, |range| {
                 (range.size_bytes, range.load, range.successors) = (size_bytes, load, successors);
                 range.leader = leader.filter(|leader| range.is_on(*leader));
                 range.edit_details(|details| {
                     (details.is_unmeasured, details.lagging, details.holders) = (true, lagging, holders);
+                    details.gateways = gateways;
                 });
             });
         }
@@ -304,6 +311,8 @@ impl View {
             self.resolve_policies();
         } else {
             self.policies = Policies::new(policies, derived, &usable_locations(&self.stores));
+            // The ids of the policies may have changed.
+            self.main_gateways = MainGateways::default();
             for range in &mut self.ranges {
                 let policy = self.policies.at(&range.descriptor.span.start);
                 recount |= std::mem::replace(&mut range.policy, policy) != policy;
@@ -316,6 +325,12 @@ impl View {
                 self.tallies.list(Slot(slot), &Listing::of(range));
             }
         }
+    }
+
+    /// Updates the main gateways of the policies. Returns whether leaders may have to move because of that.
+    pub(crate) fn update_main_gateways(&mut self, now: Duration) -> bool {
+        let changed = self.main_gateways.update(&self.tallies, now);
+        changed.into_iter().any(|policy| self.policies.get(policy).policy.leaders == LeaderPolicy::FollowLoad)
     }
 
     /// Derives the rules of the policies again, after the set of usable stores may have changed.

@@ -47,6 +47,8 @@ pub(crate) struct Store {
     pub(crate) is_stable: bool,
     /// Whether the store is live and so short of disk space that its replicas move away.
     pub(crate) sheds_replicas: bool,
+    /// Whether the store's node has run out of CPU while another had some to spare, and has not recovered since.
+    pub(crate) is_short_of_cpu: bool,
     pub(crate) health: StoreHealth,
 }
 
@@ -61,6 +63,7 @@ impl Store {
             state: StoreState::Suspect,
             is_stable: false,
             sheds_replicas: false,
+            is_short_of_cpu: false,
             health: StoreHealth::default(),
         }
     }

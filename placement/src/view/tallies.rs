@@ -76,6 +76,11 @@ impl<K: Ord + Copy> Counters<K> {
         self.0.get(&key).copied().unwrap_or(0)
     }
 
+    /// Iterates over counters that hold request rates, in requests per second.
+    pub(crate) fn rates(&self) -> impl Iterator<Item = (K, f64)> {
+        self.0.iter().map(|(key, scaled)| (*key, *scaled as f64 / REQUEST_SCALE))
+    }
+
     pub(crate) fn add(&mut self, key: K, amount: i64) {
         let counter = self.0.entry(key).or_default();
         *counter += amount;
@@ -145,6 +150,10 @@ pub(crate) struct Tallies {
     pub(crate) snapshots: Counters<(Domain, Domain)>,
     /// The number of leaders that pass to the second failover unit if the first is lost.
     pub(crate) failovers: Counters<(FailoverUnit, FailoverUnit)>,
+    /// The requests that each gateway sends to the ranges of each policy.
+    pub(crate) sent: Counters<(PolicyId, StoreId)>,
+    /// The part of `sent` that a range's main gateway forwards although it has a voter, by whether the range is quiet.
+    pub(crate) forwarded: Counters<(PolicyId, StoreId, bool)>,
 }
 
 /// The sets of [`Tally`] in which a range is listed.
@@ -190,6 +199,7 @@ impl Tallies {
     /// Adds a range to the sums if `sign` is 1, and subtracts it if `sign` is -1.
     pub(super) fn count(&mut self, stores: &Stores, range: &Range, sign: i64) {
         self.ranges.add(range.policy, sign);
+        self.count_gateways(range, sign);
         range.stores().for_each(|store| self.edit(store).actual.add_replica(range, sign));
         range.details().holders.iter().for_each(|store| self.edit(*store).actual.read_leases += sign);
         if let Some(leader) = range.leader {
@@ -226,6 +236,18 @@ impl Tallies {
             self.edit(leader).fails_over_to.add(to, sign);
             self.edit(successor).takes_over_from.add(from, sign);
             self.failovers.add((from, to), sign);
+        }
+    }
+
+    fn count_gateways(&mut self, range: &Range, sign: i64) {
+        let forwarding =
+            range.main_gateway().filter(|main| range.leader != Some(*main) && range.voters().contains(main));
+        for (gateway, requests) in range.details().gateways.iter().copied() {
+            let scaled = sign * (f64::from(requests) * REQUEST_SCALE) as i64;
+            self.sent.add((range.policy, gateway), scaled);
+            if forwarding == Some(gateway) {
+                self.forwarded.add((range.policy, gateway, range.is_quiet()), scaled);
+            }
         }
     }
 

@@ -11,6 +11,7 @@ pub(crate) const DECOMMISSIONING: Membership = Membership::Decommissioning { for
 pub(crate) const MIB: u64 = 1 << 20;
 pub(crate) const HEALTH: StoreHealth = StoreHealth {
     cpus: 8,
+    spare_cpu_percent: None,
     capacity_bytes: 1 << 40,
     available_bytes: 1 << 39,
     watermark_bytes: 1024 * MIB,

@@ -8,6 +8,7 @@
 mod balance;
 mod disk_space;
 mod failures;
+mod follow_load;
 mod harness;
 mod lifecycle;
 mod load;

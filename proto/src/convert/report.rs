@@ -38,6 +38,7 @@ impl From<StoreReport> for wire::StoreReport {
             store_id: store.0,
             health: Some(wire::StoreHealth {
                 cpus: health.cpus,
+                spare_cpu_percent: health.spare_cpu_percent,
                 capacity_bytes: health.capacity_bytes,
                 available_bytes: health.available_bytes,
                 watermark_bytes: health.watermark_bytes,
@@ -69,6 +70,7 @@ impl TryFrom<wire::StoreReport> for StoreReport {
             store: StoreId(report.store_id),
             health: StoreHealth {
                 cpus: health.cpus,
+                spare_cpu_percent: health.spare_cpu_percent,
                 capacity_bytes: health.capacity_bytes,
                 available_bytes: health.available_bytes,
                 watermark_bytes: health.watermark_bytes,
@@ -188,6 +190,7 @@ mod tests {
             store: StoreId(2),
             health: StoreHealth {
                 cpus: 8,
+                spare_cpu_percent: Some(0),
                 capacity_bytes: 100,
                 available_bytes: 40,
                 watermark_bytes: 50,

@@ -334,7 +334,7 @@ impl Replica {
             return;
         }
         if let Some(leader) = &mut self.leader {
-            leader.stats.record_request(gateway, &request.command);
+            leader.stats.record_request(self.core.span(), gateway, &request.command);
         }
         let pending = PendingRequest::new(caller, request, ctx.mono);
         let queued_at_leader = self.leader.as_ref().map_or(0, |leader| leader.queued());

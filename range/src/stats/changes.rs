@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use flotilla_types::{RangeChanges, RangeId, RangeLoad, RangeReport, ReportCursor, StoreId};
+use flotilla_types::{RangeChanges, RangeId, RangeLoad, RangeReport, ReportCursor, StoreId, keys};
 
 use crate::util::hash::RangeMap;
 
@@ -17,6 +17,7 @@ const SIZE_TOLERANCE: f32 = 0.05;
 const LOAD_TOLERANCE: f32 = 0.1;
 const BYTES_NEGLIGIBLE: f32 = 1024.0;
 const REQUESTS_NEGLIGIBLE: f32 = 1.0;
+const MAIN_GATEWAY_SHARE: f32 = 0.9;
 
 /// The reports of one run of a store.
 #[derive(Debug)]
@@ -76,6 +77,7 @@ fn has_changed(old: &RangeReport, new: &RangeReport) -> bool {
             differs(before.requests, after.requests, LOAD_TOLERANCE, REQUESTS_NEGLIGIBLE)
                 || differs(before.written_bytes, after.written_bytes, LOAD_TOLERANCE, BYTES_NEGLIGIBLE)
                 || gain(&old.gateways, &new.gateways) > (after.requests * LOAD_TOLERANCE).max(REQUESTS_NEGLIGIBLE)
+                || main_gateway(new).is_some_and(|gateway| main_gateway(old) != Some(gateway))
         }
         (before, after) => before != after,
     };
@@ -85,6 +87,13 @@ fn has_changed(old: &RangeReport, new: &RangeReport) -> bool {
         || (old.is_diverged, old.is_offline) != (new.is_diverged, new.is_offline)
         || (&old.successors, &old.lagging, &old.split) != (&new.successors, &new.lagging, &new.split)
         || old.read_lease_holders != new.read_lease_holders
+}
+
+/// Returns the gateway that sends nearly all of a range's requests. However few those are, the driver needs them for
+/// its sum over many ranges. The leaders of the system ranges never follow their load.
+fn main_gateway(report: &RangeReport) -> Option<StoreId> {
+    let (gateway, requests) = *report.gateways.first().filter(|_| report.descriptor.span.start >= keys::SQL_TABLES)?;
+    (requests >= MAIN_GATEWAY_SHARE * report.gateways.iter().map(|(_, rate)| rate).sum::<f32>()).then_some(gateway)
 }
 
 fn differs(old: f32, new: f32, tolerance: f32, negligible: f32) -> bool {

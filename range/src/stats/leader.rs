@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use flotilla_types::{Command, KeySpan, Keyspace, RangeLoad, RangeSettings, RateLimiter, SplitAdvice, StoreId};
+use flotilla_types::{Command, KeySpan, Keyspace, RangeLoad, RangeSettings, RateLimiter, SplitAdvice, StoreId, keys};
 
 use super::load::LoadMeter;
 use super::measure::Measurement;
@@ -91,8 +91,10 @@ impl LeaderStats {
 
     // Load.
 
-    pub(crate) fn record_request(&mut self, gateway: StoreId, command: &Command) {
-        self.load.record_request(gateway);
+    pub(crate) fn record_request(&mut self, span: &KeySpan, gateway: StoreId, command: &Command) {
+        // An etcd sequencer moves with the leader of its log, so its appends must not keep that leader in place.
+        let is_from_sequencer = !matches!(command, Command::Read { .. }) && keys::is_in_etcd_log(span);
+        self.load.record_request((!is_from_sequencer).then_some(gateway));
         self.splitter.record(command);
     }
 

@@ -58,8 +58,10 @@ impl LoadMeter {
         }
     }
 
-    pub(super) fn record_request(&mut self, store: StoreId) {
+    /// Counts a request, and its gateway if that says where its client is.
+    pub(super) fn record_request(&mut self, gateway: Option<StoreId>) {
         self.requests += 1;
+        let Some(store) = gateway else { return };
         if let Some(gateway) = self.gateways.iter_mut().find(|gateway| gateway.store == store) {
             gateway.requests += 1;
         } else if self.gateways.len() < GATEWAYS_MAX {

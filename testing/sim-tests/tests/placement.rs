@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, ScanRequest};
-use flotilla_placement::ClusterSnapshot;
 use flotilla_placement::whatif::{Loss, Outcome, Parameters, predict};
+use flotilla_placement::{ClusterSnapshot, LeaderPolicy, Policy};
 use flotilla_sim::{Cluster, MessageCounts};
-use flotilla_types::{ConfTarget, KeySpan, Locality, StoreId, Write, keys};
+use flotilla_system::events::EventLog;
+use flotilla_system::policies;
+use flotilla_types::{ConfTarget, Key, KeySpan, Locality, NodeId, StoreId, Write, keys, stable_hash};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -228,5 +230,51 @@ fn the_driver_splits_meta2_and_keeps_working() {
     let listed =
         cluster.call(4, 10 * SECOND, |router, deadline| async move { router.ranges(&KeySpan::ALL, deadline).await });
     assert_eq!(Vec::from_iter(listed.unwrap().result.unwrap().into_iter().map(|range| range.span)), expected);
+    assert_eq!(cluster.failures(), [""; 0]);
+}
+
+/// Reads random keys through random gateways, 25 per second. Returns the number of leaders that the driver has moved.
+fn read_for(cluster: &mut Cluster, seconds: u32, gateways: &[u64], keys: &[Key]) -> u64 {
+    let before = cluster.count("driver leader transfers");
+    for _ in 0..25 * seconds {
+        let now = cluster.now().as_millis() as u64;
+        let pick = |seed: u64, count: usize| stable_hash(seed, now) as usize % count;
+        let (gateway, key) = (gateways[pick(1, gateways.len())], keys[pick(2, keys.len())].clone());
+        cluster.start(gateway, 5 * SECOND, move |router, deadline| async move { router.get(key, deadline).await });
+        cluster.run_for(SECOND / 25);
+    }
+    cluster.count("driver leader transfers") - before
+}
+
+/// `make e2e-follow-load` does this on real processes.
+#[test]
+fn leaders_of_many_quiet_ranges_follow_one_gateway() {
+    let mut cluster = Cluster::with_driver(1, 3, Duration::from_millis(1), &[]);
+    let starts: Vec<_> = (0..40_u8).map(|number| keys::user(&[b'k', number])).collect();
+    assert!(starts.iter().all(|key| cluster.split(key)));
+    settle(&mut cluster);
+    let hinted = |cluster: &mut Cluster| Vec::from_iter(cluster.placement().unwrap().0.follow_load_hints.into_keys());
+    assert_eq!(read_for(&mut cluster, 15, &[2], &starts[..12]), 0, "the default is to spread leaders");
+    let remote = starts.iter().find(|key| cluster.leader(key) != Some(2)).unwrap();
+    read_for(&mut cluster, 10, &[2], std::slice::from_ref(remote));
+    assert_eq!(hinted(&mut cluster), [StoreId(2)]);
+    settle(&mut cluster);
+
+    let placement = cluster.placement_handle(1).unwrap();
+    let set = cluster.call(1, 10 * SECOND, move |router, deadline| async move {
+        let members = placement.config(deadline).await.unwrap().members;
+        let (events, _writer) = EventLog::new(router.clone(), NodeId(1));
+        let follow = |policy: &mut Policy| policy.leaders = LeaderPolicy::FollowLoad;
+        Ok(policies::set(&router, &events, &members, None, follow, deadline).await.is_ok())
+    });
+    assert_eq!(set.unwrap().result, Ok(true));
+    assert_eq!(read_for(&mut cluster, 30, &[1, 2, 3], &starts), 0, "clients on all nodes");
+    for gateway in [2, 3] {
+        read_for(&mut cluster, 30, &[gateway], &starts);
+        let leaders: Vec<_> = starts.iter().map(|key| cluster.leader(key)).collect();
+        assert_eq!(leaders, [Some(gateway); 40]);
+        assert_eq!(read_for(&mut cluster, 30, &[gateway], &starts), 0, "steady load on {gateway}");
+        assert!(hinted(&mut cluster).is_empty());
+    }
     assert_eq!(cluster.failures(), [""; 0]);
 }

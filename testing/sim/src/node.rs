@@ -305,6 +305,7 @@ impl Host {
     pub(crate) fn health(&self) -> StoreHealth {
         StoreHealth {
             cpus: 4,
+            spare_cpu_percent: None,
             capacity_bytes: CAPACITY_BYTES,
             available_bytes: if self.disk_headroom.is_some() { 0 } else { CAPACITY_BYTES },
             watermark_bytes: CAPACITY_BYTES / 128,

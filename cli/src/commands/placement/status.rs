@@ -57,7 +57,17 @@ fn text(status: &v1::PlacementStatusResponse) -> String {
         let row = |policy: &v1::UnsatisfiablePolicy| vec![policy_span(policy.span.as_ref()), policy.reason.clone()];
         sections.push(table_text(&["unsatisfiable policy", "reason"], status.unsatisfiable.iter().map(row)));
     }
+    sections.extend(status.follow_load_hints.iter().map(follow_load_hint));
     sections.join("\n\n")
+}
+
+fn follow_load_hint(hint: &v1::FollowLoadHint) -> String {
+    format!(
+        "hint: node {} forwards {} requests/s to ranges that it could lead. To move their leaders there, run\n\
+         `flotilla policy set --default --leaders follow-load`, or the same for the span of their policy.",
+        hint.node_id,
+        whole(hint.requests_per_second)
+    )
 }
 
 fn summary(status: &v1::PlacementStatusResponse) -> String {
@@ -178,6 +188,7 @@ mod tests {
                     round_trip_ms,
                 })
                 .to_vec(),
+            follow_load_hints: vec![v1::FollowLoadHint { node_id: 2, requests_per_second: 70.0 }],
         };
         let expected = "\
 driver  node 2, not settled, 1 operator running
@@ -200,7 +211,10 @@ blocked     ranges  examples  cause
 dead-store       2  8,9       no store
 
 unsatisfiable policy  reason
-default               too few nodes";
+default               too few nodes
+
+hint: node 2 forwards 70 requests/s to ranges that it could lead. To move their leaders there, run
+`flotilla policy set --default --leaders follow-load`, or the same for the span of their policy.";
         assert_eq!(text(&status), expected);
     }
 }

@@ -3,7 +3,7 @@
 use flotilla_client::json::field::key_span;
 use flotilla_placement::{HotRange, RangeCounts, Status, Totals};
 use flotilla_proto::v1::{self, SplitFinding};
-use flotilla_types::{Key, NodeId, SplitAdvice, milliseconds};
+use flotilla_types::{Key, NodeId, SplitAdvice, StoreId, milliseconds};
 
 pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusResponse {
     let RangeCounts { total, unavailable, under_replicated, over_replicated, violating } = status.ranges;
@@ -39,6 +39,8 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         second: second.to_string(),
         round_trip_ms: round_trip.as_micros() as f64 / 1e3,
     });
+    let hint =
+        |(store, requests_per_second): (StoreId, f64)| v1::FollowLoadHint { node_id: store.0, requests_per_second };
     let unsatisfiable = status.unsatisfiable.into_iter();
     v1::PlacementStatusResponse {
         driver_node_id: driver.0,
@@ -50,6 +52,7 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         operators: operators.collect(),
         blocked: blocked.collect(),
         round_trips: round_trips.collect(),
+        follow_load_hints: status.follow_load_hints.into_iter().map(hint).collect(),
         unsatisfiable: unsatisfiable
             .map(|policy| v1::UnsatisfiablePolicy { span: policy.span.map(Into::into), reason: policy.reason })
             .collect(),
