@@ -60,15 +60,18 @@ pub struct Attempt {
 impl Trace {
     /// Runs `request` and returns its output with its trace. If calls are nested, only the innermost records the work.
     pub async fn collect<F: Future>(mut request: Pin<&mut F>) -> (F::Output, Self) {
-        let mut trace = Some(Self::default());
-        let output = poll_fn(|context| {
-            let outer = CURRENT.replace(trace.take());
-            let poll = request.as_mut().poll(context);
-            trace = CURRENT.replace(outer);
-            poll
-        })
-        .await;
-        (output, trace.unwrap_or_default())
+        let mut trace = Self::default();
+        let output = poll_fn(|context| trace.record(|| request.as_mut().poll(context))).await;
+        (output, trace)
+    }
+
+    /// Adds the work of one `poll` of a request to this trace, for a caller that needs it even if the request is
+    /// cancelled.
+    pub fn record<T>(&mut self, poll: impl FnOnce() -> T) -> T {
+        let outer = CURRENT.replace(Some(*self));
+        let polled = poll();
+        *self = CURRENT.replace(outer).unwrap_or_default();
+        polled
     }
 
     /// Sets the request id of the trace that is being collected, if any.

@@ -2,10 +2,11 @@
 //! step of a transaction. None of the three outputs contains keys or values.
 //!
 //! - A sampled operation gets a span that is exported (`crate::traces`).
-//! - A slow operation gets a line in the log.
+//! - A slow operation gets a line in the log, also if its client cancels it.
 //! - If `RUST_LOG` enables DEBUG for the target `request`, the lines that an operation logs name it. Those of an RPC
 //!   also name its path (router.rs), except for the operations of a stream, which outlive the response headers.
 
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;
 use tracing::field::{Empty, debug, display};
-use tracing::{Instrument as _, Level, Span};
+use tracing::{Level, Span};
 
 use crate::rate_limit::RateLimit;
 
@@ -62,18 +63,26 @@ impl Traced<'_> {
         self,
         work: Pin<&mut impl Future<Output = Result<T, E>>>,
     ) -> Result<T, E> {
-        let Self { router, user, operation, txn, .. } = self;
+        self.run_into(&mut Trace::default(), work).await
+    }
+
+    /// Like [`Self::run`], and leaves the summary of the router's work in `trace`.
+    pub(super) async fn run_into<T, E: TracedError>(
+        &self,
+        trace: &mut Trace,
+        work: Pin<&mut impl Future<Output = Result<T, E>>>,
+    ) -> Result<T, E> {
+        let Self { user, operation, txn, .. } = *self;
         let span = tracing::debug_span!(
             target: "request", "request", operation, user, txn = txn.map(display), request_id = Empty
         );
         let (started, sampled) = (Instant::now(), self.sample());
-        let (result, trace) = Trace::collect(pin!(in_span(sampled.as_ref(), work))).instrument(span.clone()).await;
+        let mut running =
+            Running { traced: self, span: &span, sampled: sampled.as_ref(), trace, started, failed: None };
+        let mut work = pin!(in_span(sampled.as_ref(), work));
+        let result = poll_fn(|context| span.in_scope(|| running.trace.record(|| work.as_mut().poll(context)))).await;
         finish(sampled.as_ref(), &result);
-        let (elapsed, failed) = (started.elapsed(), result.is_err());
-        tracing::debug!(target: "request", parent: &span, ?elapsed, failed, "request finished");
-        if router.slow_request_threshold().is_some_and(|threshold| elapsed >= threshold) {
-            self.log_slow(elapsed, failed, &trace, sampled.as_ref());
-        }
+        running.end(result.is_err());
         result
     }
 
@@ -97,21 +106,50 @@ impl Traced<'_> {
         }
         Some(span)
     }
+}
+
+/// Logs an operation when it is dropped. A cancelled operation is not polled to its end, and is often a slow one.
+struct Running<'a> {
+    traced: &'a Traced<'a>,
+    span: &'a Span,
+    sampled: Option<&'a SharedSpan>,
+    trace: &'a mut Trace,
+    started: Instant,
+    /// `None` until the operation has a result.
+    failed: Option<bool>,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let (elapsed, failed) = (self.started.elapsed(), self.failed.unwrap_or(true));
+        tracing::debug!(target: "request", parent: self.span, ?elapsed, failed, "request finished");
+        if self.traced.router.slow_request_threshold().is_some_and(|threshold| elapsed >= threshold) {
+            self.log_slow(elapsed, failed);
+        }
+    }
+}
+
+impl Running<'_> {
+    fn end(&mut self, failed: bool) {
+        self.failed = Some(failed);
+    }
 
     #[cold]
-    fn log_slow(self, elapsed: Duration, failed: bool, trace: &Trace, sampled: Option<&SharedSpan>) {
+    fn log_slow(&self, elapsed: Duration, failed: bool) {
+        let Self { traced, trace, sampled, .. } = self;
         metrics::counter!("flotilla_slow_requests_total").increment(1);
         let Some(suppressed) = SLOW_LOG.lock().admit(Instant::now()) else { return };
         let millis = |time: Duration| debug(Duration::from_millis(flotilla_types::milliseconds(time)));
         tracing::info!(
             target: "slow_request",
-            operation = self.operation,
-            user = self.user,
-            txn = self.txn.map(display),
+            operation = traced.operation,
+            user = traced.user,
+            txn = traced.txn.map(display),
             request_id = trace.request_id.map(display),
             trace_id = sampled.map(|span| display(format!("{:032x}", u128::from_be_bytes(span.context().trace_id())))),
             elapsed = millis(elapsed),
             failed,
+            cancelled = self.failed.is_none().then_some(true),
             attempts = trace.attempts,
             slowest_attempt = trace.slowest.map(|attempt| millis(attempt.duration)),
             range = trace.slowest.map(|attempt| display(attempt.range)),

@@ -1,8 +1,11 @@
 //! Tests what real processes log and export during a start, a graceful restart and an outage.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use flotilla_client::{Client, Options, TxnOptions};
 use flotilla_node::observability::reference::{Metric, MetricType};
+use flotilla_proto::v1::{self, kv_client::KvClient};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -60,6 +63,26 @@ async fn assert_diagnostics_without_quorum(one: &Process, absent: [&Process; 2])
     assert!(files["nodes/1/log.txt"].contains(r#"WARN  peers are unreachable: <redacted> peers="[s2]""#));
     assert!(files["nodes/1/metrics.txt"].contains("\nflotilla_peers_unreachable 2\n"));
     assert_absent(&files, &["private-"]);
+}
+
+#[tokio::test]
+async fn slow_request_is_logged_if_its_client_cancels_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Process::single_node(dir.path()).env("RUST_LOG", "info").start().await;
+    let set = || async { succeeds(&node, "settings set log.slow_request_threshold 100ms").await.then_some(()) };
+    eventually("the setting", set).await;
+    let client = Client::connect([node.client_address().to_string()], Options::insecure()).await.unwrap();
+    let txn = client.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).await.unwrap();
+    txn.put("locked", "uncommitted").await.unwrap();
+    let kv = KvClient::connect(format!("http://{}", node.client_address())).await.unwrap();
+    let line = eventually("the cancelled put", || async {
+        let put = v1::PutRequest { key: "locked".into(), ..Default::default() };
+        drop(tokio::time::timeout(Duration::from_millis(300), kv.clone().put(put)).await);
+        json_lines(&node.log_so_far()).find(|line| line["fields"]["cancelled"] == true)
+    })
+    .await;
+    let fields = &line["fields"];
+    assert!(fields["operation"] == "put" && fields["failed"] == true && fields["request_id"].is_string(), "{line}");
 }
 
 #[tokio::test]
