@@ -42,7 +42,14 @@ impl TracedError for Status {
 
 /// Returns the caller's trace context. An invalid one is ignored, as the W3C specification requires.
 pub(super) fn traceparent(metadata: &MetadataMap) -> Option<TraceParent> {
-    metadata.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
+    header(metadata, TraceParent::HEADER)?.parse().ok()
+}
+
+/// Returns the header with the lower-case `name`, if it is text. A request has so few headers that comparing their
+/// names costs less than `MetadataMap::get`, which validates and hashes `name`.
+pub(super) fn header<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
+    let headers: &hyper::HeaderMap = metadata.as_ref();
+    headers.iter().find(|(found, _)| found.as_str() == name)?.1.to_str().ok()
 }
 
 /// Identifies an operation in the log and in its trace.

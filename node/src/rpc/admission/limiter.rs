@@ -79,6 +79,11 @@ impl ConcurrencyLimiter {
         limiter
     }
 
+    /// Returns the consumer's share of the slots. This takes a lock of the whole node.
+    pub(super) fn share(&self, consumer: &Consumer) -> Share {
+        self.slots.share(consumer)
+    }
+
     /// Returns a reservation of no slots, for [`Self::acquire`].
     pub(super) fn reservation(&self, consumer: &Consumer) -> Reservation {
         self.slots.share(consumer).reservation()
@@ -99,19 +104,20 @@ impl ConcurrencyLimiter {
     }
 
     /// Acquires one slot, or returns `None` if the consumer's share is used up.
-    pub(super) fn acquire_one(&self, consumer: &Consumer, priority: Priority) -> Option<Reservation> {
-        let mut slot = self.reservation(consumer);
+    pub(super) fn acquire_one(&self, share: &Share, priority: Priority) -> Option<Reservation> {
+        let mut slot = share.reservation();
         (self.acquire(&mut slot, 1, priority) == 1).then_some(slot)
     }
 
     /// Acquires a slot for a keepalive. Returns `None` if even the extra slots are in use.
-    pub(super) fn acquire_keep_alive(&self, consumer: &Consumer) -> Option<Reservation> {
-        self.acquire_one(consumer, Priority::High).or_else(|| self.keep_alive_slots.share(consumer).try_reserve(1).ok())
+    pub(super) fn acquire_keep_alive(&self, share: &Share) -> Option<Reservation> {
+        self.acquire_one(share, Priority::High)
+            .or_else(|| self.keep_alive_slots.share(share.consumer()).try_reserve(1).ok())
     }
 
     /// Acquires a slot for an `Admin` RPC. Returns `None` if even the extra slots are in use.
-    pub(super) fn acquire_admin(&self, consumer: &Consumer) -> Option<Reservation> {
-        self.acquire_one(consumer, Priority::High).or_else(|| self.admin_slots.share(consumer).try_reserve(1).ok())
+    pub(super) fn acquire_admin(&self, share: &Share) -> Option<Reservation> {
+        self.acquire_one(share, Priority::High).or_else(|| self.admin_slots.share(share.consumer()).try_reserve(1).ok())
     }
 
     /// Returns the number of slots that `share` can take if the current limit were a quarter lower.
@@ -220,7 +226,7 @@ mod tests {
         let mut slots = limiter.reservation(&user);
         let priorities = [Priority::Low, Priority::Low, Priority::Normal, Priority::Normal, Priority::High];
         assert_eq!(priorities.map(|priority| limiter.acquire(&mut slots, 9, priority)), [4, 0, 4, 0, 4]);
-        assert!(limiter.acquire_admin(&user).is_some() && limiter.spare(slots.share()) == 0);
+        assert!(limiter.acquire_admin(slots.share()).is_some() && limiter.spare(slots.share()) == 0);
         slots.shrink(9);
         assert_eq!(limiter.acquire(&mut slots, 9, Priority::Low), 1);
     }
@@ -232,7 +238,7 @@ mod tests {
         assert_eq!(limiter.acquire(&mut greedy, 5000, Priority::High), 3072);
         limiter.limit.store(LIMIT_MIN, Ordering::Relaxed);
         assert_eq!(limiter.acquire(&mut other, 5000, Priority::Normal), 64);
-        let root = Consumer::user("root", true);
+        let root = limiter.share(&Consumer::user("root", true));
         assert_eq!(std::iter::from_fn(|| limiter.acquire_one(&root, Priority::Normal)).collect::<Vec<_>>().len(), 320);
     }
 }

@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_coordination::Coordinator;
-use flotilla_kv::{Router, WatchConfig};
+use flotilla_kv::{Router, Trace, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
 use flotilla_system::versions::Versions;
-use flotilla_types::budget::{Budget, Consumer, MemoryTotal, Reservation};
+use flotilla_types::budget::{Budget, Consumer, MemoryTotal, Reservation, Share};
 use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, TraceParent, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio_util::sync::CancellationToken;
@@ -34,7 +34,7 @@ use self::waiting::WaitingSlot;
 use super::buffers::{BufferLimits, Buffers, ClientMemory, Rpc};
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
-use super::trace::{Traced, record_request_id, traceparent};
+use super::trace::{Traced, header, record_request_id, traceparent};
 use crate::auth::Principal;
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
@@ -176,17 +176,23 @@ impl Admission {
         let principal = Principal::of(request)?;
         let router = if matches!(method, Method::Admin) { self.router()? } else { self.kv_router()? };
         let memory = self.client_memory(request, &principal);
+        let slots = self.slots(&memory);
         let acquired = match method {
-            Method::Admin => self.limiter.acquire_admin(memory.consumer()),
-            Method::KeepAlive => self.limiter.acquire_keep_alive(memory.consumer()),
+            Method::Admin => self.limiter.acquire_admin(slots),
+            Method::KeepAlive => self.limiter.acquire_keep_alive(slots),
             // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
-            Method::Txn => self.limiter.acquire_one(memory.consumer(), Priority::High),
-            _ => self.limiter.acquire_one(memory.consumer(), Priority::Normal),
+            Method::Txn => self.limiter.acquire_one(slots, Priority::High),
+            _ => self.limiter.acquire_one(slots, Priority::Normal),
         };
         let slot = Slot::InFlight { _slot: RequestSlot::new(self, method, acquired.ok_or_else(too_many_requests)?) };
         let deadline = router.clock().mono() + self.timeout(request.metadata());
         let traceparent = traceparent(request.metadata());
         Ok(Admitted { router, principal, memory, deadline, traceparent, _slot: Some(slot) })
+    }
+
+    /// Returns the user's share of the slots for requests in flight.
+    fn slots<'a>(&self, memory: &'a ClientMemory) -> &'a Share {
+        memory.request_slots(|consumer| self.limiter.share(consumer))
     }
 
     /// Returns the shares of a request's user. The requests of the console and of other nodes have no [`Rpc`].
@@ -231,6 +237,12 @@ impl Admission {
         let coordinator = coordinator.with_router(admitted.router.clone());
         let is_admin = admitted.principal.privileges().is_ok_and(|user| user.is_admin());
         Ok(if is_admin { coordinator } else { coordinator.for_user(&admitted.principal.identity()) })
+    }
+
+    /// Returns whether a request took a single attempt, at this node's store. It then needs no [`Self::leader_hint`].
+    pub(crate) fn was_local(&self, trace: &Trace) -> bool {
+        let served = trace.slowest.filter(|_| trace.attempts == 1).zip(self.context.identity());
+        served.is_some_and(|(attempt, (_, local))| NodeId::from(attempt.store) == local)
     }
 
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives
@@ -568,8 +580,7 @@ pub(crate) fn not_serving(reason: &str) -> Status {
 
 /// Returns the timeout in the headers of an RPC, if there is one.
 pub(crate) fn client_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let header = metadata.get("grpc-timeout").or_else(|| metadata.get(EXECUTION_TIMEOUT_HEADER));
-    parse_timeout(header?.to_str().ok()?)
+    parse_timeout(header(metadata, "grpc-timeout").or_else(|| header(metadata, EXECUTION_TIMEOUT_HEADER))?)
 }
 
 /// Parses a `grpc-timeout` header: up to eight digits followed by a unit.

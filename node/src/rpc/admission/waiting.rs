@@ -56,7 +56,7 @@ impl Admission {
         let (principal, router) = (Principal::of(request)?, self.kv_router()?);
         let memory = self.client_memory(request, &principal);
         // The request does some work before it waits, so an overloaded node rejects it like any other.
-        if self.limiter.acquire_one(memory.consumer(), Priority::Normal).is_none() {
+        if self.limiter.acquire_one(self.slots(&memory), Priority::Normal).is_none() {
             return Err(too_many_requests());
         }
         let full = |cause| {

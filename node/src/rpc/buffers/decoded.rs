@@ -11,6 +11,7 @@ use std::sync::LazyLock;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use rustc_hash::FxHashMap;
 
 /// The size of `Bytes`, which is at least that of a string, a vector or a number.
 const HANDLE_BYTES: usize = 32;
@@ -59,7 +60,7 @@ impl Method {
 struct Schema {
     /// The fields of each message type, indexed by field number.
     messages: Vec<Vec<Option<Field>>>,
-    methods: HashMap<String, Method>,
+    methods: FxHashMap<String, Method>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -141,7 +142,7 @@ impl<'a> Types<'a> {
 
 impl Schema {
     fn new(files: &FileDescriptorSet) -> Self {
-        let (mut types, mut methods) = (Types { all: Vec::new(), by_name: HashMap::new() }, HashMap::new());
+        let (mut types, mut methods) = (Types { all: Vec::new(), by_name: HashMap::new() }, FxHashMap::default());
         for file in &files.file {
             types.add(&format!(".{}", file.package()), &file.message_type);
         }

@@ -35,7 +35,7 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -147,7 +147,8 @@ impl Buffers {
         });
         drop(queues);
         let [network, requests, rpcs] = [&self.0.network, &self.0.requests, &self.0.rpcs].map(|of| of.share(consumer));
-        ClientMemory(Arc::new(Client { buffers: self.clone(), network, requests, rpcs, queue, usage }))
+        let request_slots = OnceLock::new();
+        ClientMemory(Arc::new(Client { buffers: self.clone(), network, requests, rpcs, request_slots, queue, usage }))
     }
 
     /// Returns the interval at which streams are checked for stalls.
@@ -165,6 +166,7 @@ struct Client {
     network: Share,
     requests: Share,
     rpcs: Share,
+    request_slots: OnceLock<Share>,
     queue: Arc<ReadQueue>,
     usage: Arc<Usage>,
 }
@@ -173,6 +175,11 @@ impl ClientMemory {
     /// Returns the party to which the memory is charged.
     pub(crate) fn consumer(&self) -> &Consumer {
         self.0.network.consumer()
+    }
+
+    /// Returns the user's share of the requests in flight, which is kept here so that a connection looks it up once.
+    pub(super) fn request_slots(&self, look_up: impl FnOnce(&Consumer) -> Share) -> &Share {
+        self.0.request_slots.get_or_init(|| look_up(self.consumer()))
     }
 
     /// Returns the interval at which a transfer should be checked for a stall.

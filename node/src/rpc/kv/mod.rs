@@ -9,7 +9,7 @@ mod txn;
 use std::pin::pin;
 
 use bytes::Bytes;
-use flotilla_kv::{ScanMeter, ScanRequest};
+use flotilla_kv::{ScanMeter, ScanRequest, Trace};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, kv_server::Kv};
 use futures::stream::{BoxStream, TryStreamExt as _};
@@ -55,10 +55,13 @@ impl KvService {
         let unauthorized = self.admission.admit_kv(method, &request)?;
         let request = request.into_inner();
         let admitted = unauthorized.authorize(&request).await?;
-        let leader = self.admission.leader_hint(&admitted.router, &admitted.principal, key(&request));
+        let (key, mut trace) = (key(&request).cloned(), Trace::default());
         let work = pin!(execute(&self.admission, admitted, request));
-        let mut response = response(admitted.traced(method.name()).run(work).await?, Reserved::UntilEncoded);
-        if let Some(leader) = leader {
+        let message = admitted.traced(method.name()).run_into(&mut trace, work).await?;
+        let mut response = response(message, Reserved::UntilEncoded);
+        if !self.admission.was_local(&trace)
+            && let Some(leader) = self.admission.leader_hint(&admitted.router, &admitted.principal, key.as_ref())
+        {
             leader.write_to(response.metadata_mut());
         }
         Ok(response)
