@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use flotilla_security::token::TokenError;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::http::Extensions;
 
 use super::audit::{self, Action};
 use super::denial::Denial;
@@ -20,12 +21,36 @@ pub struct Authenticator {
     catalog: Arc<CatalogCache>,
 }
 
-/// A request that may proceed to its handler.
-pub(crate) struct Accepted<B> {
-    /// Has a [`Principal`] in its extensions, unless its path is open to everybody.
-    pub(crate) request: Request<B>,
-    /// The pending entry of the audit log, if the request's path is audited.
-    pub(crate) action: Option<Action>,
+/// The check of a request against the cached catalog. The request may proceed only after [`Check::complete`].
+#[must_use]
+pub(crate) struct Check(Result<Option<(Principal, Rule)>, Box<Denied>>);
+
+struct Denied {
+    denial: Denial,
+    /// `None` if the request was denied before its credentials were examined.
+    head: Option<Head>,
+}
+
+impl Check {
+    /// Audits a denial, or adds a [`Principal`] to the request's `extensions` unless its path is open to everybody.
+    /// Returns the pending entry of the audit log if the path is audited. Waits only if the catalog must be read again.
+    pub(crate) async fn complete(self, extensions: &mut Extensions) -> Result<Option<Action>, Denial> {
+        let accepted = match self.0 {
+            Ok(accepted) => accepted,
+            Err(denied) => Box::pin(denied.confirm()).await?,
+        };
+        let Some((principal, Rule { path, permission })) = accepted else { return Ok(None) };
+        let action = permission.is_audited().then(|| audit::begin(&principal.auditor(), path, extensions));
+        extensions.insert(principal);
+        Ok(action)
+    }
+}
+
+impl Denied {
+    async fn confirm(self) -> Result<Option<(Principal, Rule)>, Denial> {
+        let Some(head) = self.head else { return Err(self.denial) };
+        confirm(&head.catalog, self.denial, || head.check(), head.connection.remote, head.rule.path).await
+    }
 }
 
 impl Authenticator {
@@ -36,22 +61,16 @@ impl Authenticator {
         Self { catalog: Arc::clone(catalog) }
     }
 
-    /// Checks the path and the credentials of `request`, without touching its body. Audits a denial.
+    /// Checks the path and the credentials of `request`, without touching its body.
     ///
     /// A valid token is recognized before this returns, so that the limits of an unauthenticated connection no longer
-    /// apply to the next request. The future waits only if the catalog must be read again.
-    pub(crate) fn check<B: Send>(
-        &self,
-        request: Request<B>,
-    ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
+    /// apply to the next request.
+    pub(crate) fn check<B>(&self, request: &mut Request<B>) -> Check {
         self.check_rule(rules::rule(request.uri().path()), request)
     }
 
     /// Like [`Self::check`], for the etcd port. Its clients send a token without a scheme, in one of two headers.
-    pub(crate) fn check_etcd<B: Send>(
-        &self,
-        mut request: Request<B>,
-    ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
+    pub(crate) fn check_etcd<B>(&self, request: &mut Request<B>) -> Check {
         let headers = request.headers_mut();
         if let Some(token) = headers.remove("token").or_else(|| headers.remove(AUTHORIZATION)) {
             let with_scheme = || HeaderValue::from_bytes(&[b"Bearer ", token.as_bytes()].concat()).ok();
@@ -62,11 +81,7 @@ impl Authenticator {
     }
 
     /// Like [`Self::check`], for a caller that has looked up the rule of the request's path.
-    pub(super) fn check_rule<B: Send>(
-        &self,
-        rule: Option<Rule>,
-        mut request: Request<B>,
-    ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
+    pub(super) fn check_rule<B>(&self, rule: Option<Rule>, request: &mut Request<B>) -> Check {
         let connection = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
         let authorization = request.headers_mut().remove(AUTHORIZATION);
         let head = rule.ok_or(Denial::UnknownPath).and_then(|rule| {
@@ -74,20 +89,10 @@ impl Authenticator {
             let connection = connection.ok_or(Denial::NoCredentials)?;
             Ok(Head { rule, connection, authorization, catalog: Arc::clone(&self.catalog) })
         });
-        let first = head.map(|head| (head.check(), head));
-        async move {
-            let (first, head) = first?;
-            let (Rule { path, permission }, remote) = (head.rule, head.connection.remote);
-            let principal = match first {
-                Ok(principal) => principal,
-                Err(denial) => Box::pin(confirm(&head.catalog, denial, || head.check(), remote, path)).await?,
-            };
-            let Some(principal) = principal else { return Ok(Accepted { request, action: None }) };
-            let extensions = request.extensions_mut();
-            let action = permission.is_audited().then(|| audit::begin(&principal.auditor(), path, extensions));
-            extensions.insert(principal);
-            Ok(Accepted { request, action })
-        }
+        Check(match head {
+            Ok(head) => head.check().map_err(|denial| Box::new(Denied { denial, head: Some(head) })),
+            Err(denial) => Err(Box::new(Denied { denial, head: None })),
+        })
     }
 }
 
@@ -102,7 +107,7 @@ struct Head {
 
 impl Head {
     /// Checks the request against the current catalog. Returns `None` for a path that needs no credentials.
-    fn check(&self) -> Result<Option<Principal>, Denial> {
+    fn check(&self) -> Result<Option<(Principal, Rule)>, Denial> {
         let Rule { path, permission } = self.rule;
         if permission == Permission::Open {
             return Ok(None);
@@ -121,7 +126,7 @@ impl Head {
         }
         let permitted = permission.check(&privileges, principal.is_root_certificate());
         permitted.map_err(|missing| principal.forbidden(missing))?;
-        Ok(Some(principal))
+        Ok(Some((principal, self.rule)))
     }
 
     /// Returns the request's credential. A token takes precedence over the connection's certificate, even if it is

@@ -6,7 +6,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use flotilla_proto::reason::Reason;
 
-use super::authenticator::{Accepted, Authenticator};
+use super::authenticator::Authenticator;
 use super::denial::Denial;
 use super::rules;
 
@@ -27,8 +27,8 @@ pub(crate) async fn check_http(
     {
         request.headers_mut().entry(header::AUTHORIZATION).or_insert(authorization);
     }
-    let Accepted { request, action } = match authenticator.check_rule(rule, request).await {
-        Ok(accepted) => accepted,
+    let action = match authenticator.check_rule(rule, &mut request).complete(request.extensions_mut()).await {
+        Ok(action) => action,
         Err(denial) => return rejection(&denial),
     };
     let response = next.run(request).await;

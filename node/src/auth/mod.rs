@@ -29,7 +29,6 @@ mod principal;
 mod rules;
 mod throttle;
 
-pub(crate) use self::authenticator::Accepted;
 pub use self::authenticator::Authenticator;
 pub use self::browser::AllowedHosts;
 pub(crate) use self::browser::check_site;

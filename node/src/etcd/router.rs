@@ -20,24 +20,24 @@ use tonic_health::pb::health_server::HealthServer;
 use super::call::{Call, CallResult};
 use super::status::{etcd_status, unavailable, unimplemented};
 use super::{EtcdPort, streams};
-use crate::auth::{Accepted, Denial};
+use crate::auth::Denial;
 use crate::rpc::{HealthService, Method, RequestBody, begin_rpc};
 
 impl EtcdPort {
     /// Authenticates a request and runs its handler.
     pub(crate) fn dispatch(
         self: &Arc<Self>,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let (port, uri) = (Arc::clone(self), request.uri().clone());
-        let checked = self.authenticator.check_etcd(request);
+        let check = self.authenticator.check_etcd(&mut request);
         let response = async move {
             // No rule of this port is audited.
-            let Accepted { request, action: _ } = checked.await.map_err(|denial| match denial {
+            check.complete(request.extensions_mut()).await.map_err(|denial| match denial {
                 Denial::UnknownPath => unimplemented(uri.path()),
                 denial => etcd_status(denial.for_etcd()),
             })?;
-            let rpc = begin_rpc(&request, port.admission.context.catalog()).map_err(unavailable)?;
+            let rpc = begin_rpc(&mut request, port.admission.context.catalog()).map_err(unavailable)?;
             let mut response = route(port, uri.path(), RequestBody::wrap(request, Arc::clone(&rpc))).await?;
             response.extensions_mut().insert(rpc);
             CallResult::Ok(response)

@@ -62,7 +62,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
 pub(crate) use admission::{Admission, Admitted, Method, client_timeout};
-pub use buffers::Buffers;
+pub use buffers::{Buffers, RpcResponse};
 pub(crate) use buffers::{
     ClientMemory, Decoded, Messages, RequestBody, Reservation, into_http_response, single_response,
 };

@@ -16,13 +16,13 @@ use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
-use tracing::Instrument as _;
+use tracing::instrument::{Instrument as _, Instrumented};
 
-use super::buffers::{ConnectionMemory, RequestBody, Rpc};
+use super::buffers::{ConnectionMemory, RequestBody, Rpc, RpcResponse};
 use super::kv::KvService;
 use super::status::{denial_status, internal, overloaded};
 use crate::auth::audit::Action;
-use crate::auth::{Accepted, Authenticator, Principal};
+use crate::auth::{Authenticator, Principal};
 use crate::listener::{ConnectionInfo, remote_host};
 use crate::system::CatalogCache;
 
@@ -41,11 +41,14 @@ struct Services {
 }
 
 /// Charges a request, and its connection if that is new, to the shares of its user.
-pub(crate) fn begin_rpc(request: &Request<Incoming>, catalog: &CatalogCache) -> Result<Arc<Rpc>, Status> {
-    let extensions = request.extensions();
-    let connection = extensions.get::<Arc<ConnectionInfo>>().zip(extensions.get::<Arc<ConnectionMemory>>());
+pub(crate) fn begin_rpc(request: &mut Request<Incoming>, catalog: &CatalogCache) -> Result<Arc<Rpc>, Status> {
+    let extensions = request.extensions_mut();
+    // The `Rpc` takes its place, so that the map of extensions need not grow.
+    let memory = extensions.remove::<Arc<ConnectionMemory>>();
+    let connection = extensions.get::<Arc<ConnectionInfo>>().zip(memory);
     let (info, memory) = connection.ok_or_else(|| internal("a request has no connection"))?;
-    let consumer = extensions.get::<Principal>().map_or_else(|| consumer_of(info, catalog), Principal::consumer);
+    let of_user = |principal: &Principal| memory.consumer(principal.user(), principal.is_admin());
+    let consumer = extensions.get::<Principal>().map_or_else(|| consumer_of(info, catalog), of_user);
     let full = |cause| overloaded(&format!("too many connections, {cause} (--connections-max)"), RETRY_AFTER);
     info.charge_to(&consumer).map_err(full)?;
     memory.begin_rpc(&consumer)
@@ -74,38 +77,44 @@ impl GrpcRouter {
     }
 
     /// Authenticates a request and dispatches it to its service. Skips `poll_ready`, because these services are always
-    /// ready. The future has several kilobytes, which each wrapper on the way to its task would copy if it were not
-    /// boxed.
+    /// ready. The future is boxed, because each wrapper on the way to its task would otherwise copy it.
     pub(crate) fn dispatch(
         &self,
-        request: Request<Incoming>,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let (services, checked) = (Arc::clone(&self.0), self.0.authenticator.check(request));
+        mut request: Request<Incoming>,
+    ) -> BoxFuture<'static, Result<RpcResponse, Infallible>> {
+        let (services, check) = (Arc::clone(&self.0), self.0.authenticator.check(&mut request));
         Box::pin(async move {
-            let Accepted { request, action } = match checked.await {
-                Ok(accepted) => accepted,
-                Err(denial) => return Ok(denial_status(&denial).into_http()),
+            let action = match check.complete(request.extensions_mut()).await {
+                Ok(action) => action,
+                Err(denial) => return Ok(RpcResponse { response: denial_status(&denial).into_http(), rpc: None }),
             };
-            // Only the paths of known RPCs get here, so the span has no text that a client chose.
-            let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
-            let response = match begin_rpc(&request, &services.catalog) {
-                Ok(rpc) => {
-                    let request = RequestBody::wrap(request, Arc::clone(&rpc));
-                    let mut response = if is_kv_path(request.uri().path()) {
-                        services.kv.clone().call(request).instrument(span).await?
-                    } else {
-                        services.others.clone().call(request).instrument(span).await?
-                    };
-                    response.extensions_mut().insert(rpc);
-                    response
-                }
-                Err(status) => status.into_http(),
+            let (response, rpc) = match begin_rpc(&mut request, &services.catalog) {
+                Ok(rpc) => (services.call(request, Arc::clone(&rpc)).await?, Some(rpc)),
+                Err(status) => (status.into_http(), None),
             };
             if let Some(action) = action {
                 audit_result(action, &response);
             }
-            Ok(response)
+            Ok(RpcResponse { response, rpc })
         })
+    }
+}
+
+impl Services {
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        rpc: Arc<Rpc>,
+    ) -> Instrumented<BoxFuture<'static, Result<Response<Body>, Infallible>>> {
+        // Only the paths of known RPCs get here, so the span has no text that a client chose.
+        let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
+        let request = RequestBody::wrap(request, rpc);
+        let response: BoxFuture<'static, _> = if is_kv_path(request.uri().path()) {
+            self.kv.clone().call(request)
+        } else {
+            Box::pin(self.others.clone().call(request))
+        };
+        response.instrument(span)
     }
 }
 

@@ -7,11 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use futures::TryFutureExt as _;
 use futures::future::Either;
+use hyper::Request;
 use hyper::body::Incoming;
-use hyper::{Request, Response};
-use tonic::body::Body;
 
-use super::buffers::{Buffers, Responses};
+use super::buffers::{Buffers, Responses, RpcResponse};
 use super::{CONNECTION_WINDOW, PINGS, STREAM_WINDOW};
 use crate::listener::{Connection, Listener, http1, http2};
 
@@ -28,10 +27,11 @@ const RECONNECT_MARGIN: Duration = Duration::from_secs(60);
 
 /// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish. Unsent
 /// responses count against `buffers`.
-pub async fn serve<A, F>(handler: A, listener: Listener, buffers: Buffers, stop: impl Future<Output = ()>)
+pub async fn serve<A, F, R>(handler: A, listener: Listener, buffers: Buffers, stop: impl Future<Output = ()>)
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
-    F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
+    F: Future<Output = Result<R, Infallible>> + Send + 'static,
+    R: Into<RpcResponse> + 'static,
 {
     let mut settings = http2::settings();
     settings
@@ -58,7 +58,8 @@ where
         let (tracked, shared) = (Arc::clone(&responses), Arc::clone(&memory));
         let handler = move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(Arc::clone(&shared));
-            handler(request).map_ok(tracked.tracker())
+            let tracked = Arc::clone(&tracked);
+            handler(request).map_ok(move |response: R| tracked.track(response.into()))
         };
         let requests = if connection.is_http1 {
             Either::Left(http1::serve_streams(connection, handler))

@@ -65,6 +65,18 @@ impl ConnectionMemory {
         latest.get_or_insert_with(|| self.buffers.client_with(consumer, Arc::clone(&self.usage))).clone()
     }
 
+    /// Returns the consumer for the user `name`, without an allocation if that is the one of the latest request.
+    pub(crate) fn consumer(&self, name: &str, is_admin: bool) -> Consumer {
+        let latest = self.latest.lock();
+        let is_same = |consumer: &&Consumer| consumer.name() == Some(name) && consumer.is_privileged() == is_admin;
+        latest
+            .as_ref()
+            .map(ClientMemory::consumer)
+            .filter(is_same)
+            .cloned()
+            .unwrap_or_else(|| Consumer::user(name, is_admin))
+    }
+
     /// Counts a new RPC of `consumer`. Fails with `OVERLOADED` if that has too many.
     pub(crate) fn begin_rpc(&self, consumer: &Consumer) -> Result<Arc<Rpc>, Status> {
         let memory = self.client(consumer);
@@ -103,8 +115,7 @@ impl Drop for ConnectionMemory {
     }
 }
 
-/// An open RPC. The router puts it into the extensions of the request and of the response, so that it lives until
-/// both have ended.
+/// An open RPC. The router attaches it to the request and to the response, so that it lives until both have ended.
 pub(crate) struct Rpc {
     pub(crate) memory: ClientMemory,
     /// Covers the request. Its decoded fields are slices of one buffer, which a handler may keep until it ends.

@@ -54,6 +54,7 @@ pub(crate) use self::receive::{Decoded, Messages, RequestBody};
 pub(crate) use self::receive::{SharedTranscoder, Transcoder};
 pub(crate) use self::reservation::Reservation;
 use self::reservation::{Level, ReadQueue};
+pub use self::send::RpcResponse;
 pub(crate) use self::send::{Encoded, WholeFrames};
 pub(super) use self::send::{Reserved, Responses};
 pub(super) use self::unbuffered::{Unbuffered, unbuffered_response};
@@ -63,7 +64,7 @@ use super::status::{error_status, overloaded};
 /// Requests that need up to this much memory are never rejected for it. They are part of the state of their RPC.
 const TINY_REQUEST_BYTES: usize = 4 << 10;
 /// Results above this size are *large*.
-const SMALL_BYTES: usize = 64 << 10;
+pub(super) const SMALL_BYTES: usize = 64 << 10;
 /// The factor by which a shortage of memory shortens the stall timeout.
 const SHORTAGE_DIVISOR: u32 = 30;
 const RETRY_AFTER: Duration = Duration::from_millis(100);

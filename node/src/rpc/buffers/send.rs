@@ -70,6 +70,20 @@ impl Encoded {
     }
 }
 
+/// A response with the RPC to whose user its memory is charged.
+pub struct RpcResponse {
+    pub(crate) response: Response<Body>,
+    /// `None` charges the node.
+    pub(crate) rpc: Option<Arc<Rpc>>,
+}
+
+/// Takes the RPC from the extensions, in which it can pass through other layers at the cost of three allocations.
+impl From<Response<Body>> for RpcResponse {
+    fn from(mut response: Response<Body>) -> Self {
+        Self { rpc: response.extensions_mut().remove(), response }
+    }
+}
+
 /// The responses of one connection that have not been written completely.
 pub(crate) struct Responses {
     connection: Arc<ConnectionMemory>,
@@ -81,34 +95,26 @@ impl Responses {
         Arc::new(Self { connection, deliveries: Mutex::default() })
     }
 
-    /// Returns a function that puts a response under supervision. The memory is charged to the user of the [`Rpc`] in
-    /// its extensions.
-    pub(crate) fn tracker(self: &Arc<Self>) -> impl FnOnce(Response<Body>) -> Response<Body> + use<> {
-        let responses = Arc::clone(self);
-        move |mut response| {
-            let may_idle = unbuffered::install_body(&mut response);
-            let rpc = response.extensions_mut().remove::<Arc<Rpc>>();
-            if response.body().is_end_stream() {
-                return response;
-            }
-            let reserved = response.extensions().get().copied();
-            let is_whole = response.extensions().get::<WholeFrames>().is_some();
-            let client = rpc.as_ref().map(|rpc| rpc.memory.clone());
-            let client = client.unwrap_or_else(|| responses.connection.client(&Consumer::Node));
-            response.map(|body| {
-                let memory = client.reservation();
-                let source = Source { body, rest: Bytes::new(), memory, reserved, may_idle, is_whole, _rpc: rpc };
-                let delivery = Arc::new_cyclic(|delivery| Delivery {
-                    key: responses.deliveries.lock().insert(Weak::clone(delivery)),
-                    responses: Arc::clone(&responses),
-                    source: Mutex::new(Ok(source)),
-                    queued: Mutex::new(Queued { memory: client.reservation(), moved_at: Instant::now() }),
-                    waker: AtomicWaker::new(),
-                    client,
-                });
-                Body::new(ResponseBody(delivery))
-            })
+    /// Puts a response under supervision.
+    pub(crate) fn track(self: Arc<Self>, RpcResponse { mut response, rpc }: RpcResponse) -> Response<Body> {
+        let may_idle = unbuffered::install_body(&mut response);
+        if response.body().is_end_stream() {
+            return response;
         }
+        let reserved = response.extensions().get().copied();
+        let is_whole = response.extensions().get::<WholeFrames>().is_some();
+        let client = rpc.as_ref().map_or_else(|| self.connection.client(&Consumer::Node), |rpc| rpc.memory.clone());
+        response.map(|body| {
+            let memory = client.reservation();
+            let source = Source { body, rest: Bytes::new(), memory, reserved, may_idle, is_whole, _rpc: rpc };
+            let delivery = Arc::new_cyclic(|delivery| {
+                let key = self.deliveries.lock().insert(Weak::clone(delivery));
+                let queued = Mutex::new(Queued { memory: client.reservation(), moved_at: None });
+                let (source, waker) = (Mutex::new(Ok(source)), AtomicWaker::new());
+                Delivery { key, responses: self, source, queued, waker, client }
+            });
+            Body::new(ResponseBody(delivery))
+        })
     }
 
     /// Ends the responses that stall. Returns if the connection must be closed to free its abandoned pieces.
@@ -179,8 +185,8 @@ struct Delivery {
 /// The pieces that hyper holds.
 struct Queued {
     memory: Reservation,
-    /// When a piece was last written, or was queued while there was no other.
-    moved_at: Instant,
+    /// When a piece was last written, or was queued while there was no other. `None` while there is none.
+    moved_at: Option<Instant>,
 }
 
 impl Delivery {
@@ -188,7 +194,7 @@ impl Delivery {
     fn stall(&self) -> Option<(usize, Duration)> {
         let queued = self.queued.lock();
         let (bytes, timeout) = (queued.memory.bytes(), queued.memory.stall_timeout());
-        (bytes > 0 && queued.moved_at.elapsed() >= timeout).then_some((bytes, timeout))
+        (queued.moved_at?.elapsed() >= timeout).then_some((bytes, timeout))
     }
 
     /// Drops the source and replaces it with `status`, unless that has been done before.
@@ -294,9 +300,7 @@ impl Piece {
     fn new(bytes: Bytes, delivery: Arc<Delivery>) -> Self {
         let mut queued = delivery.queued.lock();
         let before = queued.memory.bytes();
-        if before == 0 {
-            queued.moved_at = Instant::now();
-        }
+        queued.moved_at.get_or_insert_with(Instant::now);
         queued.memory.resize(before + bytes.len() + PIECE_OVERHEAD_BYTES);
         drop(queued);
         Self { bytes, delivery }
@@ -314,6 +318,6 @@ impl Drop for Piece {
         let mut queued = self.delivery.queued.lock();
         let after = queued.memory.bytes() - self.bytes.len() - PIECE_OVERHEAD_BYTES;
         queued.memory.resize(after);
-        queued.moved_at = Instant::now();
+        queued.moved_at = (after > 0).then(Instant::now);
     }
 }

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 use self::scan::Scan;
 pub(super) use self::scan::user_body;
 use super::admission::{Admission, Admitted, Method};
-use super::buffers::{Messages, Reserved, Unbuffered, unbuffered_response};
+use super::buffers::{Messages, Reserved, SMALL_BYTES, Unbuffered, unbuffered_response};
 use super::coordination::convert::parse_fences;
 use super::status::{error_status, kv_status};
 use crate::auth::{Operation, Principal};
@@ -45,7 +45,7 @@ fn response<T>(message: T, reserved: Reserved) -> Response<T> {
 
 impl KvService {
     /// Admits and executes a unary RPC. If another node leads the range, adds a leader hint to the response metadata.
-    async fn unary<M: Operation, T>(
+    async fn unary<M: Operation, T: prost::Message>(
         &self,
         method: Method,
         request: Request<M>,
@@ -58,7 +58,9 @@ impl KvService {
         let (key, mut trace) = (key(&request).cloned(), Trace::default());
         let work = pin!(execute(&self.admission, admitted, request));
         let message = admitted.traced(method.name()).run_into(&mut trace, work).await?;
-        let mut response = response(message, Reserved::UntilEncoded);
+        // The extension takes three allocations, and has no effect on a small message.
+        let is_small = message.encoded_len() < SMALL_BYTES / 2;
+        let mut response = if is_small { Response::new(message) } else { response(message, Reserved::UntilEncoded) };
         if !self.admission.was_local(&trace)
             && let Some(leader) = self.admission.leader_hint(&admitted.router, &admitted.principal, key.as_ref())
         {
