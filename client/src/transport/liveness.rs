@@ -81,13 +81,12 @@ impl Liveness {
         HealthClient::new(channel).check(HealthCheckRequest::default()).await.map(drop)
     }
 
-    /// Completes when the node has been silent for `limit`, or for four round trips if that is longer.
-    pub(super) async fn silence(&self, channel: &Channel, limit: Duration) {
+    /// Completes when the node has been silent for `limit` after `since`, or for four round trips if that is longer.
+    pub(super) async fn silence(&self, channel: &Channel, mut since: Instant, limit: Duration) {
         let progress_after = |since: Instant| {
             let until = self.progress.iter().map(|progress| progress.until(limit * ALLOWANCE_FACTOR)).max();
             until.filter(|until| *until > since)
         };
-        let mut since = Instant::now();
         loop {
             sleep_until(since + self.check_time(limit)).await;
             if progress_after(since).is_none() {

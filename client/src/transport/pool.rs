@@ -77,9 +77,9 @@ impl Connections {
         if responded { Ok(()) } else { Err(Failure { maybe_applied: false, ..failure }) }
     }
 
-    /// Completes when the node has been silent for `limit` (liveness.rs).
-    pub(super) async fn silence(&self, limit: Duration) {
-        self.liveness.silence(&self.channels[0], limit).await;
+    /// Completes when the node has been silent for `limit`, counted from `since` at the earliest (liveness.rs).
+    pub(super) async fn silence(&self, since: tokio::time::Instant, limit: Duration) {
+        self.liveness.silence(&self.channels[0], since, limit).await;
     }
 
     /// Runs `work`, but returns `None` if the node is silent for `limit` in the meantime.
@@ -87,7 +87,7 @@ impl Connections {
         tokio::select! {
             biased;
             output = work => Some(output),
-            () = self.silence(limit) => None,
+            () = self.silence(tokio::time::Instant::now(), limit) => None,
         }
     }
 }

@@ -227,7 +227,7 @@ where
     let is_sent = AtomicBool::new(false);
     let attempt = |node: Arc<Node>, timeout| {
         is_sent.store(true, Ordering::Relaxed);
-        end_at(hard_deadline, Arc::clone(&node), timeout, attempt(node, timeout))
+        end_at(hard_deadline, node, timeout, &attempt)
     };
     let error = loop {
         let (began, node) = (Instant::now(), pool.pick(&state.tried, key));
@@ -276,16 +276,17 @@ where
     }
 }
 
-/// Runs an attempt that has `timeout`, but ends it shortly after `deadline` even if it makes progress.
-async fn end_at<T>(
+/// Runs an attempt that has `timeout`, but ends it shortly after `deadline` even if it makes progress. `attempt` is a
+/// function, because a future that is passed by value would take up its size twice.
+async fn end_at<T, F: Future<Output = Result<T, Failure>>>(
     deadline: Option<Instant>,
     node: Arc<Node>,
     timeout: Duration,
-    attempt: impl Future<Output = Result<T, Failure>>,
+    attempt: impl FnOnce(Arc<Node>, Duration) -> F,
 ) -> Result<T, Failure> {
-    let Some(deadline) = deadline else { return attempt.await };
+    let Some(deadline) = deadline else { return attempt(node, timeout).await };
     let left = deadline.saturating_duration_since(Instant::now());
-    let outcome = tokio::time::timeout(with_grace(timeout).max(left), attempt).await;
+    let outcome = tokio::time::timeout(with_grace(timeout).max(left), attempt(Arc::clone(&node), timeout)).await;
     outcome.unwrap_or_else(|_| Err(Failure::timed_out(&node.address, left)))
 }
 
@@ -375,16 +376,20 @@ impl<'a> RetryState<'a> {
         // A write to a hung node is ambiguous, and cannot be repeated without an id. So the node must respond first.
         let check_first = safety == RetrySafety::Unsafe
             || (matches!(safety, RetrySafety::Deduplicated(_)) && !connections.have_responded());
-        let prepare = async {
-            if check_first {
-                Box::pin(connections.check(&node.address, timeout)).await?;
+        let token = if check_first || self.pool.login().is_some() {
+            let prepare = async {
+                if check_first {
+                    Box::pin(connections.check(&node.address, timeout)).await?;
+                }
+                self.pool.log_in(node, timeout.saturating_sub(began.elapsed())).await
+            };
+            match connections.unless_silent(self.silence_limit(&connections), pin!(prepare)).await {
+                Some(Ok(token)) => token,
+                Some(Err(failure)) => return Outcome::Failed(None, failure),
+                None => return Outcome::Overdue(None, overdue()),
             }
-            self.pool.log_in(node, timeout.saturating_sub(began.elapsed())).await
-        };
-        let token = match connections.unless_silent(self.silence_limit(&connections), pin!(prepare)).await {
-            Some(Ok(token)) => token,
-            Some(Err(failure)) => return Outcome::Failed(None, failure),
-            None => return Outcome::Overdue(None, overdue()),
+        } else {
+            None
         };
         let prepared = check_first || token.is_some();
         let timeout = if prepared { timeout.saturating_sub(began.elapsed()) } else { timeout };
@@ -392,18 +397,31 @@ impl<'a> RetryState<'a> {
         let response = Box::pin(attempt(Arc::clone(node), timeout));
         let mut sent = Sent { response, node: Arc::clone(node), connections };
         let (repeatable, limit) = (safety != RetrySafety::Unsafe, self.silence_limit(&sent.connections));
-        let hedge = async { tokio::time::sleep(self.hedge_after.unwrap_or_default()).await };
         let result = tokio::select! {
             biased;
             result = &mut sent.response => Ok(result),
-            () = sent.connections.silence(limit), if repeatable => Err(Next::OtherNode),
-            () = hedge, if repeatable && self.hedge_after.is_some() => Err(Next::Elsewhere(None)),
+            next = self.until_overdue(&sent.connections, limit), if repeatable => Err(next),
         };
         match result {
             Ok(Ok(response)) => Outcome::Succeeded(sent, response),
             Ok(Err(failure)) => Outcome::Failed(token, failure),
             Err(next) => Outcome::Overdue(Some(sent), Failure { next, ..overdue() }),
         }
+    }
+
+    /// Completes when the node has been silent for `limit`, or when a second node should be tried anyway.
+    async fn until_overdue(&self, connections: &Connections, limit: Duration) -> Next {
+        let sent_at = tokio::time::Instant::now();
+        let Some(hedge_after) = self.hedge_after else {
+            connections.silence(sent_at, limit).await;
+            return Next::OtherNode;
+        };
+        // Neither wait has anything to do before this time, so most attempts need only one timer for both.
+        tokio::time::sleep_until(sent_at + hedge_after.min(limit / 2)).await;
+        let silence = Box::pin(connections.silence(sent_at, limit));
+        tokio::time::timeout_at(sent_at + hedge_after, silence)
+            .await
+            .map_or(Next::Elsewhere(None), |()| Next::OtherNode)
     }
 
     /// Adjusts the time limits after an attempt that began at `began` and had `timeout`.
@@ -586,11 +604,12 @@ async fn attempt_operation(
     if bytes > bytes_max {
         return Err(Failure::too_large(&node.address, bytes, bytes_max));
     }
-    let method = |channel, mut request: Request<Operation>| {
+    let method = |channel: Channel, mut request: Request<Operation>| {
         if bytes > STREAM_OPERATION_BYTES_MAX {
             limit_only_execution(&mut request);
         }
-        call_unary(kv_client(channel, bytes_max), request)
+        // Boxed, so that it does not enlarge the future of every operation on a stream.
+        Box::pin(call_unary(kv_client(channel.unary(), bytes_max), request))
     };
     let result = attempt_rpc(pool, Arc::clone(node), timeout, traceparent, operation.clone(), method).await;
     // The request was within the size limit, so a size error refers to the response. The write may have been applied.

@@ -21,13 +21,20 @@ const WAIT_MIN: Duration = Duration::from_millis(100);
 pub struct Channel {
     channel: tonic::transport::Channel,
     progress: Progress,
+    /// Whether responses carry the progress, for [`Progress::of`].
+    attaches_progress: bool,
 }
 
 impl Channel {
     /// Wraps `channel`, and records the bytes of the RPCs that use the wrapper in `progress`.
     #[must_use]
     pub const fn new(channel: tonic::transport::Channel, progress: Progress) -> Self {
-        Self { channel, progress }
+        Self { channel, progress, attaches_progress: true }
+    }
+
+    /// Returns the channel for an RPC with one response, whose progress nobody needs once that has arrived.
+    pub(crate) fn unary(self) -> Self {
+        Self { attaches_progress: false, ..self }
     }
 
     /// Returns the progress of this channel's RPCs.
@@ -62,9 +69,12 @@ impl Service<Request<Body>> for Channel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let request = request.map(|body| Body::new(Sending { body, rest: Bytes::new(), progress: self.progress() }));
         let (response, progress) = (self.channel.call(request), self.progress());
+        let attaches_progress = self.attaches_progress;
         Box::pin(async move {
             let mut response = response.await?.map(|body| progress.receiving(body));
-            response.extensions_mut().insert(progress);
+            if attaches_progress {
+                response.extensions_mut().insert(progress);
+            }
             Ok(response)
         })
     }
