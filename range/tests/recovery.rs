@@ -43,13 +43,13 @@ fn plan(world: &World) -> Result<(Plan, Vec<AffectedTxn>), PlanError> {
 
 /// Returns a batch that recreates a part of an engine.
 fn contents(engine: &MemoryEngine, (start, end): (Vec<u8>, Vec<u8>)) -> WriteBatch {
-    let (mut cursor, mut changes) = (engine.cursor(&start, &end), Vec::new());
+    let (mut cursor, mut batch) = (engine.cursor(&start, &end), WriteBatch::default());
     let mut valid = cursor.seek(&start).unwrap();
     while valid {
-        changes.push(Change::Put(cursor.key().to_vec(), cursor.value().to_vec().into()));
+        batch.push(Change::Put(cursor.key(), cursor.value()));
         valid = cursor.next().unwrap();
     }
-    WriteBatch { changes, bytes: 0 }
+    batch
 }
 
 /// Rewrites a stopped store with a crash after each step, and compares the result with an uninterrupted rewrite.

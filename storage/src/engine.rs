@@ -10,6 +10,7 @@
 //!
 //! Any call may block on disk I/O, so never call the engine from a tokio thread.
 
+mod batch;
 pub mod nonblocking;
 pub mod sorted;
 pub(crate) mod sst;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use thiserror::Error;
 
+pub use self::batch::{Change, WriteBatch};
 use self::sst::SstFile;
 use crate::gc::GcThresholds;
 use crate::keys::PhysicalSpan;
@@ -53,59 +55,6 @@ pub enum EngineError {
     /// wrong with the engine, and the read succeeds on an ordinary reader.
     #[error("the read cannot be completed without blocking")]
     WouldBlock,
-}
-
-/// One operation of a [`WriteBatch`]. Keys are physical keys (see [`crate::keys`]).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// Sets a key.
-    Put(Vec<u8>, Bytes),
-    /// Removes a key.
-    Delete(Vec<u8>),
-    /// Removes all keys in [start, end).
-    DeleteRange(Vec<u8>, Vec<u8>),
-}
-
-/// A sequence of changes that is applied atomically.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct WriteBatch {
-    /// The changes, in the order in which they take effect.
-    pub changes: Vec<Change>,
-    /// Total size of all keys and values, used to enforce size limits.
-    pub bytes: usize,
-}
-
-impl WriteBatch {
-    /// Sets a key.
-    pub fn put(&mut self, key: Vec<u8>, value: impl Into<Bytes>) {
-        let value = value.into();
-        self.bytes += key.len() + value.len();
-        self.changes.push(Change::Put(key, value));
-    }
-
-    /// Removes a key.
-    pub fn delete(&mut self, key: Vec<u8>) {
-        self.bytes += key.len();
-        self.changes.push(Change::Delete(key));
-    }
-
-    /// Removes all keys in [start, end).
-    pub fn delete_range(&mut self, start: Vec<u8>, end: Vec<u8>) {
-        self.bytes += start.len() + end.len();
-        self.changes.push(Change::DeleteRange(start, end));
-    }
-
-    /// Returns whether the batch contains no changes.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.changes.is_empty()
-    }
-
-    /// Moves all changes of `other` to the end of this batch.
-    pub fn append(&mut self, other: &mut Self) {
-        self.bytes += std::mem::take(&mut other.bytes);
-        self.changes.append(&mut other.changes);
-    }
 }
 
 /// A bidirectional iterator over the keys in the bounds [lower, upper) that were passed to [`Reader::cursor`].

@@ -22,6 +22,7 @@
 pub mod fuzz;
 
 use flotilla_types::{Key, KeySpan, RangeId, RequestId, Seq, Strength, Timestamp, TxnId};
+use smallvec::SmallVec;
 use thiserror::Error;
 
 const STORE: u8 = 0x00;
@@ -40,6 +41,9 @@ pub const LOCK_SUFFIX: usize = 17;
 
 /// A span of physical keys: inclusive start and exclusive end.
 pub type PhysicalSpan = (Vec<u8>, Vec<u8>);
+
+/// A physical key for one lookup or write. Unless it is long, it needs no allocation.
+pub type InlineKey = SmallVec<[u8; 96]>;
 
 /// A physical key that does not have the expected layout.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -228,10 +232,15 @@ pub fn external_values_prefix(physical: &[u8]) -> Option<&[u8]> {
 /// Returns the key of transaction `id`'s lock on `key`.
 #[must_use]
 pub fn lock(key: &Key, strength: Strength, id: TxnId) -> Vec<u8> {
-    let mut physical = encoded(LOCK, key);
-    physical.push(if strength.is_shared() { LOCK_SHARED } else { LOCK_EXCLUSIVE });
-    physical.extend_from_slice(&id.0);
-    physical
+    inline_lock(key, strength, id).to_vec()
+}
+
+/// Like [`lock`], without an allocation.
+#[must_use]
+pub fn inline_lock(key: &Key, strength: Strength, id: TxnId) -> InlineKey {
+    let mut suffix = [if strength.is_shared() { LOCK_SHARED } else { LOCK_EXCLUSIVE }; LOCK_SUFFIX];
+    suffix[1..].copy_from_slice(&id.0);
+    with_suffix(LOCK, key, suffix)
 }
 
 /// Returns the prefix that the locks on `key`, and no other physical keys, start with.
@@ -244,9 +253,20 @@ pub fn lock_prefix(key: &Key) -> Vec<u8> {
 /// [`filter_prefix`] maps it to the same prefix.
 #[must_use]
 pub fn lock_seek(key: &Key) -> Vec<u8> {
-    let mut seek = lock_prefix(key);
-    seek.extend_from_slice(&[0; LOCK_SUFFIX]);
-    seek
+    inline_lock_seek(key).to_vec()
+}
+
+/// Like [`lock_seek`], without an allocation.
+pub(crate) fn inline_lock_seek(key: &Key) -> InlineKey {
+    with_suffix(LOCK, key, [0; LOCK_SUFFIX])
+}
+
+/// Returns the end of the locks or of the versions of one logical key, given the physical key of one of them.
+pub(crate) fn end_of_key(physical: &[u8]) -> InlineKey {
+    let mut end = InlineKey::from_slice(filter_prefix(physical));
+    let last = end.len() - 1;
+    end[last] += 1;
+    end
 }
 
 /// Returns the span that contains the locks of all ranges.
@@ -316,19 +336,25 @@ pub fn decode_dedup_record(physical: &[u8]) -> Result<(Key, RequestId), KeyError
 /// Returns the physical key of the version of `key` at `timestamp`.
 #[must_use]
 pub fn version(key: &Key, timestamp: Timestamp) -> Vec<u8> {
-    with_timestamp(encoded(VERSION, key), timestamp)
+    inline_version(key, timestamp).to_vec()
+}
+
+/// Like [`version`], without an allocation.
+pub(crate) fn inline_version(key: &Key, timestamp: Timestamp) -> InlineKey {
+    with_suffix(VERSION, key, version_suffix(timestamp))
 }
 
 /// Like [`version`], for the key with the given [`version_prefix`].
 #[must_use]
 pub fn version_with_prefix(prefix: &[u8], timestamp: Timestamp) -> Vec<u8> {
-    with_timestamp(prefix.to_vec(), timestamp)
+    [prefix, &version_suffix(timestamp)[..]].concat()
 }
 
-fn with_timestamp(mut physical: Vec<u8>, timestamp: Timestamp) -> Vec<u8> {
-    physical.extend_from_slice(&(!timestamp.wall).to_be_bytes());
-    physical.extend_from_slice(&(!timestamp.logical).to_be_bytes());
-    physical
+fn version_suffix(timestamp: Timestamp) -> [u8; VERSION_SUFFIX] {
+    let mut suffix = [0; VERSION_SUFFIX];
+    suffix[..8].copy_from_slice(&(!timestamp.wall).to_be_bytes());
+    suffix[8..].copy_from_slice(&(!timestamp.logical).to_be_bytes());
+    suffix
 }
 
 /// Returns the prefix that the versions of `key`, and no other physical keys, start with.
@@ -425,22 +451,33 @@ fn range_prefix(region: u8, range: RangeId) -> Vec<u8> {
     key
 }
 
+/// Returns `region` and `enc(key)`, with capacity for a suffix.
 fn encoded(region: u8, key: &Key) -> Vec<u8> {
+    let mut physical = with_suffix(region, key, [0; LOCK_SUFFIX]).to_vec();
+    physical.truncate(physical.len() - LOCK_SUFFIX);
+    physical
+}
+
+/// Returns `region`, `enc(key)` and `suffix`.
+fn with_suffix<const N: usize>(region: u8, key: &Key, suffix: [u8; N]) -> InlineKey {
     let bytes = key.as_bytes();
     let zeros: usize = bytes.iter().map(|byte| usize::from(*byte == 0)).sum();
-    let mut physical = Vec::with_capacity(bytes.len() + zeros + 3 + LOCK_SUFFIX);
-    physical.push(region);
+    let end = 1 + bytes.len() + zeros;
+    // The bytes that are not overwritten are those that follow an escaped zero.
+    let mut physical = InlineKey::from_elem(0xff, end + 2 + N);
+    let out = physical.as_mut_slice();
+    out[0] = region;
     if zeros == 0 {
-        physical.extend_from_slice(bytes);
+        out[1..end].copy_from_slice(bytes);
     } else {
+        let mut at = 1;
         for byte in bytes {
-            physical.push(*byte);
-            if *byte == 0 {
-                physical.push(0xff);
-            }
+            out[at] = *byte;
+            at += 1 + usize::from(*byte == 0);
         }
     }
-    physical.extend_from_slice(&[0, 1]);
+    out[end..end + 2].copy_from_slice(&[0, 1]);
+    out[end + 2..].copy_from_slice(&suffix);
     physical
 }
 
@@ -503,6 +540,7 @@ mod tests {
             let physical = version(&key, timestamp);
             prop_assert_eq!(decode_version(&physical), Ok((key.clone(), timestamp)));
             prop_assert_eq!(filter_prefix(&physical), &version_prefix(&key)[..]);
+            prop_assert_eq!(end_of_key(&physical).to_vec(), prefix_end(&version_prefix(&key)));
             prop_assert_eq!(split_version(&physical), Some((&version_prefix(&key)[..], timestamp)));
         }
 

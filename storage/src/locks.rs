@@ -11,14 +11,15 @@ use crate::mvcc::STEP_COST_BYTES;
 /// # Errors
 /// Fails on a read error or a corrupt lock.
 pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
-    let (seek, upper) = (keys::lock_seek(key), keys::prefix_end(&keys::lock_prefix(key)));
+    let seek = keys::inline_lock_seek(key);
+    let upper = keys::end_of_key(&seek);
     // Most keys have no lock or one exclusive lock. Neither case needs a cursor.
     let Some((_, first)) = reader.first_in_prefix(&seek, &upper)? else { return Ok(Vec::new()) };
     let first = decode(&first)?;
     let is_alone = match first.strength() {
         Strength::KeyShared | Strength::Shared => false,
         Strength::NoKeyExclusive => {
-            reader.first_in_prefix(&keys::lock(key, Strength::KeyShared, TxnId([0; 16])), &upper)?.is_none()
+            reader.first_in_prefix(&keys::inline_lock(key, Strength::KeyShared, TxnId([0; 16])), &upper)?.is_none()
         }
         Strength::Exclusive | Strength::Removal => true,
     };
@@ -39,7 +40,7 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
 /// # Errors
 /// Fails on a read error or a corrupt lock.
 pub fn get(reader: &dyn Reader, key: &Key, txn: TxnId, strength: Strength) -> Result<Option<LockRecord>, EngineError> {
-    reader.get(&keys::lock(key, strength, txn))?.as_deref().map(decode).transpose()
+    reader.get(&keys::inline_lock(key, strength, txn))?.as_deref().map(decode).transpose()
 }
 
 /// Calls `visit` for each lock in `span`, in key order, until it returns `false`.

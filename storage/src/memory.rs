@@ -144,7 +144,7 @@ impl Engine for MemoryEngine {
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
         let mut inner = self.lock();
-        for change in &batch.changes {
+        for change in batch.changes() {
             apply(&mut inner.live, change);
         }
         Ok(())
@@ -194,7 +194,7 @@ impl Engine for MemoryEngine {
         // Ingested files are durable immediately, while unflushed writes stay volatile, so update both images.
         for image in [live, flushed] {
             for file in &files {
-                apply(image, &Change::DeleteRange(file.start.clone(), file.end.clone()));
+                apply(image, Change::DeleteRange(&file.start, &file.end));
                 file.pairs.iter().for_each(|(key, value)| image.insert_mut(key.clone(), value.clone()));
             }
         }
@@ -249,14 +249,14 @@ impl SstBuilder for MemorySst {
     }
 }
 
-fn apply(image: &mut Image, change: &Change) {
+fn apply(image: &mut Image, change: Change<'_>) {
     match change {
-        Change::Put(key, value) => image.insert_mut(key.clone(), value.clone()),
+        Change::Put(key, value) => image.insert_mut(key.to_vec(), Bytes::copy_from_slice(value)),
         Change::Delete(key) => {
             image.remove_mut(key);
         }
         Change::DeleteRange(start, end) if start < end => {
-            let removed: Vec<_> = image.range(start.clone()..end.clone()).map(|(key, _)| key.clone()).collect();
+            let removed: Vec<_> = image.range(start.to_vec()..end.to_vec()).map(|(key, _)| key.clone()).collect();
             for key in removed {
                 image.remove_mut(&key);
             }

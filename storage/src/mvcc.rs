@@ -15,7 +15,7 @@ mod key_cursor;
 mod scanner;
 mod sorted_keys;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use flotilla_types::{Key, KeySpan, RequestId, Row, ScanResult, Timestamp};
 use thiserror::Error;
 
@@ -106,15 +106,10 @@ pub fn write(
     value: Option<&[u8]>,
     request: Option<RequestId>,
 ) {
-    let payload = value.unwrap_or_default();
-    let mut bytes = BytesMut::with_capacity(17 + payload.len());
     let deleted = if value.is_none() { FLAG_DELETE } else { 0 };
-    bytes.put_u8(deleted | if request.is_some() { FLAG_REQUEST } else { 0 });
-    if let Some(request) = request {
-        bytes.extend_from_slice(&request.0);
-    }
-    bytes.extend_from_slice(payload);
-    batch.put(keys::version(key, timestamp), bytes.freeze());
+    let flags = [deleted | if request.is_some() { FLAG_REQUEST } else { 0 }];
+    let request = request.as_ref().map_or(&[][..], |request| &request.0[..]);
+    batch.put_parts(&keys::inline_version(key, timestamp), &[&flags[..], request, value.unwrap_or_default()]);
 }
 
 /// Returns the newest version of `key`, which may be an MVCC tombstone.
@@ -130,10 +125,16 @@ pub fn newest(reader: &dyn Reader, key: &Key) -> Result<Option<Version>, EngineE
 /// # Errors
 /// Fails on a read error or a corrupt version.
 pub fn newest_at(reader: &dyn Reader, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
-    let seek = keys::version(key, at);
-    let upper = keys::prefix_end(keys::filter_prefix(&seek));
-    let Some((physical, value)) = reader.first_in_prefix(&seek, &upper)? else { return Ok(None) };
-    let version = decode(&physical, &value, |payload| value.slice_ref(payload))?;
+    let seek = keys::inline_version(key, at);
+    let Some((physical, mut value)) = reader.first_in_prefix(&seek, &keys::end_of_key(&seek))? else { return Ok(None) };
+    let mut header_bytes = 0;
+    let mut version = decode(&physical, &value, |payload| {
+        header_bytes = value.len() - payload.len();
+        Bytes::new()
+    })?;
+    // Unlike a slice, this allocates no reference count.
+    value.advance(header_bytes);
+    version.value = version.value.and(Some(value));
     if version.timestamp > at {
         return Err(corrupt(&format!("a seek to {key} at {at} found the newer version at {}", version.timestamp)));
     }

@@ -64,8 +64,8 @@ const L0_COMPACTION_FILES_LOW_LOAD: u16 = 4;
 const COMPACTION_BYTES_PER_SECOND: f64 = (32 * MIB) as f64;
 /// The name of the RocksDB option that sets the L0 compaction trigger.
 const L0_TRIGGER_OPTION: &str = "level0_file_num_compaction_trigger";
-/// Upper bound on RocksDB's encoding overhead in bytes, per change and once per write batch.
-const CHANGE_OVERHEAD_BYTES: usize = 12;
+/// The size of the header of a RocksDB write batch, in bytes. Its changes are no larger than those of a [`WriteBatch`].
+const BATCH_HEADER_BYTES: usize = 12;
 
 /// Options for [`RocksEngine::open`].
 #[derive(Debug, Clone, Copy)]
@@ -364,9 +364,8 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
-        let capacity = batch.bytes + CHANGE_OVERHEAD_BYTES * (batch.changes.len() + 1);
-        let mut changes = RocksBatch::with_capacity_bytes(capacity);
-        for change in &batch.changes {
+        let mut changes = RocksBatch::with_capacity_bytes(BATCH_HEADER_BYTES + batch.encoded_bytes());
+        for change in batch.changes() {
             match change {
                 Change::Put(key, value) => changes.put(key, value),
                 Change::Delete(key) => changes.delete(key),

@@ -39,6 +39,8 @@ const WRITE_HEADER_BYTES: usize = 18;
 const EDIT_HEADER_BYTES: usize = 5;
 /// Encoded size of a `Close`, in bytes. Many entries carry one, so its buffer is sized exactly.
 const CLOSE_BYTES: usize = 13;
+/// Maximum number of changes for which decoding allocates in advance. The count in a corrupt command may be huge.
+const RESERVED_MAX: usize = 4096;
 
 /// A replicated command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -244,7 +246,11 @@ impl Command {
             WRITE => Self::Write(decode_versions(bytes, &mut record)?),
             EDIT => {
                 let count = record.u32()?;
-                Self::Edit((0..count).map(|_| Edit::read(bytes, &mut record)).collect::<Result<_, _>>()?)
+                let mut edits = Vec::with_capacity(RESERVED_MAX.min(count as usize));
+                for _ in 0..count {
+                    edits.push(Edit::read(bytes, &mut record)?);
+                }
+                Self::Edit(edits)
             }
             CHANGE_REPLICAS => Self::ChangeReplicas { descriptor: RangeDescriptor::decode(record.bytes()?)? },
             SPLIT => Self::Split {
@@ -293,8 +299,9 @@ fn decode_dedup_gc(record: &mut RecordReader<'_>) -> Result<Command, RecordError
 /// Decodes the body of a `Write`. Keys and values are slices of `bytes`, not copies.
 fn decode_versions(bytes: &Bytes, record: &mut RecordReader<'_>) -> Result<Versions, RecordError> {
     let timestamp = record.timestamp()?;
-    let mut changes = Vec::new();
-    for _ in 0..record.u32()? {
+    let count = record.u32()?;
+    let mut changes = Vec::with_capacity(RESERVED_MAX.min(count as usize));
+    for _ in 0..count {
         let Some(key) = record.compact()? else { return record.reject("a version has no key") };
         changes.push((Key::new(bytes.slice_ref(key)), record.compact()?.map(|value| bytes.slice_ref(value))));
     }

@@ -2,7 +2,7 @@
 //! applies an edit without evaluating anything.
 
 use bytes::Bytes;
-use flotilla_storage::engine::WriteBatch;
+use flotilla_storage::engine::{Change, WriteBatch};
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{
     Key, LockRecord, RecordError, RecordReader, RecordWriter, RequestId, Seq, Strength, Timestamp, TxnId,
@@ -118,20 +118,24 @@ impl Edit {
     }
 
     /// Adds the edit to an engine write batch.
-    pub(crate) fn apply(self, batch: &mut WriteBatch) {
+    pub(crate) fn apply(&self, batch: &mut WriteBatch) {
         match self {
-            Self::PutLock { key, txn, shared, lock } => batch.put(keys::lock(&key, strength(shared), txn), lock),
-            Self::Release { key, txn, shared } => batch.delete(keys::lock(&key, strength(shared), txn)),
+            Self::PutLock { key, txn, shared, lock } => {
+                batch.push(Change::Put(&keys::inline_lock(key, strength(*shared), *txn), lock));
+            }
+            Self::Release { key, txn, shared } => {
+                batch.push(Change::Delete(&keys::inline_lock(key, strength(*shared), *txn)));
+            }
             Self::ExternalValue { key, txn, seq, value } => match value {
-                Some(value) => batch.put(keys::external_value(&key, txn, seq), value),
-                None => batch.delete(keys::external_value(&key, txn, seq)),
+                Some(value) => batch.push(Change::Put(&keys::external_value(key, *txn, *seq), value)),
+                None => batch.delete(keys::external_value(key, *txn, *seq)),
             },
             Self::Version { key, timestamp, value, request } => {
-                mvcc::write(batch, &key, timestamp, value.as_deref(), Some(request));
+                mvcc::write(batch, key, *timestamp, value.as_deref(), Some(*request));
             }
-            Self::Record { anchor, txn, record } => batch.put(keys::txn_record(&anchor, txn), record),
-            Self::DropRecord { anchor, txn } => batch.delete(keys::txn_record(&anchor, txn)),
-            Self::Finish { anchor, id, record } => batch.put(keys::dedup_record(&anchor, id), record),
+            Self::Record { anchor, txn, record } => batch.push(Change::Put(&keys::txn_record(anchor, *txn), record)),
+            Self::DropRecord { anchor, txn } => batch.delete(keys::txn_record(anchor, *txn)),
+            Self::Finish { anchor, id, record } => batch.push(Change::Put(&keys::dedup_record(anchor, *id), record)),
         }
     }
 

@@ -159,12 +159,15 @@ impl Rewrite<'_> {
 
     /// Writes the data in a replica's log tail, and returns the state after it.
     fn write_tail(&self, replica: &StoredReplica) -> Result<RangeState, RecoveryError> {
-        let replayed = replica.replay(self.log, |_, mut batch, _| {
-            batch.changes.retain(|change| match change {
-                Change::Put(key, _) | Change::Delete(key) => keys::decode_range_record(key).is_err(),
-                _ => true,
-            });
-            Ok(self.engine.write(&batch)?)
+        let replayed = replica.replay(self.log, |_, batch, _| {
+            let mut data = WriteBatch::default();
+            for change in batch.changes() {
+                match change {
+                    Change::Put(key, _) | Change::Delete(key) if keys::decode_range_record(key).is_ok() => {}
+                    _ => data.push(change),
+                }
+            }
+            Ok(self.engine.write(&data)?)
         });
         Ok(replayed?.state)
     }

@@ -32,6 +32,11 @@ use crate::stats::size::LockSize;
 pub(crate) const INITIAL: LogPos =
     LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
 
+/// The usual number of bytes by which a change is larger in the engine than in its command.
+const CHANGE_GROWTH_BYTES: usize = 32;
+/// Space for the applied state that ends each write batch, in bytes.
+const APPLIED_BYTES: usize = 96;
+
 /// The part of a range's replicated state that is kept in memory.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct RangeState {
@@ -237,6 +242,12 @@ impl RangeState {
                 if let Some(commands) = &mut outcome.commands {
                     commands.push((command.request, decoded.clone()));
                 }
+                let count = match &decoded {
+                    Command::Write(versions) => versions.changes.len(),
+                    Command::Edit(edits) => edits.len(),
+                    _ => 0,
+                };
+                batch.reserve(count, command.body.len() + count * CHANGE_GROWTH_BYTES + APPLIED_BYTES);
                 self.apply_command(command.request, decoded, pos, batch, outcome);
             } else {
                 outcome.split_rejected |= matches!(decoded, Command::Split { .. });
@@ -357,18 +368,19 @@ impl RangeState {
                     batch.put(keys::dedup_record(&anchor, request), record);
                 }
             }
-            Command::Edit(mut edits) => {
+            Command::Edit(edits) => {
                 // Versions and locks are far apart in the engine, and a memtable inserts consecutive keys much faster.
                 let before = batch.bytes;
-                for edit in edits.extract_if(.., |edit| matches!(edit, Edit::Version { .. })) {
+                for edit in &edits {
                     if let Edit::Version { timestamp, .. } = edit {
-                        self.applied.newest_version = self.applied.newest_version.max(timestamp);
+                        self.applied.newest_version = self.applied.newest_version.max(*timestamp);
+                        edit.apply(batch);
                     }
-                    edit.apply(batch);
                 }
                 outcome.version_bytes += (batch.bytes - before) as u64;
-                for edit in edits {
-                    outcome.txns.record(&edit);
+                outcome.txns.released.reserve(edits.iter().filter(|edit| matches!(edit, Edit::Release { .. })).count());
+                for edit in edits.iter().filter(|edit| !matches!(edit, Edit::Version { .. })) {
+                    outcome.txns.record(edit);
                     let (before, is_lock) = (batch.bytes, matches!(edit, Edit::PutLock { .. }));
                     edit.apply(batch);
                     if is_lock {

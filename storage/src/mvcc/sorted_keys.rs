@@ -1,7 +1,7 @@
 //! Looks up many sorted keys, few of which usually exist.
 
 use bytes::Bytes;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, Timestamp};
 
 use super::{Version, decode};
 use crate::engine::{EngineError, Reader};
@@ -27,15 +27,16 @@ pub fn newest_of_sorted(
         return Ok(());
     }
     for (position, (key, _)) in rows.iter().enumerate() {
-        let (prefix, mut steps) = (keys::version_prefix(key), 0);
-        while cursor.key() < prefix.as_slice() {
+        let first = keys::inline_version(key, Timestamp::MAX);
+        let (prefix, mut steps) = (keys::filter_prefix(&first), 0);
+        while cursor.key() < prefix {
             steps += 1;
-            let is_valid = if steps <= STEPS_MAX { cursor.next()? } else { cursor.seek(&prefix)? };
+            let is_valid = if steps <= STEPS_MAX { cursor.next()? } else { cursor.seek(prefix)? };
             if !is_valid {
                 return Ok(());
             }
         }
-        if cursor.key().starts_with(&prefix) {
+        if cursor.key().starts_with(prefix) {
             visit(position, decode(cursor.key(), cursor.value(), Bytes::copy_from_slice)?);
         }
     }
@@ -44,7 +45,6 @@ pub fn newest_of_sorted(
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::Timestamp;
     use flotilla_types::keys::user;
     use proptest::prelude::*;
 

@@ -143,7 +143,7 @@ impl LiveLocks {
     }
 
     /// Repeats a change that is now in the database. A put matters only if its batch has deleted the key before.
-    fn apply(&mut self, change: &Change) {
+    fn apply(&mut self, change: Change<'_>) {
         match change {
             Change::Put(key, _) => {
                 if !self.index.unindexed.contains(key) && !self.index.try_insert(key) {
@@ -151,7 +151,7 @@ impl LiveLocks {
                 }
             }
             // Removing a key copies and rebalances its path in the tree, even if the key is absent.
-            Change::Delete(key) if self.index.unindexed.contains(key) && !self.index.keys.contains(&key[..]) => {}
+            Change::Delete(key) if self.index.unindexed.contains(key) && !self.index.keys.contains(key) => {}
             Change::Delete(key) => self.index.remove(key),
             Change::DeleteRange(start, end) => self.index.remove_span(start, end),
         }
@@ -196,26 +196,27 @@ impl LockIndex {
 
     /// Calls `write`, which writes `batch` to the database, and updates the index.
     pub(super) fn write<E>(&self, batch: &WriteBatch, write: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
-        let affects_locks = |change: &&Change| match change {
+        let affects_locks = |change: &Change<'_>| match change {
             Change::Put(key, _) | Change::Delete(key) => keys::is_lock(key),
             Change::DeleteRange(..) => true,
         };
-        let changes: Vec<_> = batch.changes.iter().filter(affects_locks).collect();
-        if changes.is_empty() {
+        let mut changes = batch.changes().filter(affects_locks).peekable();
+        if changes.peek().is_none() {
             return write();
         }
         let _writing = self.writes.read();
         let mut live = self.live.lock();
-        for change in &changes {
+        for change in changes.clone() {
             if let Change::Put(key, _) = change {
                 live.add(key);
             }
         }
         drop(live);
         write()?;
-        if let Some(first_delete) = changes.iter().position(|change| !matches!(change, Change::Put(..))) {
+        let mut from_first_delete = changes.skip_while(|change| matches!(change, Change::Put(..))).peekable();
+        if from_first_delete.peek().is_some() {
             let mut live = self.live.lock();
-            changes[first_delete..].iter().for_each(|change| live.apply(change));
+            from_first_delete.for_each(|change| live.apply(change));
         }
         Ok(())
     }

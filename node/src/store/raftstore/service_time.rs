@@ -51,12 +51,12 @@ impl ServiceTime {
             return Duration::ZERO;
         }
         let (start, end) = keys::all_range_records();
-        let is_data = |change: &&Change| {
+        let is_data = |change: &Change<'_>| {
             let (Change::Put(key, _) | Change::Delete(key) | Change::DeleteRange(key, _)) = *change;
-            *key < start || *key >= end
+            *key < start[..] || *key >= end[..]
         };
         let written = |effect: &Effect| match effect {
-            Effect::Write(batch) => batch.changes.iter().filter(is_data).count(),
+            Effect::Write(batch) => batch.changes().filter(is_data).count(),
             _ => 0,
         };
         let units = (requests + effects.iter().map(written).sum::<usize>()) as u64;

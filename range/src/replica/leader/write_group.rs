@@ -118,9 +118,9 @@ impl<'a> WriteGroup<'a> {
         for (key, value) in &versions.changes {
             mvcc::write(&mut batch, key, versions.timestamp, value.as_deref(), Some(id));
         }
-        for change in batch.changes {
+        for change in batch.changes() {
             let Change::Put(key, value) = change else { unreachable!("a version is written with a put") };
-            self.unapplied.insert(key, value);
+            self.unapplied.insert(key.to_vec(), Bytes::copy_from_slice(value));
         }
     }
 

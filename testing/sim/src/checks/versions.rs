@@ -18,13 +18,13 @@ use flotilla_types::{Change, Key, KeySpan, RequestId, Timestamp, keys};
 /// Returns the versions in `batch` whose keys are at or above `from`. The batch must just have been written to
 /// `engine`.
 pub(crate) fn versions_in(batch: &WriteBatch, engine: &dyn Reader, from: &Key) -> Vec<Change> {
-    let version = |change: &engine::Change| {
+    let version = |change: engine::Change<'_>| {
         let engine::Change::Put(physical, _) = change else { return None };
         let (key, timestamp) = decode_version(physical).ok().filter(|(key, _)| key >= from)?;
         let stored = mvcc::newest_at(engine, &key, timestamp).ok()?.filter(|stored| stored.timestamp == timestamp)?;
         Some(Change { key, value: stored.value, timestamp, writer: stored.request.unwrap_or(RequestId([0; 16])) })
     };
-    batch.changes.iter().filter_map(version).collect()
+    batch.changes().filter_map(version).collect()
 }
 
 /// A version of a key.
