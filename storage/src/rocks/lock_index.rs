@@ -135,10 +135,24 @@ impl LiveLocks {
         !self.counts.add(key) && self.index.try_insert(key)
     }
 
-    /// Covers a key that is about to be written.
-    fn add(&mut self, key: &[u8]) {
-        if !self.try_insert(key) {
-            self.index.leave_out(key);
+    /// Covers the keys that are about to be written. Those that a large transaction writes to one SQL index in
+    /// ascending order get a single span, because spans of their own would soon be merged anyway.
+    fn add<'k>(&mut self, written: impl Iterator<Item = &'k [u8]>) {
+        let mut written = written.peekable();
+        while let Some(first) = written.next() {
+            let is_large = self.counts.add(first);
+            if let Some(end) = is_large.then(|| end_of_index(first)).flatten() {
+                let (mut last, owner) = (first, keys::lock_owner(first));
+                while let Some(key) =
+                    written.next_if(|key| last < *key && **key < end[..] && keys::lock_owner(key) == owner)
+                {
+                    self.counts.add(key);
+                    last = key;
+                }
+                self.index.add_unindexed(first.to_vec(), successor(last));
+            } else if is_large || !self.index.try_insert(first) {
+                self.index.leave_out(first);
+            }
         }
     }
 
@@ -205,13 +219,8 @@ impl LockIndex {
             return write();
         }
         let _writing = self.writes.read();
-        let mut live = self.live.lock();
-        for change in changes.clone() {
-            if let Change::Put(key, _) = change {
-                live.add(key);
-            }
-        }
-        drop(live);
+        let written = changes.clone().filter_map(|it| if let Change::Put(key, _) = it { Some(key) } else { None });
+        self.live.lock().add(written);
         write()?;
         let mut from_first_delete = changes.skip_while(|change| matches!(change, Change::Put(..))).peekable();
         if from_first_delete.peek().is_some() {
@@ -532,5 +541,18 @@ mod tests {
         assert_eq!(indexed(), 0, "the remaining locks are not loaded");
         assert_eq!(count(&engine, 0..54_999), (0, 0), "the resolved part is indexed again");
         assert_eq!(count(&engine, 55_000..60_000).0, 5000);
+    }
+
+    #[test]
+    fn a_large_write_takes_one_span_for_each_ascending_run_in_a_sql_index() {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, mut batch) = (open(dir.path(), 2 * LARGE_TXN_LOCKS as usize), WriteBatch::default());
+        write(&engine, 0..LARGE_TXN_LOCKS as u16, true);
+        let key = |index: u8, row: u8| Key::new(vec![0x08, 0x29, 1, 0x29, index, row]);
+        let written = [key(1, 5), key(1, 6), key(1, 9), key(3, 7), key(3, 8), key(3, 1), key(3, 2)];
+        written.iter().for_each(|key| batch.put(keys::lock(key, Strength::Exclusive, TxnId([1; 16])), "lock"));
+        engine.write(&batch).unwrap();
+        assert_eq!(engine.locks.live.lock().index.unindexed.spans().len(), 3);
+        assert!(written.into_iter().all(|key| crate::locks::any(&engine, &KeySpan::point(key)).unwrap()));
     }
 }
