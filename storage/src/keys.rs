@@ -298,6 +298,12 @@ pub fn lock_span(span: &KeySpan) -> PhysicalSpan {
 /// # Errors
 /// Fails if `physical` is not a lock key.
 pub fn decode_lock(physical: &[u8]) -> Result<(Key, TxnId), KeyError> {
+    let mut key = Vec::new();
+    decode_lock_into(physical, &mut key).map(|id| (Key::new(key), id))
+}
+
+/// Like [`decode_lock`], but replaces the contents of `key` with the locked key.
+pub(crate) fn decode_lock_into(physical: &[u8], key: &mut Vec<u8>) -> Result<TxnId, KeyError> {
     let invalid = || KeyError { expected: "a lock", key: physical.to_vec() };
     let body = physical.strip_prefix(&[LOCK]).ok_or_else(invalid)?;
     let (body, id) = body.split_last_chunk::<16>().ok_or_else(invalid)?;
@@ -305,7 +311,8 @@ pub fn decode_lock(physical: &[u8]) -> Result<(Key, TxnId), KeyError> {
     if !matches!(*kind, LOCK_EXCLUSIVE | LOCK_SHARED) {
         return Err(invalid());
     }
-    Ok((decode_escaped(body).ok_or_else(invalid)?, TxnId(*id)))
+    key.clear();
+    unescape(body, key).map(|()| TxnId(*id)).ok_or_else(invalid)
 }
 
 /// Returns the transaction id in a lock key, without checking the rest of the key.

@@ -1,10 +1,13 @@
 //! Reads of the replicated lock table, which is stored under its own key prefix, separate from the MVCC versions.
 
-use flotilla_types::{Key, KeySpan, LockRecord, Strength, TxnId};
+use flotilla_types::{ByteBlocks, Key, KeySpan, LockRecord, Strength, TxnId};
 
 use crate::engine::{EngineError, Reader};
 use crate::keys;
 use crate::mvcc::STEP_COST_BYTES;
+
+/// The size above which a lock is unlikely to be repeated, and not worth a copy, in bytes.
+const REPEATED_BYTES_MAX: usize = 1 << 10;
 
 /// Returns all locks on `key`: at most one exclusive lock, followed by any number of shared locks.
 ///
@@ -35,12 +38,40 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
     Ok(locks)
 }
 
-/// Returns the shared or the exclusive lock of `txn` on `key`. This point lookup never steps over released locks.
-///
-/// # Errors
-/// Fails on a read error or a corrupt lock.
-pub fn get(reader: &dyn Reader, key: &Key, txn: TxnId, strength: Strength) -> Result<Option<LockRecord>, EngineError> {
-    reader.get(&keys::inline_lock(key, strength, txn))?.as_deref().map(decode).transpose()
+/// Reads locks one after another, and decodes a run of identical ones only once. The locks that one request has
+/// written differ only in their values, and those of deletions and of most index entries not at all.
+#[derive(Default)]
+pub struct LockDecoder {
+    encoded: Vec<u8>,
+    last: Option<LockRecord>,
+}
+
+impl LockDecoder {
+    /// Returns the shared or the exclusive lock of `txn` on `key`. This point lookup never steps over released locks.
+    ///
+    /// # Errors
+    /// Fails on a read error or a corrupt lock.
+    pub fn get(
+        &mut self,
+        reader: &dyn Reader,
+        key: &Key,
+        txn: TxnId,
+        strength: Strength,
+    ) -> Result<Option<&LockRecord>, EngineError> {
+        let Some(bytes) = reader.get(&keys::inline_lock(key, strength, txn))? else { return Ok(None) };
+        self.decode(&bytes).map(Some)
+    }
+
+    fn decode(&mut self, bytes: &[u8]) -> Result<&LockRecord, EngineError> {
+        if self.encoded.is_empty() || self.encoded != bytes {
+            self.last = Some(decode(bytes)?);
+            self.encoded.clear();
+            if bytes.len() <= REPEATED_BYTES_MAX {
+                self.encoded.extend_from_slice(bytes);
+            }
+        }
+        Ok(self.last.as_ref().expect("a lock has been decoded"))
+    }
 }
 
 /// Calls `visit` for each lock in `span`, in key order, until it returns `false`.
@@ -53,15 +84,16 @@ pub fn get(reader: &dyn Reader, key: &Key, txn: TxnId, strength: Strength) -> Re
 pub fn each(
     reader: &dyn Reader,
     span: &KeySpan,
-    visit: impl FnMut(Key, LockRecord) -> bool,
+    mut visit: impl FnMut(Key, LockRecord) -> bool,
 ) -> Result<Option<Key>, EngineError> {
-    walk(reader, span, false, usize::MAX, visit)
+    walk(reader, span, false, usize::MAX, |key, lock| visit(key.detached(), lock.clone()))
 }
 
 /// Visits locks like [`each`], but in either direction, and also stops once the scan has cost `budget_bytes`.
 ///
 /// Each lock costs its size plus [`STEP_COST_BYTES`]. Returns the resume key, or `None` if all locks were visited. The
-/// resume key is the start of the remaining span, or its exclusive end if `reverse` is set.
+/// resume key is the start of the remaining span, or its exclusive end if `reverse` is set. The visited keys share
+/// allocations, so use [`Key::detached`] to keep a single one.
 ///
 /// # Errors
 /// Fails on a read error or a corrupt lock.
@@ -70,7 +102,7 @@ pub fn walk(
     span: &KeySpan,
     reverse: bool,
     budget_bytes: usize,
-    mut visit: impl FnMut(Key, LockRecord) -> bool,
+    mut visit: impl FnMut(&Key, &LockRecord) -> bool,
 ) -> Result<Option<Key>, EngineError> {
     let (lower, upper) = keys::lock_span(span);
     if lower >= upper {
@@ -80,15 +112,16 @@ pub fn walk(
     let mut valid = if reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
     // The prefix of the last key whose locks are to be visited, once that is known.
     let (mut last, mut cost) = (None::<Vec<u8>>, 0);
+    let (mut decoder, mut blocks, mut scratch) = (LockDecoder::default(), ByteBlocks::default(), Vec::new());
     while valid {
-        let (key, _) = keys::decode_lock(cursor.key()).map_err(|error| corrupt(error.to_string()))?;
+        keys::decode_lock_into(cursor.key(), &mut scratch).map_err(|error| corrupt(error.to_string()))?;
+        let key = Key::new(blocks.copy(&scratch));
         if last.as_deref().is_some_and(|last| last != keys::filter_prefix(cursor.key())) {
-            return Ok(Some(if reverse { key.next() } else { key }));
+            return Ok(Some(if reverse { key.next() } else { key.detached() }));
         }
         let value = cursor.value();
         cost += STEP_COST_BYTES + cursor.key().len() + value.len();
-        let lock = decode(value)?;
-        if !visit(key, lock) || cost >= budget_bytes {
+        if !visit(&key, decoder.decode(value)?) || cost >= budget_bytes {
             last = Some(keys::filter_prefix(cursor.key()).to_vec());
         }
         valid = if reverse { cursor.prev()? } else { cursor.next()? };

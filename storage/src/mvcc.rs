@@ -8,7 +8,6 @@
 //! The functions work on any [`Reader`], live or snapshot. They ignore locks and intents, which are stored separately
 //! (see [`crate::locks`]) and which the caller must check.
 
-mod blocks;
 mod changes;
 mod deleted_spans;
 mod key_cursor;

@@ -28,6 +28,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod backup_location;
+mod blocks;
 pub mod budget;
 mod bulk;
 pub mod condensed;
@@ -60,6 +61,7 @@ mod txn;
 mod version;
 
 pub use backup_location::BackupLocation;
+pub use blocks::ByteBlocks;
 pub use bulk::{BulkOp, BulkReply, SkipReason};
 pub use condensed::CondensedSpans;
 pub use descriptor::{ConfTarget, DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind, SplitExpiry};

@@ -1,5 +1,7 @@
 //! The results and errors of evaluation, shared by transactional and non-transactional requests.
 
+use std::sync::Arc;
+
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{Key, LockRecord, PushKind, RangeError, RangeReply, RecordError, Strength, Timestamp, TxnMeta};
@@ -22,7 +24,7 @@ pub(crate) enum Evaluated {
     /// Respond immediately. There is nothing to write.
     Respond(RangeReply),
     /// Add these unreplicated locks to the leader's memory, and respond immediately.
-    UnreplicatedLocks(Vec<(Key, LockRecord)>, RangeReply),
+    UnreplicatedLocks(Vec<(Key, Arc<LockRecord>)>, RangeReply),
     /// Propose the command, and respond once it is applied.
     Propose(Command, RangeReply),
 }

@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use flotilla_types::KeySpan;
+use flotilla_types::{ByteBlocks, KeySpan};
 
 use crate::engine::{Cursor, EngineError, Reader};
 use crate::keys::{self, PhysicalSpan};
@@ -21,7 +21,7 @@ const INITIAL_CREDITS: u32 = 3;
 const CREDITS_MAX: u32 = 32;
 
 /// Wraps a [`Reader`] whose contents do not change meanwhile. Any lookup has the same result as on that reader, but
-/// only those in ascending order within the span are faster.
+/// only those in ascending order within the span are faster. Short results share their allocations.
 pub struct SortedReader<'a> {
     reader: &'a dyn Reader,
     locks: RefCell<Region<'a>>,
@@ -36,11 +36,14 @@ struct Region<'a> {
     cursor: Option<Box<dyn Cursor + 'a>>,
     is_valid: bool,
     credits: u32,
+    key_blocks: ByteBlocks,
+    value_blocks: ByteBlocks,
 }
 
 impl<'a> Region<'a> {
     fn new((from, end): PhysicalSpan) -> RefCell<Self> {
-        RefCell::new(Self { from, end, cursor: None, is_valid: false, credits: INITIAL_CREDITS })
+        let (key_blocks, value_blocks, credits) = (ByteBlocks::default(), ByteBlocks::default(), INITIAL_CREDITS);
+        RefCell::new(Self { from, end, cursor: None, is_valid: false, credits, key_blocks, value_blocks })
     }
 
     /// Moves the cursor to the first key at or above `key`. Returns `false` if the cursor cannot be used for that key.
@@ -75,8 +78,16 @@ impl<'a> Region<'a> {
         Ok(())
     }
 
-    fn current(&self) -> Option<&(dyn Cursor + 'a)> {
-        self.cursor.as_deref().filter(|_| self.is_valid)
+    /// Returns the value at the cursor if that is on `key`.
+    fn value_of(&mut self, key: &[u8]) -> Option<Bytes> {
+        let cursor = self.cursor.as_deref().filter(|cursor| self.is_valid && cursor.key() == key)?;
+        Some(self.value_blocks.copy(cursor.value()))
+    }
+
+    /// Returns the key and the value at the cursor if `is_wanted` accepts the key.
+    fn pair_if(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<(Bytes, Bytes)> {
+        let cursor = self.cursor.as_deref().filter(|cursor| self.is_valid && is_wanted(cursor.key()))?;
+        Some((self.key_blocks.copy(cursor.key()), self.value_blocks.copy(cursor.value())))
     }
 }
 
@@ -98,7 +109,7 @@ impl Reader for SortedReader<'_> {
         if !region.advance(self.reader, key) {
             return self.reader.get(key);
         }
-        Ok(region.current().filter(|cursor| cursor.key() == key).map(|cursor| Bytes::copy_from_slice(cursor.value())))
+        Ok(region.value_of(key))
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
@@ -110,9 +121,7 @@ impl Reader for SortedReader<'_> {
         if !region.advance(self.reader, seek) {
             return self.reader.first_in_prefix(seek, upper);
         }
-        let is_wanted = |key: &[u8]| key < upper && keys::filter_prefix(key) == keys::filter_prefix(seek);
-        let found = region.current().filter(|cursor| is_wanted(cursor.key()));
-        Ok(found.map(|cursor| (Bytes::copy_from_slice(cursor.key()), Bytes::copy_from_slice(cursor.value()))))
+        Ok(region.pair_if(|key| key < upper && keys::filter_prefix(key) == keys::filter_prefix(seek)))
     }
 }
 

@@ -5,9 +5,8 @@
 //! lands on, so the cursor only seeks once it has met a large one.
 
 use bytes::Bytes;
-use flotilla_types::{Key, KeySpan, RowPacker, Timestamp};
+use flotilla_types::{ByteBlocks, Key, KeySpan, RowPacker, Timestamp};
 
-use super::blocks::Blocks;
 use super::{SCAN_BUDGET_BYTES, SCAN_BUDGET_DELETED, SCAN_BUDGET_KEYS, Version, corrupt, decode, split_value};
 use crate::engine::{Cursor, EngineError, Reader};
 use crate::keys;
@@ -35,8 +34,8 @@ pub(super) struct KeyCursor<'a> {
     /// Whether the key that was read last has a version above the timestamp of the read. Set only if it is deleted.
     has_newer: bool,
     /// Keys have blocks of their own, because callers such as a range deletion keep them without the values.
-    key_blocks: Blocks,
-    value_blocks: Blocks,
+    key_blocks: ByteBlocks,
+    value_blocks: ByteBlocks,
     /// Scratch space for decoding a key.
     logical_key: Vec<u8>,
 }
@@ -55,8 +54,8 @@ impl<'a> KeyCursor<'a> {
             skipped_bytes: 0,
             deleted_before: 0,
             has_newer: false,
-            key_blocks: Blocks::default(),
-            value_blocks: Blocks::default(),
+            key_blocks: ByteBlocks::default(),
+            value_blocks: ByteBlocks::default(),
             logical_key: Vec::new(),
         })
     }

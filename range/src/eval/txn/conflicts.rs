@@ -49,7 +49,13 @@ impl PushedTxns {
 }
 
 fn blocker(key: &Key, lock: &LockRecord, kind: PushKind) -> Blocker {
-    Blocker { key: key.clone(), txn: lock.txn.clone(), strength: lock.strength(), acquired_at: lock.acquired_at, kind }
+    Blocker {
+        key: key.detached(),
+        txn: lock.txn.clone(),
+        strength: lock.strength(),
+        acquired_at: lock.acquired_at,
+        kind,
+    }
 }
 
 /// Returns the blocker if `lock` blocks a non-locking read in `window`. Only intents at or below the uncertainty limit
@@ -106,7 +112,7 @@ pub(crate) fn in_span(
     let mut blockers = Vec::new();
     locks.each(span, reverse, scan, |key, lock| {
         if blockers.len() < BLOCKERS_MAX {
-            blockers.extend(conflict(&key, &lock));
+            blockers.extend(conflict(key, lock));
         }
         blockers.len() < BLOCKERS_MAX
     })?;

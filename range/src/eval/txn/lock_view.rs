@@ -11,6 +11,7 @@ use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Timestamp, TxnId, TxnMeta};
+use smallvec::SmallVec;
 
 /// Maximum number of unreplicated locks per range, a few megabytes. Further locks are replicated.
 const UNREPLICATED_MAX: usize = 16 << 10;
@@ -26,7 +27,8 @@ const ABORTED_MAX: usize = 4096;
 /// Locks that exist only in the leader's memory. They never carry values.
 #[derive(Debug, Default)]
 pub(crate) struct UnreplicatedLocks {
-    by_key: BTreeMap<Key, Vec<LockRecord>>,
+    /// The keys that one request has locked usually share a record.
+    by_key: BTreeMap<Key, SmallVec<[Arc<LockRecord>; 1]>>,
     /// Transaction ids begin with their issue time, so the oldest transaction sorts first.
     by_txn: BTreeSet<(TxnId, Key)>,
     /// The total of [`key_bytes`].
@@ -92,14 +94,14 @@ impl UnreplicatedLocks {
                 || exceeds(self.key_bytes, UNREPLICATED_KEY_BYTES_MAX))
     }
 
-    /// Adds a lock, replacing the transaction's previous lock on `key`.
-    pub(crate) fn insert(&mut self, key: &Key, mut lock: LockRecord) {
+    /// Adds a lock, replacing the transaction's previous lock on `key`. Its anchor must be [`Key::detached`].
+    pub(crate) fn insert(&mut self, key: &Key, lock: impl Into<Arc<LockRecord>>) {
+        let lock: Arc<LockRecord> = lock.into();
         self.release(lock.txn.id, key);
         // A slice of a forwarded request would keep its whole frame in memory.
         let key = key.detached();
-        lock.txn.anchor = lock.txn.anchor.detached();
         self.key_bytes += key_bytes(&key, &lock);
-        let locks = self.by_key.entry(key.clone()).or_insert_with(|| Vec::with_capacity(1));
+        let locks = self.by_key.entry(key.clone()).or_default();
         let conflict = locks.iter().find(|other| other.strength().conflicts_with(lock.strength()));
         assert!(conflict.is_none(), "two transactions hold conflicting locks on {key}: {conflict:?} and {lock:?}");
         self.by_txn.insert((lock.txn.id, key));
@@ -109,16 +111,14 @@ impl UnreplicatedLocks {
 
     /// Removes the lock of `txn` on `key`. Returns whether it existed.
     pub(crate) fn release(&mut self, txn: TxnId, key: &Key) -> bool {
-        if !self.by_txn.remove(&(txn, key.clone())) {
-            return false;
-        }
-        let Some(locks) = self.by_key.get_mut(key) else { unreachable!("the lock of {txn} on {key} is not indexed") };
-        for lock in locks.extract_if(.., |lock| lock.txn.id == txn) {
-            self.key_bytes -= key_bytes(key, &lock);
-        }
+        let Some(locks) = self.by_key.get_mut(key) else { return false };
+        let Some(position) = locks.iter().position(|lock| lock.txn.id == txn) else { return false };
+        self.key_bytes -= key_bytes(key, &locks.remove(position));
         if locks.is_empty() {
             self.by_key.remove(key);
         }
+        let was_indexed = self.by_txn.remove(&(txn, key.clone()));
+        assert!(was_indexed, "the lock of {txn} on {key} is not indexed");
         self.update_charge();
         true
     }
@@ -130,14 +130,14 @@ impl UnreplicatedLocks {
     }
 
     /// Returns the lock of `txn` on `key`.
-    pub(crate) fn get(&self, txn: TxnId, key: &Key) -> Option<&LockRecord> {
+    pub(crate) fn get(&self, txn: TxnId, key: &Key) -> Option<&Arc<LockRecord>> {
         self.by_key.get(key)?.iter().find(|lock| lock.txn.id == txn)
     }
 
     /// Returns the locks in `span`, in key order.
     pub(crate) fn in_span(&self, span: &KeySpan) -> impl Iterator<Item = (&Key, &LockRecord)> {
         let by_key = self.by_key.range(span.start.clone()..span.end.clone());
-        by_key.flat_map(|(key, locks)| locks.iter().map(move |lock| (key, lock)))
+        by_key.flat_map(|(key, locks)| locks.iter().map(move |lock| (key, &**lock)))
     }
 
     /// Drops the locks outside `span`, which a split has replicated.
@@ -195,7 +195,35 @@ pub(crate) struct LockView<'a> {
     pub(crate) aborted: &'a AbortedTxns,
 }
 
-impl LockView<'_> {
+/// The locks on one key.
+pub(crate) struct KeyLocks<'a> {
+    replicated: Vec<LockRecord>,
+    unreplicated: &'a [Arc<LockRecord>],
+}
+
+impl KeyLocks<'_> {
+    /// Returns the replicated locks, followed by the unreplicated ones.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &LockRecord> {
+        self.replicated.iter().chain(self.unreplicated.iter().map(|lock| &**lock))
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.replicated.is_empty() && self.unreplicated.is_empty()
+    }
+
+    /// Frees the replicated locks of all transactions except `txn`. A key can have any number of shared ones.
+    pub(crate) fn free_others(&mut self, txn: TxnId) {
+        self.replicated.retain(|lock| lock.txn.id == txn);
+        self.replicated.shrink_to_fit();
+    }
+
+    /// Returns whether `txn` has a replicated lock.
+    pub(crate) fn has_replicated(&self, txn: TxnId) -> bool {
+        self.replicated.iter().any(|lock| lock.txn.id == txn)
+    }
+}
+
+impl<'a> LockView<'a> {
     /// Returns whether a read must consider `lock`. An aborted transaction's intent never becomes a version, and
     /// resolving a large transaction takes seconds, so reads ignore it. Writers still wait, because a key can have only
     /// one intent.
@@ -208,13 +236,10 @@ impl LockView<'_> {
         if self.replicated { locks::of_key(self.reader, key) } else { Ok(Vec::new()) }
     }
 
-    /// Returns the locks on `key`. Replicated locks come before unreplicated ones.
-    pub(crate) fn on_key(&self, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
-        let mut found = self.replicated_on_key(key)?;
-        if !self.unreplicated.is_empty() {
-            found.extend(self.unreplicated.by_key.get(key).into_iter().flatten().cloned());
-        }
-        Ok(found)
+    /// Returns the locks on `key`.
+    pub(crate) fn on_key(&self, key: &Key) -> Result<KeyLocks<'a>, EngineError> {
+        let unreplicated = self.unreplicated.by_key.get(key).map_or(&[][..], |locks| &locks[..]);
+        Ok(KeyLocks { replicated: self.replicated_on_key(key)?, unreplicated })
     }
 
     /// Calls `visit` for the locks in the part of `span` that `scan` has covered. The walk over replicated locks stops
@@ -225,7 +250,7 @@ impl LockView<'_> {
         span: &KeySpan,
         reverse: bool,
         scan: &mut ScanResult,
-        mut visit: impl FnMut(Key, LockRecord) -> bool,
+        mut visit: impl FnMut(&Key, &LockRecord) -> bool,
     ) -> Result<(), EngineError> {
         let mut covered_span = covered(span, reverse, scan.resume.as_ref());
         if self.replicated
@@ -239,7 +264,7 @@ impl LockView<'_> {
         if covered_span.start < covered_span.end {
             for (key, locks) in self.unreplicated.by_key.range(covered_span.start..covered_span.end) {
                 for lock in locks {
-                    visit(key.clone(), lock.clone());
+                    visit(key, lock);
                 }
             }
         }

@@ -52,11 +52,11 @@ pub(crate) fn evaluate(
     };
     let mut blockers = Vec::new();
     for (key, value) in &commit.writes {
-        for lock in locks.on_key(key)? {
+        for lock in locks.on_key(key)?.iter() {
             if lock.txn.id == meta.id && lock.seq > header.seq {
                 return Err(RangeError::Txn(TxnRejection::StaleWrite { key: key.clone() }).into());
             }
-            blockers.extend(conflicts::blocking_lock(key, &lock, Some(meta.id), Strength::of_write(value.as_ref())));
+            blockers.extend(conflicts::blocking_lock(key, lock, Some(meta.id), Strength::of_write(value.as_ref())));
         }
         if blockers.len() >= BLOCKERS_MAX {
             break;

@@ -14,7 +14,7 @@ use flotilla_types::{
 };
 
 use super::conflicts::{self, PushedTxns};
-use super::lock_view::LockView;
+use super::lock_view::{KeyLocks, LockView};
 use super::{external, resolve};
 use crate::codec::edit::Edit;
 use crate::eval::counter::{checked_add, decode_counter};
@@ -52,12 +52,6 @@ pub(crate) struct Evaluation<'a> {
     pub(crate) scanner: &'a Scanner,
 }
 
-/// The locks that an operation finds on a key that it wants to lock.
-struct KeyLocks {
-    own: Option<LockRecord>,
-    blockers: Vec<Blocker>,
-}
-
 pub(super) fn reject<T>(rejection: TxnRejection) -> Result<T, EvalError> {
     Err(EvalError::Rejected(RangeError::Txn(rejection)))
 }
@@ -72,8 +66,7 @@ pub(super) fn from_mvcc(error: MvccError, read: Timestamp) -> EvalError {
 impl Evaluation<'_> {
     pub(crate) fn run(&self, op: &TxnOp) -> Result<Evaluated, EvalError> {
         match op {
-            TxnOp::Get { key, lock: None } => self.get(key),
-            TxnOp::Get { key, lock: Some(strength) } => self.get_and_lock(key, *strength),
+            TxnOp::Get { key, lock } => self.get(key, *lock),
             TxnOp::GetMany { keys, lock, bytes_max } => self.get_many(keys, *lock, *bytes_max),
             TxnOp::ScanMany(scan) => self.scan_many(scan),
             TxnOp::Scan { span, reverse, rows_max, bytes_max } => {
@@ -109,8 +102,8 @@ impl Evaluation<'_> {
     }
 
     /// Returns this transaction's lock among `found`.
-    pub(super) fn own(&self, found: &[LockRecord]) -> Option<LockRecord> {
-        found.iter().find(|lock| lock.txn.id == self.header.meta.id).cloned()
+    pub(super) fn own<'l>(&self, found: &'l KeyLocks<'_>) -> Option<&'l LockRecord> {
+        found.iter().find(|lock| lock.txn.id == self.header.meta.id)
     }
 
     /// Returns the write in the transaction's own `lock` that this operation sees.
@@ -124,19 +117,6 @@ impl Evaluation<'_> {
         let Some(lock) = own else { return Ok(None) };
         let written = external::load(self.reader, key, lock.txn.id, self.own_value(lock))?;
         Ok(written.map(|value| value.map(|value| Row { key: key.clone(), value, timestamp: lock.ts })))
-    }
-
-    pub(super) fn get(&self, key: &Key) -> Result<Evaluated, EvalError> {
-        let found = self.locks.on_key(key)?;
-        let blockers: Vec<_> = found.iter().filter_map(|lock| self.blocks_read(key, lock, self.window())).collect();
-        if !blockers.is_empty() {
-            return Ok(Evaluated::Blocked(blockers));
-        }
-        let row = match self.own_row(key, self.own(&found).as_ref())? {
-            Some(row) => row,
-            None => mvcc::get(self.reader, key, self.window()).map_err(|error| from_mvcc(error, self.read))?,
-        };
-        Ok(Evaluated::Respond(self.reply(TxnOpResult::Row(row), None)))
     }
 
     fn scan(&self, span: &KeySpan, bounds: ScanBounds) -> Result<Evaluated, EvalError> {
@@ -166,15 +146,15 @@ impl Evaluation<'_> {
         let mut external_bytes = 0;
         self.locks.each(span, bounds.reverse, &mut found, |key, lock| {
             if blockers.is_empty() {
-                blockers.extend(conflict(&key, &lock));
+                blockers.extend(conflict(key, lock));
             }
             if lock.txn.id == self.header.meta.id {
-                let value = self.own_value(&lock);
+                let value = self.own_value(lock);
                 written += u64::from(matches!(value, OwnValue::Value(Some(_)) | OwnValue::External { .. }));
                 if let OwnValue::External { size, .. } = value {
                     external_bytes += size as usize;
                 }
-                own.entry(key).or_insert(lock);
+                own.entry(key.clone()).or_insert_with(|| lock.clone());
             }
             // Stop once the transaction's own rows alone reach a limit.
             let is_full = (bounds.rows_max > 0 && written >= bounds.rows_max) || external_bytes >= SCAN_BUDGET_BYTES;
@@ -199,12 +179,13 @@ impl Evaluation<'_> {
         Ok(())
     }
 
-    /// Finds the own lock and the blockers on a key that is to be locked with `strength`.
-    fn locks_on(&self, key: &Key, strength: Strength) -> Result<KeyLocks, EvalError> {
-        let found = self.locks.on_key(key)?;
-        let me = Some(self.header.meta.id);
-        let blockers = found.iter().filter_map(|lock| conflicts::blocking_lock(key, lock, me, strength)).collect();
-        Ok(KeyLocks { own: self.own(&found), blockers })
+    /// Returns the locks on a key that is to be locked with `strength`, and the blockers among them.
+    fn locks_on(&self, key: &Key, strength: Strength) -> Result<(KeyLocks<'_>, Vec<Blocker>), EvalError> {
+        let (found, mut blockers) = (self.locks.on_key(key)?, Vec::new());
+        for lock in found.iter().filter(|lock| lock.txn.id != self.header.meta.id) {
+            blockers.extend(conflicts::blocking_lock(key, lock, None, strength));
+        }
+        Ok((found, blockers))
     }
 
     /// Returns the newest version of `key`, or fails with `WriteTooOld` if it is above the read timestamp.
@@ -285,22 +266,25 @@ impl Evaluation<'_> {
                 result = TxnOpResult::WrittenUpTo(key.clone());
                 break;
             }
-            let found = self.locks_on(key, Strength::of_write(value.as_ref()))?;
-            let earlier = found.own.as_ref().map_or(0, |own| history_bytes(key, own));
+            let (mut found, mut more) = self.locks_on(key, Strength::of_write(value.as_ref()))?;
+            let earlier = self.own(&found).map_or(0, |own| history_bytes(key, own));
             bytes += key.as_bytes().len() + earlier + value.as_ref().map_or(0, Bytes::len);
-            blockers.extend(found.blockers);
-            existing.push(found.own);
+            blockers.append(&mut more);
+            found.free_others(self.header.meta.id);
+            existing.push(found);
         }
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
-        let (mut edits, mut highest) = (Vec::new(), Timestamp::ZERO);
+        let (mut edits, mut highest) = (Vec::<Edit>::with_capacity(existing.len()), Timestamp::ZERO);
         let must_be_absent = self.header.locking.condition == LockIf::Absent;
         // A blind write goes above any newer version. The refresh before the commit validates the reads.
         let is_checked = were_read || self.header.locking.condition != LockIf::Always;
         let is_blind = (self.header.is_serializable() && !is_checked) || self.header.locking.newest;
-        for ((key, value), own) in writes.iter().zip(existing) {
-            if let Some(ts) = self.written_before(key, own.as_ref())? {
+        let mut previous = None;
+        for ((key, value), found) in writes.iter().zip(&existing) {
+            let own = self.own(found);
+            if let Some(ts) = self.written_before(key, own)? {
                 if !is_blind {
                     self.newest_within(key)?;
                 }
@@ -309,16 +293,25 @@ impl Evaluation<'_> {
             }
             self.check_not_committed(key)?;
             let newest = if is_blind { mvcc::newest(self.reader, key)? } else { self.newest_within(key)? };
-            if must_be_absent
-                && self.own_row(key, own.as_ref())?.unwrap_or_else(|| visible(key, newest.clone())).is_some()
-            {
+            if must_be_absent && self.own_row(key, own)?.unwrap_or_else(|| visible(key, newest.clone())).is_some() {
                 return Ok(Evaluated::Respond(
                     self.reply(TxnOpResult::Compared { swapped: false, actual: None }, None),
                 ));
             }
-            let (acquired, ts) = self.write_intent(key, own, newest.as_ref(), value.clone())?;
-            edits.extend(acquired);
-            highest = highest.max(ts);
+            // An intent depends on its key only through earlier values, or a shared lock that it replaces. Otherwise
+            // the same inputs give the same lock, as for most deletions and index entries of a batch.
+            let is_plain = own.is_none_or(|own| !own.is_intent() && !own.strength().is_shared());
+            let inputs = is_plain.then_some((self.intent_timestamp(newest.as_ref()), value, own));
+            if is_plain
+                && inputs == previous
+                && let Some(Edit::PutLock { txn, shared, lock, .. }) = edits.last()
+            {
+                let edit = Edit::PutLock { key: key.clone(), txn: *txn, shared: *shared, lock: lock.clone() };
+                edits.push(edit);
+            } else {
+                highest = highest.max(self.write_intent(key, own, newest.as_ref(), value.clone(), &mut edits)?);
+                previous = inputs;
+            }
         }
         Ok(Evaluated::edit(edits, self.reply(result, Some(highest))))
     }
@@ -331,7 +324,7 @@ impl Evaluation<'_> {
             grants.remove_ignored(ignored);
             let is_changed = grants != lock.grants || lock.writes.iter().any(|(seq, _)| is_ignored(ignored, *seq));
             if is_changed && lock.txn.id == self.header.meta.id {
-                keys.push(key);
+                keys.push(key.clone());
             }
             true
         })?;
@@ -345,24 +338,28 @@ impl Evaluation<'_> {
     /// Evaluates `QueryIntent`: reports whether write `seq` has an intent at or below `at`. If not, the caller ensures
     /// that the intent can no longer be written at or below `at`.
     fn query_intent(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, EvalError> {
-        let own = self.own(&self.locks.on_key(key)?);
-        let present = own.is_some_and(|own| is_intent_of(&own, seq, at));
+        let present = self.own(&self.locks.on_key(key)?).is_some_and(|own| is_intent_of(own, seq, at));
         Ok(Evaluated::Respond(self.reply(TxnOpResult::IntentFound(present), None)))
     }
 
-    /// Returns the edits that write an intent above the `newest` version and all reads of `key`, and its timestamp.
+    /// Returns the timestamp of a new intent: above the `newest` version and all reads of its key.
+    fn intent_timestamp(&self, newest: Option<&Version>) -> Timestamp {
+        let above = newest.map_or(Timestamp::ZERO, |version| version.timestamp.next());
+        self.header.write.max(self.read).max(self.floor).max(above)
+    }
+
+    /// Appends the edits that write an intent on `key`, and returns its timestamp.
     fn write_intent(
         &self,
         key: &Key,
-        own: Option<LockRecord>,
+        own: Option<&LockRecord>,
         newest: Option<&Version>,
         value: Option<Bytes>,
-    ) -> Result<(Vec<Edit>, Timestamp), EvalError> {
-        let above = newest.map_or(Timestamp::ZERO, |version| version.timestamp.next());
-        let at = self.header.write.max(self.read).max(self.floor).max(above);
-        let (header, was_shared) = (self.header, own.as_ref().is_some_and(|own| own.strength().is_shared()));
+        edits: &mut Vec<Edit>,
+    ) -> Result<Timestamp, EvalError> {
+        let (header, at) = (self.header, self.intent_timestamp(newest));
         let strength = Strength::of_write(value.as_ref());
-        let mut lock = own.unwrap_or_else(|| LockRecord::new(header.meta.clone(), at, header.seq, strength));
+        let mut lock = own.map_or_else(|| LockRecord::new(header.meta.clone(), at, header.seq, strength), Clone::clone);
         let (first, ts) = if lock.is_intent() { (lock.ts, at.max(lock.written_at)) } else { (at, at) };
         // The floor is above the closed timestamp and all reads by others (docs/design/leases.md, I9).
         let floor = self.floor;
@@ -371,43 +368,45 @@ impl Evaluation<'_> {
         lock.writes.push((header.seq, value));
         lock.grants.insert(strength, header.seq, &header.ignored);
         (lock.ts, lock.written_at, lock.acquired_at, lock.seq) = (first, ts, self.now, header.seq);
-        let mut edits = replace_lock(key, was_shared, &lock);
+        replace_lock(key, own, &lock, edits);
         edits.extend(history);
-        Ok((edits, ts))
+        Ok(ts)
     }
 
     /// Writes `new` if the value that the transaction sees equals `expected`. A retry of an applied write succeeds
     /// without comparing again.
     fn compare_and_set(&self, key: &Key, expected: Option<&Bytes>, new: Option<Bytes>) -> Result<Evaluated, EvalError> {
-        let existing = self.locks_on(key, Strength::of_write(new.as_ref()))?;
-        if !existing.blockers.is_empty() {
-            return Ok(Evaluated::Blocked(existing.blockers));
+        let (found, blockers) = self.locks_on(key, Strength::of_write(new.as_ref()))?;
+        if !blockers.is_empty() {
+            return Ok(Evaluated::Blocked(blockers));
         }
+        let (own, mut edits) = (self.own(&found), Vec::new());
         let swapped = TxnOpResult::Compared { swapped: true, actual: None };
-        if let Some(ts) = self.written_before(key, existing.own.as_ref())? {
+        if let Some(ts) = self.written_before(key, own)? {
             self.newest_within(key)?;
             return Ok(Evaluated::Respond(self.reply(swapped, Some(ts))));
         }
         self.check_not_committed(key)?;
         let newest = self.newest_within(key)?;
-        let actual = self.own_row(key, existing.own.as_ref())?.unwrap_or_else(|| visible(key, newest.clone()));
+        let actual = self.own_row(key, own)?.unwrap_or_else(|| visible(key, newest.clone()));
         let actual = actual.map(|row| row.value);
         if actual.as_ref() != expected {
             let result = TxnOpResult::Compared { swapped: false, actual };
-            return Ok(Evaluated::Respond(self.reply(result, existing.own.map(|own| own.ts))));
+            return Ok(Evaluated::Respond(self.reply(result, own.map(|own| own.ts))));
         }
-        let (edits, ts) = self.write_intent(key, existing.own, newest.as_ref(), new)?;
+        let ts = self.write_intent(key, own, newest.as_ref(), new, &mut edits)?;
         Ok(Evaluated::edit(edits, self.reply(swapped, Some(ts))))
     }
 
     fn increment(&self, Increment { key, by }: &Increment) -> Result<Evaluated, EvalError> {
-        let existing = self.locks_on(key, Strength::NoKeyExclusive)?;
-        if !existing.blockers.is_empty() {
-            return Ok(Evaluated::Blocked(existing.blockers));
+        let (found, blockers) = self.locks_on(key, Strength::NoKeyExclusive)?;
+        if !blockers.is_empty() {
+            return Ok(Evaluated::Blocked(blockers));
         }
-        if let Some(ts) = self.written_before(key, existing.own.as_ref())? {
+        let (own, mut edits) = (self.own(&found), Vec::new());
+        if let Some(ts) = self.written_before(key, own)? {
             self.newest_within(key)?;
-            let written = existing.own.as_ref().map(|own| own.own_value(self.header.seq, &self.header.ignored));
+            let written = own.map(|own| own.own_value(self.header.seq, &self.header.ignored));
             let written = written.unwrap_or(OwnValue::NotWritten);
             let value = external::load(self.reader, key, self.header.meta.id, written)?.flatten();
             return Ok(Evaluated::Respond(
@@ -416,7 +415,7 @@ impl Evaluation<'_> {
         }
         self.check_not_committed(key)?;
         let newest = self.newest_within(key)?;
-        let row = self.own_row(key, existing.own.as_ref())?.unwrap_or_else(|| visible(key, newest.clone()));
+        let row = self.own_row(key, own)?.unwrap_or_else(|| visible(key, newest.clone()));
         let sum = match decode_counter(key, row.map(|row| row.value).as_ref())
             .and_then(|value| checked_add(key, value, *by))
         {
@@ -428,7 +427,7 @@ impl Evaluation<'_> {
             sum => sum?,
         };
         let bytes = Bytes::copy_from_slice(&sum.to_be_bytes());
-        let (edits, ts) = self.write_intent(key, existing.own, newest.as_ref(), Some(bytes))?;
+        let ts = self.write_intent(key, own, newest.as_ref(), Some(bytes), &mut edits)?;
         Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Number(sum), Some(ts))))
     }
 
@@ -451,13 +450,13 @@ impl Evaluation<'_> {
                 rows.resume = Some(row.key);
                 break;
             }
-            let lock = own.get(&row.key).cloned();
-            let applied_at = self.written_before(&row.key, lock.as_ref())?;
+            let lock = own.get(&row.key);
+            let applied_at = self.written_before(&row.key, lock)?;
             let newest = self.newest_within(&row.key)?;
             if applied_at.is_none() {
-                let (acquired, ts) = self.write_intent(&row.key, lock, newest.as_ref(), None)?;
-                bytes += resolve::estimated_bytes(&acquired);
-                edits.extend(acquired);
+                let before = edits.len();
+                let ts = self.write_intent(&row.key, lock, newest.as_ref(), None, &mut edits)?;
+                bytes += resolve::estimated_bytes(&edits[before..]);
                 highest = highest.max(ts);
             }
             highest = highest.max(applied_at.unwrap_or_default());
@@ -514,12 +513,13 @@ fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
     lock.writes.last().is_some_and(|(written, _)| *written == seq) && lock.written_at <= at
 }
 
-/// Returns the edits that store `lock` in place of its transaction's earlier lock on `key`, if there was one. Shared
-/// and exclusive locks have different engine keys.
-pub(super) fn replace_lock(key: &Key, was_shared: bool, lock: &LockRecord) -> Vec<Edit> {
-    let is_upgrade = was_shared && !lock.strength().is_shared();
-    let release = is_upgrade.then(|| Edit::Release { key: key.clone(), txn: lock.txn.id, shared: true });
-    release.into_iter().chain([Edit::put_lock(key, lock)]).collect()
+/// Appends the edits that store `lock` in place of its transaction's `earlier` lock on `key`. Shared and exclusive
+/// locks have different engine keys.
+pub(super) fn replace_lock(key: &Key, earlier: Option<&LockRecord>, lock: &LockRecord, edits: &mut Vec<Edit>) {
+    if let Some(earlier) = earlier.filter(|earlier| earlier.strength().is_shared() && !lock.strength().is_shared()) {
+        edits.push(Edit::release(key, earlier));
+    }
+    edits.push(Edit::put_lock(key, lock));
 }
 
 /// Returns the writer of a version: the transaction id for an interactive transaction, and the request id otherwise.
@@ -541,6 +541,7 @@ mod tests {
     use flotilla_types::{Isolation, Priority, RequestId, TxnMeta};
 
     use super::*;
+    use crate::codec::command::Command;
     use crate::eval::txn::lock_view::{AbortedTxns, UnreplicatedLocks};
 
     /// Number of locks: more than two chunks can cover.
@@ -690,6 +691,41 @@ mod tests {
         for (keys_max, is_blocked) in [(7, false), (8, true)] {
             let deleted = case.evaluation().delete_range(&KeySpan::ALL, keys_max).unwrap();
             assert_eq!(matches!(deleted, Evaluated::Blocked(_)), is_blocked, "with a limit of {keys_max} keys");
+        }
+    }
+
+    #[test]
+    fn a_batch_writes_the_same_locks_as_one_request_for_each_key() {
+        let held = |strength| LockRecord::new(txn(1), Timestamp::from_wall(7), Seq(1), strength);
+        let mut case = Case::new(|n| match n / 3 % 4 {
+            0 => intent(txn(1), Some("mine")),
+            1 => held(Strength::Shared),
+            2 => held(Strength::NoKeyExclusive),
+            _ => held(Strength::Removal),
+        });
+        // The keys from `MANY` on have no lock. Some keys have a version that raises their lock's timestamp.
+        let (numbers, mut batch) = (MANY - 100..MANY + 100, WriteBatch::default());
+        for n in numbers.clone().step_by(7) {
+            mvcc::write(&mut batch, &key(n), Timestamp::from_wall(n.into()), Some(b"new"), None);
+        }
+        case.engine.write(&batch).unwrap();
+        (case.header.locking.newest, case.header.durable) = (true, true);
+        let edits = |op: TxnOp| match case.evaluation().run(&op).unwrap() {
+            Evaluated::Propose(Command::Edit(edits), _) => edits,
+            _ => Vec::new(),
+        };
+        let write = |numbers: Vec<u32>| {
+            let value = |n: u32| (n % 5 < 2).then(|| Bytes::from("value"));
+            edits(TxnOp::Batch { writes: numbers.into_iter().map(|n| (key(n), value(n))).collect() })
+        };
+        let lock = |numbers: Vec<u32>| {
+            let keys = numbers.into_iter().map(key).collect();
+            edits(TxnOp::GetMany { keys, lock: Some(Strength::Exclusive), bytes_max: u64::MAX })
+        };
+        let requests: [&dyn Fn(Vec<u32>) -> Vec<Edit>; 2] = [&write, &lock];
+        for request in requests {
+            let singly: Vec<Edit> = numbers.clone().flat_map(|n| request(vec![n])).collect();
+            assert!(singly.len() >= 150 && request(numbers.clone().collect()) == singly);
         }
     }
 }

@@ -6,7 +6,7 @@
 //! latches and resolves only their keys. It thus delays no request for another key, and the raftstore never searches.
 
 use flotilla_storage::engine::Reader;
-use flotilla_storage::locks;
+use flotilla_storage::locks::{self, LockDecoder};
 use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{
     Key, KeySpan, LockRecord, Outcome, RangeReply, Reply, Resolve, ResolveTarget, SeqRange, Strength, Timestamp, TxnId,
@@ -116,10 +116,11 @@ pub(crate) fn evaluate(
             (edits, resume)
         }
         ResolveTarget::Span(_) => {
-            let mut edits = Vec::new();
-            for (key, strength) in found.into_iter().flat_map(|found| &found.locks) {
-                if let Some(record) = locks::get(reader, key, resolve.meta.id, *strength)? {
-                    lock(reader, key, &record, resolve.outcome, &resolve.ignored, &mut edits)?;
+            let held = found.map_or(&[][..], |found| &found.locks[..]);
+            let (mut edits, mut decoder) = (Vec::with_capacity(2 * held.len()), LockDecoder::default());
+            for (key, strength) in held {
+                if let Some(record) = decoder.get(reader, key, resolve.meta.id, *strength)? {
+                    lock(reader, key, record, resolve.outcome, &resolve.ignored, &mut edits)?;
                 }
             }
             (edits, found.and_then(|found| found.resume.clone()))
@@ -136,7 +137,7 @@ pub(crate) fn find(reader: &dyn Reader, txn: TxnId, span: &KeySpan) -> Result<Fo
             let values = record.writes.iter().filter_map(|(_, value)| value.as_ref());
             bytes += key.as_bytes().len() + values.map(|value| value.len()).sum::<usize>();
             bytes += record.external.values().map(|size| *size as usize).sum::<usize>();
-            found.push((key, record.strength()));
+            found.push((key.clone(), record.strength()));
         }
         found.len() < BATCH && bytes < SPAN_BATCH_BYTES
     })?;

@@ -56,9 +56,9 @@ impl Evaluation<'_> {
             self.locks.each(&span, scan.reverse, &mut checked, |key, lock| {
                 count += 1;
                 if blockers.is_empty() {
-                    blockers.extend(self.blocks_read(&key, &lock, self.window()));
+                    blockers.extend(self.blocks_read(key, lock, self.window()));
                 }
-                has_own_row |= lock.txn.id == self.header.meta.id && self.own_value(&lock) != OwnValue::NotWritten;
+                has_own_row |= lock.txn.id == self.header.meta.id && self.own_value(lock) != OwnValue::NotWritten;
                 blockers.is_empty() && !has_own_row
             })?;
             if !blockers.is_empty() {

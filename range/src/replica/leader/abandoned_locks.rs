@@ -135,9 +135,9 @@ impl AbandonedLocks {
 fn scan_page(reader: &dyn Reader, span: &KeySpan, now: Timestamp) -> Result<Page, EngineError> {
     let mut page = Page::default();
     page.resume_key = locks::walk(reader, span, false, SCAN_BUDGET_BYTES, |key, lock| {
-        page.stats = page.stats.merge(LockStats { count: 1, oldest: holds_back_gc(&lock).then_some(lock.acquired_at) });
+        page.stats = page.stats.merge(LockStats { count: 1, oldest: holds_back_gc(lock).then_some(lock.acquired_at) });
         if now.since(lock.acquired_at) > ABANDONED_AFTER {
-            page.old.entry(lock.txn.id).or_insert_with(|| (lock.txn, Vec::new())).1.push(key);
+            page.old.entry(lock.txn.id).or_insert_with(|| (lock.txn.clone(), Vec::new())).1.push(key.detached());
         }
         page.stats.count < PAGE_LOCKS as u64
     })?;

@@ -208,7 +208,7 @@ fn check(reader: &dyn Reader, txn: TxnId, spans: &[KeySpan]) -> Result<Remaining
         let mut first = None;
         let resume = locks::walk(reader, span, false, SCAN_BUDGET_BYTES, |key, lock| {
             if lock.txn.id == txn && lock.is_intent() {
-                first = Some(key);
+                first = Some(key.detached());
             }
             first.is_none()
         })?;

@@ -2,6 +2,8 @@
 //! locks", "Savepoints and locks" and "Deadlocks"). These operations need the leader's memory, so they never run in the
 //! read pool.
 
+use std::sync::Arc;
+
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
     Key, KeySpan, LockOp, LockRecord, LockedBy, RangeError, RangeReply, Reply, Timestamp, TxnHeader, TxnId,
@@ -55,13 +57,13 @@ impl Evaluator<'_> {
     }
 
     /// Returns the lock of `txn` on `key`, replicated or not.
-    fn lock_of(&mut self, txn: TxnId, key: &Key) -> Result<Option<LockRecord>, EvalError> {
+    fn lock_of(&mut self, txn: TxnId, key: &Key) -> Result<Option<Arc<LockRecord>>, EvalError> {
         if let Some(lock) = self.caches.txns.unreplicated.get(txn, key) {
-            return Ok(Some(lock.clone()));
+            return Ok(Some(Arc::clone(lock)));
         }
         let may_have_locks = self.core.may_have_locks(self.ctx, self.engine)?;
         let found = self.caches.txns.locks(self.engine, may_have_locks).replicated_on_key(key)?;
-        Ok(found.into_iter().find(|lock| lock.txn.id == txn))
+        Ok(found.into_iter().find(|lock| lock.txn.id == txn).map(Arc::new))
     }
 
     /// Fails with `LocksLost` unless the transaction still has each lock of `header.held` on one of `keys`, and has had
@@ -120,10 +122,10 @@ impl Evaluator<'_> {
         let (mut edits, mut bytes) = (Vec::new(), 0);
         for key in keys {
             let Some(old) = self.lock_of(txn, key)?.filter(|old| old.seq <= header.seq) else { continue };
-            let mut lock = old.clone();
+            let mut lock = LockRecord::clone(&old);
             lock.grants.remove_ignored(ignored);
             lock.writes.retain(|(seq, _)| !is_ignored(ignored, *seq));
-            if lock == old {
+            if lock == *old {
                 continue;
             }
             // A duplicate of a removed write must be stale, or it could raise the timestamp of the remaining ones.

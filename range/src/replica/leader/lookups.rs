@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_storage::engine::{Cursor, EngineError, Reader};
 use flotilla_storage::keys;
+use flotilla_types::ByteBlocks;
 
 /// Maximum size of the lookups of one request, in bytes. Further ones are not kept.
 const BYTES_MAX: usize = 2 << 20;
@@ -20,9 +21,10 @@ const OVERHEAD_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct Lookups {
     /// The results of [`Reader::get`].
-    locks: BTreeMap<Vec<u8>, Option<Bytes>>,
+    locks: BTreeMap<Bytes, Option<Bytes>>,
     /// The results of [`Reader::first_in_prefix`].
-    firsts: BTreeMap<Vec<u8>, Option<(Bytes, Bytes)>>,
+    firsts: BTreeMap<Bytes, Option<(Bytes, Bytes)>>,
+    key_blocks: ByteBlocks,
     bytes: usize,
 }
 
@@ -66,7 +68,8 @@ impl Reader for CachingReader<'_> {
         }
         let found = self.reader.get(key)?;
         if keys::is_lock(key) && lookups.try_reserve(key.len() + found.as_ref().map_or(0, Bytes::len)) {
-            lookups.locks.insert(key.to_vec(), found.clone());
+            let key = lookups.key_blocks.copy(key);
+            lookups.locks.insert(key, found.clone());
         }
         Ok(found)
     }
@@ -86,7 +89,8 @@ impl Reader for CachingReader<'_> {
         }
         let found = self.reader.first_in_prefix(seek, upper)?;
         if lookups.try_reserve(seek.len() + found.as_ref().map_or(0, |(key, value)| key.len() + value.len())) {
-            lookups.firsts.insert(seek.to_vec(), found.clone());
+            let seek = lookups.key_blocks.copy(seek);
+            lookups.firsts.insert(seek, found.clone());
         }
         Ok(found)
     }
