@@ -25,7 +25,7 @@ from queries import Queries
 from tree import Node
 
 EXPRESSION_FAMILIES = ["function", "expression", "regex", "template", "input"]
-QUERY_FAMILIES = ["any_query", "sorted_query", "window", "sets"]
+QUERY_FAMILIES = ["any_query", "sorted_query", "window", "sets", "nested"]
 # Consecutive seeds share their tables and their settings.
 SEEDS_PER_SCHEMA, SEEDS_PER_SETTINGS = 1000, 20
 SETTINGS = {

@@ -241,3 +241,44 @@ class Queries:
 
     def sets(self):
         return self.select(["int4", self.rng.choice(KINDS)], [], self.rng.randint(0, 1), self.ordered)
+
+    def correlated(self, levels, depth):
+        """Returns a query of one integer whose conditions refer to any of the scopes `levels`, and that has `depth`
+        further levels of subqueries in one of its clauses."""
+        rng, outer = self.rng, [column for level in levels for column in level]
+        items, scope = self.table(outer, 0)
+
+        def number(columns):
+            return rng.choice([name for name, kind in columns if kind == "int4"])
+
+        def test(columns):
+            if depth == 0:
+                return self.condition(columns + outer, 0)
+            query, value = self.correlated([*levels, columns], depth - 1), number(columns + outer)
+            forms = [(f"{prefix} (", ")") for prefix in ("EXISTS", "NOT EXISTS", f"{value} IN", f"{value} > ALL")]
+            forms += [(f"{value} <= (SELECT max(c0) FROM (", ") AS s)"), (f"{value} = ANY (ARRAY(", "))")]
+            before, after = rng.choice(forms)
+            return node("bool", "(", before, query, after, ")")
+
+        links = [f"{number(scope)} {rng.choice('===<>')} {number(level)}" for level in levels if self.chance(0.6)]
+        target, rest = number(scope), ""
+        place = rng.choice(["WHERE", "WHERE", "SELECT", "ON", "HAVING"] + ["LATERAL"] * (depth > 0))
+        if place == "WHERE":
+            links.append(test(scope))
+        elif place == "SELECT":
+            target = node("int4", "CASE WHEN ", test(scope), f" THEN {target} ELSE 1 END")
+        elif place == "HAVING":
+            rest = node(None, f" GROUP BY {target} HAVING ", test([(target, "int4")]))
+        elif place == "ON":
+            right, added = self.table(outer, 0)
+            condition = node(None, f" ON {target} = {number(added)} AND ", test(scope + added))
+            items, target = node(None, items, " LEFT JOIN ", right, condition), number(added)
+        else:
+            alias, right = f"r{next(self.numbers)}", self.correlated([*levels, scope], depth - 1)
+            items, target = node(None, items, " LEFT JOIN LATERAL (", right, f") AS {alias} ON true"), f"{alias}.c0"
+        where = node(None, " WHERE ", joined(links, " AND ")) if links else ""
+        limit = self.maybe(0.3, lambda: (" ORDER BY ", self.order(["1"]), self.limit()))
+        return node("query of ['int4']", "SELECT ", target, " AS c0 FROM ", items, where, rest, limit)
+
+    def nested(self):
+        return self.correlated([], self.rng.randint(2, 3))

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`Sorter`] | records, which it returns in the order of their keys | sorted runs, which are merged |
 //! | [`RowStore`] | a list of rows | blocks of rows |
+//! | [`SortedRows`] | rows, which it finds by their keys | a `RowStore` |
 //! | [`KeySet`] | a set of keys | runs that are sorted by hash, with Bloom filters |
 //!
 //! An operator that needs a hash table uses a [`KeyTable`] for as long as its [`Allowance`] permits, and passes the
@@ -19,6 +20,7 @@ mod memory;
 mod merge;
 mod rows;
 mod set;
+mod sorted_rows;
 mod sorter;
 mod table;
 #[cfg(test)]
@@ -29,5 +31,6 @@ pub(crate) use self::memory::Allowance;
 pub(crate) use self::merge::Sorted;
 pub use self::rows::{RowReader, RowStore};
 pub(crate) use self::set::KeySet;
+pub(crate) use self::sorted_rows::SortedRows;
 pub use self::sorter::Sorter;
 pub(crate) use self::table::{BloomFilter, ByteStrings, KeyTable};

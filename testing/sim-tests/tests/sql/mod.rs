@@ -49,6 +49,7 @@ mod shared;
 mod snapshots;
 mod spilling;
 mod statistics;
+mod subqueries;
 mod table_locks;
 mod table_watches;
 mod temporary_tables;

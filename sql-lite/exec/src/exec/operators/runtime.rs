@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use super::cte::{self, Ctes};
 use super::delivery::Delivery;
 use super::rows::Rows;
-use super::scan::Remaining;
+use super::scan::{Remaining, RepeatedScans};
 use super::subquery::{self, Subqueries};
 use crate::exec::ExecContext;
 use crate::exec::write::StatementWrites;
@@ -44,6 +44,7 @@ pub(in crate::exec) struct Runtime<'p> {
     in_lists: InLists,
     statement: &'p Statement,
     pub(super) subqueries: Subqueries<'p>,
+    pub(super) repeated_scans: RepeatedScans<'p>,
     pub(super) ctes: Ctes<'p>,
     /// The virtual tables without keys that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
@@ -134,6 +135,7 @@ impl<'p> Runtime<'p> {
             in_lists: InLists::default(),
             statement,
             subqueries: Subqueries::default(),
+            repeated_scans: RepeatedScans::default(),
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
             writes: None,
@@ -395,6 +397,8 @@ impl<'p> Runtime<'p> {
         let result = self.context.effects.call(effect, args, self.context).await?;
         if effect == Effect::SetConfig {
             self.changed_env.get_or_insert_with(|| Box::new(self.context.env.clone())).adopt_current_settings();
+            // The spans and the sort keys of materialised scans may depend on the settings.
+            self.repeated_scans = RepeatedScans::default();
         }
         Ok(result)
     }

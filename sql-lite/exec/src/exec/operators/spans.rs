@@ -122,8 +122,36 @@ async fn possible_spans<'p>(plan: &'p Plan, scan: &'p Scan, runtime: &mut Runtim
     Ok(stored)
 }
 
+/// Returns sorted spans of the scanned index that contain those of every start of the scan node `plan`, whose regions
+/// must be [fixed](is_fixed).
+pub(super) async fn enclosing_spans<'p>(
+    plan: &Plan,
+    scan: &'p Scan,
+    runtime: &mut Runtime<'p>,
+) -> Result<Vec<KeySpan>> {
+    let mut spans = Vec::new();
+    if plan.exprs().into_iter().all(is_fixed) {
+        spans = evaluate_spans(scan, runtime).await?;
+    } else {
+        let codec = IndexCodec::new(&scan.table, &scan.table.indexes[scan.index]);
+        for range in &scan.ranges {
+            let prefix = range.prefix.iter().map_while(|values| match values {
+                KeyValues::Equal(value) if is_fixed(value) => Some(runtime.eval_now(value)),
+                _ => None,
+            });
+            spans.extend(codec.span(&prefix.collect::<Result<Vec<_>>>()?, Bound::Unbounded, Bound::Unbounded)?);
+        }
+        if scan.table.homing.is_some() {
+            let regions = evaluate_regions(scan, runtime).await?;
+            spans = spans.iter().flat_map(|span| regions.iter().map(move |it| span_in_region(span, it))).collect();
+        }
+    }
+    merge(&mut spans);
+    Ok(spans)
+}
+
 /// Returns whether `expr` has one value throughout its statement, and may be evaluated at any time.
-fn is_fixed(expr: &Expr) -> bool {
+pub(super) fn is_fixed(expr: &Expr) -> bool {
     let varies = |node: Node<'_>| match node {
         Node::Expr(Expr { kind: ExprKind::Var(_) | ExprKind::Subquery(_), .. }) => true,
         Node::Expr(Expr { kind: ExprKind::Call(call), .. }) if matches!(call.function.body, Body::Effect(_)) => true,

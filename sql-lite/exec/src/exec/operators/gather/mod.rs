@@ -94,7 +94,8 @@ impl<'p> Gather<'p> {
         let is_worthwhile = self.demand.chunk_rows(0).is_none()
             || self.pipeline.drops_rows()
             || runtime.env().settings.pushdown == Pushdown::Always;
-        let Some(program) = is_worthwhile.then(|| program::encode(&self.pipeline, runtime)).flatten() else {
+        let is_remote = is_worthwhile && !runtime.repeated_scans.count_start(scan_node, scan, &runtime.context.env);
+        let Some(program) = is_remote.then(|| program::encode(&self.pipeline, runtime)).flatten() else {
             self.state = State::Local;
             return self.continue_locally(runtime);
         };
@@ -159,6 +160,7 @@ impl<'p> Gather<'p> {
         let length = bytes.len().checked_sub(counts_bytes);
         let mut counts = bytes.split_off(length.ok_or_else(|| SqlError::internal("a program's output is truncated"))?);
         runtime.record(source.plan, |statistics| statistics.rows += rows_read);
+        runtime.repeated_scans.count_rows(source.scan, rows_read);
         for step in self.pipeline.steps() {
             let count = counts.get_u64_le();
             runtime.record(step, |statistics| statistics.rows += count);

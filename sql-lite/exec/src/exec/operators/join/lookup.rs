@@ -135,16 +135,21 @@ impl<'p> LookupJoin<'p> {
             self.pending_memory.grow(size_of::<Remaining>() + spans.iter().map(span_bytes).sum::<usize>())?;
             self.pending.push_back(spans);
         }
+        // The further batches of one start are large enough to be worth their requests.
+        if self.batches == 1 && !self.pending.is_empty() {
+            runtime.repeated_scans.count_start(self.leading.plan, self.scan, &runtime.context.env);
+        }
         Ok(())
     }
 
     /// Searches the index for the first pending rows. Finds none of them if their entries are too large.
     async fn locate(&mut self, runtime: &mut Runtime<'p>) -> Result<()> {
-        let with_keys = self.pending.iter().take_while(|spans| spans.iter().all(KeySpan::is_point)).count();
+        let is_remote = !runtime.repeated_scans.is_due(self.scan);
+        let with_keys = self.pending.iter().take_while(|it| is_remote && it.iter().all(KeySpan::is_point)).count();
         if with_keys > 0 {
             return self.get_keys(with_keys, runtime).await;
         }
-        if self.pending.len() > 1 && self.single_rows == 0 && self.scan.wait != Wait::Skip {
+        if is_remote && self.pending.len() > 1 && self.single_rows == 0 && self.scan.wait != Wait::Skip {
             return Box::pin(self.search_spans(runtime)).await;
         }
         self.single_rows = self.single_rows.saturating_sub(1);

@@ -11,6 +11,7 @@
 //! if the order matters (`merge`), and otherwise reads them one after the other.
 
 mod merge;
+mod repeated;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::pin;
@@ -26,6 +27,8 @@ use smallvec::SmallVec;
 
 use self::merge::RegionMerge;
 pub(super) use self::merge::precedes;
+use self::repeated::Cursor;
+pub(super) use self::repeated::RepeatedScans;
 use super::reader::{Entry, Found, Source, SpanReader, batch_bytes};
 use super::spans::{describe_spans, evaluate_spans, span_bytes};
 use super::{BATCH_ROWS, Demand, Operator, Runtime};
@@ -99,6 +102,10 @@ pub(super) struct IndexScan<'p> {
     remaining: Remaining,
     /// Takes over the remaining spans if there are several, or many rows are wanted.
     reader: Option<Box<SpanReader>>,
+    /// Takes over the remaining spans once the scan has been materialised.
+    cursor: Option<Box<Cursor<'p>>>,
+    /// Whether [`RepeatedScans`] has counted the current start.
+    is_counted: bool,
     order: RegionOrder,
     /// The primary keys of the rows that a scan with `SKIP LOCKED` has fetched.
     fetched: BTreeSet<Key>,
@@ -128,6 +135,8 @@ impl<'p> IndexScan<'p> {
             chunk: Default::default(),
             remaining: Remaining::default(),
             reader: None,
+            cursor: None,
+            is_counted: false,
             order: RegionOrder::Stored,
             fetched: BTreeSet::new(),
             spans_memory: runtime.memory().reserve(),
@@ -444,7 +453,9 @@ impl<'p> IndexScan<'p> {
     }
 
     fn has_row(&self) -> bool {
-        self.chunk.1 < self.chunk.0.size_bytes() || !self.remaining.entries.is_empty()
+        self.chunk.1 < self.chunk.0.size_bytes()
+            || !self.remaining.entries.is_empty()
+            || self.cursor.as_ref().is_some_and(|cursor| !cursor.ranges.is_empty())
     }
 
     fn has_spans(&self) -> bool {
@@ -480,6 +491,10 @@ impl<'p> IndexScan<'p> {
         while !self.has_row() && self.has_unread() {
             if !self.remaining.references.is_empty() {
                 Box::pin(self.fetch_references(runtime)).await?;
+            } else if !std::mem::replace(&mut self.is_counted, true)
+                && runtime.repeated_scans.count_start(self.plan, self.scan, &runtime.context.env)
+            {
+                Box::pin(self.use_materialized(runtime)).await?;
             } else if matches!(self.order, RegionOrder::Merged(_)) {
                 Box::pin(self.read_merged(runtime)).await?;
             } else if let (false, RegionOrder::LocalFirst(rest)) = (self.has_spans(), &mut self.order) {
@@ -498,13 +513,17 @@ impl<'p> IndexScan<'p> {
     /// Drops all rows that have not been yielded.
     pub(super) fn release(&mut self) {
         (self.chunk, self.remaining, self.reader, self.order) = Default::default();
+        self.cursor.iter_mut().for_each(|cursor| cursor.ranges.clear());
         self.references_memory.clear();
         self.entries_memory.clear();
     }
 }
 
 impl<'p> Operator<'p> for IndexScan<'p> {
-    fn open(&mut self, _: &mut Runtime<'p>, demand: Demand) {
+    fn open(&mut self, runtime: &mut Runtime<'p>, demand: Demand) {
+        if std::mem::take(&mut self.is_counted) {
+            runtime.repeated_scans.count_rows(self.scan, self.yielded as u64);
+        }
         if std::mem::take(&mut self.has_started) {
             self.release();
             self.fetched.clear();
@@ -517,6 +536,9 @@ impl<'p> Operator<'p> for IndexScan<'p> {
         if !self.has_row() && self.has_unread() {
             self.refill(runtime).await?;
         }
+        if let Some(cursor) = &mut self.cursor {
+            cursor.read_next(self.scan.reverse).await?;
+        }
         Ok(self.try_next(runtime)? == Some(true))
     }
 
@@ -526,6 +548,8 @@ impl<'p> Operator<'p> for IndexScan<'p> {
             runtime.decode(&self.decoder.rows, &self.scan.columns, key, value)?;
         } else if let Some((key, value)) = self.remaining.entries.pop_front() {
             runtime.decode(&self.decoder.rows, &self.scan.columns, key.as_bytes(), &value)?;
+        } else if let Some(cursor) = self.cursor.as_mut().filter(|cursor| !cursor.ranges.is_empty()) {
+            return Ok(cursor.try_next(self.scan.reverse, runtime)?.then_some(true));
         } else if self.has_unread() {
             return Ok(None);
         } else {
