@@ -92,3 +92,25 @@ fn a_scan_that_cannot_be_materialised_reads_for_each_start() {
         assert_eq!(sql.run(&b, "SELECT count(*) FROM (SELECT FROM k FOR UPDATE SKIP LOCKED) s"), ["10"]);
     });
 }
+
+#[test]
+fn a_result_is_reused_only_if_nothing_that_it_depends_on_has_changed() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, TABLES);
+        let repeated = "SELECT (SELECT id FROM k WHERE y = a.y ORDER BY x LIMIT 1 OFFSET 1) FROM k a";
+        let plan = sql.run(&session, &format!("EXPLAIN ANALYZE {repeated}")).join("\n");
+        assert!(plan.contains("loops=8)"), "{plan}");
+        for statement in [
+            "SELECT id, (SELECT a.n::text OFFSET 0), (SELECT a.n OFFSET 0) FROM k a",
+            "SELECT id, x IN (SELECT a.y OFFSET 0) FROM k a",
+            "SELECT count(DISTINCT (SELECT random() + a.y)) FROM k a",
+            "SELECT id, (WITH w AS MATERIALIZED (SELECT a.id) SELECT (SELECT id + a.y FROM w OFFSET 0)) FROM k a",
+            "SELECT set_config('my.id', (id / 20)::text, true) || (SELECT current_setting('my.id') || a.y OFFSET 0)
+                FROM k a",
+        ] {
+            compare(&mut sql, &session, statement);
+        }
+    });
+}

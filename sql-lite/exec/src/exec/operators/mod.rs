@@ -18,6 +18,7 @@ mod expand;
 mod gather;
 mod join;
 mod lock;
+mod memo;
 mod modify;
 mod reader;
 mod recheck;

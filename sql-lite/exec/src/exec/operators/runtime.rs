@@ -36,7 +36,7 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) root: &'p Plan,
     pub(super) vars: &'p Vars,
     /// Replaces the context's environment in expressions once the statement has called `set_config`.
-    changed_env: Option<Box<Environment>>,
+    pub(super) changed_env: Option<Box<Environment>>,
     parameters: &'p [Datum],
     slots: Vec<Datum>,
     /// Set if there are at least [`CHARGED_SLOTS_MIN`] slots.

@@ -1,7 +1,8 @@
 //! Subqueries in expressions.
 //!
-//! A correlated subquery is restarted for each evaluation. As in PostgreSQL, an uncorrelated one runs once, even if it
-//! is volatile. It runs again only if a CTE or working table that it reads has been redefined.
+//! A correlated subquery is restarted for each evaluation, unless its [`Memo`] has the result. As in PostgreSQL, an
+//! uncorrelated one runs once, even if it is volatile. It runs again only if a CTE or working table that it reads has
+//! been redefined.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,7 @@ use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::value::{ByteSink, Datum, check_row_size, check_value_size};
 
 use super::encoder::Encoder;
+use super::memo::Memo;
 use super::rows::Spool;
 use super::{Demand, Runtime};
 use crate::spill::KeySet;
@@ -31,6 +33,9 @@ struct State<'p> {
     /// The result, unless this is an `ANY`.
     value: Datum,
     hashed: Option<HashedTest<'p>>,
+    /// The number of evaluations, and the results of a correlated subquery from its second one on.
+    evaluations: u64,
+    memo: Option<Box<Memo>>,
 }
 
 /// An uncorrelated `(outer, ...) = ANY (SELECT inner, ...)`.
@@ -64,7 +69,7 @@ pub(super) async fn evaluate<'p>(subquery: &'p Subquery, runtime: &mut Runtime<'
         Some(state) => state,
         None => Box::new(State::new(subquery, runtime)?),
     };
-    let result = state.evaluate(&subquery.kind, runtime).await;
+    let result = state.evaluate(subquery, runtime).await;
     runtime.subqueries.0.insert(address, state);
     result
 }
@@ -77,20 +82,45 @@ impl<'p> State<'p> {
             SubqueryKind::Any(test) if !is_correlated => HashedTest::new(test, &subquery.plan.output_vars(), runtime),
             _ => None,
         };
-        Ok(Self { rows, is_correlated, ctes: outer_ctes(&subquery.plan), started_at: None, value: Datum::Null, hashed })
+        Ok(Self {
+            rows,
+            is_correlated,
+            ctes: outer_ctes(&subquery.plan),
+            started_at: None,
+            value: Datum::Null,
+            hashed,
+            evaluations: 0,
+            memo: None,
+        })
     }
 
-    async fn evaluate(&mut self, kind: &'p SubqueryKind, runtime: &mut Runtime<'p>) -> Result<Datum> {
-        let version = Some(runtime.ctes.version(&self.ctes));
+    async fn evaluate(&mut self, subquery: &'p Subquery, runtime: &mut Runtime<'p>) -> Result<Datum> {
+        let (kind, version) = (&subquery.kind, Some(runtime.ctes.version(&self.ctes)));
+        self.evaluations += 1;
+        if runtime.changed_env.is_some() {
+            self.memo = None;
+        } else if self.is_correlated && self.evaluations == 2 {
+            self.memo = Memo::new(subquery, runtime);
+        }
+        if let Some(memo) = &mut self.memo {
+            if self.started_at != version {
+                memo.clear();
+            }
+            if let Some(result) = memo.get(runtime)? {
+                return Ok(result);
+            }
+        }
         if self.is_correlated || self.started_at != version {
             self.started_at = version;
             self.value = self.start(kind, runtime).await?;
         }
-        match (kind, &mut self.hashed) {
-            (SubqueryKind::Any(_), Some(hashed)) => hashed.probe(&mut self.rows, runtime).await,
-            (SubqueryKind::Any(test), None) => self.any(test, runtime).await,
-            _ => Ok(self.value.clone()),
-        }
+        let result = match (kind, &mut self.hashed) {
+            (SubqueryKind::Any(_), Some(hashed)) => hashed.probe(&mut self.rows, runtime).await?,
+            (SubqueryKind::Any(test), None) => self.any(test, runtime).await?,
+            _ => self.value.clone(),
+        };
+        self.memo.iter_mut().for_each(|memo| memo.insert(&result));
+        Ok(result)
     }
 
     /// Starts the plan, and returns the result unless this is an `ANY`.
