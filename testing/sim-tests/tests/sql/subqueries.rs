@@ -114,3 +114,19 @@ fn a_result_is_reused_only_if_nothing_that_it_depends_on_has_changed() {
         }
     });
 }
+
+#[test]
+fn a_subquery_that_refers_only_two_levels_up_becomes_a_join() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, TABLES);
+        let joined = "SELECT a.x FROM k a, k b WHERE a.x = b.x AND EXISTS (SELECT 1 FROM k c WHERE c.x = b.y
+            AND NOT EXISTS (SELECT 1 FROM k d WHERE d.y = a.x))";
+        assert!(!sql.run(&session, &format!("EXPLAIN {joined}")).concat().contains("SubPlan"));
+        compare(&mut sql, &session, joined);
+        let unreached = "SELECT id FROM k a WHERE EXISTS (SELECT FROM k c WHERE c.x = a.id + 99
+            AND NOT EXISTS (SELECT FROM k d WHERE d.x = 1 / a.y))";
+        compare(&mut sql, &session, unreached);
+    });
+}

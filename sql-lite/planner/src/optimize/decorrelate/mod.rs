@@ -25,14 +25,14 @@ use self::functions::FIRST;
 use self::summary::{Summary, bind, case, is_null};
 use super::access::Order;
 use super::physical::{Needs, Planner, as_scan};
-use super::rewrite::{copy_subquery, is_safe, preserves_equality, rejects_null};
+use super::rewrite::{copy_subquery, is_safe, is_safe_subquery, preserves_equality, rejects_null};
 use super::{
-    VarSet, as_integer, as_var, equated, has_effects, has_subquery, is_single_row, is_volatile, outputs, plans_in,
-    take, uses_any, visit_subqueries,
+    VarSet, as_var, equated, has_effects, has_subquery, is_single_row, is_volatile, outputs, plans_in, take, uses_any,
+    visit_subqueries,
 };
 use crate::plan::{
     Action, AggregateCall, Expr, ExprKind, Frame, FrameBound, FrameUnit, Join, JoinKind, JoinMethod, Node, Plan,
-    SortKey, Subquery, SubqueryKind, Var, Window,
+    SortKey, SubqueryKind, Var, Window,
 };
 
 /// Maximum number of [`Outer::guards`] that are used, and the maximum size of each in bytes.
@@ -190,7 +190,7 @@ impl Planner<'_> {
             let is_exists = matches!(subquery.kind, SubqueryKind::Exists);
             replacements.extend(self.replacements(summary, is_exists, outer)?.into_iter().map(|it| (it, 0.0)));
         }
-        if !is_conditional || cannot_fail(subquery) {
+        if !is_conditional || is_safe_subquery(subquery) {
             replacements.extend(self.batched(expr, outer).map(|it| (it, risk)));
         }
         // One more run is counted, because this way suffers most if there are more outer rows than estimated.
@@ -336,31 +336,6 @@ impl Planner<'_> {
         let window = Window { input, partition_by: Vec::new(), order_by: Vec::new(), frame, calls };
         Ok((Plan::Window(Box::new(window)), number))
     }
-}
-
-/// Returns whether a finished subquery may run for the outer rows that do not need it.
-fn cannot_fail(subquery: &Subquery) -> bool {
-    fn has_one_row_at_most(plan: &Plan) -> bool {
-        match plan {
-            Plan::Compute { input, .. } => has_one_row_at_most(input),
-            Plan::Limit { count: Some(count), ties, .. } if ties.is_empty() && as_integer(count) == Some(1) => true,
-            _ => is_single_row(plan),
-        }
-    }
-    let is_safe_node = |plan: &Plan| match plan {
-        Plan::Aggregate { aggregates, .. } if aggregates.iter().any(|(_, it)| it.call.function.stages.is_none()) => {
-            false
-        }
-        Plan::Window(_) | Plan::ProjectSet { .. } | Plan::CteScan { .. } => false,
-        _ => plan.exprs().into_iter().all(is_safe),
-    };
-    let has_result = match &subquery.kind {
-        SubqueryKind::Exists => true,
-        SubqueryKind::Any(test) => is_safe(test),
-        SubqueryKind::Scalar(_) => has_one_row_at_most(&subquery.plan),
-        SubqueryKind::Array(_) => false,
-    };
-    has_result && plans_in(&subquery.plan).all(is_safe_node)
 }
 
 /// Returns whether `condition` has one result for all rows of a group by `keys`. A cast to text, for example, tells 1.0

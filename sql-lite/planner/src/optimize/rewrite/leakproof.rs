@@ -8,8 +8,8 @@
 
 use flotilla_sql_types::value::{BaseType, Datum, Type, is_noop_cast};
 
-use crate::optimize::is_invariant;
-use crate::plan::{Expr, ExprKind, Node, QuantifiedOp};
+use crate::optimize::{as_integer, is_invariant, is_single_row, plans_in};
+use crate::plan::{Expr, ExprKind, Node, Plan, QuantifiedOp, Subquery, SubqueryKind};
 
 /// The functions without arguments that cannot fail, and whose result is the same for all rows.
 const SESSION_FUNCTIONS: [&str; 3] = ["current_user", "session_user", "now"];
@@ -40,6 +40,31 @@ pub fn is_safe(expr: &Expr) -> bool {
         _ => cannot_fail(expr),
     };
     is_safe_node && expr.operands().into_iter().all(is_safe)
+}
+
+/// Returns whether a subquery may run for the outer rows that do not need it.
+pub(crate) fn is_safe_subquery(subquery: &Subquery) -> bool {
+    fn has_one_row_at_most(plan: &Plan) -> bool {
+        match plan {
+            Plan::Compute { input, .. } => has_one_row_at_most(input),
+            Plan::Limit { count: Some(count), ties, .. } if ties.is_empty() && as_integer(count) == Some(1) => true,
+            _ => is_single_row(plan),
+        }
+    }
+    let is_safe_node = |plan: &Plan| match plan {
+        Plan::Aggregate { aggregates, .. } if aggregates.iter().any(|(_, it)| it.call.function.stages.is_none()) => {
+            false
+        }
+        Plan::Window(_) | Plan::ProjectSet { .. } | Plan::CteScan { .. } => false,
+        _ => plan.exprs().into_iter().all(is_safe),
+    };
+    let has_result = match &subquery.kind {
+        SubqueryKind::Exists => true,
+        SubqueryKind::Any(test) => is_safe(test),
+        SubqueryKind::Scalar(_) => has_one_row_at_most(&subquery.plan),
+        SubqueryKind::Array(_) => false,
+    };
+    has_result && plans_in(&subquery.plan).all(is_safe_node)
 }
 
 /// Returns true only if `expr` has equal results for equal rows, so that it may be evaluated before they are grouped

@@ -20,7 +20,7 @@ pub(super) use self::disjunctions::restriction;
 pub(super) use self::equalities::fixed_vars;
 pub(super) use self::fold::fold_constants;
 pub use self::leakproof::is_safe;
-pub(super) use self::leakproof::preserves_equality;
+pub(super) use self::leakproof::{is_safe_subquery, preserves_equality};
 pub(super) use self::prune::prune;
 pub(super) use self::pushdown::rejects_null;
 pub(super) use self::rename::copy_subquery;

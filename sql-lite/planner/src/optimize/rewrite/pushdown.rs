@@ -16,6 +16,7 @@ use super::disjunctions::factored;
 use super::equalities::implied_for;
 use super::leakproof::{is_leakproof, is_safe, preserves_equality};
 use super::rename::{Renaming, renamed};
+use super::semi_joins::split_nested;
 use crate::optimize::{
     VarSet, apply_conditions, as_var, for_each_subquery, has_subquery, is_volatile, outputs, plans_in, take, uses_any,
 };
@@ -36,7 +37,11 @@ impl Rewriter<'_> {
         self.env.check_canceled()?;
         match plan {
             Plan::Filter { input, predicate } => {
-                let (volatile, movable): (Vec<_>, Vec<_>) = factored([predicate]).into_iter().partition(is_volatile);
+                let (volatile, mut movable): (Vec<_>, Vec<_>) =
+                    factored([predicate]).into_iter().partition(is_volatile);
+                if !self.is_rechecked {
+                    movable = movable.into_iter().flat_map(split_nested).collect();
+                }
                 if volatile.is_empty() {
                     return self.push_down(*input, movable.into_iter().chain(conditions).collect());
                 }

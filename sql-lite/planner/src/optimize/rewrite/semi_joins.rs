@@ -8,9 +8,11 @@ use flotilla_sql_types::value::Type;
 
 use super::Rewriter;
 use super::disjunctions::factored;
-use super::leakproof::is_safe;
+use super::leakproof::{is_safe, is_safe_subquery};
 use super::pushdown::rejects_null;
-use crate::optimize::{VarSet, as_integer, as_var, equated, has_subquery, is_volatile, outputs, parts, take, uses_any};
+use crate::optimize::{
+    VarSet, as_integer, as_var, equated, has_effects, has_subquery, is_volatile, outputs, parts, take, uses_any,
+};
 use crate::plan::{Comparison, Expr, ExprKind, Join, JoinKind, JoinMethod, Node, Plan, SubqueryKind, Var, conjuncts};
 
 /// Maximum number of conditions of one filter that [`join_nested`] converts. Each makes the plan one level deeper.
@@ -62,6 +64,36 @@ impl Rewriter<'_> {
         }
         Some(join(kind, right, Expr::and(on)))
     }
+}
+
+/// Turns `EXISTS (... WHERE p AND q)` into the conditions `EXISTS (... WHERE p)` and `q`, if `q` is a subquery that
+/// refers only to rows further out. Each can then become a join.
+pub(super) fn split_nested(mut condition: Expr) -> Vec<Expr> {
+    fn extract(plan: &mut Plan) -> Vec<Expr> {
+        let Plan::Filter { input, predicate } = plan else {
+            return plan.inputs_mut().pop().map(extract).unwrap_or_default();
+        };
+        let own = outputs(input);
+        let moves = |part: &Expr| {
+            let operand = if let ExprKind::Not(operand) = &part.kind { &**operand } else { part };
+            matches!(&operand.kind, ExprKind::Subquery(it) if it.is_correlated() && is_safe_subquery(it))
+                && !uses_any(part, &own)
+        };
+        let all = conjuncts([std::mem::replace(predicate, Expr::constant(true, Type::BOOL))]);
+        let (moved, rest): (Vec<_>, Vec<_>) = all.into_iter().flat_map(split_nested).partition(moves);
+        *plan = take(input).filter(Expr::and(rest));
+        moved
+    }
+    let mut conditions = Vec::new();
+    if let ExprKind::Subquery(subquery) = &mut condition.kind
+        && matches!(subquery.kind, SubqueryKind::Exists)
+        && matches!(existence_test(&subquery.plan), Plan::Filter { predicate, .. } if has_subquery(predicate))
+        && !has_effects(&subquery.plan)
+    {
+        conditions = extract(&mut subquery.plan);
+    }
+    conditions.push(condition);
+    conditions
 }
 
 /// Turns the `EXISTS` conditions at the top of `plan` into inner joins, if they refer both to its rows and to
