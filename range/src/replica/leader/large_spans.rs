@@ -20,7 +20,9 @@ const SPANS_MAX: usize = 8;
 const SPAN_BYTES_MAX: usize = 512;
 
 /// The number of chunks that one refresh checks. The check starts after the first refresh, and has to catch up.
-const CHUNKS_PER_REFRESH: usize = 2;
+/// Until it is complete, each refresh also reads a chunk itself, so this many keys are checked for each that is read
+/// twice.
+const CHUNKS_PER_REFRESH: usize = 8;
 
 /// The spans that a leader follows. The oldest is first.
 #[derive(Debug, Default)]

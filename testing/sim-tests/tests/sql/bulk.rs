@@ -284,6 +284,10 @@ fn a_foreign_key_is_validated_with_dense_and_sparse_parents() {
             let error = sql.try_run(&a, &format!("{children}; {add}")).unwrap_err();
             assert_eq!(error.detail.as_deref(), Some("Key (k)=(250) is not present in table \"t\"."));
             sql.run(&a, &format!("BEGIN; {children}; DELETE FROM child WHERE k = 250; {add}; ROLLBACK"));
+            for outside in [0, 301] {
+                let orphan = format!("{children}; UPDATE child SET k = {outside} WHERE k = 250; {add}");
+                assert_eq!(sql.error(&a, &orphan), "23503");
+            }
         }
     });
 }

@@ -3,22 +3,26 @@
 
 use std::sync::Arc;
 
+use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_sql_functions::context::{ChargedBytes, Phase};
 use flotilla_sql_types::codec::{existence, in_region, read_row, region_of, write_row};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{ForeignKey, Table};
 use flotilla_sql_types::value::Datum;
-use flotilla_types::{Key, KeySpan, Wait};
+use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
 
 use super::ELEMENT_BYTES;
 use super::foreign_key::required_parent;
 use super::reference::Reference;
 use crate::exec::ExecContext;
 use crate::exec::regions::regions;
-use crate::spill::{Allowance, KeyTable, Sorter};
+use crate::spill::{Allowance, ByteStrings, KeyTable, Sorter};
 
 /// Maximum memory of the keys that are looked up together, in bytes.
 const GROUP_BYTES: usize = 512 << 10;
+/// The number of distinct values after which duplicates are left to the sort, unless there have been some. A table of
+/// that size no longer fits in the CPU's cache.
+const PROBED_VALUES_MAX: usize = 256 << 10;
 /// The number of entries that a scan can read for the cost of one look-up.
 const ENTRIES_PER_LOOKUP: usize = 4;
 
@@ -31,6 +35,7 @@ pub struct ParentCheck<'a> {
     sorter: Sorter,
     /// The values of recent rows. Most parents have several children, and need to be sorted only once.
     seen: KeyTable,
+    has_duplicates: bool,
     allowance: Allowance,
     buffer: ChargedBytes,
 }
@@ -44,24 +49,36 @@ impl<'a> ParentCheck<'a> {
             context,
             sorter: Sorter::new(&context.env),
             seen,
+            has_duplicates: false,
             allowance,
             buffer: ChargedBytes::new(&context.memory),
         })
     }
 
-    /// Adds a row, of which only the columns of the foreign key are used.
-    pub async fn add(&mut self, row: &[Datum]) -> Result<()> {
+    /// Returns whether a recent row had the same values as `row`.
+    fn is_duplicate(&mut self, row: &[Datum]) -> Result<bool> {
+        if !self.has_duplicates && self.seen.len() >= PROBED_VALUES_MAX {
+            return Ok(false);
+        }
         self.buffer.clear();
         write_row(self.reference.columns.iter().map(|pair| &row[pair.child]), &mut self.buffer)?;
         let (_, is_new) = self.seen.insert(&self.buffer, &mut self.allowance.memory)?;
         if !is_new {
-            return Ok(());
+            self.has_duplicates = true;
+            return Ok(true);
         }
         if self.allowance.is_full(self.seen.size_bytes()) {
             self.seen.clear();
             self.allowance.reset();
         }
-        self.allowance.memory.resize(self.seen.size_bytes())?;
+        self.allowance.memory.resize(self.seen.size_bytes()).map(|()| false)
+    }
+
+    /// Adds a row, of which only the columns of the foreign key are used.
+    pub async fn add(&mut self, row: &[Datum]) -> Result<()> {
+        if self.is_duplicate(row)? {
+            return Ok(());
+        }
         let Some(values) = required_parent(&self.reference, row, &self.context.env)? else { return Ok(()) };
         self.buffer.clear();
         write_row(&values, &mut self.buffer)?;
@@ -78,20 +95,24 @@ impl<'a> ParentCheck<'a> {
         env.report_progress(&|progress| (progress.phase, progress.entries_total) = (Phase::Comparing, total));
         let (mut sorted, mut last_key, mut done) = (self.sorter.finish().await?, Vec::new(), 0);
         while sorted.peek().is_some() {
-            let (mut keys, mut encoded, mut memory) = (Vec::new(), Vec::new(), context.memory.reserve());
+            let (mut keys, mut encoded, mut memory) =
+                (ByteStrings::default(), ByteStrings::default(), context.memory.reserve());
             while let Some((key, values)) = sorted.peek().filter(|_| memory.bytes() < GROUP_BYTES) {
                 if last_key != key {
-                    memory.grow(key.len() + values.len() + ELEMENT_BYTES)?;
+                    memory.grow(ELEMENT_BYTES)?;
                     key.clone_into(&mut last_key);
-                    keys.push(Key::new(key.to_vec()));
-                    encoded.push(values.to_vec());
+                    keys.push(key, &mut memory)?;
+                    encoded.push(values, &mut memory)?;
                 }
                 done += 1;
                 sorted.advance().await?;
             }
+            let keys: Vec<&[u8]> = (0..keys.len()).map(|at| keys.get(at)).collect();
             if let Some(position) = first_missing(&self.reference.parent, &keys, context).await? {
                 let mut values = Vec::new();
-                read_row(&encoded[position], env, |value| context.memory.track(&value).map(|()| values.push(value)))?;
+                read_row(encoded.get(position), env, |value| {
+                    context.memory.track(&value).map(|()| values.push(value))
+                })?;
                 return Err(self.reference.missing_parent(&values, env));
             }
             env.report_progress(&|progress| progress.entries_done = done);
@@ -102,34 +123,56 @@ impl<'a> ParentCheck<'a> {
 }
 
 /// Returns the position of the first of the sorted `keys` that exists in no region of `parent`.
-async fn first_missing(parent: &Table, keys: &[Key], context: &ExecContext) -> Result<Option<usize>> {
-    if parent.homing.is_none() || keys.first().and_then(region_of).is_some() {
+async fn first_missing(parent: &Table, keys: &[&[u8]], context: &ExecContext) -> Result<Option<usize>> {
+    if parent.homing.is_none() || keys.first().is_some_and(|key| region_of(&to_key(key)).is_some()) {
         return Ok(missing_keys(keys, context).await?.first().copied());
     }
     let mut missing: Vec<usize> = (0..keys.len()).collect();
     for region in regions(parent) {
-        let stored: Vec<Key> = missing.iter().map(|at| in_region(&keys[*at], region)).collect();
+        let stored: Vec<Key> = missing.iter().map(|at| in_region(&to_key(keys[*at]), region)).collect();
+        let stored: Vec<&[u8]> = stored.iter().map(Key::as_bytes).collect();
         missing = missing_keys(&stored, context).await?.into_iter().map(|at| missing[at]).collect();
     }
     Ok(missing.first().copied())
 }
 
 /// Returns the positions of those of the sorted `keys` that do not exist. Scans for as long as they are dense.
-async fn missing_keys(keys: &[Key], context: &ExecContext) -> Result<Vec<usize>> {
-    let (txn, mut missing) = (context.txn().projected(Some(existence())), Vec::new());
-    let (mut done, mut scans) = (0_usize, true);
-    while let rest @ [first, ..] = &keys[done..] {
-        let exists: Vec<bool> = if scans && rest.len() > ENTRIES_PER_LOOKUP {
-            let span = KeySpan { start: first.clone(), end: rest[rest.len() - 1].next() };
-            let chunk = txn.scan(span, false, (ENTRIES_PER_LOOKUP * rest.len()) as u64, Wait::Block).await?;
-            let count = chunk.resume.as_ref().map_or(rest.len(), |resume| rest.partition_point(|key| key < resume));
-            scans = count * ENTRIES_PER_LOOKUP > chunk.rows.len();
-            rest[..count].iter().map(|key| chunk.rows.binary_search_by(|row| row.key.cmp(key)).is_ok()).collect()
-        } else {
-            txn.get_some(rest, Wait::Block).await?.iter().map(Option::is_some).collect()
+async fn missing_keys(keys: &[&[u8]], context: &ExecContext) -> Result<Vec<usize>> {
+    fn scan_of(keys: &[&[u8]], is_dense: bool) -> SpanScan {
+        let spans = match keys {
+            [first, .., last] if is_dense => [KeySpan { start: to_key(first), end: to_key(last).next() }].into(),
+            _ => keys.iter().map(|key| KeySpan::point(to_key(key))).collect(),
         };
-        missing.extend((done..).zip(&exists).filter(|(_, exists)| !**exists).map(|(position, _)| position));
-        done += exists.len();
+        SpanScan::new(spans, false, None)
     }
+    let (txn, mut missing) = (context.txn().projected(Some(existence())), Vec::new());
+    let (mut done, mut is_dense) = (0, keys.len() > ENTRIES_PER_LOOKUP);
+    let mut scan = scan_of(keys, is_dense);
+    while done < keys.len() && !scan.is_done() {
+        let limits = ChunkLimits {
+            rows_max: (ENTRIES_PER_LOOKUP * (keys.len() - done)) as u64,
+            span_rows_max: 0,
+            bytes_max: GROUP_BYTES as u64,
+            ahead_bytes: 0,
+            is_restartable: false,
+        };
+        let Some(ScanOutput::Rows(entries)) = txn.next_chunk(&mut scan, limits, Wait::Block).await? else { continue };
+        let before = done;
+        for (entry, _) in entries.iter() {
+            while done < keys.len() && keys[done] < entry {
+                missing.push(done);
+                done += 1;
+            }
+            done += usize::from(keys.get(done) == Some(&entry));
+        }
+        if is_dense && (done - before) * ENTRIES_PER_LOOKUP < entries.count() as usize {
+            (scan, is_dense) = (scan_of(&keys[done..], false), false);
+        }
+    }
+    missing.extend(done..keys.len());
     Ok(missing)
+}
+
+fn to_key(bytes: &[u8]) -> Key {
+    Key::new(bytes.to_vec())
 }
