@@ -109,14 +109,14 @@ impl State {
 
 /// A step that may have to wait for a lock.
 enum Step<'a> {
-    Get(GetManyRequest, Option<KeyLock>),
+    Get(&'a [Key], Option<Strength>, Option<KeyLock>),
     FindLocked(&'a [Key], Strength),
     /// The flag says whether the statement can be restarted.
     Scan(ScanRequest, bool),
     /// Keeps the result that it has taken from the scan, in case the check of the guards has to be repeated.
     NextChunk(&'a mut SpanScan, ChunkLimits, Option<ScanOutput>),
-    Write(Vec<KeyWrite>),
-    WriteCovered(Vec<(Key, Option<Bytes>)>),
+    Write(&'a [KeyWrite]),
+    WriteCovered(&'a [(Key, Option<Bytes>)]),
     Flush,
     Stream(Vec<KeyWrite>),
     FinishStream,
@@ -136,20 +136,21 @@ enum Response {
 }
 
 impl Step<'_> {
+    /// Sends the step. Only the futures of gets and writes are embedded, which keeps this one small.
     async fn send(&mut self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
         let response = match self {
-            Self::Get(request, only) => {
-                let rows = match (only, request.lock, wait) {
-                    (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request.clone(), wait, deadline).await,
-                    (Some(KeyLock::AbsentBestEffort), ..) => {
-                        Box::pin(txn.lock_absent_best_effort(request.clone(), wait, deadline)).await
-                    }
-                    (Some(_), ..) => txn.lock_absent(request.clone(), wait, deadline).await,
-                    (None, None, Wait::Skip) => txn.get_candidates(request, deadline).await,
-                    _ => txn.get_many(request.clone(), wait, deadline).await,
+            Self::Get(keys, lock, only) => {
+                let bytes_max = if keys.len() > 1 { CHUNK_BYTES } else { SINGLE_ROW_BYTES };
+                let request = GetManyRequest { keys: keys.to_vec(), lock: *lock, bytes_max };
+                let rows = match (*only, *lock, wait) {
+                    (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request, wait, deadline).await,
+                    (Some(KeyLock::AbsentBestEffort), ..) => txn.lock_absent_best_effort(request, wait, deadline).await,
+                    (Some(_), ..) => txn.lock_absent(request, wait, deadline).await,
+                    (None, None, Wait::Skip) => Box::pin(txn.get_candidates(&request, deadline)).await,
+                    _ => txn.get_many(request, wait, deadline).await,
                 };
                 match rows {
-                    Err(KvError::ResultTooLarge { .. }) if request.keys.len() > 1 => Response::TooLarge,
+                    Err(KvError::ResultTooLarge { .. }) if keys.len() > 1 => Response::TooLarge,
                     rows => Response::Rows(rows?),
                 }
             }
@@ -157,10 +158,10 @@ impl Step<'_> {
                 return Box::pin(txn.find_locked(keys, *strength, deadline)).await.map(Response::Locked);
             }
             Self::Scan(request, _) if wait == Wait::Skip => {
-                Response::Chunk(txn.scan_candidates(request.clone(), deadline).await?, false)
+                Response::Chunk(Box::pin(txn.scan_candidates(request.clone(), deadline)).await?, false)
             }
             Self::Scan(request, is_restartable) => {
-                let chunk = txn.scan_in_statement(request.clone(), *is_restartable, wait, deadline).await?;
+                let chunk = Box::pin(txn.scan_in_statement(request.clone(), *is_restartable, wait, deadline)).await?;
                 Response::Chunk(chunk, *is_restartable && txn.has_deferred_limit())
             }
             Self::NextChunk(scan, limits, output) => {
@@ -169,17 +170,17 @@ impl Step<'_> {
                 }
                 return txn.check_guards(deadline).await.map(|()| Response::Output(output.take()));
             }
-            Self::Write(writes) => match txn.write_many(writes.clone(), wait, deadline).await {
+            Self::Write(writes) => match txn.write_many(writes.to_vec(), wait, deadline).await {
                 Ok(()) => return Ok(Response::Written(None)),
                 Err(KvError::KeyExists { key }) => Response::Written(Some(key)),
                 Err(error) => return Err(error),
             },
             Self::WriteCovered(writes) => {
-                return txn.write_covered(writes.clone(), deadline).await.map(|()| Response::Written(None));
+                return txn.write_covered(writes.to_vec(), deadline).await.map(|()| Response::Written(None));
             }
             Self::Stream(writes) => return txn.stream_writes(writes, wait, deadline).await.map(Response::Collisions),
             Self::FinishStream => return txn.finish_writes(wait, deadline).await.map(Response::Collisions),
-            Self::Flush => return txn.flush_writes(wait, deadline).await.map(|()| Response::Written(None)),
+            Self::Flush => return Box::pin(txn.flush_writes(wait, deadline)).await.map(|()| Response::Written(None)),
         };
         // The step may have moved the read timestamp past a schema change, which would make its result meaningless.
         txn.check_guards(deadline).await?;
@@ -606,13 +607,11 @@ impl Transaction {
         wait: Wait,
     ) -> Result<Option<Vec<Option<Row>>>> {
         let Some(first) = keys.first() else { return Ok(Some(Vec::new())) };
-        let bytes_max = if keys.len() > 1 { CHUNK_BYTES } else { SINGLE_ROW_BYTES };
-        let rows =
-            match self.run(Step::Get(GetManyRequest { keys: keys.to_vec(), lock, bytes_max }, only), wait).await? {
-                Response::Rows(rows) => Some(rows),
-                Response::TooLarge => None,
-                _ => return Err(mismatch()),
-            };
+        let rows = match self.run(Step::Get(keys, lock, only), wait).await? {
+            Response::Rows(rows) => Some(rows),
+            Response::TooLarge => None,
+            _ => return Err(mismatch()),
+        };
         let mut limits = self.0.key_limits.lock();
         match (&rows, limits.iter().position(|(index, _)| *index == storage_of(first))) {
             (None, None) => limits.push((storage_of(first), keys.len().div_ceil(4))),
@@ -675,7 +674,7 @@ impl Transaction {
     pub async fn write_many(&self, writes: Vec<KeyWrite>) -> Result<Option<Key>> {
         writes.iter().try_for_each(|write| check_write_size(&write.key, write.value.as_ref()))?;
         for writes in writes.chunks(BATCH_KEYS) {
-            if let Response::Written(Some(key)) = self.run(Step::Write(writes.to_vec()), Wait::Block).await? {
+            if let Response::Written(Some(key)) = self.run(Step::Write(writes), Wait::Block).await? {
                 return Ok(Some(key));
             }
         }
@@ -686,7 +685,7 @@ impl Transaction {
     pub async fn write_covered(&self, writes: &[(Key, Option<Bytes>)]) -> Result<()> {
         writes.iter().try_for_each(|(key, value)| check_write_size(key, value.as_ref()))?;
         for writes in writes.chunks(COVERED_KEYS) {
-            self.run(Step::WriteCovered(writes.to_vec()), Wait::Block).await?;
+            self.run(Step::WriteCovered(writes), Wait::Block).await?;
         }
         Ok(())
     }
@@ -730,9 +729,9 @@ impl Transaction {
     /// Runs a step, and waits for locks as long as the policy and the time limits allow.
     async fn run(&self, mut step: Step<'_>, wait: Wait) -> Result<Response> {
         // A plain read waits only for a commit in progress. In PostgreSQL it would not wait, and so not time out.
-        let is_plain_read =
-            matches!(step, Step::Scan(..) | Step::NextChunk(..) | Step::Get(GetManyRequest { lock: None, .. }, _));
-        let lock_timeout = self.limits().lock_timeout.filter(|_| wait == Wait::Block && !is_plain_read);
+        let is_plain_read = matches!(step, Step::Scan(..) | Step::NextChunk(..) | Step::Get(_, None, _));
+        let limits = self.limits();
+        let lock_timeout = limits.lock_timeout.filter(|_| wait == Wait::Block && !is_plain_read);
         // `lock_timeout` must not limit a step that is slow for another reason. So the first attempt does not wait,
         // and the timeout starts when that has found a lock.
         let (mut policy, mut lock_deadline) = (if lock_timeout.is_some() { Wait::Error } else { wait }, Duration::MAX);
@@ -740,8 +739,8 @@ impl Transaction {
         loop {
             let mut txn = state.txn()?.projected(self.1.clone());
             let extra = if matches!(step, Step::Stream(_) | Step::FinishStream) { STREAM_TIME } else { Duration::ZERO };
-            let limit = self.limits().deadline.unwrap_or(Duration::MAX).min(lock_deadline);
-            let deadline = self.step_deadline(&txn).saturating_add(extra).min(limit);
+            let limit = limits.deadline.unwrap_or(Duration::MAX).min(lock_deadline);
+            let deadline = (self.deadline() + txn.time_allowance() + extra).min(limit);
             let result = self.reported(pin!(step.send(&mut txn, policy, deadline))).await;
             match result {
                 Ok(response) => return Ok(response),

@@ -11,7 +11,20 @@ use crate::exec::write::Modifications;
 
 /// Returns whether the plan changes a table, possibly in a CTE.
 pub(in crate::exec) fn modifies(plan: &Plan) -> bool {
-    matches!(plan, Plan::Modify(_)) || plan.inputs().into_iter().any(modifies)
+    top_modify(plan).is_some() || plan.inputs().into_iter().any(modifies)
+}
+
+/// Returns the `Modify` node of a statement with the plan `root`, unless the statement begins with CTEs.
+pub(super) fn top_modify(root: &Plan) -> Option<&Modify> {
+    match root {
+        Plan::Compute { input, .. } => top_modify(input),
+        Plan::Modify(modify) => Some(modify),
+        _ => None,
+    }
+}
+
+const fn is_upsert(modify: &Modify) -> bool {
+    matches!(modify.action, Action::Insert { on_conflict: Some(_), .. })
 }
 
 /// Returns what the statement with the plan `root` may do.
@@ -27,7 +40,7 @@ fn modifications(root: &Plan) -> Modifications<'_> {
         Action::Insert { on_conflict, .. } => on_conflict.as_ref().is_some_and(|conflict| conflict.update.is_some()),
         Action::Update { .. } | Action::Delete { .. } => true,
     });
-    let has_upsert = nodes.iter().any(|modify| matches!(modify.action, Action::Insert { on_conflict: Some(_), .. }));
+    let has_upsert = nodes.iter().any(|modify| is_upsert(modify));
     let only_inserts = if let [modify] = nodes[..] { Some(&modify.target) } else { None };
     Modifications { may_remove, has_upsert, only_inserts: only_inserts.filter(|_| !may_remove && !has_upsert) }
 }
@@ -60,6 +73,8 @@ pub(super) struct ModifyTable<'p> {
     may_repeat: bool,
     /// Only `ON CONFLICT` saves rows, so that it can look for the conflicts of many in one request.
     input: Buffer<'p>,
+    /// Whether `try_next` has left an input row in the slots for `next`.
+    has_input: bool,
     position: usize,
     /// The number of saved rows whose conflicts have been read.
     prefetched: usize,
@@ -69,14 +84,15 @@ pub(super) struct ModifyTable<'p> {
 
 impl<'p> ModifyTable<'p> {
     pub(super) fn new(modify: &'p Modify, runtime: &Runtime<'p>) -> Result<Self> {
-        let input = Buffer::new(&modify.input, runtime)?;
+        let saved = if is_upsert(modify) { runtime.live_vars(&modify.input) } else { Vec::new() };
+        let input = Buffer::with_vars(&modify.input, saved, runtime)?;
         let is_distinct = match &modify.action {
             // `ON CONFLICT` itself rejects a second change of a row.
             Action::Insert { .. } => true,
             Action::Update { old, .. } | Action::Delete { old } => reads_rows_once(&modify.input, old),
         };
         let may_repeat = !(is_distinct && modifies_once(runtime.root));
-        Ok(Self { modify, may_repeat, input, position: 0, prefetched: 0, prefetch_size: BATCH_ROWS })
+        Ok(Self { modify, may_repeat, input, has_input: false, position: 0, prefetched: 0, prefetch_size: BATCH_ROWS })
     }
 
     async fn next_input(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
@@ -190,12 +206,12 @@ async fn update<'p>(
 
 impl<'p> Operator<'p> for ModifyTable<'p> {
     fn open(&mut self, runtime: &mut Runtime<'p>, _: Demand) {
-        (self.position, self.prefetched) = (0, 0);
+        (self.has_input, self.position, self.prefetched) = (false, 0, 0);
         self.input.open(runtime, Demand::All);
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
-        while self.next_input(runtime).await? {
+        while std::mem::take(&mut self.has_input) || self.next_input(runtime).await? {
             if let Some(row) = apply(self.modify, self.may_repeat, runtime).await? {
                 runtime.load(&self.modify.result, &row);
                 if runtime.writes().is_flush_due() {
@@ -206,5 +222,15 @@ impl<'p> Operator<'p> for ModifyTable<'p> {
             }
         }
         Ok(false)
+    }
+
+    /// Finds the end of the input without the large future of `next`.
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        if self.has_input || is_upsert(self.modify) {
+            return Ok(None);
+        }
+        let has_row = self.input.input.try_next(runtime)?;
+        self.has_input = has_row == Some(true);
+        Ok(has_row.filter(|has_row| !has_row))
     }
 }

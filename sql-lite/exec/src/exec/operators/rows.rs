@@ -67,7 +67,11 @@ pub(super) struct Buffer<'p> {
 
 impl<'p> Buffer<'p> {
     pub(super) fn new(plan: &'p Plan, runtime: &Runtime<'p>) -> Result<Self> {
-        let vars = runtime.live_vars(plan);
+        Self::with_vars(plan, runtime.live_vars(plan), runtime)
+    }
+
+    /// Like [`Self::new`], but saves only `vars`.
+    pub(super) fn with_vars(plan: &'p Plan, vars: Vec<Var>, runtime: &Runtime<'p>) -> Result<Self> {
         let (rows, _memory) = (Rows::new(vars.len(), runtime.memory()), runtime.reserve_vars(vars.len())?);
         Ok(Self { input: Node::new(plan, runtime)?, vars, rows, is_overwritten: false, _memory })
     }

@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 
 use super::cte::{self, Ctes};
 use super::delivery::Delivery;
+use super::modify::top_modify;
 use super::rows::Rows;
 use super::scan::{Remaining, RepeatedScans};
 use super::subquery::{self, Subqueries};
@@ -48,7 +49,7 @@ pub(in crate::exec) struct Runtime<'p> {
     pub(super) ctes: Ctes<'p>,
     /// The virtual tables without keys that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
-    writes: Option<StatementWrites>,
+    writes: Option<Box<StatementWrites>>,
     /// What a scan yields at its next start instead of its ranges, because a `Gather` or a lookup join has begun to
     /// read those.
     pub(super) preloaded: Option<(&'p Scan, Remaining)>,
@@ -210,15 +211,17 @@ impl<'p> Runtime<'p> {
     }
 
     pub(super) fn writes(&mut self) -> &mut StatementWrites {
-        self.writes.get_or_insert_with(|| StatementWrites::new(self.context))
+        self.writes.get_or_insert_with(|| Box::new(StatementWrites::new(self.context)))
     }
 
     /// Completes a statement whose `plan` has yielded its last row: runs the rest of the CTEs that modify data, and
     /// then writes the remaining changes.
     pub(in crate::exec) async fn finish(&mut self, plan: &'p Plan) -> Result<()> {
-        cte::complete_modifications(plan, self).await?;
+        if top_modify(plan).is_none() {
+            Box::pin(cte::complete_modifications(plan, self)).await?;
+        }
         match self.writes.take() {
-            Some(writes) => writes.finish().await,
+            Some(mut writes) => writes.finish().await,
             None => Ok(()),
         }
     }

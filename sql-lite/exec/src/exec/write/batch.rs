@@ -198,18 +198,29 @@ impl Batch {
 
     /// Writes the only batch of a statement: locks its keys in order, and leaves the values in the transaction's write
     /// buffer. If a key that must be absent exists, returns its write instead.
-    pub(super) async fn write(mut self, tables: &[Arc<Table>], txn: &Transaction) -> Result<Option<KeyWrite>> {
-        txn.find_rows(&self.removed, Some(KeyLock::Present(Strength::Removal))).await?;
+    pub(super) async fn write(&mut self, tables: &[Arc<Table>], txn: &Transaction) -> Result<Option<KeyWrite>> {
+        // Most statements need few of these steps, whose futures are costly to create.
+        if !self.removed.is_empty() {
+            txn.find_rows(&self.removed, Some(KeyLock::Present(Strength::Removal))).await?;
+        }
         self.resolve_uncertain(txn).await?;
-        if let Some(duplicate) = self.lock_new_keys(tables, txn).await? {
+        if self.insertions.iter().any(|write| write.must_be_absent)
+            && let Some(duplicate) = self.lock_new_keys(tables, txn).await?
+        {
             return Ok(Some(duplicate));
         }
-        let mut writes = self.insertions;
+        let mut writes = std::mem::take(&mut self.insertions);
         writes.iter_mut().for_each(|write| write.must_be_absent = false);
-        writes.splice(..0, self.deletions);
-        txn.write_many(writes).await?;
-        txn.write_covered(&self.covered).await?;
-        txn.write_covered(&self.new_key_entries).await?;
+        if !self.deletions.is_empty() {
+            writes.splice(..0, std::mem::take(&mut self.deletions));
+        }
+        if !writes.is_empty() {
+            txn.write_many(writes).await?;
+        }
+        self.covered.append(&mut self.new_key_entries);
+        if !self.covered.is_empty() {
+            txn.write_covered(&self.covered).await?;
+        }
         if !self.moved.is_empty() {
             let now = move_time(txn)?;
             let markers: Vec<(Key, Option<Bytes>)> =
@@ -280,7 +291,7 @@ impl Batch {
         let deleted: HashSet<&Key> = self.deletions.iter().map(|write| &write.key).collect();
         let (mut inserted, mut keys) = (HashSet::new(), Vec::new());
         for write in self.insertions.iter().filter(|write| write.must_be_absent) {
-            if !inserted.insert(without_region(&write.key)) {
+            if self.insertions.len() > 1 && !inserted.insert(without_region(&write.key)) {
                 return Err(write);
             }
             if !deleted.contains(&write.key) {

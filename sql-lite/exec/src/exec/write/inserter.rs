@@ -66,7 +66,7 @@ impl RowInserter {
     }
 
     /// Writes the last batch, checks the foreign keys that are not deferred, and returns the number of rows.
-    pub async fn finish(self) -> Result<u64> {
+    pub async fn finish(mut self) -> Result<u64> {
         self.writes.finish().await.map(|()| self.count)
     }
 }

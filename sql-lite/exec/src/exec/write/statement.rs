@@ -31,7 +31,7 @@ pub(crate) struct StatementWrites {
     load: Option<Box<TableLoad>>,
     keys: KeyChanges,
     /// The primary index keys of the updated and deleted rows that the statement may meet again.
-    changed: Option<KeySet>,
+    changed: Option<Box<KeySet>>,
     conflicts: Option<Box<Conflicts>>,
     row_ids: RowIds,
 }
@@ -167,7 +167,7 @@ impl StatementWrites {
     /// been locked for both changes before the first one was written.
     async fn mark_changed(&mut self, target: &BoundTable, old: &[Datum]) -> Result<bool> {
         let key = index_codec(&target.table, 0).row_key(old)?;
-        self.changed.get_or_insert_with(|| KeySet::new(&self.context.env)).insert(key.as_bytes()).await
+        self.changed.get_or_insert_with(|| Box::new(KeySet::new(&self.context.env))).insert(key.as_bytes()).await
     }
 
     pub(crate) fn is_flush_due(&mut self) -> bool {
@@ -202,21 +202,24 @@ impl StatementWrites {
     }
 
     /// Writes the remaining changes, applies the referential actions, and checks or defers the foreign keys.
-    pub(crate) async fn finish(self) -> Result<()> {
-        let Self { context, mut writer, load, mut keys, changed, conflicts, .. } = self;
+    pub(crate) async fn finish(&mut self) -> Result<()> {
+        let Self { context, writer, load, keys, changed, conflicts, .. } = self;
         // A streamed statement claims its keys again, which finds the duplicates among its own batches.
         if let Some(conflicts) = conflicts.as_ref().filter(|_| !writer.is_streaming()) {
             writer.batch.claimed.retain(|key| !conflicts.has_claimed(key));
         }
-        drop((changed, conflicts));
-        match load {
+        (*changed, *conflicts) = (None, None);
+        match load.take() {
             Some(load) => Box::pin(load.finish()).await?,
-            None => writer.finish(&context).await?,
+            None => writer.finish(context).await?,
         }
         if !keys.actions.is_empty() {
-            cascade::propagate(&mut keys, &context).await?;
+            cascade::propagate(keys, context).await?;
         }
-        if keys.checks.is_empty() { Ok(()) } else { context.deferred.check_or_defer(keys.checks, &context).await }
+        if keys.checks.is_empty() {
+            return Ok(());
+        }
+        context.deferred.check_or_defer(std::mem::take(&mut keys.checks), context).await
     }
 }
 
@@ -234,14 +237,18 @@ struct RowIds {
 }
 
 impl RowIds {
+    async fn allocate(&mut self, context: &ExecContext) -> Result<()> {
+        self.block_size = (self.block_size * 2).clamp(1, ROW_IDS_MAX);
+        let block = context.catalog.catalog().allocate_row_ids(self.block_size, context.txn().deadline()).await?;
+        self.unused = block.use_in(&context.catalog).await?;
+        Ok(())
+    }
+
     /// Fills in the row id, if the table has one, and the generated columns, and checks the row.
     async fn complete_new_row(&mut self, target: &BoundTable, row: &mut [Datum], context: &ExecContext) -> Result<()> {
         if has_row_id(&target.table) {
             if self.unused.is_empty() {
-                self.block_size = (self.block_size * 2).clamp(1, ROW_IDS_MAX);
-                let deadline = context.txn().deadline();
-                let block = context.catalog.catalog().allocate_row_ids(self.block_size, deadline).await?;
-                self.unused = block.use_in(&context.catalog).await?;
+                Box::pin(self.allocate(context)).await?;
             }
             let allocated = self.unused.next().ok_or_else(|| SqlError::internal("no row id was allocated"))?;
             row[0] = target.table.row_id(allocated).into();

@@ -171,11 +171,12 @@ impl Writer {
 
     /// Writes the remaining changes, and lets later reads see all of them. Fails with SQLSTATE 23505 if they violate a
     /// unique index.
-    pub(super) async fn finish(self, context: &ExecContext) -> Result<()> {
+    pub(super) async fn finish(&mut self, context: &ExecContext) -> Result<()> {
         if self.is_streaming() {
-            return self.finish_stream(context).await;
+            return std::mem::replace(self, Self::new(context)).finish_stream(context).await;
         }
         let collision = self.batch.write(&self.tables, context.txn()).await?;
+        self.batch = Batch::new(context);
         check_no_duplicates(collision.as_slice(), &self.tables, context)
     }
 
