@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    BatchOp, Command, KeySpan, OnePhaseCommit, Outcome, Priority, PushKind, PushResult, RangeError, RecordOp, Reply,
-    Timestamp, TxnMeta, TxnOp, TxnRejection, Write,
+    BatchOp, Command, KeySpan, LockIf, OnePhaseCommit, Outcome, Priority, PushKind, PushResult, RangeError, RecordOp,
+    Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, Write,
 };
 
 use crate::world::txns::{exec, lock_timestamp, meta, now, push, stage, try_exec, txn, write};
@@ -51,6 +51,20 @@ fn duplicate_commit_writes_nothing_under_a_new_leader_or_after_its_record_expire
     let late = try_exec(&mut world, command);
     assert!(matches!(late, Err(RangeError::TooOld { .. })), "{late:?}");
     assert_eq!(text(world.get("a")).as_deref(), Some("later"));
+}
+
+#[test]
+fn commit_of_an_absent_key_succeeds_again_as_a_duplicate_but_not_for_another_transaction() {
+    let mut world = started();
+    let [first, second] = [2, 3].map(|id| {
+        let mut command = commit(&meta(&world, id, "a"), now(&world), Some(&[]));
+        let Command::Txn { header, .. } = &mut command else { unreachable!() };
+        header.locking.condition = LockIf::Absent;
+        command
+    });
+    let at = committed_at(&exec(&mut world, first.clone()));
+    assert_eq!(committed_at(&exec(&mut world, first)), at);
+    assert!(matches!(rejection(&mut world, second), TxnRejection::WriteTooOld { existing, .. } if existing == at));
 }
 
 #[test]

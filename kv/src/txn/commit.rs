@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    AbortCause, Command, EndKind, EndTxn, Isolation, KeySpan, OnePhaseCommit, Outcome, RangeDescriptor, RecordOp,
-    Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
+    AbortCause, Command, EndKind, EndTxn, Isolation, KeySpan, LockIf, OnePhaseCommit, Outcome, RangeDescriptor,
+    RecordOp, Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
 };
 use futures::future::{BoxFuture, Either, ready};
 
@@ -27,6 +27,7 @@ use super::metrics::CommitPath;
 use super::parts::{Timestamps, Validation};
 use super::read::refresh::refresh_failed;
 use super::step::unexpected_reply;
+use super::write::insert::needs_locks;
 use super::write::parallel::{GROUP_MAX, Writes};
 use super::{REQUEST_BYTES_MAX, Txn, metrics};
 use crate::router::send::{Action, Failed, Target};
@@ -332,6 +333,9 @@ impl Txn {
                         commit.reads = None;
                     }
                 }
+                // Only unchecked inserts get these two. A duplicate may still succeed, so the caller aborts the record.
+                Err(Failed::Rejected(TxnRejection::WriteTooOld { key, .. })) => return Err(KvError::KeyExists { key }),
+                Err(Failed::Rejected(TxnRejection::LockHeld(_))) => return Err(needs_locks()),
                 Err(Failed::Kv(KvError::CrossesRanges { .. })) => break,
                 // The caller reports this only if it succeeds in aborting the record.
                 Err(Failed::Kv(KvError::Ambiguous { message })) => {
@@ -386,6 +390,10 @@ impl Txn {
         let mut header = Box::new(self.header(&meta.anchor, seq, Wait::Block)?);
         header.has_unreplicated_locks = self.held.has_unreplicated(&KeySpan::ALL);
         self.held.rely_on(&mut header, commit.keys(), &self.writes);
+        if self.writes.has_unchecked_inserts() {
+            // A client cannot cancel a commit, so a wait for an idle transaction is left to the retry.
+            (header.locking.condition, header.wait) = (LockIf::Absent, Wait::Error);
+        }
         let command = Command::Txn { header, op: TxnOp::Commit(Box::new(commit)) };
         let build = |owner: &RangeDescriptor| {
             if command.span().is_some_and(|span| owner.span.covers(&span)) {

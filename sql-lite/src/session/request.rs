@@ -47,6 +47,12 @@ impl Outbox<'_> {
         self.held.push(message);
     }
 
+    /// Withdraws the rows that are held.
+    pub(super) fn withdraw_rows(&mut self) {
+        self.held.retain(|message| !matches!(message, Output::DataRow { .. }));
+        self.held_bytes = self.held.iter().map(message_bytes).sum();
+    }
+
     /// Adds a message, and passes all on if too many are held.
     pub(super) async fn send(&mut self, message: Output) -> Result<()> {
         // A client that does not read makes the messages wait for as long as it likes.

@@ -505,6 +505,13 @@ async fn commit_work(session: &Arc<Shared>, work: &mut Work, request: &mut Reque
         action.finish(result.as_ref().map(drop).map_err(|error| error.state.code()));
     }
     request.usage.round_trips += work.take_round_trips();
-    session.notifications.set_committed_at(result?);
+    match result {
+        Err(error) if error.state == SqlState::UNIQUE_VIOLATION => {
+            // The only statement has left this check to the commit. It would have failed before its `RETURNING` rows.
+            request.outbox.withdraw_rows();
+            return Err(work.deferred.describe_duplicate(error));
+        }
+        result => session.notifications.set_committed_at(result?),
+    }
     Ok(())
 }

@@ -113,7 +113,8 @@ pub enum LockIf {
 pub struct LockOptions {
     /// The keys that a read locks. With a condition, it also overtakes the waiters if no holder blocks it. A batch of
     /// writes with [`LockIf::Absent`] writes nothing if one of its keys exists. With either condition, a SERIALIZABLE
-    /// batch is rejected if one of its keys has a version above the read timestamp.
+    /// batch is rejected if one of its keys has a version above the read timestamp. From cluster version 16 on, a
+    /// one-phase commit with [`LockIf::Absent`] is rejected with `WriteTooOld` if one of its keys exists.
     pub condition: LockIf,
     /// Whether a version above the read timestamp is no conflict: a read returns it, and a put or delete is placed
     /// above it. Only for READ COMMITTED.

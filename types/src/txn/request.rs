@@ -485,7 +485,8 @@ pub struct LockedBy {
 /// The reason why a range rejected a transactional operation. The operation had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TxnRejection {
-    /// The key has a committed version above the transaction's read timestamp.
+    /// The key has a committed version above the transaction's read timestamp. For a one-phase commit, the key exists
+    /// although it must be absent.
     #[error("{key} was written at {existing}, after this transaction's snapshot")]
     WriteTooOld {
         /// The conflicting key.

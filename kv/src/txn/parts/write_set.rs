@@ -101,6 +101,8 @@ pub(crate) struct WriteSet {
     savepoints: SmallVec<[Seq; 4]>,
     ignored: Ignored,
     buffer: WriteBuffer,
+    /// Whether the commit has to check that the keys in `buffer` are absent.
+    has_unchecked_inserts: bool,
     stream: WriteStream,
     /// The layers of the buffer, and the streamed writes, that were sent after a later savepoint, in that order.
     flushed: Vec<FlushedLayer>,
@@ -120,6 +122,7 @@ impl WriteSet {
             savepoints: SmallVec::new(),
             ignored: Ignored::default(),
             buffer,
+            has_unchecked_inserts: false,
             stream: WriteStream::default(),
             flushed: Vec::new(),
             write_count: 0,
@@ -204,6 +207,7 @@ impl WriteSet {
         assert!(self.has_savepoint(savepoint), "{savepoint:?} is not among {:?}", self.savepoints);
         self.savepoints.truncate(savepoint.depth + 1);
         self.buffer.remove(|seq| seq > savepoint.seq);
+        self.has_unchecked_inserts &= !self.buffer.is_empty();
         self.stream.groups.retain(|group| group.seq <= savepoint.seq);
         self.stream.collisions.retain(|(seq, _)| *seq <= savepoint.seq);
         self.stream.read_seq.take_if(|read_seq| savepoint.seq <= *read_seq);
@@ -278,6 +282,18 @@ impl WriteSet {
     pub(crate) fn insert_into_buffer(&mut self, writes: &[Mutation]) -> Result<(), Full> {
         let seq = self.next_seq();
         self.buffer.insert(seq, writes, self.savepoints.last().copied())
+    }
+
+    /// Like [`Self::insert_into_buffer`] for the first writes, whose keys the commit must find absent.
+    pub(crate) fn buffer_unchecked_inserts(&mut self, writes: &[Mutation]) -> Result<(), Full> {
+        assert!(self.buffer.is_empty(), "the commit would check the keys of earlier writes too");
+        self.insert_into_buffer(writes)?;
+        self.has_unchecked_inserts = true;
+        Ok(())
+    }
+
+    pub(crate) const fn has_unchecked_inserts(&self) -> bool {
+        self.has_unchecked_inserts
     }
 
     /// Returns the buffered writes that a flush has to send next.

@@ -14,6 +14,7 @@
 //! one key always reach its range in order. Nothing is buffered while a statement hides its writes (see `stream`).
 //! A range deletion has to lock what it finds, so it flushes the buffer first if that has a write in its span.
 
+pub(super) mod insert;
 pub(super) mod parallel;
 pub(super) mod stream;
 

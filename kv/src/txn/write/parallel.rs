@@ -20,6 +20,7 @@ use flotilla_types::{
 };
 use futures::future::{BoxFuture, OptionFuture, join_all, join3};
 
+use super::insert::needs_locks;
 use crate::router::send::{Action, Failed, Target};
 use crate::state::txn::buffer::{Mutation, write_bytes};
 use crate::txn::parts::GroupWritten;
@@ -133,6 +134,10 @@ impl Txn {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<WriteOutcome, KvError>> {
         Box::pin(async move {
+            if self.writes.has_unchecked_inserts() {
+                // These intents would replace existing values.
+                return Err(needs_locks());
+            }
             let Some(first) = writes.keys().min().cloned() else { return Ok(WriteOutcome::default()) };
             let seq = self.writes.next_write_seq();
             let mut header = self.header(&first, seq, wait)?;

@@ -12,12 +12,12 @@
 //!    retry.
 //!
 //! The weaker isolation levels buffer a write only under a lock, which the caller validates, so their writes need no
-//! check for newer versions.
+//! check for newer versions. The exception is a commit with [`LockIf::Absent`], whose keys are checked in step 3.
 
 use flotilla_storage::mvcc::{self, Changed, ReadWindow};
 use flotilla_types::{
-    Key, KeySpan, LockRecord, OnePhaseCommit, Outcome, RangeError, RangeReply, Reply, ScanResult, Strength, Timestamp,
-    TxnHeader, TxnRejection,
+    Key, KeySpan, LockIf, LockRecord, OnePhaseCommit, Outcome, RangeError, RangeReply, Reply, ScanResult, Strength,
+    Timestamp, TxnHeader, TxnRejection,
 };
 
 use super::conflicts::{self, BLOCKERS_MAX, PushedTxns};
@@ -36,7 +36,8 @@ use crate::eval::reads::if_short;
 /// # Errors
 /// `RefreshFailed` if a committed version invalidates a read. That is final: every duplicate of the request fails too.
 /// `Pushed` if the reads cannot be refreshed here, or the timestamp exceeds the request's limit. The coordinator must
-/// then refresh its reads and guards.
+/// then refresh its reads and guards. `WriteTooOld` with the first key that must be absent but exists. That is not
+/// final, because the key may be deleted before a duplicate arrives.
 pub(crate) fn evaluate(
     record: &RecordContext,
     locks: LockView<'_>,
@@ -67,7 +68,12 @@ pub(crate) fn evaluate(
     }
     let mut at = header.write.max(header.read).max(floor).max(record.min_commit_ts.next());
     for (key, _) in &commit.writes {
-        at = mvcc::newest(reader, key)?.map_or(at, |newest| at.max(newest.timestamp.next()));
+        let Some(newest) = mvcc::newest(reader, key)? else { continue };
+        if header.locking.condition == LockIf::Absent && newest.value.is_some() {
+            let (key, existing, other) = (key.clone(), newest.timestamp, writer(&newest));
+            return Err(RangeError::Txn(TxnRejection::WriteTooOld { key, existing, other }).into());
+        }
+        at = at.max(newest.timestamp.next());
     }
     if commit.commit_max.is_some_and(|max| at > max) {
         return Err(pushed(at));

@@ -31,7 +31,15 @@ impl Evaluator<'_> {
         let floor = written.map(|span| self.min_past_write_timestamp(&span, Some(txn))).max().unwrap_or_default();
         let (engine, may_have_locks) = (MeteredReader::new(self.engine), self.core.may_have_locks(ctx, self.engine)?);
         let locks = self.caches.txns.locks(&engine, may_have_locks);
-        let evaluated = one_phase::evaluate(&self.record_context(txn), locks, header, commit, floor)?;
+        let evaluated = one_phase::evaluate(&self.record_context(txn), locks, header, commit, floor);
+        if matches!(evaluated, Err(EvalError::Rejected(RangeError::Txn(TxnRejection::WriteTooOld { .. })))) {
+            // Reporting that a key exists is a read. A later leader may have deleted the key.
+            let window = ReadWindow { at: header.read, limit: header.limit.max(header.read).max(ctx.now) };
+            if !self.core.can_serve(ctx, window, proof) {
+                return Ok(Evaluated::NeedsReadIndex(window));
+            }
+        }
+        let evaluated = evaluated?;
         let Evaluated::Propose(Command::Edit(edits), RangeReply { reply, .. }) = &evaluated else {
             return Ok(evaluated);
         };

@@ -44,6 +44,8 @@ const EXECUTION_BYTES: usize = 4 << 10;
 const VARIABLE_BYTES: usize = 128;
 /// The memory of an operator without its variables, in bytes.
 const OPERATOR_BYTES: usize = 512;
+/// The size of a `RETURNING` result that the session certainly holds back until the commit, in bytes.
+const HELD_RESULT_BYTES: usize = 4 << 10;
 
 /// What the execution of a statement uses. Cloning is cheap.
 #[derive(Clone)]
@@ -248,6 +250,15 @@ fn listed_rows(plan: &Plan) -> usize {
     }
 }
 
+/// Returns the size with which `value` counts towards [`HELD_RESULT_BYTES`].
+fn result_bytes(value: &Datum) -> usize {
+    match value {
+        // The text of these can be far larger than the value.
+        Datum::Numeric(_) | Datum::Jsonb(_) | Datum::Array(_) | Datum::Record(_) => HELD_RESULT_BYTES,
+        _ => value.size_bytes(),
+    }
+}
+
 async fn run(statement: &Statement, parameters: &[Datum], context: &ExecContext, output: &Output) -> Result<()> {
     let bytes = EXECUTION_BYTES + statement.operators * OPERATOR_BYTES + statement.vars.count() * VARIABLE_BYTES;
     let _memory = context.memory.reserve_bytes(bytes)?;
@@ -274,14 +285,19 @@ async fn run(statement: &Statement, parameters: &[Datum], context: &ExecContext,
 
     // The client must not see a row before all constraints have been checked.
     let (mut returned, mut count) = (statement.output.is_some().then(|| RowStore::new(columns.len(), &context.env)), 0);
+    let mut returned_bytes = 0;
     while root.next(&mut runtime).await? {
         count += 1;
         if let Some(rows) = &mut returned {
             rows.push(columns.iter().map(|column| runtime.read(column.var)))?;
+            returned_bytes += columns.iter().map(|column| result_bytes(runtime.get(column.var))).sum::<usize>();
             rows.flush().await?;
         }
     }
     drop(root);
+    if returned_bytes >= HELD_RESULT_BYTES {
+        runtime.repetition = write::Repetition::Noticed;
+    }
     Box::pin(runtime.finish(&statement.plan)).await?;
     output.set_mode(Mode::Open);
     if let Some(rows) = &returned {

@@ -375,6 +375,10 @@ impl From<KvError> for SqlError {
                 return error!(LOCK_NOT_AVAILABLE, "could not obtain lock held by transaction {}", by.holder)
                     .with(|fields| fields.conflict_key = Some(by.key.clone()));
             }
+            KvError::KeyExists { key } => {
+                return error!(UNIQUE_VIOLATION, "duplicate key value violates a unique constraint")
+                    .with(|fields| fields.conflict_key = Some(key.clone()));
+            }
             KvError::Fenced(_) => {
                 return error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "FENCED: {error}")
                     .with_hint("Set flotilla.fence to a new token, or reset it.");
@@ -399,7 +403,6 @@ impl From<KvError> for SqlError {
             KvError::Invalid { .. }
             | KvError::CrossesRanges { .. }
             | KvError::GenerationMismatch { .. }
-            | KvError::KeyExists { .. }
             | KvError::TooManyProtections { .. }
             | KvError::NoSuchProtection { .. }
             | KvError::NoSuchRange { .. } => return Self::internal(error),

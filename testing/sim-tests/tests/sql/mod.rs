@@ -46,6 +46,7 @@ mod schema_changes;
 mod sequences;
 mod serializable;
 mod shared;
+mod single_inserts;
 mod snapshots;
 mod spilling;
 mod statistics;

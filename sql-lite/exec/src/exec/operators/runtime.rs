@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_sql_functions::context::{Environment, LARGE_BYTES, LARGE_ROW_BYTES, MemoryBudget, Reservation};
 use flotilla_sql_functions::functions::Effect;
 use flotilla_sql_planner::plan::{
-    Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Scan, Statement, Var, Vars, Work,
+    Action, Expr, ExprKind, InLists, Inputs, Interrupt, Plan, Request, Results, Scan, Statement, Var, Vars, Work,
 };
 use flotilla_sql_types::codec::RowDecoder;
 use flotilla_sql_types::error::{Result, SqlError, SqlState};
@@ -21,7 +21,7 @@ use super::rows::Rows;
 use super::scan::{Remaining, RepeatedScans};
 use super::subquery::{self, Subqueries};
 use crate::exec::ExecContext;
-use crate::exec::write::StatementWrites;
+use crate::exec::write::{Repetition, StatementWrites};
 
 /// The work of passing a row through an operator, apart from its values.
 const ROW_STEPS: usize = 2048;
@@ -60,6 +60,7 @@ pub(in crate::exec) struct Runtime<'p> {
     /// Whether the statement may keep large rows without waiting. One that locks rows always may: an admitted query
     /// then never waits for a lock, so the two kinds of waits cannot form a cycle.
     is_admitted: bool,
+    pub(in crate::exec) repetition: Repetition,
     /// Set while rows go to the client as they are computed.
     pub(super) delivery: Option<Delivery<'p>>,
     /// Set for `EXPLAIN ANALYZE`.
@@ -144,6 +145,7 @@ impl<'p> Runtime<'p> {
             is_restartable: context.is_restartable,
             has_deferred_limit: false,
             is_admitted: statement.writes,
+            repetition: Repetition::Unnoticed,
             delivery: None,
             profile: None,
         }
@@ -220,14 +222,19 @@ impl<'p> Runtime<'p> {
         if top_modify(plan).is_none() {
             Box::pin(cte::complete_modifications(plan, self)).await?;
         }
-        match self.writes.take() {
-            Some(mut writes) => writes.finish().await,
-            None => Ok(()),
+        let Some(mut writes) = self.writes.take() else { return Ok(()) };
+        if let Some(modify) = top_modify(plan)
+            && matches!(modify.action, Action::Insert { on_conflict: None, .. })
+            && self.profile.is_none()
+            && writes.try_leave_to_commit(&modify.target, self.repetition).await?
+        {
+            return Ok(());
         }
+        writes.finish().await
     }
 
     #[inline]
-    pub(super) fn get(&self, var: Var) -> &Datum {
+    pub(in crate::exec) fn get(&self, var: Var) -> &Datum {
         &self.slots[var.0]
     }
 
@@ -391,6 +398,10 @@ impl<'p> Runtime<'p> {
 
     pub(super) async fn call_effect(&mut self, effect: Effect, args: Vec<Datum>) -> Result<Datum> {
         self.before_effect().await?;
+        self.repetition = match effect {
+            Effect::NextVal | Effect::NextIdentity => self.repetition.max(Repetition::SkipsValues),
+            _ => Repetition::Noticed,
+        };
         if effect.prevents_retry() {
             self.before_lasting_effect().await?;
         }

@@ -15,6 +15,7 @@ use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
 use rpds::{ListSync, RedBlackTreeMapSync};
 
+use super::at_commit::UncheckedKeys;
 use super::events::{EventReader, Events, Group, KeyId};
 use super::foreign_key::run_checks;
 use crate::exec::ExecContext;
@@ -28,6 +29,7 @@ pub struct DeferredChecks(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     log: AsyncMutex<Log>,
+    unchecked: Mutex<Option<UncheckedKeys>>,
 }
 
 /// The records of the checks. They count against the budget of the statement that deferred the first one.
@@ -90,6 +92,17 @@ impl Log {
 }
 
 impl DeferredChecks {
+    /// Records the unique keys that the commit of the KV transaction checks.
+    pub(super) fn set_unchecked(&self, keys: UncheckedKeys) {
+        *self.0.unchecked.lock() = Some(keys);
+    }
+
+    /// Replaces the unique violation with which that commit has failed by one that names the constraint and the values.
+    pub fn describe_duplicate(&self, error: SqlError) -> SqlError {
+        let keys = self.0.unchecked.lock().take();
+        keys.zip(error.conflict_key.as_ref()).map(|(keys, key)| keys.error_for(key)).unwrap_or(error)
+    }
+
     /// Implements `SET CONSTRAINTS` for the given foreign keys, or for all. Runs the checks that become immediate.
     pub async fn set_mode(&self, constraints: Option<&[Oid]>, deferred: bool, context: &ExecContext) -> Result<()> {
         match (constraints, &mut *self.0.state.lock()) {

@@ -7,11 +7,12 @@
 //! | constraint | when | how |
 //! |---|---|---|
 //! | `NOT NULL`, `CHECK` | as a row is added | evaluated on the row (`row`) |
-//! | primary key, unique | as the changes are written | the key must be absent (`writer`, `unique`) |
+//! | primary key, unique | as the changes are written | the key must be absent (`writer`, `unique`, `at_commit`) |
 //! | foreign key | after that, or at commit | look-ups in the other table (`foreign_key`, `deferred`) |
 //!
 //! Schema changes use `bulk` and `validate` instead, and a large insertion into an empty table uses `bulk`.
 
+mod at_commit;
 mod batch;
 mod bulk;
 mod cascade;
@@ -27,6 +28,7 @@ mod unique;
 mod validate;
 mod writer;
 
+pub(crate) use self::at_commit::Repetition;
 pub use self::bulk::{
     BulkLoader, Rejected, Run, RunWriter, TableUse, is_empty, publish_staged_loads, request_error, split_bytes,
     write_staged_loads,

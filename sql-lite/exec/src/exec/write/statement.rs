@@ -10,6 +10,7 @@ use flotilla_sql_types::value::Datum;
 use flotilla_types::Strength;
 use futures::future::BoxFuture;
 
+use super::at_commit::{self, Repetition};
 use super::batch::{Batch, Change};
 use super::bulk::TableLoad;
 use super::conflict::{ArbiterKey, Clause, Conflicts, Holder, arbiter_keys};
@@ -199,6 +200,14 @@ impl StatementWrites {
             }
             self.writer.stream_batch(statement.may_remove, context).await
         })
+    }
+
+    /// Tries to end a plain insert into `target` without a request. If this returns false, call [`Self::finish`].
+    pub(crate) async fn try_leave_to_commit(&mut self, target: &BoundTable, repetition: Repetition) -> Result<bool> {
+        if self.writer.is_streaming() || self.load.is_some() || !self.keys.checks.is_empty() {
+            return Ok(false);
+        }
+        at_commit::try_write(&mut self.writer.batch, target, repetition, &self.context).await
     }
 
     /// Writes the remaining changes, applies the referential actions, and checks or defers the foreign keys.
