@@ -131,7 +131,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      tls-cost|breakdown|scale-out|idle|failover|adversity|backup|coordination|geo|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   figures            Run the benchmarks of docs/performance.md, save their reports in bin/figures, and draw the
-                     README's chart. Takes about an hour.  ARGS="etcd postgres"
+                     README's chart. Takes over an hour.  ARGS="etcd postgres"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
 demo, sim, explore, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line

@@ -28,7 +28,11 @@ def main(reports, output):
         for cell in etcd["cells"]
         if cell["side"] == "flotilla" and not cell["operation"].startswith("stream-")
     }
-    sql = {c["workload"]: c["speed"]["median"] for c in postgres["comparisons"] if c["isolation"] == "read-committed"}
+    sql = {
+        case["workload"]: case["speed"]["median"]
+        for case in postgres["comparisons"]
+        if (case["system"], case["sql_nodes"], case["isolation"]) == ("flotilla", 1, "read-committed")
+    }
     axis_end = 1.2 * max(1, *key_value.values(), *sql.values())
 
     # Without these settings and the empty date, equal reports would give different files.

@@ -60,6 +60,10 @@ pub(crate) struct VersusEtcd {
     /// Number of ranges into which Flotilla's keys are split.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub(crate) ranges: u64,
+    /// Path of an older `flotilla` binary to measure too. The report then includes the gain over it.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    pub(crate) previous: Option<PathBuf>,
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) common: EtcdComparison,
@@ -186,9 +190,15 @@ pub(crate) struct VersusPostgres {
     /// Number of clients.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) clients: u32,
-    /// Number of Flotilla's nodes among which the clients are divided. All clients use PostgreSQL's primary.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
-    pub(crate) sql_nodes: u8,
+    /// Numbers of Flotilla's nodes among which the clients are divided, comma-separated. All clients use PostgreSQL's
+    /// primary.
+    #[arg(long, default_value = "1", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) sql_nodes: Vec<u8>,
+    /// Also measure a cluster with the leader policy follow-load. Each workload first runs on it for this long, in
+    /// whole seconds, so that the leaders can move.
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| whole_seconds(text, 0))]
+    #[serde(skip)]
+    pub(crate) follow_load: Option<Duration>,
     /// Scale factor of pgbench: the number of branches. Each has 10 tellers and 100,000 accounts.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub(crate) scale: u64,
@@ -230,6 +240,10 @@ pub(crate) struct VersusPostgres {
     #[arg(long, value_name = "FILE", default_value = "sysbench")]
     #[serde(skip)]
     pub(crate) sysbench: PathBuf,
+    /// Path of an older `flotilla` binary to measure too. The report then includes the gain over it.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    pub(crate) previous: Option<PathBuf>,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) local: LocalArgs,
@@ -266,6 +280,10 @@ pub(crate) struct VersusPostgresLarge {
     #[arg(long, value_name = "DIR")]
     #[serde(skip)]
     pub(crate) postgres_bin: Option<PathBuf>,
+    /// Path of an older `flotilla` binary to measure too. The report then includes the gain over it.
+    #[arg(long, value_name = "FILE")]
+    #[serde(skip)]
+    pub(crate) previous: Option<PathBuf>,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) local: LocalArgs,

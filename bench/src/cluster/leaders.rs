@@ -26,6 +26,14 @@ pub(super) async fn spread_leaders(servers: &mut Servers) -> Result<(), BenchErr
     wait_until_settled(servers).await
 }
 
+/// Makes `follow-load` the default leader policy, which SQL tables use.
+pub(crate) async fn follow_load(servers: &Servers) -> Result<(), BenchError> {
+    let leaders = Some(Leaders { mode: LeaderMode::FollowLoad.into(), pinned: Vec::new() });
+    let client = Client::open(&servers.args()).await?;
+    client.set_policy(None, Policy { leaders, ..Policy::default() }, &["leaders"]).await?;
+    Ok(())
+}
+
 /// Pins the leader of each range to its [`pinned_node`]. The keys `0..key_count` must have been split evenly into
 /// `ranges` ranges, at least one per node.
 pub(crate) async fn pin_leaders(servers: &mut Servers, key_count: u64, ranges: u64) -> Result<(), BenchError> {

@@ -39,7 +39,7 @@ use crate::workload::keys::{ValueGenerator, key};
 use crate::workload::load::{NumberedRows, load_rows};
 
 pub(crate) use flotilla_proxy::{Link, Mesh, Proxies};
-pub(crate) use leaders::{locality, pin_leaders, pinned_node, wait_until_settled};
+pub(crate) use leaders::{follow_load, locality, pin_leaders, pinned_node, wait_until_settled};
 pub(crate) use program::Program;
 use servers::free_ports_with_sql;
 pub(crate) use servers::{NODES, Ports, Servers, free_ports};
@@ -121,6 +121,11 @@ impl LocalArgs {
         let sibling = || std::env::current_exe().map(|own| own.with_file_name("flotilla"));
         let program = self.flotilla.clone().map_or_else(sibling, Ok);
         program.map_err(|error| ServerError::System("locate the flotilla binary (set --flotilla)".to_owned(), error))
+    }
+
+    /// Returns these options with another `flotilla` binary, if one is given.
+    pub(crate) fn with_program(&self, program: Option<&PathBuf>) -> Self {
+        Self { flotilla: program.or(self.flotilla.as_ref()).cloned(), ..self.clone() }
     }
 
     /// Returns the environment for the report of a scenario with `options`. Every scenario calls this before it starts

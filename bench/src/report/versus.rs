@@ -78,19 +78,22 @@ pub(crate) enum Side {
     Flotilla,
     /// Flotilla with a raised scheduling priority for its Raft log writer.
     Raised,
+    /// Like `Flotilla`, with the build that `--previous` names.
+    Previous,
 }
 
 impl Side {
-    pub(crate) const ALL: [Self; 3] = [Self::Etcd, Self::Flotilla, Self::Raised];
+    pub(crate) const ALL: [Self; 4] = [Self::Etcd, Self::Flotilla, Self::Raised, Self::Previous];
 
     /// Returns the sides that run `operation`. `Raised` runs only uniform puts, which suffice to show its effect.
-    pub(crate) const fn of(operation: Operation) -> &'static [Self] {
-        match operation {
-            Operation::Put => &Self::ALL,
+    pub(crate) fn of(operation: Operation, has_previous: bool) -> Vec<Self> {
+        let sides: &[Self] = match operation {
+            Operation::Put => &[Self::Etcd, Self::Flotilla, Self::Raised],
             Operation::StreamPut => &[Self::Flotilla, Self::Raised],
             Operation::Get | Operation::Scan | Operation::Zipf | Operation::HotKey => &[Self::Etcd, Self::Flotilla],
             Operation::StreamGet | Operation::StreamZipf | Operation::StreamHotKey => &[Self::Flotilla],
-        }
+        };
+        sides.iter().copied().chain(has_previous.then_some(Self::Previous)).collect()
     }
 
     pub(crate) const fn name(self) -> &'static str {
@@ -98,6 +101,7 @@ impl Side {
             Self::Etcd => "etcd",
             Self::Flotilla => "flotilla",
             Self::Raised => "raised",
+            Self::Previous => "previous",
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::target::{Contender, EtcdContender};
 pub(super) async fn measure(args: &Args, dir: &Path) -> Result<Vec<Case>, BenchError> {
     let measure = async |side, cluster: &ClusterArgs| match side {
         Side::Etcd => handovers::<EtcdContender>(args, cluster).await,
-        Side::Flotilla | Side::Raised => handovers::<Session>(args, cluster).await,
+        Side::Flotilla | Side::Raised | Side::Previous => handovers::<Session>(args, cluster).await,
     };
     Ok(Clusters::start(args, dir).await?.compare(args.rounds, "", measure).await?.into())
 }

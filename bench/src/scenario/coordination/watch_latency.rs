@@ -46,7 +46,7 @@ pub(super) async fn measure(args: &Args, dir: &Path) -> Result<Vec<Case>, BenchE
         current = ranges;
         let measure = async |side, cluster: &ClusterArgs| match side {
             Side::Etcd => latencies::<WatchStream>(args, cluster).await,
-            Side::Flotilla | Side::Raised => latencies::<Watch>(args, cluster).await,
+            Side::Flotilla | Side::Raised | Side::Previous => latencies::<Watch>(args, cluster).await,
         };
         cases.extend(clusters.compare(args.rounds, &format!("-{ranges}"), measure).await?);
     }

@@ -49,8 +49,12 @@ const SCAN_ROWS: u32 = 100;
 pub(super) async fn run(args: &VersusEtcd) -> Result<bool, BenchError> {
     let cells = cells(&args.workloads, &args.clients);
     print_plan(args, &cells);
-    let versions =
-        [version(&args.common.etcd, "--etcd").await?, version(&args.timed.local.program()?, "--flotilla").await?];
+    let previous = args.timed.local.with_program(args.previous.as_ref()).program()?;
+    let versions = [
+        version(&args.common.etcd, "--etcd").await?,
+        version(&args.timed.local.program()?, "--flotilla").await?,
+        version(&previous, "--previous").await?,
+    ];
     let (environment, measurements) = cluster::with_temp_dir(&args.timed.local, async |dir| {
         let environment = args.timed.local.check_environment(args).await?;
         let mut clusters = Clusters::start(args, dir).await?;
@@ -73,7 +77,8 @@ fn cells(workloads: &[VersusWorkload], clients: &[u32]) -> Vec<(Operation, u32)>
 
 /// Prints the planned measurements and their estimated duration.
 fn print_plan(args: &VersusEtcd, cells: &[(Operation, u32)]) {
-    let sides: Vec<Side> = cells.iter().flat_map(|(operation, _)| Side::of(*operation)).copied().collect();
+    let sides: Vec<Side> =
+        cells.iter().flat_map(|(operation, _)| Side::of(*operation, args.previous.is_some())).collect();
     let measurements = args.rounds * u32::try_from(sides.len()).unwrap_or(u32::MAX);
     let clusters = Side::ALL.iter().filter(|side| sides.contains(side)).count();
     let loading = Duration::from_secs_f64(args.keys as f64 * clusters as f64 / LOAD_RATE);
@@ -94,7 +99,8 @@ fn print_plan(args: &VersusEtcd, cells: &[(Operation, u32)]) {
 /// that [`cluster`] gives every scenario.
 async fn start(side: Side, args: &VersusEtcd, values: &Arc<ValueGenerator>, dir: &Path) -> Result<Servers, BenchError> {
     let log_priority = if side == Side::Raised { "raised" } else { "normal" };
-    let mut cluster = args.timed.local.start(side.name(), dir, &["--raft-log-priority", log_priority]).await?;
+    let local = args.timed.local.with_program(args.previous.as_ref().filter(|_| side == Side::Previous));
+    let mut cluster = local.start(side.name(), dir, &["--raft-log-priority", log_priority]).await?;
     cluster::fill(&mut cluster, values, args.keys, args.ranges).await?;
     Ok(cluster)
 }
@@ -119,6 +125,9 @@ impl Clusters {
         if args.workloads.contains(&VersusWorkload::Put) {
             sides.insert(Side::Raised, start(Side::Raised, args, &values, dir).await?);
         }
+        if args.previous.is_some() {
+            sides.insert(Side::Previous, start(Side::Previous, args, &values, dir).await?);
+        }
         Ok(Self { sides, values })
     }
 
@@ -132,7 +141,7 @@ impl Clusters {
             for &(operation, clients) in cells {
                 // Use a new seed for each cell and round (see `TimedArgs::once`), but the same seed for all sides.
                 seed = seed.wrapping_add(1);
-                for side in round_order(Side::of(operation), round as usize) {
+                for side in round_order(&Side::of(operation, args.previous.is_some()), round as usize) {
                     if operation.writes() {
                         self.wait_until_idle().await?;
                     }
@@ -178,7 +187,7 @@ impl Clusters {
         let load = Load { clients, rate: None };
         match side {
             Side::Etcd => connection_per_client::<Etcd, _>(work, &run, load).await,
-            Side::Flotilla | Side::Raised => shared_client(work, &run, load).await,
+            Side::Flotilla | Side::Raised | Side::Previous => shared_client(work, &run, load).await,
         }
     }
 }

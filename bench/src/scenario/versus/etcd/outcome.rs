@@ -22,6 +22,8 @@ struct Cell {
     operation: Operation,
     clients: u32,
     throughput: Ratio,
+    /// The throughput divided by that of the previous build, if one was measured.
+    gain: Option<Ratio>,
     p50: Ratio,
     p99: Ratio,
     cpu: Ratio,
@@ -60,6 +62,8 @@ impl Cell {
                 Some((Metrics::of(&flotilla.run)?, Metrics::of(&etcd.run)?))
             })
             .collect();
+        let pairs = of(side, operation).zip(of(Side::Previous, operation)).filter(|_| side != Side::Previous);
+        let gains = pairs.map(|(own, previous)| own.run.operations_per_second / previous.run.operations_per_second);
         let ratio = |of: fn(&Metrics, &Metrics) -> f64| {
             Ratio::new(rounds.iter().map(|(flotilla, etcd)| of(flotilla, etcd)).collect())
         };
@@ -68,6 +72,7 @@ impl Cell {
             operation,
             clients,
             throughput: ratio(|flotilla, etcd| flotilla.per_second / etcd.per_second)?,
+            gain: Ratio::new(gains.filter(|gain| gain.is_finite()).collect()),
             p50: ratio(|flotilla, etcd| etcd.p50 / flotilla.p50)?,
             p99: ratio(|flotilla, etcd| etcd.p99 / flotilla.p99)?,
             cpu: ratio(|flotilla, etcd| etcd.cpu / flotilla.cpu)?,
@@ -76,10 +81,10 @@ impl Cell {
 
     /// Formats the machine-readable line.
     fn line(&self) -> String {
-        let Self { side, operation, clients, throughput, p50, p99, cpu } = self;
+        let Self { side, operation, clients, throughput, p50, p99, cpu, .. } = self;
         format!(
             "{} workload={} clients={clients} throughput={:.2} p50={:.2} p99={:.2} cpu={:.2}",
-            if *side == Side::Raised { "raised" } else { "ratio" },
+            if *side == Side::Flotilla { "ratio" } else { side.name() },
             operation.name(),
             throughput.median,
             p50.median,
@@ -102,7 +107,7 @@ struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    fn new(side: Side, [etcd, flotilla]: &'a [String; 2], measurements: &[Measurement]) -> Self {
+    fn new(side: Side, [etcd, flotilla, previous]: &'a [String; 3], measurements: &[Measurement]) -> Self {
         let is_unary_write = |operation: Operation| operation.writes() && operation == operation.unary();
         let puts = measurements.iter().filter(|m| m.side == side && is_unary_write(m.operation));
         let fsyncs_per_second = median(puts.map(|m| m.run.fsyncs_per_second.unwrap_or_default()).collect());
@@ -110,6 +115,7 @@ impl<'a> Settings<'a> {
             Side::Etcd => (etcd, "defaults, with --quota-backend-bytes 8 GiB"),
             Side::Flotilla => (flotilla, "defaults, with automatic splits off and --disk-reserve 256MiB"),
             Side::Raised => (flotilla, "the same as flotilla, with --raft-log-priority raised"),
+            Side::Previous => (previous, "the same as flotilla"),
         };
         Self { side, version, settings, fsyncs_per_second, syncs: fsyncs_per_second.map(|rate| rate > 0.0) }
     }
@@ -158,14 +164,14 @@ struct Report<'a> {
 pub(crate) fn publish(
     args: &VersusEtcd,
     environment: Environment,
-    versions: &[String; 2],
+    versions: &[String; 3],
     measurements: &[Measurement],
 ) -> std::io::Result<bool> {
     let measured = Side::ALL.into_iter().filter(|side| measurements.iter().any(|m| m.side == *side));
     let sides: Vec<Settings<'_>> = measured.map(|side| Settings::new(side, versions, measurements)).collect();
     let operations = || VersusWorkload::value_variants().iter().flat_map(|workload| Operation::of(*workload));
     // Print the comparison at equal scheduling priority last, because it is the main result.
-    let cells: Vec<Cell> = [Side::Raised, Side::Flotilla]
+    let cells: Vec<Cell> = [Side::Previous, Side::Raised, Side::Flotilla]
         .into_iter()
         .flat_map(|side| operations().map(move |operation| (side, *operation)))
         .flat_map(|(side, operation)| args.clients.iter().map(move |clients| (side, operation, *clients)))
@@ -175,11 +181,12 @@ pub(crate) fn publish(
     for side in &sides {
         writeln!(out, "{side}")?;
     }
-    let header = ["system", "workload", "clients", "throughput", "p50", "p99", "server CPU"];
+    let header = ["system", "workload", "clients", "throughput", "p50", "p99", "server CPU", "over previous"];
     let rows = cells.iter().map(|cell| {
         let ratios = [&cell.throughput, &cell.p50, &cell.p99, &cell.cpu].map(ToString::to_string);
+        let gain = cell.gain.as_ref().map_or("-".to_owned(), ToString::to_string);
         let cell = [cell.side.name().to_owned(), cell.operation.name().to_owned(), cell.clients.to_string()];
-        cell.into_iter().chain(ratios).collect()
+        cell.into_iter().chain(ratios).chain([gain]).collect()
     });
     writeln!(out, "\nRatio to etcd (above 1 favours Flotilla): median of {} rounds (min to max)\n", args.rounds)?;
     writeln!(out, "{}\n", table(&header, rows))?;

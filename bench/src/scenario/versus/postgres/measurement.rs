@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::Database;
+use super::{Database, System};
 use crate::args::{SqlIsolation, SqlWorkload, VersusPostgres as Args};
 use crate::cluster::sql::connection_url;
 use crate::cluster::{NODES, Program};
@@ -135,6 +135,7 @@ pub(super) trait Driver {
 pub(super) struct Measurement {
     pub(super) workload: SqlWorkload,
     pub(super) isolation: SqlIsolation,
+    pub(super) sql_nodes: usize,
     #[serde(flatten)]
     pub(super) summary: Summary,
     /// CPU time of all servers per completed transaction, in microseconds. `None` if no transaction completed.
@@ -162,7 +163,11 @@ pub(super) async fn measure_all<D: Driver>(
     round: u32,
 ) -> Result<Vec<Measurement>, BenchError> {
     let mut measurements = Vec::new();
-    for &workload in D::WORKLOADS.iter().filter(|workload| args.workloads.contains(workload)) {
+    let workloads = || D::WORKLOADS.iter().filter(|workload| args.workloads.contains(workload));
+    // The last and usually largest number comes first, before `follow-load` has moved the leaders to one node.
+    for (&nodes, &workload) in args.sql_nodes.iter().rev().flat_map(|nodes| std::iter::repeat(nodes).zip(workloads())) {
+        database.addresses = database.servers.sql_addresses().into_iter().cycle().take(nodes.into()).collect();
+        let mut first_warm_up = args.follow_load.filter(|_| database.system == System::FollowLoad);
         if measurements.is_empty() {
             let began = Instant::now();
             driver.initialize(database).await?;
@@ -173,8 +178,8 @@ pub(super) async fn measure_all<D: Driver>(
             // A repeated seed would select the rows that an earlier run left in caches. The warm-up takes the next one.
             let seed = 1 + 2 * (100 * round + measurements.len() as u32);
             let load = Load { workload, isolation, clients, duration: args.duration, seed };
-            let measurement = measure(driver, database, load, args.warm_up).await?;
-            note!("  {measurement}");
+            let measurement = measure(driver, database, load, first_warm_up.take().unwrap_or(args.warm_up)).await?;
+            note!("  sql_nodes={nodes}, {measurement}");
             measurements.push(measurement);
         }
     }
@@ -208,6 +213,7 @@ async fn measure(
     Ok(Measurement {
         workload,
         isolation,
+        sql_nodes: database.addresses.len(),
         summary,
         server_cpu_us: has_completed.then(|| cpu_us / summary.transactions as f64),
         context_switches: has_completed.then(|| switch_rate / summary.tps),

@@ -20,6 +20,7 @@ mod pgbench;
 mod sysbench;
 mod tpcc;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -38,19 +39,30 @@ use sysbench::Sysbench;
 use tpcc::Tpcc;
 
 /// A system under comparison.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
 enum System {
     Postgres,
     Flotilla,
+    /// Flotilla with that leader policy.
+    FollowLoad,
+    /// The build that `--previous` names.
+    Previous,
 }
 
 impl System {
-    const ALL: [Self; 2] = [Self::Postgres, Self::Flotilla];
+    /// Returns the systems to measure.
+    fn selected(follow_load: bool, previous: bool) -> Vec<Self> {
+        let optional = [follow_load.then_some(Self::FollowLoad), previous.then_some(Self::Previous)];
+        [Self::Postgres, Self::Flotilla].into_iter().chain(optional.into_iter().flatten()).collect()
+    }
 
     const fn name(self) -> &'static str {
         match self {
             Self::Postgres => postgres::NAME,
             Self::Flotilla => "flotilla",
+            Self::FollowLoad => "follow-load",
+            Self::Previous => "previous",
         }
     }
 }
@@ -63,12 +75,8 @@ struct Results {
     join: Option<join::Measurement>,
 }
 
-/// The results of both systems in one round.
-#[derive(Debug, Serialize)]
-struct Round {
-    postgres: Results,
-    flotilla: Results,
-}
+/// The results of all systems in one round.
+type Round = BTreeMap<System, Results>;
 
 /// Runs the comparison. Returns `false` if a check failed.
 pub(super) async fn run(args: &Args) -> Result<bool, BenchError> {
@@ -91,22 +99,18 @@ pub(super) async fn run(args: &Args) -> Result<bool, BenchError> {
 }
 
 async fn run_round(args: &Args, installation: &Installation, dir: &Path, round: u32) -> Result<Round, BenchError> {
-    let measure = async |system: System| {
+    let (systems, mut all) = (System::selected(args.follow_load.is_some(), args.previous.is_some()), Round::new());
+    for system in round_order(&systems, round as usize) {
         note!("round {} of {}: starting {}", round + 1, args.rounds, system.name());
         remove_stores(dir)?;
-        let mut database =
-            Database::start(system, &args.local, args.clients, args.sql_nodes, installation, dir).await?;
+        let local = args.local.with_program(args.previous.as_ref().filter(|_| system == System::Previous));
+        let mut database = Database::start(system, &local, args.clients, installation, dir).await?;
         let results = run_workloads(args, installation, &mut database, round).await;
         // The log of a server that has exited says more than the error of its client.
         database.servers.check_alive()?;
-        results
-    };
-    let order = round_order(&System::ALL, round as usize);
-    let (first, second) = (measure(order[0]).await?, measure(order[1]).await?);
-    Ok(match order[0] {
-        System::Postgres => Round { postgres: first, flotilla: second },
-        System::Flotilla => Round { postgres: second, flotilla: first },
-    })
+        all.insert(system, results?);
+    }
+    Ok(all)
 }
 
 /// Removes the data that the previous system left in `dir`.
@@ -145,20 +149,22 @@ struct Database {
 }
 
 impl Database {
-    /// Starts a system for `clients` clients, which are divided among `sql_nodes` addresses.
+    /// Starts a system for `clients` clients, which connect to its first server.
     async fn start(
         system: System,
         local: &LocalArgs,
         clients: u32,
-        sql_nodes: u8,
         installation: &Installation,
         dir: &Path,
     ) -> Result<Self, BenchError> {
         let servers = match system {
             System::Postgres => installation.start(dir, clients).await?,
-            System::Flotilla => local.start_sql(system.name(), dir).await?,
+            _ => local.start_sql(system.name(), dir).await?,
         };
-        let addresses: Vec<String> = servers.sql_addresses().into_iter().cycle().take(sql_nodes.into()).collect();
+        if system == System::FollowLoad {
+            cluster::follow_load(&servers).await?;
+        }
+        let addresses: Vec<String> = servers.sql_addresses().into_iter().take(1).collect();
         let session = sql::connect(system.name(), &addresses[0], sql::DATABASE).await?;
         Ok(Self { system, session, servers, addresses })
     }
@@ -180,7 +186,7 @@ impl Database {
 
     /// Splits a Flotilla table with the primary keys `1..=rows` evenly into `ranges` ranges.
     async fn split(&self, table: &str, rows: u64, ranges: u64) -> Result<(), BenchError> {
-        if self.system == System::Flotilla && ranges > 1 {
+        if self.system != System::Postgres && ranges > 1 {
             let keys: Vec<String> = (1..ranges).map(|range| format!("({})", 1 + rows * range / ranges)).collect();
             self.query(&format!("ALTER TABLE {table} SPLIT AT VALUES {}", keys.join(", "))).await?;
         }
@@ -194,7 +200,7 @@ impl Database {
                 postgres::wait_for_quorum(&mut self.servers).await?;
                 self.query("CHECKPOINT").await?;
             }
-            System::Flotilla => cluster::wait_until_settled(&mut self.servers).await?,
+            _ => cluster::wait_until_settled(&mut self.servers).await?,
         }
         cluster::wait_until_idle(&self.servers.args().server_pids).await
     }

@@ -1,4 +1,4 @@
-//! Reports the results of both systems, and Flotilla's relative to PostgreSQL's.
+//! Reports the results of all systems, and Flotilla's relative to PostgreSQL's.
 
 use std::io::Write;
 
@@ -34,50 +34,72 @@ struct Report<'a> {
     rounds: &'a [Round],
 }
 
-/// A workload at an isolation level.
-#[derive(Debug, Clone, Copy, Serialize)]
+/// A workload at an isolation level, with clients on some number of nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 struct Case {
     workload: SqlWorkload,
     /// `None` for the join, which runs alone.
     isolation: Option<SqlIsolation>,
+    sql_nodes: usize,
 }
 
 impl Case {
-    /// Returns the cases that `results` has, grouped by isolation level.
-    fn all(args: &Args, results: &Results) -> Vec<Self> {
-        let at = |level: SqlIsolation| {
-            let measurements = results.transactions.iter().filter(move |measurement| measurement.isolation == level);
-            measurements.map(move |measurement| Self { workload: measurement.workload, isolation: Some(level) })
-        };
-        let join = results.join.is_some().then_some(Self { workload: SqlWorkload::Join, isolation: None });
-        args.isolation.iter().copied().flat_map(at).chain(join).collect()
+    const fn of(measurement: &Measurement) -> Self {
+        Self {
+            workload: measurement.workload,
+            isolation: Some(measurement.isolation),
+            sql_nodes: measurement.sql_nodes,
+        }
     }
 
-    fn labels(self) -> Vec<String> {
-        vec![self.workload.name().to_owned(), self.isolation.map_or("-", SqlIsolation::name).to_owned()]
+    /// Returns the cases that `results` has, grouped by number of nodes and isolation level.
+    fn all(args: &Args, results: &Results) -> Vec<Self> {
+        let mut cases: Vec<Self> = results.transactions.iter().map(Self::of).collect();
+        cases.sort_by_key(|case| (case.sql_nodes, args.isolation.iter().position(|it| Some(*it) == case.isolation)));
+        cases.extend(results.join.is_some().then_some(Self {
+            workload: SqlWorkload::Join,
+            isolation: None,
+            sql_nodes: 1,
+        }));
+        cases
+    }
+
+    fn labels(self, system: System) -> Vec<String> {
+        let (isolation, nodes) = (self.isolation.map_or("-", SqlIsolation::name), self.sql_nodes.to_string());
+        [self.workload.name(), isolation, nodes.as_str(), system.name()].map(str::to_owned).into()
     }
 }
 
 /// The ratios of one case. A ratio is `None` if its divisor was zero or unknown in every round.
 #[derive(Debug, Serialize)]
 struct Comparison {
+    system: System,
     #[serde(flatten)]
     case: Case,
     /// Flotilla's throughput divided by PostgreSQL's. For the join, PostgreSQL's time divided by Flotilla's.
     speed: Option<Ratio>,
+    /// Like `speed`, but relative to the previous build.
+    gain: Option<Ratio>,
     /// PostgreSQL's CPU time per transaction divided by Flotilla's.
     cpu: Option<Ratio>,
 }
 
 impl Comparison {
-    fn new(case: Case, rounds: &[Round]) -> Self {
+    fn new(system: System, case: Case, rounds: &[Round]) -> Self {
         let ratio = |of: &dyn Fn(&Round) -> Option<f64>| {
             Ratio::new(rounds.iter().filter_map(of).filter(|ratio| ratio.is_finite()).collect())
         };
+        let speed_over = |other: System| {
+            ratio(&|round| Some(round[&system].per_second(case)? / round.get(&other)?.per_second(case)?))
+        };
         Self {
+            system,
             case,
-            speed: ratio(&|round| Some(round.flotilla.per_second(case)? / round.postgres.per_second(case)?)),
-            cpu: ratio(&|round| Some(round.postgres.server_cpu_us(case)? / round.flotilla.server_cpu_us(case)?)),
+            speed: speed_over(System::Postgres),
+            gain: speed_over(System::Previous).filter(|_| system != System::Previous),
+            cpu: ratio(&|round| {
+                Some(round[&System::Postgres].server_cpu_us(case)? / round[&system].server_cpu_us(case)?)
+            }),
         }
     }
 
@@ -85,10 +107,12 @@ impl Comparison {
     fn row(&self, rounds: &[Round]) -> Vec<String> {
         let case = self.case;
         let both = |digits, value: &dyn Fn(&Results) -> Option<f64>| {
-            System::ALL.map(|system| median_of(system, rounds, digits, value)).join(" / ")
+            [System::Postgres, self.system].map(|system| median_of(system, rounds, digits, value)).join(" / ")
         };
-        let mut row = case.labels();
-        row.extend([&self.speed, &self.cpu].map(|ratio| ratio.as_ref().map_or("-".to_owned(), Ratio::to_string)));
+        let mut row = case.labels(self.system);
+        row.extend(
+            [&self.speed, &self.gain, &self.cpu].map(|ratio| ratio.as_ref().map_or("-".to_owned(), Ratio::to_string)),
+        );
         row.push(both(0, &|results| results.server_cpu_us(case)));
         row.push(both(1, &|results| results.measurement(case)?.context_switches));
         row
@@ -103,7 +127,7 @@ impl Comparison {
 
 impl Results {
     fn measurement(&self, case: Case) -> Option<&Measurement> {
-        self.transactions.iter().find(|one| (one.workload, Some(one.isolation)) == (case.workload, case.isolation))
+        self.transactions.iter().find(|one| Case::of(one) == case)
     }
 
     fn per_second(&self, case: Case) -> Option<f64> {
@@ -128,36 +152,27 @@ impl Results {
     }
 }
 
-impl Round {
-    const fn of(&self, system: System) -> &Results {
-        match system {
-            System::Postgres => &self.postgres,
-            System::Flotilla => &self.flotilla,
+/// Returns whether every workload committed transactions and left consistent tables, and all systems returned the same
+/// rows for the join.
+fn passed(round: &Round) -> bool {
+    round.iter().all(|(system, results)| {
+        let [postgres, own] = [&round[&System::Postgres], results].map(|it| it.join.as_ref().map(|join| &join.results));
+        if postgres != own {
+            note!("error: the results of the join differ\npostgres: {postgres:?}\n{}: {own:?}", system.name());
         }
-    }
-
-    /// Returns whether every workload committed transactions and left consistent tables, and both systems returned the
-    /// same rows for the join.
-    fn passed(&self) -> bool {
-        let [postgres, flotilla] = System::ALL.map(|system| self.of(system).join.as_ref().map(|join| &join.results));
-        if postgres != flotilla {
-            note!("error: the results of the join differ\npostgres: {postgres:?}\nflotilla: {flotilla:?}");
-        }
-        let mut measurements = self.postgres.transactions.iter().chain(&self.flotilla.transactions);
-        postgres == flotilla && measurements.all(|one| one.consistent && one.summary.transactions > 0)
-    }
+        postgres == own && results.transactions.iter().all(|one| one.consistent && one.summary.transactions > 0)
+    })
 }
 
 /// Formats the median of `value` over all rounds of `system`, with `digits` decimal places.
 fn median_of(system: System, rounds: &[Round], digits: usize, value: &dyn Fn(&Results) -> Option<f64>) -> String {
-    or_dash(median(rounds.iter().filter_map(|round| value(round.of(system))).collect()), digits)
+    or_dash(median(rounds.iter().filter_map(|round| value(&round[&system])).collect()), digits)
 }
 
 /// Formats the medians over all rounds of one case on one system.
 fn row(case: Case, system: System, rounds: &[Round]) -> Vec<String> {
-    let mut row = case.labels();
+    let mut row = case.labels(system);
     row.extend([
-        system.name().to_owned(),
         median_of(system, rounds, 0, &|results| Some(results.measurement(case)?.summary.tps)),
         median_of(system, rounds, 2, &|results| results.latency_ms(case)),
         median_of(system, rounds, 0, &|results| Some(results.measurement(case)?.summary.retries as f64)),
@@ -173,31 +188,52 @@ pub(super) fn publish(
     versions: &Versions,
     rounds: &[Round],
 ) -> std::io::Result<bool> {
-    let ok = rounds.iter().all(Round::passed);
-    let cases = rounds.first().map(|round| Case::all(args, &round.postgres)).unwrap_or_default();
-    let comparisons: Vec<Comparison> = cases.iter().map(|case| Comparison::new(*case, rounds)).collect();
+    let ok = rounds.iter().all(passed);
+    let cases = rounds.first().map(|round| Case::all(args, &round[&System::Postgres])).unwrap_or_default();
+    let systems = System::selected(args.follow_load.is_some(), args.previous.is_some());
+    let (compared, mut comparisons) = (&systems[1..], Vec::new());
+    for system in compared {
+        comparisons.extend(cases.iter().map(|case| Comparison::new(*system, *case, rounds)));
+    }
 
     let mut out = crate::output::tables(args.local.json.as_deref());
     writeln!(out, "postgres: {}; {}", versions.postgres, SETTINGS.join("; "))?;
     writeln!(out, "flotilla: {}; automatic splits off; large tables in {} ranges", versions.flotilla, args.ranges)?;
-    let header = ["workload", "isolation", "system", "tps", "latency ms", "retries", "failures"];
-    let rows = cases.iter().flat_map(|case| System::ALL.map(|system| row(*case, system, rounds)));
+    let header = ["workload", "isolation", "nodes", "system", "tps", "latency ms", "retries", "failures"];
+    let rows = cases.iter().flat_map(|case| systems.iter().map(move |system| row(*case, *system, rounds)));
     writeln!(out, "\nMedian of {} rounds\n\n{}", args.rounds, table(&header, rows))?;
     writeln!(out, "\nRatio to PostgreSQL (above 1 favours Flotilla): median of {} rounds (min to max)", args.rounds)?;
     writeln!(out, "The last two columns are the servers' costs per transaction: PostgreSQL / Flotilla\n")?;
-    let header = ["workload", "isolation", "speed", "server CPU", "CPU µs", "context switches"];
+    let header = [
+        "workload",
+        "isolation",
+        "nodes",
+        "system",
+        "speed",
+        "over previous",
+        "server CPU",
+        "CPU µs",
+        "context switches",
+    ];
     writeln!(out, "{}\n", table(&header, comparisons.iter().map(|comparison| comparison.row(rounds))))?;
-    for &level in &args.isolation {
-        let at_level = comparisons.iter().filter(|comparison| comparison.case.isolation.is_none_or(|own| own == level));
-        writeln!(
-            out,
-            "result workload=versus-postgres ok={ok} clients={} scale={} isolation={} protocol={} {}",
-            args.clients,
-            args.scale,
-            level.name(),
-            args.protocol.name(),
-            at_level.map(Comparison::field).collect::<Vec<_>>().join(" "),
-        )?;
+    for (&system, &nodes) in compared.iter().flat_map(|system| std::iter::repeat(system).zip(&args.sql_nodes)) {
+        for &level in &args.isolation {
+            let is_shown = |it: &&Comparison| {
+                it.system == system
+                    && it.case.isolation.is_none_or(|own| own == level && it.case.sql_nodes == usize::from(nodes))
+            };
+            writeln!(
+                out,
+                "result workload=versus-postgres ok={ok} clients={} scale={} isolation={} protocol={} system={} \
+                 sql_nodes={nodes} {}",
+                args.clients,
+                args.scale,
+                level.name(),
+                args.protocol.name(),
+                system.name(),
+                comparisons.iter().filter(is_shown).map(Comparison::field).collect::<Vec<_>>().join(" "),
+            )?;
+        }
     }
 
     let (workload, postgres_settings, comparisons) = ("versus-postgres", &SETTINGS, &comparisons);

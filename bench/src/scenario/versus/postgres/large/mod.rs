@@ -92,11 +92,13 @@ struct Measurement {
     rows: Vec<Vec<String>>,
 }
 
-/// The measurements of both systems in one round, in the same order.
+/// The measurements of all systems in one round, in the same order.
 #[derive(Default, Serialize)]
 struct Round {
     postgres: Vec<Measurement>,
     flotilla: Vec<Measurement>,
+    /// Empty without `--previous`.
+    previous: Vec<Measurement>,
 }
 
 /// Runs the comparison. Returns `false` if a statement failed or the results differ.
@@ -113,12 +115,13 @@ pub(in crate::scenario::versus) async fn run(args: &Args) -> Result<bool, BenchE
         let mut rounds = Vec::new();
         for number in 0..args.rounds {
             let mut round = Round::default();
-            for system in round_order(&System::ALL, number as usize) {
+            for system in round_order(&System::selected(false, args.previous.is_some()), number as usize) {
                 note!("round {} of {}: starting {}", number + 1, args.rounds, system.name());
                 let measurements = measure_system(system, &suites, args, &installation, dir).await?;
                 match system {
                     System::Postgres => round.postgres = measurements,
-                    System::Flotilla => round.flotilla = measurements,
+                    System::Flotilla | System::FollowLoad => round.flotilla = measurements,
+                    System::Previous => round.previous = measurements,
                 }
             }
             rounds.push(round);
@@ -137,7 +140,8 @@ async fn measure_system(
     dir: &Path,
 ) -> Result<Vec<Measurement>, BenchError> {
     remove_stores(dir)?;
-    let mut database = Database::start(system, &args.local, args.point_clients, 1, installation, dir).await?;
+    let local = args.local.with_program(args.previous.as_ref().filter(|_| system == System::Previous));
+    let mut database = Database::start(system, &local, args.point_clients, installation, dir).await?;
     let measurements = measure_suites(&mut database, suites, args).await;
     // The log of a server that has exited says more than the error of its client.
     database.servers.check_alive()?;
@@ -149,7 +153,7 @@ async fn measure_suites(
     suites: &[(LargeSuite, Vec<Step>)],
     args: &Args,
 ) -> Result<Vec<Measurement>, BenchError> {
-    if database.system == System::Flotilla {
+    if database.system != System::Postgres {
         // The other scenarios turn automatic splits off.
         let client = Client::open(&database.servers.args()).await?;
         for setting in ["range.max_size", "range.load_split_threshold"] {

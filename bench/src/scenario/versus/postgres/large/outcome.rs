@@ -33,6 +33,8 @@ struct Comparison<'a> {
     flotilla_seconds: Option<f64>,
     /// Flotilla's time divided by PostgreSQL's in the same round.
     time_multiple: Option<f64>,
+    /// The previous build's time divided by Flotilla's in the same round.
+    gain: Option<f64>,
     postgres_point_share: Option<f64>,
     flotilla_point_share: Option<f64>,
     /// The errors, and the differences between the results.
@@ -47,6 +49,7 @@ impl<'a> Comparison<'a> {
         let median_of = |figure: fn(&Measurement, &Measurement) -> Option<f64>| {
             median(pairs.iter().filter_map(|(postgres, flotilla)| figure(postgres, flotilla)).collect())
         };
+        let gain = |round: &Round| Some(round.previous.get(position)?.seconds? / round.flotilla[position].seconds?);
         let first = &rounds[0].postgres[position];
         Self {
             name: &first.name,
@@ -54,6 +57,7 @@ impl<'a> Comparison<'a> {
             postgres_seconds: median_of(|postgres, _| postgres.seconds),
             flotilla_seconds: median_of(|_, flotilla| flotilla.seconds),
             time_multiple: median_of(|postgres, flotilla| Some(flotilla.seconds? / postgres.seconds?)),
+            gain: median(rounds.iter().filter_map(gain).collect()),
             postgres_point_share: median_of(|postgres, _| postgres.point_share),
             flotilla_point_share: median_of(|_, flotilla| flotilla.point_share),
             problems: pairs.iter().flat_map(|(postgres, flotilla)| problems(postgres, flotilla)).collect(),
@@ -66,6 +70,7 @@ impl<'a> Comparison<'a> {
             or_dash(self.postgres_seconds, 3),
             or_dash(self.flotilla_seconds, 3),
             or_dash(self.time_multiple, 2),
+            or_dash(self.gain, 2),
             or_dash(self.postgres_point_share, 2),
             or_dash(self.flotilla_point_share, 2),
             (if self.problems.is_empty() { "equal" } else { "FAILED" }).to_owned(),
@@ -103,7 +108,16 @@ pub(super) fn publish(args: &Args, environment: Environment, rounds: &[Round]) -
     writeln!(out, "postgres: {}\nflotilla: default settings", SETTINGS.join("; "))?;
     writeln!(out, "\nMedian of {} rounds. The multiple is Flotilla's time divided by PostgreSQL's.", args.rounds)?;
     writeln!(out, "The points are the share of their idle rate that point operations keep beside the statement.\n")?;
-    let header = ["statement", "postgres s", "flotilla s", "multiple", "postgres points", "flotilla points", "results"];
+    let header = [
+        "statement",
+        "postgres s",
+        "flotilla s",
+        "multiple",
+        "over previous",
+        "postgres points",
+        "flotilla points",
+        "results",
+    ];
     writeln!(out, "{}\n", table(&header, comparisons.iter().map(Comparison::row)))?;
     for Comparison { name, problems, .. } in &comparisons {
         problems.iter().try_for_each(|problem| writeln!(out, "error: {name}: {problem}"))?;
