@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     AbortCause, Command, EndKind, EndTxn, Isolation, KeySpan, LockIf, OnePhaseCommit, Outcome, RangeDescriptor,
-    RecordOp, Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait,
+    RecordOp, Reply, Timestamp, TxnMeta, TxnOp, TxnRejection, TxnState, Wait, WorkClass,
 };
 use futures::future::{BoxFuture, Either, ready};
 
@@ -444,6 +444,8 @@ impl Txn {
     }
 
     async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
+        // A leader takes a commit in the background class for one that has been acknowledged, and may delay it.
+        self.router.origin.class = WorkClass::Foreground;
         let is_large = self.held.are_condensed();
         if is_large {
             self.write_remaining(deadline).await?;

@@ -73,8 +73,6 @@ pub struct Ctx<'a> {
     /// Whether replicas on this store may campaign: the store is serving, its wait after boot is over, and its log disk
     /// is healthy.
     pub may_campaign: bool,
-    /// Whether the store is short of CPU, so that batching is worth a few milliseconds of latency.
-    pub busy: bool,
     /// Whether the store has recently received many foreground requests, to which loads and streamed writes yield.
     pub has_many_requests: bool,
 }

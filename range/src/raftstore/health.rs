@@ -21,8 +21,6 @@ pub(super) struct StoreHealth {
     disk_headroom: Option<u64>,
     /// The engine's backlog, in percent of the level at which it stalls writes.
     backlog: u8,
-    /// Whether the node is CPU-bound.
-    busy: bool,
     requests: Arc<RequestCount>,
     /// The foreground requests of this iteration, which are not in `requests` yet.
     new_requests: u64,
@@ -85,14 +83,6 @@ impl StoreHealth {
 
     pub(super) const fn backlog(&self) -> u8 {
         self.backlog
-    }
-
-    pub(super) fn set_busy(&mut self, busy: bool) {
-        self.busy = busy;
-    }
-
-    pub(super) const fn is_busy(&self) -> bool {
-        self.busy
     }
 
     pub(super) const fn count_foreground_request(&mut self) {

@@ -34,6 +34,7 @@ use super::peers::Peers;
 use super::read_leases::{BlockedReads, ReadLeases};
 use super::reporter::Reporter;
 use super::requests::FollowerReads;
+use super::rounds::Rounds;
 use super::scheduler::Scheduler;
 use super::shards::{ChildClaim, NewChild, Registry, Shard};
 use super::sleep::SleepTracker;
@@ -104,6 +105,7 @@ impl RaftStore {
             cache_budget: CacheBudget::new(group.store_cache_bytes_max / shard.count()),
             replicas: ReplicaTable::new(store, Arc::clone(group), Arc::clone(log), peers.clone()),
             scheduler: Scheduler::default(),
+            rounds: Rounds::new(),
             appends: LogAppends::default(),
             flushes: FlushQueue::default(),
             health: StoreHealth::new(Arc::clone(&requests)),

@@ -17,6 +17,7 @@
 //! | `table`, `peers` | the replicas, and the stores that they share ranges with |
 //! | `shards` | dividing the store's replicas among several threads |
 //! | `scheduler` | the ready queue and the per-range timers |
+//! | `rounds` | the requests that wait in order to share a round of consensus |
 //! | `appends` | the log appends in flight |
 //! | `health`, `admission` | suspension, drain, disk space and load, and the requests rejected because of them |
 //! | `disk_quota`, `footprint` | the writes that a nearly full disk still admits, and their limits |
@@ -50,6 +51,7 @@ mod peers;
 mod read_leases;
 mod reporter;
 mod requests;
+mod rounds;
 mod scheduler;
 mod shards;
 mod sleep;
@@ -91,6 +93,7 @@ use read_leases::{BlockedReads, ReadLeases};
 pub use reporter::MEASUREMENTS_MAX;
 use reporter::Reporter;
 use requests::{Dispatched, FollowerReads};
+use rounds::Rounds;
 use scheduler::Scheduler;
 use shards::Shard;
 pub use shards::{Registry, ShardSet};
@@ -128,6 +131,7 @@ pub struct RaftStore {
     shard: Shard,
     replicas: ReplicaTable,
     scheduler: Scheduler,
+    rounds: Rounds,
     appends: LogAppends,
     flushes: FlushQueue,
     health: StoreHealth,
@@ -155,9 +159,9 @@ impl RaftStore {
     /// `engine` must reflect all [`Effect::Write`]s of earlier iterations. `support` is the current view of store
     /// liveness.
     pub fn step(&mut self, events: Vec<Event>, now: Now, engine: Readers<'_>, support: &dyn Support) -> Vec<Effect> {
-        let (may_campaign, busy) = (self.health.may_campaign(), self.health.is_busy());
+        let may_campaign = self.health.may_campaign();
         let has_many_requests = self.health.has_many_requests(now.mono);
-        let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy, has_many_requests };
+        let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, has_many_requests };
         let metered = MeteredReader::new(engine.cached);
         let limited = NonBlocking::new(&metered, |_: &[u8]| metered.bytes() < ITERATION_READ_BYTES_MAX);
         let engine = Readers { cached: &limited, blocking: engine.blocking };
@@ -173,10 +177,9 @@ impl RaftStore {
         self.retry_blocked_reads(ctx, engine.cached, &mut out);
         self.run_store_timers(ctx, &mut out);
         for range in self.scheduler.take_ready(ctx.mono) {
-            self.feeds.before_processing(range, &mut self.replicas);
-            self.process_range(ctx, range, engine, &mut out);
-            self.feeds.after_processing(range, &mut self.replicas, &mut out.effects);
+            self.run_range(ctx, range, engine, &mut out);
         }
+        self.release_held(ctx, engine, &mut out);
         self.scheduler.start_after(out.last_bulk_range);
         self.read_leases.renew_if_due(ctx, self.shard.id(), &mut out);
         self.closed.send_if_due(ctx, &mut self.sleep, &mut self.replicas, self.health.is_suspended(), &mut out);
@@ -229,6 +232,7 @@ impl RaftStore {
     pub fn next_wake(&self) -> Option<Duration> {
         let timers = [
             self.scheduler.next_wake(),
+            self.rounds.next_wake(),
             self.follower_reads.next_wake(),
             self.read_leases.next_wake(),
             self.blocked_reads.next_wake(),
@@ -330,7 +334,7 @@ impl RaftStore {
             Event::DiskHeadroom(headroom) => self.health.set_disk_headroom(headroom),
             Event::Backlog(percent) => self.health.set_backlog(percent),
             Event::HandOver { range, to } => self.shard.request_move(range, to),
-            Event::Busy(busy) => self.health.set_busy(busy),
+            Event::Busy(busy) => self.rounds.set_busy(busy),
         }
     }
 
@@ -517,6 +521,28 @@ impl RaftStore {
         }
     }
 
+    /// Processes one range and updates its feeds.
+    fn run_range(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: Readers<'_>, out: &mut IterationOutput) {
+        self.feeds.before_processing(range, &mut self.replicas);
+        self.process_range(ctx, range, engine, out);
+        self.feeds.after_processing(range, &mut self.replicas, &mut out.effects);
+    }
+
+    /// Adds the held requests to the round that this iteration has started, or lets them start one if that is due.
+    fn release_held(&mut self, ctx: &Ctx<'_>, engine: Readers<'_>, out: &mut IterationOutput) {
+        let (ranges, can_evaluate) = self.rounds.take_due(&out.applied, ctx.mono);
+        for range in ranges {
+            let Some(replica) = self.replicas.get_mut(range) else { continue };
+            replica.release_held();
+            if can_evaluate && replica.group().usable() {
+                self.run_range(ctx, range, engine, out);
+            } else {
+                self.scheduler.enqueue(range);
+            }
+        }
+        self.rounds.finish_iteration(ctx.mono);
+    }
+
     /// Processes one range: ticks it, evaluates its requests, handles its Raft readies, and schedules its next run.
     fn process_range(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: Readers<'_>, out: &mut IterationOutput) {
         let Some(replica) = self.replicas.get_mut(range) else { return self.process_uninit(ctx, range, out) };
@@ -688,6 +714,7 @@ impl RaftStore {
         let Some(replica) = self.replicas.get_mut(range) else { return self.cache_budget.record(range, 0) };
         replica.resume_confirmed_reads(ctx, &mut out.effects);
         replica.send_grants(ctx, &self.read_leases.sent, out);
+        self.rounds.observe(range, replica, ctx.mono);
         self.snapshots.discard_if_rejected(range, out);
         destroy::look_up_if_leaderless(ctx, replica, out);
         let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, replica);

@@ -166,6 +166,7 @@ impl RaftStore {
     ) {
         let Dispatched { caller, gateway, mut request, replica: id, deadline, is_leased, .. } = dispatched;
         let (range, store) = (request.range, self.replicas.store());
+        let is_held = matches!(result, Ok(None)) && self.rounds.admit(&request, &mut self.replicas, ctx.mono);
         let replica = self.replicas.get_mut(range).filter(|replica| replica.id() == id);
         let result = match (result, replica) {
             (Ok(Some(reply)), replica) => {
@@ -191,7 +192,7 @@ impl RaftStore {
                 }
                 request.timeout = deadline.saturating_sub(ctx.mono);
                 self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
-                replica.request(ctx, caller, gateway, request, &mut out.effects);
+                replica.request(ctx, caller, gateway, request, is_held, &mut out.effects);
                 return self.scheduler.enqueue(range);
             }
         };

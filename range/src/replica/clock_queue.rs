@@ -101,7 +101,7 @@ mod tests {
 
     fn ctx(support: &SupportView, clock_steps: u32, mono_steps: u32) -> Ctx<'_> {
         let now = Timestamp::from_wall(1 << 60).plus(STEP * clock_steps);
-        Ctx { now, mono: STEP * mono_steps, support, may_campaign: true, busy: false, has_many_requests: false }
+        Ctx { now, mono: STEP * mono_steps, support, may_campaign: true, has_many_requests: false }
     }
 
     #[test]

@@ -310,13 +310,14 @@ impl Replica {
     }
 
     /// Accepts a request. If it can be answered at once, the reply is pushed to `effects`; otherwise a later call emits
-    /// it.
+    /// it. With `is_held`, it may wait until `release_held` is called.
     pub(crate) fn request(
         &mut self,
         ctx: &Ctx<'_>,
         caller: CallerId,
         gateway: StoreId,
         request: RangeRequest,
+        is_held: bool,
         effects: &mut Vec<Effect>,
     ) {
         // A read of stored changes gets here only if `try_follower_read` could not serve it.
@@ -336,11 +337,12 @@ impl Replica {
         if let Some(leader) = &mut self.leader {
             leader.stats.record_request(self.core.span(), gateway, &request.command);
         }
-        let pending = PendingRequest::new(caller, request, ctx.mono);
+        let mut pending = PendingRequest::new(caller, request, ctx.mono);
         let queued_at_leader = self.leader.as_ref().map_or(0, |leader| leader.queued());
         if self.core.awaits_leader(ctx) && self.core.check_capacity(queued_at_leader).is_ok() {
             self.core.leader_wait.push(pending);
         } else {
+            pending.is_held = is_held;
             self.submit(ctx, pending, effects);
         }
     }

@@ -79,6 +79,8 @@ pub(super) struct PendingRequest {
     pub(super) block: Option<Block>,
     /// Whether an evaluation has shown that the request writes, and was discarded because it had no `block`.
     pub(super) is_known_to_write: bool,
+    /// Whether the request should wait for the shard's next round once it has its latches.
+    pub(super) is_held: bool,
 }
 
 impl PendingRequest {
@@ -94,6 +96,7 @@ impl PendingRequest {
             pool: PoolState::default(),
             block: None,
             is_known_to_write: false,
+            is_held: false,
         }
     }
 

@@ -34,14 +34,7 @@ fn replica() -> Replica {
 }
 
 fn ctx(support: &SupportView) -> Ctx<'_> {
-    Ctx {
-        now: Timestamp::from_wall(1),
-        mono: Duration::ZERO,
-        support,
-        may_campaign: true,
-        busy: false,
-        has_many_requests: false,
-    }
+    Ctx { now: Timestamp::from_wall(1), mono: Duration::ZERO, support, may_campaign: true, has_many_requests: false }
 }
 
 fn entry(index: u64, data: &'static [u8]) -> LogEntry {

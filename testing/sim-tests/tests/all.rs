@@ -30,6 +30,7 @@ mod partial_partitions;
 mod placement;
 mod savepoints;
 mod seeds;
+mod shared_rounds;
 mod single_faults;
 mod sql;
 mod txn_edge_cases;

@@ -509,6 +509,13 @@ impl Cluster {
         self.world.hosts.values_mut().for_each(|host| host.iteration_time = Some(time));
     }
 
+    /// Tells every running store whether it is CPU-bound.
+    pub fn set_busy(&mut self, is_busy: bool) {
+        for store in self.world.up() {
+            self.world.send_event(store, flotilla_range::event::Event::Busy(is_busy));
+        }
+    }
+
     /// Tells every running store that its engine's backlog is at `percent` of the level at which it stalls writes.
     pub fn set_backlog(&mut self, percent: u8) {
         for store in self.world.up() {

@@ -218,6 +218,8 @@ pub(crate) struct Host {
     pub(crate) runs_services: bool,
     /// The number of shards of the raftstore.
     pub(crate) shards: u8,
+    /// Whether the store starts as CPU-bound.
+    pub(crate) is_busy: bool,
     pub(crate) disk: Disk,
     pub(crate) wall: Arc<Mutex<WallClock>>,
     pub(crate) node: Option<Node>,
@@ -278,6 +280,7 @@ impl Host {
             locality,
             runs_services,
             shards: 1,
+            is_busy: false,
             disk: Disk::new(),
             wall,
             node: None,
@@ -413,6 +416,9 @@ impl Host {
             if let Some(peers) = self.execute_effects(env, shard, effects, Timestamp::ZERO) {
                 self.step_liveness(env, LivenessEvent::Peers(peers));
             }
+        }
+        if self.is_busy {
+            self.send_event(env, Event::Busy(true));
         }
         if self.disk_headroom.is_some() {
             self.send_event(env, Event::DiskHeadroom(self.disk_headroom));
@@ -757,6 +763,7 @@ impl Host {
             return Ok(());
         }
         let (submitters, next) = self.disk.synced(env.time, env.random).map_err(|error| error.to_string())?;
+        env.outputs.push(HostOutput::Count("log syncs", 1));
         if let Some(at) = next {
             env.schedule_at(at, Work::Synced);
         }

@@ -51,6 +51,8 @@ pub(crate) struct Setup {
     pub(crate) condenses_locks: bool,
     /// The number of raftstore threads of each store. With several, replicas also move between them at random.
     pub(crate) shards: u8,
+    /// Whether the stores count as CPU-bound, so that they hold writes for shared rounds.
+    pub(crate) is_busy: bool,
     /// Whether the reads of holders and followers are compared with the true history of all keys.
     pub(crate) checks_holder_reads: bool,
     /// A safety rule that no node follows.
@@ -88,6 +90,7 @@ impl Setup {
             hands_over_locks: true,
             condenses_locks: false,
             shards: 1,
+            is_busy: false,
             checks_holder_reads: false,
             omitted_rule: None,
         }
@@ -121,6 +124,7 @@ impl Setup {
             hands_over_locks,
             condenses_locks,
             shards,
+            is_busy: random.random_bool(0.3),
             checks_holder_reads: true,
             omitted_rule: None,
         }

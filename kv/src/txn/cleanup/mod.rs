@@ -88,7 +88,7 @@ impl Router {
     }
 
     async fn resolve_and_collect(mut self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Locks) {
-        // A leader lets a background resolution wait for an entry to share. Over several requests that would add up.
+        // A leader lets a background resolution wait for a round to share. Over several requests that would add up.
         self.origin.class = if are_few(&locks) { WorkClass::Background } else { WorkClass::Foreground };
         let until = self.shared.clock.mono() + CLEANUP_TIMEOUT;
         // On failure, the record stays until the leader's scan for old records finds it.
@@ -107,7 +107,8 @@ impl Router {
         locks: BTreeSet<Key>,
         may_be_local: bool,
     ) {
-        let router = self.clone();
+        // The client has its response, so the leader may hold the commit for a shared round.
+        let router = self.in_class(if locks.len() <= KEYS_MAX { WorkClass::Background } else { WorkClass::Foreground });
         self.spawn_cleanup(async move {
             let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
             let mut remaining = BTreeSet::new();

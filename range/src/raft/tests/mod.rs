@@ -252,7 +252,7 @@ impl Net {
             mono: self.mono,
             support: &view,
             may_campaign: true,
-            busy: false,
+
             has_many_requests: false,
         };
         f(&mut node.group, &ctx)

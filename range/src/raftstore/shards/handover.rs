@@ -8,6 +8,7 @@
 //! | a log append | The log writer syncs in order, so the new shard's next append covers it. |
 //! | a flush | The new shard takes a flush mark, and any flush that covers it covers the earlier writes too. |
 //! | a read, a push or a measurement | The event is routed by range, or forwarded by the old shard. |
+//! | a shared round | The held requests are released. |
 //! | a timer | The range is processed at once, and sets its timer again. |
 //! | a change in store liveness, which it may have missed | The new shard compares it with the current view. |
 //!
@@ -129,6 +130,7 @@ impl RaftStore {
         let Some((mut replica, is_suspect)) = self.replicas.detach(range) else { return };
         replica.retention_mut().forget_marks();
         replica.cancel_gc_page();
+        replica.release_held();
         self.sleep.remove(range);
         self.scheduler.cancel_timer(range);
         self.cache_budget.record(range, 0);

@@ -139,11 +139,17 @@ pub(super) struct LockWaits {
     deadlines: BTreeSet<(Duration, Arrival)>,
     /// The waiter that sent each push in flight, by push id.
     pushers: BTreeMap<u64, Arrival>,
+    has_new: bool,
 }
 
 impl LockWaits {
     pub(super) fn is_empty(&self) -> bool {
         self.waiters.is_empty()
+    }
+
+    /// Returns whether a request has begun to wait since the last call.
+    pub(super) fn take_has_new(&mut self) -> bool {
+        std::mem::take(&mut self.has_new)
     }
 
     /// Returns whether `take_queue_heads` has a queue to advance.
@@ -259,6 +265,7 @@ impl LockWaits {
     fn insert(&mut self, mut pending: PendingRequest, blockers: Vec<Blocker>, mono: Duration) {
         let arrival = self.assign_arrival(&mut pending, mono);
         pending.lock_wait.since = mono;
+        self.has_new = true;
         if pending.lock_wait.queue.is_none() {
             self.by_blocker.extend(blockers.iter().map(|blocker| (blocker.txn.id, arrival)));
         }

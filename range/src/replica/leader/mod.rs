@@ -34,6 +34,7 @@ mod deleted_spans;
 mod evaluator;
 mod gc;
 mod grants;
+mod holding;
 mod invariants;
 mod large_spans;
 mod lock_ops;
@@ -77,7 +78,7 @@ use self::lookups::CachingReader;
 use self::merge::MergeCoordinator;
 use self::pool_tasks::{DetachedRequest, PoolResult};
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
-use self::sequencer::{Batching, Requests, Sequencer};
+use self::sequencer::{Requests, Sequencer};
 use self::write_group::WriteGroup;
 use super::apply::AppliedEntry;
 use super::core::{NO_REQUEST_ID, ReplicaCore};
@@ -132,6 +133,8 @@ pub(super) struct Leader {
     pub(super) changes: Option<Box<ChangeTracker>>,
     /// The monotonic time since which the lease has been unusable, or `None` while it is usable.
     unusable_since: Option<Duration>,
+    /// One bit for each of the latest clean-ups: whether one of its keys had been written shortly before.
+    repeated_writes: u8,
 }
 
 impl Leader {
@@ -155,6 +158,7 @@ impl Leader {
             stats: LeaderStats::new(mono),
             changes: None,
             unusable_since: Some(mono),
+            repeated_writes: u8::MAX,
         }
     }
 
@@ -204,30 +208,21 @@ impl Leader {
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
-        pending: PendingRequest,
+        mut pending: PendingRequest,
         effects: &mut Vec<Effect>,
     ) {
+        // The shard would not know of a request that is held after another wait, and would never release it.
+        let is_held = std::mem::take(&mut pending.is_held);
         match self.admit(core, ctx, &pending) {
             Ok(spans) => {
                 let Some(pending) = self.block_keys(core, ctx, pending, &spans) else { return };
-                let batching = self.batching_of(ctx, &pending.request);
-                self.sequencer.enqueue(spans, pending, batching, ctx.mono);
+                self.sequencer.enqueue(spans, pending, is_held);
             }
             Err(error) => {
                 self.sequencer.lock_waits.on_rejected(&pending);
                 effects.push(pending.reject(error));
             }
         }
-    }
-
-    /// Returns how long `request` waits in order to share a Raft entry, or `None` if it is evaluated at once.
-    fn batching_of(&self, ctx: &Ctx<'_>, request: &RangeRequest) -> Option<Batching> {
-        // A watch gets its events from the resolution.
-        if self.changes.is_none() && self.sequencer.is_unawaited_resolution(request, &self.caches.writes) {
-            return Some(Batching::UntilAwaited);
-        }
-        let waits = ctx.busy && !self.proposals.is_empty() && sequencer::may_wait_for_proposals(&request.command);
-        waits.then_some(Batching::BehindProposals)
     }
 
     /// Checks that this leader can serve the request and returns the spans that it must latch. The only admin command
@@ -299,7 +294,7 @@ impl Leader {
         let mut remaining = self.sequencer.granted_len();
         while has_budget(&entry) {
             if !entry.is_empty() {
-                remaining += self.sequencer.release_into_entry();
+                remaining += self.sequencer.release_held();
             }
             if remaining == 0 {
                 break;
@@ -687,9 +682,7 @@ impl Leader {
             replies.push(Effect::Count("flotilla_proposals_committed_total", 1));
             replies.push(Effect::Timing("flotilla_proposal_commit_seconds", ctx.mono.saturating_sub(proposed_at)));
         }
-        if self.proposals.is_empty() {
-            self.sequencer.release_batch();
-        }
+        self.proposals.record_commit_time(ctx.mono.saturating_sub(proposed_at));
         for Proposal { caller, latch, reply, deadline, is_sampled, .. } in proposals {
             match caller {
                 Some(caller) if term == pos.term && accepted => {

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, Command as RangeCommand, EndTxn, Key, KeySpan, Outcome, QueryTxn, RangeRequest, RecordOp, ResolveTarget,
-    RestoreOp, TxnMeta, TxnOp, WorkClass, Write,
+    Command, Command as RangeCommand, EndTxn, Key, KeySpan, Outcome, QueryTxn, RecordOp, ResolveTarget, RestoreOp,
+    TxnMeta, TxnOp, Write,
 };
 
 use super::grants::Grantor;
@@ -22,50 +22,9 @@ use super::lock_waits::LockWaits;
 use super::pool_tasks::{PoolResult, Prefetched};
 use super::read_waits::ReadWaits;
 use crate::concurrency::latches::{Access, LatchId, Latches};
-use crate::eval::recent_writes::RecentWrites;
 use crate::eval::txn::lock_view::AbortedTxns;
 use crate::event::{PoolFull, PooledReads, ReadHandle};
 use crate::replica::request::PendingRequest;
-
-/// Longest time that a write is held back for batching, however far away the quorum is.
-const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
-/// Longest time that a lock resolution waits for an entry to share.
-const MAX_RESOLVE_DELAY: Duration = Duration::from_millis(10);
-/// A key that is written twice within this time is probably needed again during that delay. The request that needs it
-/// would then wait for a whole round of consensus, so its resolution is not delayed.
-const HOT_KEY_INTERVAL: Duration = Duration::from_millis(20);
-
-/// How long a request that holds its latches waits in order to share a Raft entry, as in a group commit. Each entry has
-/// a fixed cost in CPU time, messages and syncs on every replica.
-///
-/// Either wait also ends when the range proposes an entry for another request, which the waiting ones then join.
-#[derive(Clone, Copy)]
-pub(super) enum Batching {
-    /// Until the entries in flight are applied, or for `MAX_BATCH_DELAY`.
-    BehindProposals,
-    /// Until another request has to wait for a latch, or for `MAX_RESOLVE_DELAY`.
-    UntilAwaited,
-}
-
-/// The latches of the requests that wait with one kind of [`Batching`].
-#[derive(Default)]
-struct ProposalBatcher {
-    writes: Vec<LatchId>,
-    until: Duration,
-}
-
-impl ProposalBatcher {
-    fn push(&mut self, latch: LatchId, until: Duration) {
-        if self.writes.is_empty() {
-            self.until = until;
-        }
-        self.writes.push(latch);
-    }
-
-    fn next_wake(&self) -> Option<Duration> {
-        (!self.writes.is_empty()).then_some(self.until)
-    }
-}
 
 /// The requests that share a latch, in arrival order. Boxed because they move between the queues.
 pub(super) type Requests = Vec<Box<PendingRequest>>;
@@ -97,8 +56,9 @@ pub(super) struct Sequencer {
     prefetches: BTreeMap<LatchId, ReadHandle<Prefetched>>,
     /// The outcomes of finished prefetches, whose latches are in `granted`.
     prefetched: BTreeMap<LatchId, Result<Prefetched, PoolFull>>,
-    behind_proposals: ProposalBatcher,
-    until_awaited: ProposalBatcher,
+    /// The granted latches whose requests wait for the shard's next round (see `raftstore::rounds`).
+    held: Vec<LatchId>,
+    has_new_waiter: bool,
     pub(super) lock_waits: LockWaits,
     pub(super) read_waits: ReadWaits,
     /// Reads that the read pool is evaluating. They hold no latches.
@@ -108,37 +68,20 @@ pub(super) struct Sequencer {
 }
 
 impl Sequencer {
-    /// Returns whether `request` resolves the locks of a commit in the background, and no request is waiting for one of
-    /// them or is likely to do so soon.
-    pub(super) fn is_unawaited_resolution(&self, request: &RangeRequest, writes: &RecentWrites) -> bool {
-        let RangeCommand::Resolve(resolve) = &request.command else { return false };
-        let (ResolveTarget::Keys(keys), Outcome::Committed { at }) = (&resolve.target, resolve.outcome) else {
-            return false;
-        };
-        request.origin.class == WorkClass::Background
-            && !self.lock_waits.is_awaited(resolve.meta.id, keys)
-            && !keys.iter().any(|key| writes.was_written_since(key, at.minus(HOT_KEY_INTERVAL)))
-    }
-
-    /// Requests latches on `spans`. `batching` applies only if the request gets them immediately.
-    pub(super) fn enqueue(
-        &mut self,
-        spans: Vec<(KeySpan, Access)>,
-        pending: PendingRequest,
-        batching: Option<Batching>,
-        mono: Duration,
-    ) {
+    /// Requests latches on `spans`. `is_held` applies only if the request gets them immediately.
+    pub(super) fn enqueue(&mut self, spans: Vec<(KeySpan, Access)>, pending: PendingRequest, is_held: bool) {
         let is_open = can_share_latch(&pending.request.command);
         let last_writer = if is_open { self.latches.last_writer_with(&spans) } else { None };
         let shared = last_writer.filter(|latch| self.first_of(*latch).is_some_and(|(_, first)| first.is_open));
         let (latch, granted) = shared.map_or_else(|| self.latches.acquire(spans), |latch| (latch, false));
         self.lock_waits.on_latch_requested(latch, &pending);
         self.insert(latch, Latched { pending: Box::new(pending), is_open });
-        match batching {
-            _ if !granted => self.granted.extend(self.until_awaited.writes.drain(..)),
-            Some(Batching::BehindProposals) => self.behind_proposals.push(latch, mono + MAX_BATCH_DELAY),
-            Some(Batching::UntilAwaited) => self.until_awaited.push(latch, mono + MAX_RESOLVE_DELAY),
-            None => self.granted.push_back(latch),
+        if !granted {
+            self.has_new_waiter |= shared.is_none();
+        } else if is_held {
+            self.held.push(latch);
+        } else {
+            self.granted.push_back(latch);
         }
     }
 
@@ -240,24 +183,25 @@ impl Sequencer {
         }
     }
 
-    /// Lets the writes that have waited for the entries in flight be evaluated.
-    pub(super) fn release_batch(&mut self) {
-        self.granted.extend(self.behind_proposals.writes.drain(..));
+    /// Returns whether a request has had to wait for a latch since the last call.
+    pub(super) fn take_has_new_waiter(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_waiter)
     }
 
-    /// Makes all requests that were held back for batching the next ones to be evaluated, and returns their number.
-    pub(super) fn release_into_entry(&mut self) -> usize {
-        let before = self.granted.len();
-        for batcher in [&mut self.until_awaited, &mut self.behind_proposals] {
-            while let Some(latch) = batcher.writes.pop() {
-                self.granted.push_front(latch);
-            }
+    pub(super) const fn is_holding(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Makes the held requests the next ones to be evaluated, and returns their number.
+    pub(super) fn release_held(&mut self) -> usize {
+        let count = self.held.len();
+        while let Some(latch) = self.held.pop() {
+            self.granted.push_front(latch);
         }
-        self.granted.len() - before
+        count
     }
 
-    /// Removes and returns the latched and pooled requests whose deadline has passed, and releases the batches whose
-    /// delay is over.
+    /// Removes and returns the latched and pooled requests whose deadline has passed.
     pub(super) fn poll(&mut self, mono: Duration) -> Vec<PendingRequest> {
         let mut expired = Vec::new();
         while let Some(&(deadline, slot)) = self.deadlines.first()
@@ -268,11 +212,6 @@ impl Sequencer {
             self.abandon(slot.0);
         }
         expired.extend(std::iter::from_fn(|| self.pooled.pop_expired(mono)));
-        for batcher in [&mut self.behind_proposals, &mut self.until_awaited] {
-            if batcher.next_wake().is_some_and(|until| until <= mono) {
-                self.granted.extend(batcher.writes.drain(..));
-            }
-        }
         expired
     }
 
@@ -285,8 +224,7 @@ impl Sequencer {
         }
         self.deadlines.clear();
         self.granted.clear();
-        self.behind_proposals.writes.clear();
-        self.until_awaited.writes.clear();
+        self.held.clear();
         requests.extend(self.pooled.take_all());
         requests.extend(self.read_waits.take_all());
         requests.extend(self.lock_waits.take_all());
@@ -335,22 +273,9 @@ impl Sequencer {
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
-        let batches = [self.behind_proposals.next_wake(), self.until_awaited.next_wake()];
         let waits = [deadline, self.read_waits.next_wake(), self.lock_waits.next_wake(), self.pooled.next_wake()];
         let grants = self.grants.as_ref().and_then(|grants| grants.next_wake());
-        batches.into_iter().chain(waits).chain([grants]).flatten().min()
-    }
-}
-
-/// Returns whether `command` may wait for the entries in flight while the store is short of CPU. That excludes the
-/// commands that usually need no entry, and single writes of a transaction, whose delays would add up.
-pub(super) fn may_wait_for_proposals(command: &RangeCommand) -> bool {
-    match command {
-        RangeCommand::Write { write, .. } => !matches!(write, Write::Sequence { .. }),
-        RangeCommand::Txn { op, .. } => matches!(op, TxnOp::Commit(_) | TxnOp::Batch { .. }),
-        RangeCommand::Record(op) => matches!(**op, RecordOp::End(_) | RecordOp::Collect { .. }),
-        RangeCommand::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Keys(_)),
-        _ => false,
+        waits.into_iter().chain([grants]).flatten().min()
     }
 }
 

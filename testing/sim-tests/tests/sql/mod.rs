@@ -14,7 +14,7 @@ mod fences;
 mod foreign_keys;
 mod full_disk;
 mod golden_plans;
-mod harness;
+pub(crate) mod harness;
 mod homed_rows;
 mod large_statements;
 mod limits;

@@ -27,7 +27,7 @@ use flotilla_etcd::EtcdConfig;
 use flotilla_kv::{SendError, WatchConfig};
 use flotilla_range::event::{CallerId, Event, ShardId};
 use flotilla_range::liveness::LivenessEvent;
-use flotilla_range::message::SnapshotId;
+use flotilla_range::message::{PeerMessage, SnapshotId};
 use flotilla_range::raftstore::boot::bootstrap;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogBatch, LogStore};
@@ -154,6 +154,7 @@ pub(crate) struct World {
     pub(crate) hands_over_locks: bool,
     shards: u8,
     condenses_locks: bool,
+    is_busy: bool,
     has_regions: bool,
     /// The highest term of the system range in which a driver has started.
     driver_term: Option<Term>,
@@ -207,6 +208,7 @@ impl World {
             hands_over_locks: setup.hands_over_locks,
             shards: setup.shards,
             condenses_locks: setup.condenses_locks,
+            is_busy: setup.is_busy,
             has_regions: setup.has_regions,
             driver_term: None,
             queue: BTreeMap::new(),
@@ -231,7 +233,7 @@ impl World {
         self.outbox.add_store(store, &locality);
         let mut host = Host::new(store, locality, self.has_driver);
         (host.watch, host.hands_over_locks) = (self.watch, self.hands_over_locks);
-        (host.condenses_locks, host.shards) = (self.condenses_locks, self.shards);
+        (host.condenses_locks, host.shards, host.is_busy) = (self.condenses_locks, self.shards, self.is_busy);
         (host.omitted_rule, host.etcd) = (self.omitted_rule, self.etcd);
         host.version = self.hosts.values().map(|other| other.version).max().unwrap_or(host.version);
         if self.holder_reads.is_some() {
@@ -335,7 +337,14 @@ impl World {
         let mut env = Env { time: self.time.now(), random: &mut self.random, outputs: Vec::new() };
         let result = call(host, &mut env);
         let (outputs, boot) = (env.outputs, host.disk.boot);
+        // A node sends the Raft messages of one iteration or sync in one frame per peer.
+        let mut receivers = BTreeSet::new();
         for output in outputs {
+            if let HostOutput::Send { to, packet: Packet::Range(PeerMessage::Raft(_)), .. } = &output
+                && receivers.insert(*to)
+            {
+                self.trace.count("Raft frames");
+            }
             self.handle_host_output(store, boot, output);
         }
         Some(result)
