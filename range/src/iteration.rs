@@ -78,7 +78,7 @@ impl IterationOutput {
 
     /// Moves a ready's log operations, and the acknowledgements that depend on them, into this iteration's append.
     pub(crate) fn append(&mut self, range: RangeId, ready: &mut GroupReady) {
-        self.log_ops.append(&mut ready.log_ops);
+        self.log_ops.extend(ready.log_ops.drain(..));
         self.acks.extend(ready.acks.drain(..).map(|(to, envelope)| (to, PeerMessage::Raft(envelope))));
         self.readies.extend(ready.number.map(|number| (range, number)));
     }

@@ -200,12 +200,12 @@ impl Edit {
             }
             RECORD => {
                 let txn = TxnId(id(record)?);
-                Self::Record { anchor: key, txn, record: Bytes::copy_from_slice(record.bytes()?) }
+                Self::Record { anchor: key, txn, record: bytes.slice_ref(record.bytes()?) }
             }
             DROP_RECORD => Self::DropRecord { anchor: key, txn: TxnId(id(record)?) },
             FINISH => {
                 let id = RequestId(id(record)?);
-                Self::Finish { anchor: key, id, record: Bytes::copy_from_slice(record.bytes()?) }
+                Self::Finish { anchor: key, id, record: bytes.slice_ref(record.bytes()?) }
             }
             _ => return record.reject("unknown edit type"),
         })

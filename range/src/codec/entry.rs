@@ -10,6 +10,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flotilla_types::{RangeId, RequestId, Term};
+use smallvec::SmallVec;
 use thiserror::Error;
 
 const VERSION: u8 = 1;
@@ -38,13 +39,16 @@ pub struct EntryCommand {
     pub body: Bytes,
 }
 
+/// The commands of one entry. With many ranges, most entries have one or two.
+pub type EntryCommands = SmallVec<[EntryCommand; 2]>;
+
 /// A decoded payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Payload {
     /// The term in which the commands were evaluated. In any other term they are no-ops (docs/design/leases.md, 3.5).
     pub term: Term,
     /// The commands, in the order in which they are applied.
-    pub commands: Vec<EntryCommand>,
+    pub commands: EntryCommands,
 }
 
 impl Payload {
@@ -77,7 +81,7 @@ impl Payload {
         bytes.advance(5);
         let term = Term(bytes.get_u64());
         let count = bytes.get_u32();
-        let mut commands = Vec::new();
+        let mut commands = EntryCommands::with_capacity((count as usize).min(bytes.len() / 20));
         for _ in 0..count {
             if bytes.len() < 20 {
                 return Err(EntryError::Malformed);
@@ -121,7 +125,7 @@ mod tests {
         let command = (any::<[u8; 16]>(), prop::collection::vec(any::<u8>(), 0..40))
             .prop_map(|(id, body)| EntryCommand { request: RequestId(id), body: body.into() });
         (any::<u64>(), prop::collection::vec(command, 0..5))
-            .prop_map(|(term, commands)| Payload { term: Term(term), commands })
+            .prop_map(|(term, commands)| Payload { term: Term(term), commands: commands.into() })
     }
 
     proptest! {

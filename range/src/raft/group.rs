@@ -413,7 +413,10 @@ impl Group {
         let call = || {
             // `try_defer_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds
             // messages is left to `persisted`, whose caller sends them.
-            self.release_while(|ready| !ready.writes && !ready.awaited);
+            let is_durable = |ready: &Pending| !ready.writes && !ready.awaited;
+            if self.pending.front().is_some_and(is_durable) {
+                self.release_while(is_durable);
+            }
             let result = f(self);
             let (leads, has_state) = (self.is_leader(), self.leader.is_some());
             assert!(leads == has_state, "role and leader state disagree: is leader {leads}, has state {has_state}");

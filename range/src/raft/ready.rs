@@ -75,8 +75,9 @@ impl Group {
         // The log store asserts this too, but a failure here quarantines only this replica.
         self.written.assert_precedes(self.range, hard);
         let changes_term_or_vote = hard.term != self.written.term || hard.vote != self.written.vote;
-        let committed = ready.take_committed_entries().into_iter().map(to_log).collect();
-        let mut out = GroupReady { reads: reads(&mut ready), committed, ..GroupReady::default() };
+        let mut out = GroupReady { reads: reads(&mut ready), ..GroupReady::default() };
+        // `collect` would shrink the vector in place, which costs several times as much as a new one.
+        out.committed.extend(ready.take_committed_entries().into_iter().map(to_log));
         let mut held = ready.take_persisted_messages();
         let immediate = ready.take_messages();
         // Only a leader may send before the sync. Votes and acknowledgements must be durable first.
@@ -88,7 +89,7 @@ impl Group {
             // A single voter becomes leader before its own vote is durable, and raft-rs would send appends to learners
             // immediately. After a crash, it could then lead the same term again with different entries.
             held.extend(immediate);
-        } else {
+        } else if !immediate.is_empty() {
             out.sends = self.outbox(immediate);
         }
         let range = self.range;
@@ -119,7 +120,7 @@ impl Group {
         if std::mem::take(&mut self.lead_support_dirty) {
             out.log_ops.push(LogOp::LeadSupport { range, lead_support: self.lead_support });
         }
-        if self.can_ack_from_log_writer(&out.log_ops, &held) {
+        if !held.is_empty() && self.can_ack_from_log_writer(&out.log_ops, &held) {
             out.acks = self.outbox(std::mem::take(&mut held)).messages;
         }
         let number = ready.number();
@@ -212,7 +213,9 @@ impl Group {
             reached = Some(done.number);
             restored = done.restores.or(restored);
             self.lead_support_durable |= !self.lead_support_dirty && done.lead_support == self.lead_support;
-            sends.append(self.outbox(done.messages));
+            if !done.messages.is_empty() {
+                sends.append(self.outbox(done.messages));
+            }
         }
         if let Some(number) = reached {
             self.node.on_persist_ready(number);
@@ -243,7 +246,7 @@ impl Group {
                     group.written = *hard;
                 }
             }
-            let (number, log_ops) = (Some(restoring.number), restoring.ops);
+            let (number, log_ops) = (Some(restoring.number), restoring.ops.into());
             GroupReady { number, log_ops, ..GroupReady::default() }
         });
         self.note_applied_lease(ctx, lease);

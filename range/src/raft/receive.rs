@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn corrupt_or_foreign_entry_is_detected() {
-        let data = Payload { term: Term(6), commands: Vec::new() }.encode(RangeId(7));
+        let data = Payload { term: Term(6), commands: Default::default() }.encode(RangeId(7));
         let mut entry = Entry { data: data.clone(), ..Entry::default() };
         assert!(has_valid_checksum(RangeId(7), &entry));
         assert!(!has_valid_checksum(RangeId(8), &entry));

@@ -519,7 +519,7 @@ mod tests {
     /// Applies `command` as the next entry, and returns whether it took effect.
     fn apply(state: &mut RangeState, command: &Command) -> Result<bool, String> {
         let commands = vec![EntryCommand { request: RequestId([0; 16]), body: command.encode() }];
-        let payload = Payload { term: TERM, commands }.encode(RANGE);
+        let payload = Payload { term: TERM, commands: commands.into() }.encode(RANGE);
         let pos = LogPos { index: state.applied.pos.index.next(), term: TERM };
         let entry = match command {
             Command::ChangeReplicas { .. } => LogEntry { pos, kind: 2, data: Bytes::new(), context: payload },

@@ -10,6 +10,7 @@ use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply,
     ReplicaId, RequestId, StoreId, Timestamp,
 };
+use smallvec::smallvec;
 
 use super::apply::{AppliedEntry, RangeState};
 use super::clock_queue::ClockQueue;
@@ -20,7 +21,7 @@ use super::request::{LeadershipProof, MAX_QUEUED_REQUESTS, overloaded};
 use super::sleep::SleepState;
 use super::truncation::LogRetention;
 use crate::codec::command::Command;
-use crate::codec::entry::{EntryCommand, Payload};
+use crate::codec::entry::{EntryCommand, EntryCommands, Payload};
 use crate::eval::EvalError;
 use crate::event::{CallerId, Effect};
 use crate::raft::{Ctx, Group, QuarantineReason, Role};
@@ -300,13 +301,13 @@ impl ReplicaCore {
     }
 
     /// Encodes the data of a Raft entry for the current term.
-    pub(super) fn encode_entry(&self, commands: Vec<EntryCommand>) -> Bytes {
+    pub(super) fn encode_entry(&self, commands: EntryCommands) -> Bytes {
         Payload { term: self.group.term(), commands }.encode(self.range())
     }
 
     /// Encodes the data of a Raft entry that holds one internal command.
     pub(super) fn encode_command(&self, command: &Command) -> Bytes {
-        self.encode_entry(vec![internal(command)])
+        self.encode_entry(smallvec![internal(command)])
     }
 
     /// Returns the command that gives this replica the lease.
@@ -321,7 +322,7 @@ impl ReplicaCore {
             return;
         }
         let close = Command::Close { at: ctx.now.minus(CLOSED_TIMESTAMP_LAG) };
-        let data = self.encode_entry(vec![internal(&self.lease_start(ctx)), internal(&close)]);
+        let data = self.encode_entry(smallvec![internal(&self.lease_start(ctx)), internal(&close)]);
         if let Err(error) = self.group.propose_lease_start(ctx, data) {
             tracing::debug!(range = %self.range(), %error, "could not propose LeaseStart; will retry");
         }

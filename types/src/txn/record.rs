@@ -73,7 +73,10 @@ impl TxnRecord {
             TxnStatus::Committed(at) => (2, *at, &[][..]),
             TxnStatus::Staging(staged) => (3, staged.at, &staged.in_flight[..]),
         };
-        let record = self.meta.write(RecordWriter::new(RECORD_VERSION).u8(status).timestamp(at));
+        // The keys of a transaction usually have similar lengths.
+        let keys = 1 + 2 * self.lock_spans.len() + in_flight.len();
+        let capacity = 128 + keys * (8 + self.meta.anchor.as_bytes().len().min(64));
+        let record = self.meta.write(RecordWriter::with_capacity(RECORD_VERSION, capacity).u8(status).timestamp(at));
         let record = write_ignored(record.timestamp(self.heartbeat), &self.ignored).u32(self.lock_spans.len() as u32);
         let spans = self.lock_spans.iter();
         let record = spans.fold(record, |record, span| record.bytes(span.start.as_bytes()).bytes(span.end.as_bytes()));

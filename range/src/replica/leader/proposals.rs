@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{LogIndex, RangeReply, Term};
 
-use crate::codec::entry::EntryCommand;
+use crate::codec::entry::{EntryCommand, EntryCommands};
 use crate::concurrency::latches::LatchId;
 use crate::event::CallerId;
 use crate::replica::request::Block;
@@ -34,14 +34,14 @@ pub(super) struct Proposal {
 /// Collects the commands for the next Raft entry.
 #[derive(Default)]
 pub(super) struct EntryBuilder {
-    commands: Vec<EntryCommand>,
+    commands: EntryCommands,
     proposals: Vec<Proposal>,
     entry_bytes: usize,
     total_bytes: usize,
 }
 
 impl EntryBuilder {
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
@@ -51,7 +51,7 @@ impl EntryBuilder {
     }
 
     /// Returns whether a command of `bytes` can join the current entry.
-    pub(super) const fn fits(&self, bytes: usize) -> bool {
+    pub(super) fn fits(&self, bytes: usize) -> bool {
         self.is_empty() || self.entry_bytes + bytes <= MAX_ENTRY_BYTES
     }
 
@@ -68,7 +68,7 @@ impl EntryBuilder {
     }
 
     /// Removes the contents of the current entry and starts the next one.
-    pub(super) fn take(&mut self) -> (Vec<EntryCommand>, Vec<Proposal>) {
+    pub(super) fn take(&mut self) -> (EntryCommands, Vec<Proposal>) {
         self.entry_bytes = 0;
         (std::mem::take(&mut self.commands), std::mem::take(&mut self.proposals))
     }

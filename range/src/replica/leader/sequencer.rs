@@ -16,6 +16,7 @@ use flotilla_types::{
     Command, Command as RangeCommand, EndTxn, Key, KeySpan, Outcome, QueryTxn, RecordOp, ResolveTarget, RestoreOp,
     TxnMeta, TxnOp, Write,
 };
+use smallvec::SmallVec;
 
 use super::grants::Grantor;
 use super::lock_waits::LockWaits;
@@ -27,7 +28,7 @@ use crate::event::{PoolFull, PooledReads, ReadHandle};
 use crate::replica::request::PendingRequest;
 
 /// The requests that share a latch, in arrival order. Boxed because they move between the queues.
-pub(super) type Requests = Vec<Box<PendingRequest>>;
+pub(super) type Requests = SmallVec<[Box<PendingRequest>; 2]>;
 
 /// Identifies a request by its latch, and by a number that orders the requests of that latch.
 type Slot = (LatchId, u64);
@@ -105,7 +106,7 @@ impl Sequencer {
     /// `release`. Returns `None` if they have all expired in the meantime.
     pub(super) fn pop_granted(&mut self) -> Option<(LatchId, Requests)> {
         let latch = self.granted.pop_front()?;
-        let mut requests = Vec::new();
+        let mut requests = Requests::new();
         while let Some((&slot, _)) = self.first_of(latch)
             && let Some(Latched { pending, .. }) = self.latched.remove(&slot)
         {

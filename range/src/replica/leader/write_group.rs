@@ -52,7 +52,7 @@ impl<'a> WriteGroup<'a> {
         Self {
             engine,
             unevaluated: requests.into_iter(),
-            deferred: Vec::new(),
+            deferred: Requests::new(),
             would_block: false,
             commands: 0,
             ids: BTreeSet::new(),
