@@ -34,6 +34,7 @@ use parking_lot::{Mutex, MutexGuard};
 use raft_engine::internals::LogQueue;
 use raft_engine::{Command, Config, Error, LogBatch as EngineBatch, MessageExt, ReadableSize, RecoveryMode};
 use raft_proto::eraftpb;
+use smallvec::SmallVec;
 
 use crate::log::{
     HardState, LeadSupport, LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey,
@@ -93,9 +94,8 @@ pub enum Tail {
     },
 }
 
-/// The new heads of the ranges that a batch changes. `None` means that the log is removed. Heads are boxed because a
-/// B-tree node allocates all of its slots and most batches change few heads.
-type StagedHeads = BTreeMap<RangeId, Option<Box<LogHead>>>;
+/// The new heads of the ranges that a batch changes. `None` means that the log is removed.
+type StagedHeads = BTreeMap<RangeId, Option<LogHead>>;
 
 /// The in-memory copy of all heads and metadata, as of the last synced batch.
 #[derive(Debug, Default)]
@@ -380,7 +380,7 @@ impl LogStore for EngineLog {
         memory.metas.append(&mut metas);
         for (range, head) in heads {
             match head {
-                Some(head) => drop(memory.heads.insert(range, head)),
+                Some(head) => **memory.heads.entry(range).or_insert_with(|| Box::new(head)) = head,
                 None => drop(memory.heads.remove(&range)),
             }
         }
@@ -517,15 +517,15 @@ impl Staged<'_> {
             self.put(range, head)?;
         }
         *self.overwrites |= first.pos.index <= head.last.index;
-        let entries: Vec<_> = entries.iter().map(entry_to_raft).collect();
+        let entries: SmallVec<[_; 2]> = entries.iter().map(entry_to_raft).collect();
         self.out.add_entries::<Entries>(range.0, &entries)?;
         // The stored head does not include the last position, so only the in-memory head changes.
-        self.heads.insert(range, Some(Box::new(appended)));
+        self.heads.insert(range, Some(appended));
         Ok(())
     }
 
     fn head(&self, range: RangeId) -> Result<LogHead, Error> {
-        let staged = self.heads.get(&range).map(|head| head.as_deref().copied());
+        let staged = self.heads.get(&range).copied();
         let head = staged.unwrap_or_else(|| self.log.memory().head(range));
         head.ok_or_else(|| {
             Error::InvalidArgument(format!("{range} has no log on this store: LogOp::Create must come first"))
@@ -534,7 +534,7 @@ impl Staged<'_> {
 
     fn put(&mut self, range: RangeId, head: LogHead) -> Result<(), Error> {
         self.out.put(head_group(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
-        self.heads.insert(range, Some(Box::new(head)));
+        self.heads.insert(range, Some(head));
         Ok(())
     }
 }
