@@ -285,17 +285,17 @@ impl Executor<'_, '_> {
     }
 
     async fn execute(&mut self, invocation: Invocation, context: ExecContext) -> Result<Outcome> {
-        let Invocation { statement, parameters } = invocation;
+        let statement = &invocation.statement;
         let context = ExecContext { is_restartable: self.is_restartable, ..context };
-        self.before_plan(&statement, &context).await?;
+        self.before_plan(statement, &context).await?;
         if self.request.blocks_writers() && self.call.query.parsed.as_of.is_none() {
-            Box::pin(starvation::block_writers(&statement, &context)).await?;
+            Box::pin(starvation::block_writers(statement, &context)).await?;
         }
         if statement.output.is_some() {
-            return Ok(Outcome::Rows(Box::new(Rows::lazy(statement, parameters, context).await?)));
+            return Ok(Outcome::Rows(Rows::lazy(invocation, context).await?));
         }
         let tag = Tag::of(statement.command);
-        let mut execution = Execution::start(statement, parameters, context).await?;
+        let mut execution = Execution::start(invocation.statement, invocation.parameters, context).await?;
         while execution.next_batch(1).await?.is_some() {}
         if self.validates_early() {
             Box::pin(self.validate_reads()).await?;
@@ -316,11 +316,12 @@ impl Executor<'_, '_> {
     async fn explain(&mut self, explain: &ExplainStmt) -> Result<Outcome> {
         let options = explain_options(explain)?;
         let context = self.begin_statement().await?;
-        let Invocation { statement, parameters } = match explain.query.as_ref().and_then(|query| query.node.as_ref()) {
-            Some(NodeEnum::ExecuteStmt(execute)) => self.plan_prepared(execute, true, &context).await?,
-            Some(node) if has_plan(node) => self.plan(&context)?,
-            _ => return Err(SqlError::unsupported("EXPLAIN of this kind of statement")),
-        };
+        let Invocation { statement, parameters, .. } =
+            match explain.query.as_ref().and_then(|query| query.node.as_ref()) {
+                Some(NodeEnum::ExecuteStmt(execute)) => self.plan_prepared(execute, true, &context).await?,
+                Some(node) if has_plan(node) => self.plan(&context)?,
+                _ => return Err(SqlError::unsupported("EXPLAIN of this kind of statement")),
+            };
         if options.analyze {
             self.before_plan(&statement, &context).await?;
         }

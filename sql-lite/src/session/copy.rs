@@ -14,7 +14,7 @@ use pg_query::protobuf::{CopyStmt, RangeVar};
 
 use super::command::{Executor, Outcome};
 use super::query::Invocation;
-use super::rows::{Rows, column_count};
+use super::rows::{Rows, column_count, output_columns};
 use super::settings::constant_text;
 use super::{Format, Output, query};
 
@@ -43,7 +43,8 @@ pub(super) async fn run(executor: &mut Executor<'_, '_>, statement: &CopyStmt) -
             context.env.begin_progress(Progress::new("COPY TO", id));
             let statement =
                 query::plan(&select, &context.env).map(Arc::new).map_err(|error| error.with(|e| e.offset = None))?;
-            copy_out(executor, Invocation { statement, parameters: Vec::new() }, options, context).await?
+            let columns = output_columns(&statement).unwrap_or_default();
+            copy_out(executor, Invocation { statement, columns, parameters: Vec::new() }, options, context).await?
         }
         None => {
             let invocation = executor.plan(&context)?;
@@ -126,20 +127,20 @@ fn select_text(relation: &RangeVar, names: &[String], env: &Environment) -> Resu
 
 async fn copy_out(
     executor: &mut Executor<'_, '_>,
-    Invocation { statement, parameters }: Invocation,
+    invocation: Invocation,
     options: CopyOptions,
     context: ExecContext,
 ) -> Result<u64> {
-    let Some(output) = &statement.output else {
+    let Some(output) = &invocation.statement.output else {
         return Err(error!(FEATURE_NOT_SUPPORTED, "COPY query must have a RETURNING clause"));
     };
     let columns: Vec<_> = output.iter().map(|column| (column.name.clone(), column.ty)).collect();
     options.check_use(false, &columns)?;
-    executor.before_plan(&statement, &context).await?;
+    executor.before_plan(&invocation.statement, &context).await?;
     let start = Output::CopyOut(format_of(&options), column_count(columns.len())?);
     let is_binary = options.is_binary();
     let (encoder, env) = (CopyEncoder::new(options, columns), context.env.clone());
-    let (mut rows, outbox) = (Rows::lazy(statement, parameters, context).await?, &mut executor.request.outbox);
+    let (mut rows, outbox) = (Rows::lazy(invocation, context).await?, &mut executor.request.outbox);
     // An error in the first batch is reported before the client enters copy mode.
     let mut next = rows.next_batch(u64::MAX).await?;
     outbox.push(start);

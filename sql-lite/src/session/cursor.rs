@@ -9,7 +9,7 @@ use pg_query::protobuf::{DeclareCursorStmt, FetchDirection, FetchStmt};
 use super::command::{Executor, Outcome, scope};
 use super::portal::{Cursor, Portal, missing, not_runnable};
 use super::prepared::Prepared;
-use super::query::{Invocation, has_plan};
+use super::query::has_plan;
 use super::rows::{Rows, Tag, describe};
 use super::transaction::needs_block;
 use super::{Format, Output};
@@ -34,11 +34,12 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         return Err(error!(FEATURE_NOT_SUPPORTED, "DECLARE CURSOR must not contain data-modifying statements in WITH"));
     }
     let context = executor.begin_statement().await?;
-    let Invocation { statement: plan, parameters } = executor.plan(&context)?;
+    let invocation = executor.plan(&context)?;
+    let plan = &invocation.statement;
     if plan.writes && has(HOLD) {
         return Err(SqlError::unsupported("DECLARE CURSOR WITH HOLD ... FOR UPDATE"));
     }
-    executor.before_plan(&plan, &context).await?;
+    executor.before_plan(plan, &context).await?;
     let cursor = Arc::new(Cursor {
         name: statement.portalname.clone(),
         text: query.parsed.text.clone(),
@@ -47,8 +48,8 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         is_forward_only: has(NO_SCROLL),
         time: context.env.statement_time,
     });
-    let prepared = Prepared::of_plan(Arc::clone(query), &plan);
-    let mut rows = Rows::lazy(plan, parameters, context).await?;
+    let prepared = Prepared::of_plan(Arc::clone(query), plan);
+    let mut rows = Rows::lazy(invocation, context).await?;
     rows.settle().await?;
     let portal = Portal {
         columns: prepared.columns.clone(),
@@ -56,7 +57,7 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         parameters: Vec::new(),
         formats: smallvec::smallvec![if has(BINARY) { Format::Binary } else { Format::Text }],
         has_started: true,
-        rows: Some(Box::new(rows)),
+        rows: Some(rows),
         cursor: Some(Arc::clone(&cursor)),
         number: executor.portals.next_number(),
         memory: session.memory.reserve_bytes(cursor.text.len())?,
@@ -131,15 +132,15 @@ async fn start_portal(executor: &mut Executor<'_, '_>, name: &str) -> Result<boo
         return Ok(false);
     };
     let context = executor.begin_statement().await?;
-    let Invocation { statement: plan, parameters } =
-        prepared.plan(query, &parameters, &scope(executor.session, &context))?;
+    let invocation = prepared.plan(query, &parameters, &scope(executor.session, &context))?;
+    let plan = &invocation.statement;
     if plan.writes {
         return Ok(false);
     }
-    let mut rows = Rows::lazy(plan, parameters, context).await?;
+    let mut rows = Rows::lazy(invocation, context).await?;
     rows.settle().await?;
     let portal = executor.portals.get_mut(name).ok_or_else(|| missing("cursor", name))?;
-    (portal.rows, portal.has_started) = (Some(Box::new(rows)), true);
+    (portal.rows, portal.has_started) = (Some(rows), true);
     Ok(true)
 }
 

@@ -25,6 +25,8 @@ use flotilla_types::budget::{Budget, Consumer};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use super::rows::{Columns, output_columns};
+
 /// The node's SQL memory divided by this is the size of the cache.
 const CACHE_DIVISOR: usize = 16;
 /// The size of the cache divided by this is the maximum size of a variant.
@@ -60,6 +62,8 @@ impl Scope {
 /// A plan, with everything that it was derived from except the user and the text.
 pub(super) struct CachedPlan {
     pub(super) statement: Arc<Statement>,
+    /// Empty if the statement returns no rows.
+    pub(super) columns: Columns,
     /// The memory that is charged to the cache instead of to a session, in bytes.
     pub(super) shared_bytes: usize,
     has_literals: bool,
@@ -103,6 +107,7 @@ impl CachedPlan {
         Self {
             statistics: relations.into_iter().map(|id| (id, env.statistics.version(id))).collect(),
             _descriptors: statement.accesses.iter().filter_map(|it| env.snapshot.charge_of(it.relation)).collect(),
+            columns: output_columns(&statement).unwrap_or_default(),
             statement: Arc::new(statement),
             shared_bytes: 0,
             has_literals,
@@ -123,6 +128,10 @@ impl CachedPlan {
             enable_optimizer: env.settings.enable_optimizer,
             pushdown: env.settings.pushdown,
         }
+    }
+
+    pub(super) fn column_bytes(&self) -> usize {
+        self.columns.iter().map(|column| size_of_val(column) + column.name.len()).sum()
     }
 
     /// Returns whether planning in `scope` with the parameter types `types` would give this plan.
@@ -230,7 +239,7 @@ impl Variant {
         let texts = self.fixed.iter().map(|(_, value)| value).chain(&self.syntax.as_of).chain(path);
         let text_bytes: usize = texts.map(|text| size_of::<(usize, String)>() + text.len()).sum();
         let syntax_bytes = self.syntax.tree_bytes + self.syntax.normalized.len();
-        let read_bytes = self.plan.as_ref().map_or(0, |plan| plan.reads.size_bytes());
+        let read_bytes = self.plan.as_ref().map_or(0, |plan| plan.reads.size_bytes() + plan.column_bytes());
         VARIANT_BYTES + key.shape.text.len() + text_bytes + syntax_bytes + read_bytes + self.uses.size_bytes()
     }
 }

@@ -20,6 +20,7 @@ use pg_query::NodeEnum;
 use pg_query::protobuf::{TransactionStmt, TransactionStmtKind};
 
 use super::plan_cache::{CacheKey, CachedPlan, Scope, Syntax, Variant};
+use super::rows::Columns;
 use super::shared::Shared;
 
 /// Maximum length of a text whose syntax tree is certainly small, in bytes.
@@ -71,6 +72,7 @@ impl Summary {
 /// A plan with the values of its parameters and literals.
 pub(super) struct Invocation {
     pub(super) statement: Arc<Statement>,
+    pub(super) columns: Columns,
     pub(super) parameters: Vec<Datum>,
 }
 
@@ -96,7 +98,11 @@ struct Parameters<'a> {
 impl KeptPlan {
     fn invoke(&self, parameters: &[Datum]) -> Invocation {
         let statement = Arc::clone(&self.plan.statement);
-        Invocation { statement, parameters: Literal::append_to(parameters, &self.literals) }
+        Invocation {
+            statement,
+            columns: Arc::clone(&self.plan.columns),
+            parameters: Literal::append_to(parameters, &self.literals),
+        }
     }
 }
 
@@ -300,7 +306,7 @@ impl Query {
 
     fn keep(&self, plan: Arc<CachedPlan>, literals: Vec<Datum>, env: &Environment) -> Result<KeptPlan> {
         let bytes = self.parsed.text.len() + plan.shared_bytes + literals.iter().map(Datum::size_bytes).sum::<usize>();
-        Ok(KeptPlan { plan, literals, _memory: env.memory.reserve_bytes(bytes)? })
+        Ok(KeptPlan { _memory: env.memory.reserve_bytes(bytes + plan.column_bytes())?, plan, literals })
     }
 
     fn syntax(&self) -> Syntax {

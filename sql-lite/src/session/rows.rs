@@ -14,6 +14,7 @@ use flotilla_sql_types::value::{
     ByteSink, Datum, Limited, Type, put_text, set_binary_element_type, string_bytes, write_binary,
 };
 
+use super::query::Invocation;
 use super::request::Request;
 use super::shared::Shared;
 use super::{Column, Format, Output};
@@ -117,6 +118,8 @@ impl Tag {
 
     pub(super) fn text(&self, rows: u64) -> String {
         match self {
+            // Formatting would be a noticeable part of a statement on one row.
+            Self::Counted(prefix) if rows == 1 => [*prefix, " 1"].concat(),
             Self::Counted(prefix) => format!("{prefix} {rows}"),
             Self::Plain(tag) => tag.clone(),
         }
@@ -180,11 +183,13 @@ pub(super) struct Rows {
 
 impl Rows {
     /// Checks the privileges of a plan, and returns its result, of which nothing has been computed yet.
-    pub(super) async fn lazy(statement: Arc<Statement>, parameters: Vec<Datum>, context: ExecContext) -> Result<Self> {
-        let (columns, tag) = (output_columns(&statement).unwrap_or_default(), Tag::of(statement.command));
-        let (empty, txn) = (Self::empty(columns, tag, context.env.clone(), &context.memory), context.txn().clone());
-        let execution = Execution::start(Arc::clone(&statement), parameters, context).await?;
-        Ok(Self { statement: Some(statement), source: Some((execution, txn)), ..empty })
+    pub(super) async fn lazy(invocation: Invocation, context: ExecContext) -> Result<Box<Self>> {
+        let Invocation { statement, columns, parameters } = invocation;
+        let mut rows = Box::new(Self::empty(columns, Tag::of(statement.command), context.env.clone(), &context.memory));
+        let txn = context.txn().clone();
+        rows.source = Some((Execution::start(Arc::clone(&statement), parameters, context).await?, txn));
+        rows.statement = Some(statement);
+        Ok(rows)
     }
 
     /// Returns a result to which [`Self::extend`] adds the rows.

@@ -228,7 +228,7 @@ impl Catalog {
 
     pub(super) async fn current_version(&self, deadline: Duration) -> Result<Version> {
         match self.cached_as_of(window::now(self.router())?) {
-            Some(cached) => Ok(cached),
+            Some(cached) => Ok(Arc::unwrap_or_clone(cached)),
             None => self.read_with_statistics(deadline).await,
         }
     }
@@ -238,22 +238,22 @@ impl Catalog {
     }
 
     /// Returns the cached version if it has all changes that were acknowledged before the clock read `now`.
-    pub(super) fn cached_as_of(&self, now: Timestamp) -> Option<Version> {
+    pub(super) fn cached_as_of(&self, now: Timestamp) -> Option<Arc<Version>> {
         // An acknowledged change can be ahead of this node's clock by the maximum offset.
         let limit = now.plus(self.router().clock().max_offset());
         self.latest().inspect(|cached| self.renew_if_due(cached, now)).filter(|cached| cached.valid_until >= limit)
     }
 
     /// Returns the cached version, however old it is.
-    pub(super) fn latest(&self) -> Option<Version> {
-        self.0.cached.load().as_deref().cloned()
+    pub(super) fn latest(&self) -> Option<Arc<Version>> {
+        self.0.cached.load_full()
     }
 
     /// Like [`Self::latest`], and keeps the cache renewed.
     pub(super) fn cached(&self) -> Option<Version> {
         let cached = self.latest()?;
         self.renew_if_due(&cached, self.router().clock().now().ok()?);
-        Some(cached)
+        Some(Arc::unwrap_or_clone(cached))
     }
 
     /// Starts to renew `cached` if half its usable time has passed.
@@ -281,7 +281,7 @@ impl Catalog {
         };
         loop {
             let change = self.0.next_change.lock().get_or_insert_with(new_signal).1.clone();
-            let cached = self.latest();
+            let cached = self.latest().map(Arc::unwrap_or_clone);
             if let Some(cached) = cached.filter(|cached| cached.valid_until >= at) {
                 return cached;
             }
@@ -307,7 +307,7 @@ impl Catalog {
         if id == Oid::NONE {
             return Some("the catalog, probably because of a schema change".to_owned());
         }
-        let snapshot = self.latest()?.snapshot;
+        let snapshot = self.latest()?.snapshot.clone();
         let descriptor = snapshot.get(id)?;
         let relation = format!("{} \"{}\"", descriptor.kind(), descriptor.header().name);
         let mut secondary = snapshot.table(id).into_iter().flat_map(|table| table.indexes.iter().skip(1));
@@ -337,7 +337,7 @@ impl Catalog {
     /// Returns the catalog as of a past timestamp.
     pub(super) async fn version_at(&self, at: Timestamp, deadline: Duration) -> Result<Version> {
         let covers = |cached: &Version| (cached.valid_from..=cached.valid_until).contains(&at);
-        let cached = self.latest().filter(covers);
+        let cached = self.latest().map(Arc::unwrap_or_clone).filter(covers);
         if let Some(cached) = cached {
             return Ok(cached);
         }
@@ -366,7 +366,7 @@ impl Catalog {
     /// Returns the descriptors of version `number`, which is the current one at timestamp `at`. They share the memory
     /// of those that the cached version has too.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        let cached = self.latest();
+        let cached = self.latest().map(Arc::unwrap_or_clone);
         let mut snapshot = match &cached {
             Some(cached) if cached.number == number => return Ok(cached.snapshot.clone()),
             _ if number == 0 => return Ok(Snapshot::initial()),

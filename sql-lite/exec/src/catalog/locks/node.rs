@@ -58,18 +58,18 @@ pub(in crate::catalog) struct NodeLocks {
 /// Aligned so that two shards share no cache line.
 #[derive(Default)]
 #[repr(align(64))]
-struct Shard(Mutex<BTreeMap<usize, Weak<Locks>>>);
+struct Shard(Mutex<Vec<(usize, Weak<Locks>)>>);
 
 impl NodeLocks {
     /// Lists a transaction, and returns the number with which to remove it.
     pub(super) fn insert(&self, txn: Weak<Locks>) -> usize {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        self.txns[number % SHARDS].0.lock().insert(number, txn);
+        self.txns[number % SHARDS].0.lock().push((number, txn));
         number
     }
 
     pub(super) fn remove(&self, number: usize) {
-        self.txns[number % SHARDS].0.lock().remove(&number);
+        self.txns[number % SHARDS].0.lock().retain(|(other, _)| *other != number);
     }
 
     /// Returns the listed transactions, beginning with the oldest.

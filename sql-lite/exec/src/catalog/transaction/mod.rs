@@ -57,7 +57,7 @@ struct Shared {
 #[derive(Default)]
 struct View {
     /// The committed version on which the transaction works. `None` before its first statement.
-    base: Option<Version>,
+    base: Option<Arc<Version>>,
     /// `None` while there are no changes.
     changes: Option<Box<Changes>>,
     /// The guards of the relations that the transaction has used.
@@ -101,9 +101,11 @@ enum Replan {
     Substituting,
 }
 
-/// The catalog state that a rollback to a savepoint restores.
-#[derive(Clone)]
-pub struct CatalogSavepoint {
+/// The catalog state that a rollback to a savepoint restores. `None` stands for that of a new transaction.
+pub struct CatalogSavepoint(Option<Box<Saved>>);
+
+#[derive(Default)]
+struct Saved {
     changes: Option<Box<Changes>>,
     used: Guards,
     staged: Vec<StagedLoad>,
@@ -217,11 +219,11 @@ impl TxnCatalog {
             return self.renew_guards().await;
         }
         let version = match as_of {
-            Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await?,
+            Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await.map(Arc::new)?,
             None => {
                 match catalog.cached_as_of(if has_just_begun { txn.began() } else { window::now(self.router())? }) {
                     Some(cached) => cached,
-                    None => catalog.read_with_statistics(txn.deadline()).await?,
+                    None => catalog.read_with_statistics(txn.deadline()).await.map(Arc::new)?,
                 }
             }
         };
@@ -236,19 +238,20 @@ impl TxnCatalog {
     /// Takes the current catalog version between two statements, so that one can be prepared with it.
     pub async fn refresh(&self) -> Result<()> {
         let Shared { catalog, txn, as_of, .. } = &*self.0;
-        if as_of.is_some() { Ok(()) } else { self.set_version(catalog.current_version(txn.deadline()).await?) }
+        if as_of.is_some() { Ok(()) } else { self.set_version(catalog.current_version(txn.deadline()).await?.into()) }
     }
 
-    fn set_version(&self, version: Version) -> Result<()> {
+    fn set_version(&self, version: Arc<Version>) -> Result<()> {
         let View { base, changes, newer_tables, .. } = &mut *self.0.view.lock();
         if let Some(changes) = changes.as_deref_mut().filter(|changes| changes.base.number != version.number) {
-            *changes = changes.rebased(version.clone())?;
+            *changes = changes.rebased(Version::clone(&version))?;
         }
         let number = version.number;
         let earlier = base.replace(version).filter(|old| old.number != number && !self.is_read_committed());
         match (&*newer_tables, earlier) {
             (Some(newer_tables), _) => newer_tables.clear_substitutes(),
             (None, Some(first)) => {
+                let first = Arc::unwrap_or_clone(first);
                 *newer_tables = Some(Arc::new(NewerTables::new(self.0.catalog.clone(), self.0.txn.clone(), first)));
             }
             (None, None) => {}
@@ -312,7 +315,7 @@ impl TxnCatalog {
         let listed = match (listed, &newer_tables) {
             (Some(listed), _) => listed,
             (None, Some(newer_tables)) => Box::pin(newer_tables.catalog_at_snapshot(&base)).await?.1.snapshot,
-            (None, None) => base.snapshot,
+            (None, None) => base.snapshot.clone(),
         };
         self.0.view.lock().listed = Some(listed.clone());
         Ok(newer_tables.map(|_| match &self.0.temporary {
@@ -443,8 +446,13 @@ impl TxnCatalog {
             } else {
                 OwnChange::OtherTables
             };
-            let request =
-                TableUse { table, current: current.clone(), row_use, change, may_substitute: !view.has_effects };
+            let request = TableUse {
+                table,
+                current: Version::clone(current),
+                row_use,
+                change,
+                may_substitute: !view.has_effects,
+            };
             (Arc::clone(newer_tables), Box::new(request))
         };
         Box::pin(newer_tables.prepare_use(&request)).await
@@ -505,8 +513,11 @@ impl TxnCatalog {
         let needed = mode.locks(id).chain(epoch.map(|epoch| (epoch, Access::Shared)));
         let has_waited = !locks.try_share(needed.clone().map(|(id, _)| id))
             && Box::pin(locks.acquire(needed.collect(), txn.limits().lock_timeout)).await?;
-        let latest =
-            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.latest() };
+        let latest = if has_waited {
+            Some(Arc::new(Box::pin(catalog.current_version(txn.deadline())).await?))
+        } else {
+            catalog.latest()
+        };
         let latest = latest.filter(|latest| latest.number >= header.version);
         let is_outdated = latest.as_ref().is_some_and(|latest| {
             !guard.holds_in(&latest.snapshot) || (has_waited && has_changed(&descriptor, &latest.snapshot))
@@ -700,8 +711,8 @@ impl TxnCatalog {
         let mut view = self.0.view.lock();
         view.has_effects = true;
         let View { base, changes, has_announced, .. } = &mut *view;
-        let changes =
-            changes.get_or_insert_with(|| Box::new(Changes::new(base.clone().expect("a statement has begun"))));
+        let changes = changes
+            .get_or_insert_with(|| Box::new(Changes::new(base.as_deref().cloned().expect("a statement has begun"))));
         changes.ids.insert(id);
         changes.unlocked.insert(id);
         let is_defaults = |changes: &Changes| matches!(changes.snapshot.get(id), Some(Descriptor::Defaults(_)));
@@ -828,27 +839,28 @@ impl TxnCatalog {
         const ENTRY_BYTES: usize = 48;
         let view = self.0.view.lock();
         let changed = view.changes.as_ref().map_or(0, |changes| changes.ids.len() + changes.scanned.len());
-        (view.used.all().len() + changed) * ENTRY_BYTES
+        size_of::<Saved>() + (view.used.all().len() + changed) * ENTRY_BYTES
     }
 
     pub fn savepoint(&self) -> CatalogSavepoint {
         let view = self.0.view.lock();
         let View { changes, used, staged, statistics, .. } = &*view;
-        let (changes, used, staged) = (changes.clone(), used.clone(), staged.clone());
         let temporary = self.0.temporary.as_ref().and_then(TemporarySchema::savepoint);
-        CatalogSavepoint {
-            changes,
-            used,
-            staged,
-            statistics: statistics.clone(),
-            temporary,
-            roles: self.0.roles.get().map(TxnRoles::savepoint).unwrap_or_default(),
+        let roles = self.0.roles.get().map(TxnRoles::savepoint);
+        let is_unchanged = changes.is_none() && staged.is_empty() && statistics.is_empty() && temporary.is_none();
+        if is_unchanged && roles.is_none() && used.all().is_empty() {
+            return CatalogSavepoint(None);
         }
+        let (changes, used, staged, statistics) = (changes.clone(), used.clone(), staged.clone(), statistics.clone());
+        let roles = roles.unwrap_or_default();
+        CatalogSavepoint(Some(Box::new(Saved { changes, used, staged, statistics, temporary, roles })))
     }
 
     /// Undoes the changes since `savepoint`, and keeps the table locks. The KV transaction must have been rolled back
     /// to the same point, which under READ COMMITTED has removed the later guards.
     pub fn rollback_to(&self, savepoint: &CatalogSavepoint) {
+        let initial = Saved::default();
+        let savepoint = savepoint.0.as_deref().unwrap_or(&initial);
         self.0.temporary.iter().for_each(|temporary| temporary.rollback_to(savepoint.temporary.as_deref()));
         if let Some(roles) = self.0.roles.get() {
             roles.rollback_to(savepoint.roles);
@@ -859,7 +871,7 @@ impl TxnCatalog {
         view.statistics.clone_from(&savepoint.statistics);
         if self.is_read_committed() {
             if let Some(changes) = &savepoint.changes {
-                view.base = Some(changes.base.clone());
+                view.base = Some(Arc::new(changes.base.clone()));
             }
             view.used.clone_from(&savepoint.used);
         }
