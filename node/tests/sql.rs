@@ -213,6 +213,20 @@ fn pipeline(statements: &[&str]) -> Vec<u8> {
 }
 
 #[tokio::test]
+async fn a_statement_does_not_take_its_time_from_an_earlier_message() {
+    let server = start_initialized(enable_sql).await;
+    let query = "SELECT 'is_' || (statement_timestamp() >= now() + '50 ms')";
+    let output = converse(&server, &pipeline(&["SELECT pg_sleep(0.06)", query])).await;
+    assert!(output.contains("is_true"), "{output:?}");
+
+    let mut client = connect(&server).await;
+    let txn = client.transaction().await.unwrap();
+    let portal = txn.bind(query, &[]).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(60)).await;
+    assert_eq!(txn.query_portal(&portal, 0).await.unwrap()[0].get::<_, &str>(0), "is_true");
+}
+
+#[tokio::test]
 async fn schema_changes_in_a_pipeline_commit_as_in_postgresql() {
     let server = start_initialized(enable_sql).await;
     let client = connect(&server).await;

@@ -249,3 +249,33 @@ fn the_decoders_of_a_shared_plan_follow_its_indexes_and_missing_values() {
         }
     });
 }
+
+#[test]
+fn sessions_count_a_repeated_statement_in_one_entry_also_after_a_reset() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let sessions = [sql.connect(1), sql.connect(1)];
+        for _ in 0..2 {
+            for session in sessions.iter().cycle().take(6) {
+                sql.run(session, "SELECT 1 AS counted");
+            }
+            let calls = "SELECT calls FROM pg_stat_statements WHERE query LIKE '%counted'";
+            assert_eq!(sql.run(&sessions[0], calls), ["6"]);
+            sql.run(&sessions[0], "SELECT pg_stat_statements_reset()");
+        }
+    });
+}
+
+#[test]
+fn parameters_are_read_with_the_current_settings_and_transaction_time() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let session = sql.connect(1);
+        sql.run(&session, "BEGIN; SET LOCAL timezone = 'Asia/Tokyo'; SET LOCAL datestyle = 'ISO, DMY'");
+        sql.cluster.run_for(Duration::from_secs(1));
+        for (value, expected) in [("now", "now()"), ("02/01/2020 09:00", "'2020-01-02 00:00Z'")] {
+            let query = format!("SELECT $1::timestamptz = {expected}");
+            assert_eq!(run_extended(&mut sql, &session, "", &query, value), "t", "{value}");
+        }
+    });
+}

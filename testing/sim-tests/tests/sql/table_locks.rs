@@ -79,6 +79,29 @@ fn compatible_changes_neither_wait_for_open_transactions_nor_abort_them() {
 }
 
 #[test]
+fn a_change_waits_for_each_lock_that_a_busy_node_took_before_the_window() {
+    with_stack(|| {
+        let (mut sql, [migration, first, _]) = with_tables();
+        sql.cluster.run_for(WINDOW_CLOSED);
+        // The node is already following the windows when the others begin, and they outnumber the shards of its list.
+        sql.run(&first, "BEGIN; TABLE u");
+        sql.cluster.run_for(Duration::from_millis(200));
+        let users: Vec<_> = (0..40).map(|_| sql.connect(2)).collect();
+        for user in &users {
+            sql.run(user, "BEGIN; TABLE t");
+        }
+        for user in &users[1..] {
+            sql.run(user, "COMMIT");
+        }
+        let change = start_blocked(&mut sql, &migration, "ALTER TABLE t DROP v");
+        let late = start_blocked(&mut sql, &users[1], "TABLE t");
+        sql.run(&users[0], "TABLE t; COMMIT");
+        assert_eq!(code(sql.wait(&change)), None);
+        assert_eq!(sql.wait(&late).unwrap().column_names(), ["k"]);
+    });
+}
+
+#[test]
 fn other_changes_wait_for_open_transactions_which_then_commit() {
     with_stack(|| {
         let (mut sql, [migration, user, _]) = with_tables();
