@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use flotilla_client::progress::limit_unsent_bytes;
 use flotilla_security::rustls;
 use flotilla_security::tls::{ALPN_RAFT, Port};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -178,14 +179,22 @@ impl Acceptor {
                 self.rejections.record(Reason::Timeout, remote, cause);
             }
         };
+        let abandon = async {
+            tokio::select! {
+                biased;
+                () = abandon_handshake => {}
+                () = slot.evicted.cancelled() => {
+                    let cause = "it had not authenticated, and the port has too many connections";
+                    self.rejections.record(Reason::Evicted, remote, cause);
+                }
+            }
+        };
+        // The set polls its future only after that has been woken. Each poll takes a lock that all connections share.
+        let mut abandon: FuturesUnordered<_> = std::iter::once(abandon).collect();
         tokio::select! {
             biased;
             () = serve => {}
-            () = abandon_handshake => {}
-            () = slot.evicted.cancelled() => {
-                let cause = "it had not authenticated, and the port has too many connections";
-                self.rejections.record(Reason::Evicted, remote, cause);
-            }
+            _ = abandon.next() => {}
         }
     }
 

@@ -7,7 +7,7 @@
 //! be unchanged. To read or commit above that timestamp, the transaction must check that no other has written to the
 //! span since, and fails with a retryable error otherwise. Neither normally costs a request.
 //!
-//! The transaction's own descriptor changes stay in memory until the commit (see [`super::commit`]). That must happen within
+//! The transaction's own descriptor changes stay in memory until the commit (see [`end`]). That must happen within
 //! the *window*: an interval of timestamps that is announced in advance, so that nodes know how long their caches are
 //! valid (see [`window`]).
 
