@@ -884,32 +884,36 @@ impl Transaction {
     /// this future because of a cancel request, since either would turn a known outcome into an unknown one.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         let mut state = self.0.state.lock().await;
-        state.txn()?;
-        let txn = state.txn.take().ok_or_else(mismatch)?;
-        let deadline = self.deadline() + txn.time_allowance();
-        let result = self.counted(pin!(txn.commit(deadline))).await;
-        match result {
-            Ok(committed) => Ok(committed.at),
-            Err(KvError::CommitUnknown { handle, message }) => {
-                match self.0.router.outcome(&handle, self.now() + REQUEST_TIMEOUT).await {
-                    Ok(Some(Outcome::Committed { at })) => {
-                        // The client's next statement must see the writes, so this node's clock has to pass them.
-                        let _ = self.0.router.wait_for_token(at, self.now() + REQUEST_TIMEOUT).await;
-                        Ok(at)
-                    }
-                    Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None, cause: None }.into()),
-                    Ok(None) | Err(_) => Err(KvError::CommitUnknown { handle, message }.into()),
-                }
+        let deadline = self.deadline() + state.txn()?.time_allowance();
+        // A `Txn` is large, so it must not become a variable of this future.
+        let mut request = state.txn.take().map(|txn| txn.commit(deadline)).ok_or_else(mismatch)?;
+        let error = match self.counted(Pin::new(&mut request)).await {
+            Ok(committed) => return Ok(committed.at),
+            Err(error) => error,
+        };
+        Box::pin(self.find_outcome(error)).await
+    }
+
+    /// Returns the result of a commit whose request has failed with `error`.
+    async fn find_outcome(&self, error: KvError) -> Result<Timestamp> {
+        let KvError::CommitUnknown { handle, message } = error else { return Err(error.into()) };
+        match self.0.router.outcome(&handle, self.now() + REQUEST_TIMEOUT).await {
+            Ok(Some(Outcome::Committed { at })) => {
+                // The client's next statement must see the writes, so this node's clock has to pass them.
+                let _ = self.0.router.wait_for_token(at, self.now() + REQUEST_TIMEOUT).await;
+                Ok(at)
             }
-            Err(error) => Err(error.into()),
+            Ok(Some(Outcome::Aborted)) => Err(KvError::TxnAborted { message, other: None, cause: None }.into()),
+            Ok(None) | Err(_) => Err(KvError::CommitUnknown { handle, message }.into()),
         }
     }
 
     /// Rolls back, and waits until `NOWAIT` would no longer find its locks held. Later calls on any clone fail.
     pub(crate) async fn rollback(&self) {
-        let txn = self.0.state.lock().await.txn.take();
-        if let Some(txn) = txn {
-            txn.rollback_and_confirm(self.now() + ROLLBACK_TIMEOUT).await;
+        let roll_back = |txn: Txn| txn.rollback_and_confirm(self.now() + ROLLBACK_TIMEOUT);
+        let request = self.0.state.lock().await.txn.take().map(roll_back);
+        if let Some(request) = request {
+            request.await;
         }
     }
 
