@@ -121,6 +121,12 @@ impl Key {
     pub fn index_prefix(&self) -> Option<&[u8]> {
         self.0.get(..index_prefix_len(&self.0).filter(|len| *len <= Self::INDEX_PREFIX_MAX)?)
     }
+
+    /// Returns whether this key is below `other`, and both are in one SQL index.
+    #[must_use]
+    pub fn precedes_in_index(&self, other: &Self) -> bool {
+        self.index_prefix().is_some_and(|prefix| other.0.starts_with(prefix)) && self < other
+    }
 }
 
 /// Returns the position after the ids of the table and the index, if `key` is in a SQL table. It may be past the end.
@@ -396,6 +402,23 @@ impl KeySpan {
         Self { start: key, end }
     }
 
+    /// Returns the [`Self::point`] of each key. Their ends share one allocation.
+    #[must_use]
+    pub fn points<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Vec<Self> {
+        let mut ends = Vec::with_capacity(keys.clone().map(|key| key.0.len() + 1).sum());
+        for key in keys.clone() {
+            ends.extend_from_slice(&key.0);
+            ends.push(0_u8);
+        }
+        let mut ends = Bytes::from(ends);
+        keys.map(|key| Self { start: key.clone(), end: Key(ends.split_to(key.0.len() + 1)) }).collect()
+    }
+
+    /// Copies both keys into allocations of their own; see [`Key::detached`].
+    pub fn detach(&mut self) {
+        (self.start, self.end) = (self.start.detached(), self.end.detached());
+    }
+
     /// Returns the span of all keys that start with `prefix`.
     #[must_use]
     pub fn prefix(prefix: Key) -> Self {
@@ -507,5 +530,11 @@ mod tests {
     #[test]
     fn the_end_of_the_user_keyspace_prints_by_name() {
         assert_eq!(keys::user_span().to_string(), "[/user/, UserMax)");
+    }
+
+    #[test]
+    fn points_agree_with_single_ones() {
+        let keys = [Key::MIN, keys::user(b"a"), keys::user(b"a\0"), keys::SQL];
+        assert_eq!(KeySpan::points(keys.iter()), keys.clone().map(KeySpan::point));
     }
 }

@@ -30,6 +30,7 @@ pub struct SortedReader<'a> {
 
 /// The cursor over the locks or the versions of a span.
 struct Region<'a> {
+    start: Vec<u8>,
     /// The last key that was looked up, or the start of the span. The cursor is on the first key from there on.
     from: Vec<u8>,
     end: Vec<u8>,
@@ -43,13 +44,21 @@ struct Region<'a> {
 impl<'a> Region<'a> {
     fn new((from, end): PhysicalSpan) -> RefCell<Self> {
         let (key_blocks, value_blocks, credits) = (ByteBlocks::default(), ByteBlocks::default(), INITIAL_CREDITS);
-        RefCell::new(Self { from, end, cursor: None, is_valid: false, credits, key_blocks, value_blocks })
+        let start = from.clone();
+        RefCell::new(Self { start, from, end, cursor: None, is_valid: false, credits, key_blocks, value_blocks })
     }
 
     /// Moves the cursor to the first key at or above `key`. Returns `false` if the cursor cannot be used for that key.
     fn advance(&mut self, reader: &'a dyn Reader, key: &[u8]) -> bool {
-        if self.credits == 0 || *key < self.from[..] || *key >= self.end[..] {
+        if self.credits == 0 || *key < self.start[..] || *key >= self.end[..] {
             return false;
+        }
+        if *key < self.from[..] {
+            // A request may pass over its keys more than once. Only a pass that has gained much is worth a new cursor.
+            if self.credits < CREDITS_MAX / 2 {
+                return false;
+            }
+            (self.cursor, self.credits) = (None, INITIAL_CREDITS);
         }
         // A cursor reads blocks that a point lookup does not need. That lookup reports the errors that matter.
         let has_moved = self.move_to(reader, key).is_ok();
@@ -196,6 +205,8 @@ mod tests {
             count.get()
         };
         assert_eq!(operations((200..250).collect()), 1);
+        assert_eq!(operations((200..250).chain(200..250).collect()), 2);
+        assert_eq!(operations((0..50).chain(0..50).collect()), 100);
         assert_eq!(operations((0..200).step_by(20).collect()), 10 + 2 * STEPS_MAX);
     }
 }

@@ -640,10 +640,8 @@ impl TxnOp {
         match self {
             // A longer list is treated as one span, like a scan, so that it does not keep the raftstore busy.
             Self::ScanMany(scan) if scan.spans.len() <= SEPARATE_SPANS_MAX => Some(scan.spans.clone()),
-            Self::GetMany { keys, .. } | Self::Locks { keys, .. } => {
-                Some(keys.iter().cloned().map(KeySpan::point).collect())
-            }
-            Self::Batch { writes } => Some(writes.iter().map(|(key, _)| KeySpan::point(key.clone())).collect()),
+            Self::GetMany { keys, .. } | Self::Locks { keys, .. } => Some(KeySpan::points(keys.iter())),
+            Self::Batch { writes } => Some(KeySpan::points(writes.iter().map(|(key, _)| key))),
             Self::Refresh { spans, .. } => Some(spans.iter().map(|read| read.span.clone()).collect()),
             _ => None,
         }

@@ -103,18 +103,14 @@ impl LockSet {
 
     /// Condenses all keys except those that `stays_exact` accepts.
     pub(crate) fn condense(&mut self, stays_exact: impl Fn(&Key) -> bool) {
-        let mut points = Vec::new();
-        self.keys.retain(|key| {
-            let stays = stays_exact(key);
-            if !stays {
-                // A slice would keep the request or the response that it came from in memory.
-                points.push(KeySpan::point(key.detached()));
-            }
-            stays
-        });
-        self.key_bytes = self.keys.iter().map(|key| key.as_bytes().len()).sum();
-        let count = points.len();
-        self.insert_spans(points, count);
+        let (exact, others): (Vec<Key>, Vec<Key>) = std::mem::take(&mut self.keys).into_iter().partition(stays_exact);
+        self.key_bytes = exact.iter().map(|key| key.as_bytes().len()).sum();
+        self.keys = exact.into_iter().collect();
+        if !others.is_empty() {
+            self.insert_spans(KeySpan::points(others.iter()), others.len());
+            // A slice would keep all keys, or the request that it came from, in memory.
+            self.spans.iter_mut().for_each(KeySpan::detach);
+        }
     }
 
     /// Returns a bounded number of spans that cover all locks, for the transaction record.

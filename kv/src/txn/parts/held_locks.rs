@@ -295,7 +295,7 @@ impl HeldLocks {
                 continue;
             }
             if savepoints.first().is_some_and(|oldest| *oldest < lock.requested) {
-                forgotten.push((lock.requested, KeySpan::point(key.detached())));
+                forgotten.push((lock.requested, key.clone()));
             }
             if !self.is_serializable() {
                 continue;
@@ -312,7 +312,12 @@ impl HeldLocks {
             }
         }
         cover(&mut self.unreleasable, unreleasable);
-        self.add_forgotten(forgotten, savepoints);
+        let points = KeySpan::points(forgotten.iter().map(|(_, key)| key));
+        self.add_forgotten(forgotten.iter().map(|(seq, _)| *seq).zip(points).collect(), savepoints);
+        if !forgotten.is_empty() {
+            // A slice would keep all keys in memory.
+            self.forgotten.iter_mut().flat_map(|(_, spans)| spans).for_each(KeySpan::detach);
+        }
     }
 
     fn is_unreleasable(&self, key: &Key) -> bool {

@@ -452,7 +452,7 @@ impl Evaluator<'_> {
         let spans = batch.as_deref().unwrap_or(std::slice::from_ref(span));
         let floor = spans.iter().map(|span| self.min_past_write_timestamp(span, Some(txn))).max().unwrap_or_default();
         if op.locks() {
-            spans.iter().for_each(|span| self.caches.refreshing_writers.record(header, &span.start, ctx.now));
+            self.caches.refreshing_writers.record_all(header, spans, ctx.now);
         }
         let short = reads::if_short_op(self.engine, op);
         let engine = MeteredReader::new(if op.locks() { self.engine } else { &short });
@@ -670,9 +670,15 @@ impl Evaluator<'_> {
         if isolation == Isolation::Serializable {
             return None;
         }
-        let released =
-            edits.iter().filter_map(|edit| if let Edit::Release { key, .. } = edit { Some(key) } else { None });
-        let mut released: BTreeSet<&Key> = released.collect();
+        let (mut released, mut last_written) = (BTreeSet::<&Key>::new(), None);
+        for edit in edits {
+            match edit {
+                Edit::Version { key, .. } => last_written = Some(key),
+                // A release usually follows the version of its key, and then need not pass through the set.
+                Edit::Release { key, .. } if last_written != Some(key) => released.extend([key]),
+                _ => {}
+            }
+        }
         for edit in edits {
             if let Edit::Version { key, .. } = edit {
                 released.remove(key);

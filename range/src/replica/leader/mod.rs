@@ -418,7 +418,9 @@ impl Leader {
             Ok(Evaluated::NeedsPool(window)) => {
                 let request = DetachedRequest::new(core, &self.caches, ctx.now, &pending);
                 let request = request.checking(&self.caches.large_spans);
-                let is_scan = read_class(&pending.request) != ReadClass::Point;
+                // A resolution reads only locks, so the keys that are written meanwhile need not be recorded.
+                let is_resolution = matches!(pending.request.command, RangeCommand::Resolve(_));
+                let is_scan = !is_resolution && read_class(&pending.request) != ReadClass::Point;
                 pending.pool.writes_before = is_scan.then(|| self.caches.deleted.start_pooled_scan());
                 let (task, handle) = request.into_read(Waiter::Read(pending.caller), window);
                 self.sequencer.pooled.insert(pending.caller, pending.deadline, pending, handle);

@@ -40,6 +40,13 @@ impl RefreshingWriters {
         }
     }
 
+    /// Like [`Self::record`], for the start of each of `spans`. The bounds of a run in one index cover all of it.
+    pub(super) fn record_all(&mut self, header: &TxnHeader, spans: &[KeySpan], now: Timestamp) {
+        for run in spans.chunk_by(|a, b| a.start.precedes_in_index(&b.start)) {
+            run[..1].iter().chain(run[1..].last()).for_each(|span| self.record(header, &span.start, now));
+        }
+    }
+
     /// Returns the time until which further such writes to `span` are expected, or zero if there were none.
     pub(super) fn expected_until(&self, span: &KeySpan) -> Timestamp {
         let overlapping = self.0.iter().filter(|(written, _)| written.overlaps(span));

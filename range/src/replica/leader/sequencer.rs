@@ -306,6 +306,10 @@ fn write_latch(key: &Key) -> (KeySpan, Access) {
     (KeySpan::point(key.clone()), Access::Write)
 }
 
+fn write_latches<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> impl Iterator<Item = (KeySpan, Access)> {
+    KeySpan::points(keys).into_iter().map(|span| (span, Access::Write))
+}
+
 fn record_latch(id: [u8; 16]) -> (KeySpan, Access) {
     write_latch(&Key::new([&[RECORD_PREFIX][..], &id].concat()))
 }
@@ -355,7 +359,7 @@ pub(super) fn latch_spans(pending: &PendingRequest, span: KeySpan, aborted: &Abo
             let written = op.batch_spans().unwrap_or_else(|| vec![op.span()]);
             written.into_iter().map(|span| (span, Access::Write)).chain(record_latches(&header.meta)).collect()
         }
-        RangeCommand::Txn { op: TxnOp::Locks { keys, .. }, .. } => keys.iter().map(write_latch).collect(),
+        RangeCommand::Txn { op: TxnOp::Locks { keys, .. }, .. } => write_latches(keys.iter()).collect(),
         RangeCommand::Txn { op, .. } => match op.batch_spans() {
             Some(spans) => spans.into_iter().map(|span| (span, access(op.locks()))).collect(),
             None => vec![(span, access(op.locks()))],
@@ -371,9 +375,9 @@ pub(super) fn latch_spans(pending: &PendingRequest, span: KeySpan, aborted: &Abo
             spans
         }
         RangeCommand::Resolve(resolve) => match &resolve.target {
-            ResolveTarget::Keys(keys) => keys.iter().map(write_latch).collect(),
+            ResolveTarget::Keys(keys) => write_latches(keys.iter()).collect(),
             ResolveTarget::Span(_) => match &pending.pool.found {
-                Some(found) => found.locks.iter().map(|(key, _)| write_latch(key)).chain([split_latch()]).collect(),
+                Some(found) => write_latches(found.locks.iter().map(|(key, _)| key)).chain([split_latch()]).collect(),
                 // An aborted transaction may have writes in flight, which the search must find. The range rejects its
                 // later ones, so only the first request has to wait.
                 None if resolve.outcome == Outcome::Aborted && !aborted.contains(resolve.meta.id) => {
