@@ -269,10 +269,16 @@ impl<'a> IndexCodec<'a> {
 
     /// Returns the primary index key of `row`.
     pub fn row_key(&self, row: &[Datum]) -> Result<Key> {
-        let mut key = index_prefix(self.table, self.table.primary_index());
-        self.write_region_of(row, &mut key)?;
-        self.write_primary_key(row, &mut key)?;
-        Ok(Key::new(key))
+        let mut key = Vec::with_capacity(KEY_CAPACITY);
+        self.write_row_key(row, &mut key).map(|()| Key::new(key))
+    }
+
+    /// Like [`Self::row_key`], but replaces the contents of `key`.
+    pub fn write_row_key(&self, row: &[Datum], key: &mut Vec<u8>) -> Result<()> {
+        key.clear();
+        write_id_prefix([i64::from(self.table.header.id.0), self.table.primary_index().storage.0], key);
+        self.write_region_of(row, key)?;
+        self.write_primary_key(row, key)
     }
 
     /// Returns the primary index key of the row to which an entry of this index belongs.

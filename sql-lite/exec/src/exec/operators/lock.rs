@@ -492,4 +492,17 @@ impl<'p> Operator<'p> for Lock<'p> {
             }
         }
     }
+
+    fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
+        if self.targets.is_empty() {
+            return self.input.input.try_next(runtime);
+        }
+        let Some(Candidate { row, newer, .. }) = self.locked.as_slice().first() else { return Ok(None) };
+        if !newer.is_empty() || !self.input.try_load(*row, runtime)? {
+            return Ok(None);
+        }
+        self.locked.next();
+        self.yielded += 1;
+        Ok(Some(true))
+    }
 }

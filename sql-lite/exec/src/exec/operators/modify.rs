@@ -75,6 +75,8 @@ pub(super) struct ModifyTable<'p> {
     input: Buffer<'p>,
     /// Whether `try_next` has left an input row in the slots for `next`.
     has_input: bool,
+    /// Whether `try_next` has filled a batch, which `next` must write.
+    is_flush_due: bool,
     position: usize,
     /// The number of saved rows whose conflicts have been read.
     prefetched: usize,
@@ -92,7 +94,16 @@ impl<'p> ModifyTable<'p> {
             Action::Update { old, .. } | Action::Delete { old } => reads_rows_once(&modify.input, old),
         };
         let may_repeat = !(is_distinct && modifies_once(runtime.root));
-        Ok(Self { modify, may_repeat, input, has_input: false, position: 0, prefetched: 0, prefetch_size: BATCH_ROWS })
+        Ok(Self {
+            modify,
+            may_repeat,
+            input,
+            has_input: false,
+            is_flush_due: false,
+            position: 0,
+            prefetched: 0,
+            prefetch_size: BATCH_ROWS,
+        })
     }
 
     async fn next_input(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
@@ -153,6 +164,31 @@ async fn apply<'p>(modify: &'p Modify, may_repeat: bool, runtime: &mut Runtime<'
     }
 }
 
+/// Like [`apply`] for a row that the statement cannot meet again, but returns `None` if the change may have to wait.
+fn try_apply(modify: &Modify, runtime: &mut Runtime<'_>) -> Result<Option<Vec<Datum>>> {
+    let (old, assignments) = match &modify.action {
+        Action::Delete { old, .. } => (old, None),
+        Action::Update { old, assignments } if assignments.iter().all(|(_, expr)| expr.is_immediate()) => {
+            (old, Some(assignments))
+        }
+        _ => return Ok(None),
+    };
+    let (old, mut new): (Vec<Datum>, Option<Vec<Datum>>) = (runtime.values(old).collect(), None);
+    if let Some(assignments) = assignments {
+        let new = new.insert(old.clone());
+        for (position, expr) in assignments {
+            new[*position] = runtime.eval_now(expr)?;
+        }
+    }
+    runtime.writes().change(&modify.target, &old, new.as_deref_mut())?;
+    Ok(Some(new.unwrap_or(old)))
+}
+
+async fn flush(runtime: &mut Runtime<'_>) -> Result<()> {
+    let statement = modifications(runtime.root);
+    runtime.writes().flush(statement).await
+}
+
 /// Returns the lock on a conflicting row, which `DO NOTHING` does not need. As in PostgreSQL, it depends on the columns
 /// that are assigned, and not on their values.
 fn conflict_lock(modify: &Modify, conflict: &OnConflict) -> Option<Strength> {
@@ -211,12 +247,14 @@ impl<'p> Operator<'p> for ModifyTable<'p> {
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
+        if std::mem::take(&mut self.is_flush_due) {
+            flush(runtime).await?;
+        }
         while std::mem::take(&mut self.has_input) || self.next_input(runtime).await? {
             if let Some(row) = apply(self.modify, self.may_repeat, runtime).await? {
                 runtime.load(&self.modify.result, &row);
                 if runtime.writes().is_flush_due() {
-                    let statement = modifications(runtime.root);
-                    runtime.writes().flush(statement).await?;
+                    flush(runtime).await?;
                 }
                 return Ok(true);
             }
@@ -224,12 +262,20 @@ impl<'p> Operator<'p> for ModifyTable<'p> {
         Ok(false)
     }
 
-    /// Finds the end of the input without the large future of `next`.
+    /// Updates and deletes most rows, and finds the end of the input, without the large future of `next`.
     fn try_next(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
-        if self.has_input || is_upsert(self.modify) {
+        if self.has_input || self.is_flush_due || is_upsert(self.modify) {
             return Ok(None);
         }
         let has_row = self.input.input.try_next(runtime)?;
+        if has_row == Some(true)
+            && !self.may_repeat
+            && let Some(row) = try_apply(self.modify, runtime)?
+        {
+            runtime.load(&self.modify.result, &row);
+            self.is_flush_due = runtime.writes().is_flush_due();
+            return Ok(Some(true));
+        }
         self.has_input = has_row == Some(true);
         Ok(has_row.filter(|has_row| !has_row))
     }

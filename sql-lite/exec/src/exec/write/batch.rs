@@ -17,7 +17,7 @@ use flotilla_sql_types::value::Datum;
 use flotilla_types::{Isolation, Key, Row, Strength, Timestamp, Wait};
 
 use super::ELEMENT_BYTES;
-use super::row::{Entry, has_row_id, index_codec};
+use super::row::{Entry, EntryEncoder, has_row_id, index_codec};
 use super::unique::{Claim, claim_in_order, needs_claim, table_of};
 use crate::exec::{ExecContext, moves};
 use crate::transaction::{KeyLock, Transaction};
@@ -62,6 +62,7 @@ pub(super) struct Batch {
     /// Those of `removed` for which no deletion is written, because a row has the key afterwards.
     rekeyed: Vec<Key>,
     uncertain: Vec<UncertainEntry>,
+    pub(super) encoder: EntryEncoder,
     memory: Reservation,
 }
 
@@ -78,6 +79,7 @@ impl Batch {
             removed: Vec::new(),
             rekeyed: Vec::new(),
             uncertain: Vec::new(),
+            encoder: EntryEncoder::default(),
             memory: context.memory.reserve(),
         }
     }
@@ -103,8 +105,8 @@ impl Batch {
     fn add_row(&mut self, change: Change<'_>, env: &Environment) -> Result<bool> {
         let Change { target, old, new } = change;
         let table = &*target.table;
-        let old_key = old.map(|row| index_codec(table, 0).row_key(row)).transpose()?;
-        let entry = new.map_or(Ok(None), |row| Entry::of(target, 0, row, env))?;
+        let old_key = old.map(|row| self.encoder.row_key(table, row)).transpose()?;
+        let entry = new.map_or(Ok(None), |row| self.encoder.entry(target, 0, row, env))?;
         let keeps_key = old_key.as_ref() == entry.as_ref().map(|entry| &entry.key);
         if let (Some(old), Some(new), Some(key)) = (old, new, &old_key)
             && table.key_positions().any(|position| old[position] != new[position])
@@ -142,7 +144,8 @@ impl Batch {
         env: &Environment,
     ) -> Result<()> {
         let target = change.target;
-        let entry = |row: Option<&[Datum]>| row.map_or(Ok(None), |row| Entry::of(target, position, row, env));
+        let mut entry =
+            |row: Option<&[Datum]>| row.map_or(Ok(None), |row| self.encoder.entry(target, position, row, env));
         let state = target.table.indexes[position].state;
         let is_public = state == IndexState::Public;
         let (old, mut new) = (entry(change.old)?, entry(change.new.filter(|_| state != IndexState::DeleteOnly))?);

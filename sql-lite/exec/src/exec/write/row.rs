@@ -12,7 +12,7 @@ use flotilla_sql_types::codec::{
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{ColumnId, KeyPart, Privilege, Table, quote_identifier};
 use flotilla_sql_types::value::{Datum, FormatContext, Type, string_bytes, to_text, truncate};
-use flotilla_types::Key;
+use flotilla_types::{ByteBlocks, Key};
 use smallvec::SmallVec;
 
 use crate::exec::ExecContext;
@@ -168,18 +168,58 @@ pub(super) struct Entry {
     pub(super) may_collide: bool,
 }
 
-impl Entry {
+/// Encodes the keys and entries of one batch of writes. By default, each gets an allocation of its own.
+#[derive(Default)]
+pub(super) struct EntryEncoder(Option<Box<SharedBuffers>>);
+
+#[derive(Default)]
+struct SharedBuffers {
+    buffer: EntryBuffer,
+    old_row_keys: ByteBlocks,
+    keys: ByteBlocks,
+    values: ByteBlocks,
+}
+
+impl EntryEncoder {
+    /// Creates an encoder whose results share allocations, for a batch that is dropped as a whole once it is streamed.
+    pub(super) fn sharing() -> Self {
+        Self(Some(Box::default()))
+    }
+
+    /// Returns the primary index key of a row that the transaction has locked.
+    pub(super) fn row_key(&mut self, table: &Table, row: &[Datum]) -> Result<Key> {
+        let codec = index_codec(table, 0);
+        let Some(SharedBuffers { buffer, old_row_keys, .. }) = self.0.as_deref_mut() else { return codec.row_key(row) };
+        codec.write_row_key(row, &mut buffer.key)?;
+        Ok(Key::new(old_row_keys.copy(&buffer.key)))
+    }
+
     /// Returns the entry of `row` in the index at `position`, or `None` if a partial index excludes the row.
-    pub(super) fn of(target: &BoundTable, position: usize, row: &[Datum], env: &Environment) -> Result<Option<Self>> {
+    pub(super) fn entry(
+        &mut self,
+        target: &BoundTable,
+        position: usize,
+        row: &[Datum],
+        env: &Environment,
+    ) -> Result<Option<Entry>> {
         let mut values = KeyValues::new();
         if !push_key_values(target, position, row, env, &mut |value| values.push(value))? {
             return Ok(None);
         }
         let codec = index_codec(&target.table, position);
         reserve_entry(&target.table, position, row, env)?;
-        let (key, value) = codec.entry(&values, row)?;
         let is_row_id = position == 0 && has_row_id(&target.table);
-        Ok(Some(Self { key, value, may_collide: !is_row_id && codec.is_unique(&values) }))
+        let may_collide = !is_row_id && codec.is_unique(&values);
+        // The buffer is not charged to the statement, and a large value is not worth a copy.
+        let is_small = || row.iter().map(Datum::size_bytes).sum::<usize>() <= KEPT_BYTES_MAX;
+        let Some(shared) = self.0.as_deref_mut().filter(|_| is_small()) else {
+            return codec.entry(&values, row).map(|(key, value)| Some(Entry { key, value, may_collide }));
+        };
+        let EntryBuffer { key, value } = &mut shared.buffer;
+        codec.write_entry(&values, row, key, value)?;
+        // The transaction may lock such a key, and then keeps it for longer than the batch.
+        let key = if may_collide { Bytes::copy_from_slice(key) } else { shared.keys.copy(key) };
+        Ok(Some(Entry { key: Key::new(key), value: shared.values.copy(value), may_collide }))
     }
 }
 
@@ -190,7 +230,7 @@ pub fn index_entry(
     row: &[Datum],
     env: &Environment,
 ) -> Result<Option<(Key, Bytes)>> {
-    Ok(Entry::of(target, position, row, env)?.map(|entry| (entry.key, entry.value)))
+    Ok(EntryEncoder::default().entry(target, position, row, env)?.map(|entry| (entry.key, entry.value)))
 }
 
 pub(super) fn index_codec(table: &Table, position: usize) -> IndexCodec<'_> {

@@ -150,16 +150,28 @@ impl StatementWrites {
         if may_repeat && !self.mark_changed(target, old).await? {
             return Ok(None);
         }
-        complete_row(target, Some(old), &mut new, &self.context)?;
-        self.add(Change { target, old: Some(old), new: Some(&new) })?;
+        self.change(target, old, Some(&mut new))?;
         Ok(Some(new))
+    }
+
+    /// Updates the row `old` to `new`, which it completes, or deletes it. The statement must not have changed it yet.
+    pub(crate) fn change(
+        &mut self,
+        target: &Arc<BoundTable>,
+        old: &[Datum],
+        mut new: Option<&mut [Datum]>,
+    ) -> Result<()> {
+        if let Some(new) = &mut new {
+            complete_row(target, Some(old), new, &self.context)?;
+        }
+        self.add(Change { target, old: Some(old), new: new.as_deref() })
     }
 
     /// Returns false if the statement has already changed `old`, which the caller has locked. See [`Self::update`].
     pub(crate) async fn delete(&mut self, target: &Arc<BoundTable>, old: &[Datum], may_repeat: bool) -> Result<bool> {
         let is_first = !may_repeat || self.mark_changed(target, old).await?;
         if is_first {
-            self.add(Change { target, old: Some(old), new: None })?;
+            self.change(target, old, None)?;
         }
         Ok(is_first)
     }

@@ -18,12 +18,12 @@ use flotilla_kv::KeyWrite;
 use flotilla_sql_types::codec::storage_of;
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::Table;
-use flotilla_types::Key;
+use flotilla_types::{ByteBlocks, Key};
 use futures::future::BoxFuture;
 use smallvec::SmallVec;
 
 use super::batch::{Batch, Change, deletion, move_time};
-use super::row::duplicate_entry;
+use super::row::{EntryEncoder, duplicate_entry};
 use super::unique::{claim_written, table_of};
 use super::{BATCH_BYTES_MIN, ELEMENT_BYTES, batch_bytes};
 use crate::exec::{ExecContext, moves};
@@ -114,6 +114,7 @@ impl Writer {
             });
             assert_eq!(may_remove, stream.may_remove, "the batches of a writer differ in whether it may remove keys");
             let mut batch = std::mem::replace(&mut self.batch, Batch::new(context));
+            self.batch.encoder = EntryEncoder::sharing();
             let postpones = may_remove && (stream.has_collided || batch.has_dependent_insertions);
             // A claim that follows the write can deadlock with one of the same key in another region. But a postponed
             // write needs that, because the claims of later batches do not find it.
@@ -198,7 +199,7 @@ impl Writer {
             check_no_duplicates(&txn.finish_writes().await?, tables, context)?;
             claim_written(std::mem::replace(&mut stream.claimed, Sorter::new(env)), tables, context).await?;
             let now = move_time(txn)?;
-            let marker = |old: &[u8], new: &[u8]| {
+            let marker = |old: &[u8], new: &[u8], _: &mut [ByteBlocks; 2]| {
                 moves::marker(&Key::new(old.to_vec()), &Key::new(new.to_vec()), now).map(deletion)
             };
             let moved = std::mem::replace(&mut stream.moved, Sorter::new(env));
@@ -246,9 +247,10 @@ impl Stream {
         let mut sorted = records.finish().await?;
         while sorted.peek().is_some() {
             let (mut writes, mut memory, bytes_max) = (Vec::new(), context.memory.reserve(), batch_bytes(context));
+            let mut blocks = <[ByteBlocks; 2]>::default();
             while let Some((key, value)) = sorted.peek().filter(|_| memory.bytes() < bytes_max) {
                 memory.grow(ELEMENT_BYTES + key.len() + value.len())?;
-                writes.extend(to_write(key, value));
+                writes.extend(to_write(key, value, &mut blocks));
                 sorted.advance().await?;
             }
             let collisions = context.txn().stream_writes(writes).await?;
@@ -258,20 +260,26 @@ impl Stream {
     }
 }
 
-/// Makes a write of the key and the value of a record, or returns `None` if the record needs none.
-type ToWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> Option<KeyWrite> + Sync);
+/// Makes a write of the key and the value of a record, or returns `None` if the record needs none. It may copy them
+/// into the blocks for keys and for values.
+type ToWrite<'a> = &'a (dyn Fn(&[u8], &[u8], &mut [ByteBlocks; 2]) -> Option<KeyWrite> + Sync);
 
 /// Adds a record for `write`. Its value is empty for a deletion, and otherwise ends with `must_be_absent`.
 fn add_write(records: &mut Sorter, write: &KeyWrite) -> Result<()> {
-    let value = write.value.as_ref().map(|value| [&value[..], &[u8::from(write.must_be_absent)][..]].concat());
-    records.push(write.key.as_bytes(), value.as_deref().unwrap_or_default())
+    let mut record = SmallVec::<[u8; 64]>::new();
+    if let Some(value) = &write.value {
+        record.reserve_exact(value.len() + 1);
+        record.extend_from_slice(value);
+        record.push(u8::from(write.must_be_absent));
+    }
+    records.push(write.key.as_bytes(), &record)
 }
 
 /// Returns the write for a record that [`add_write`] has added.
-fn decode_write(key: &[u8], value: &[u8]) -> Option<KeyWrite> {
-    let key = Key::new(key.to_vec());
+fn decode_write(key: &[u8], value: &[u8], [keys, values]: &mut [ByteBlocks; 2]) -> Option<KeyWrite> {
+    let key = Key::new(keys.copy(key));
     let Some((must_be_absent, value)) = value.split_last() else { return Some(deletion(key)) };
-    Some(KeyWrite { key, value: Some(Bytes::copy_from_slice(value)), must_be_absent: *must_be_absent != 0 })
+    Some(KeyWrite { key, value: Some(values.copy(value)), must_be_absent: *must_be_absent != 0 })
 }
 
 /// Returns whether `key` is in the primary index of one of `tables`.
