@@ -58,12 +58,12 @@ impl Scan {
         let positions: Vec<usize> = self.columns.iter().map(|(position, _)| *position).collect();
         let missing = positions.iter().filter_map(|at| Some(table.columns[*at].missing_value.as_ref()?.len()));
         if missing.clone().sum::<usize>() <= KEPT_MISSING_BYTES_MAX {
-            let decoder = Arc::new(codec.scan_decoder(&positions, &Uncharged)?);
+            let decoder = Arc::new(codec.scan_decoder(&positions, self.is_target, &Uncharged)?);
             return Ok((Arc::clone(kept.get_or_init(|| decoder)), None));
         }
         // The row decoder and the projection each have a copy. The former charges the large values itself.
         let memory = budget.reserve_bytes(missing.map(|bytes| bytes + bytes.min(LARGE_BYTES)).sum())?;
-        Ok((Arc::new(codec.scan_decoder(&positions, budget)?), Some(memory)))
+        Ok((Arc::new(codec.scan_decoder(&positions, self.is_target, budget)?), Some(memory)))
     }
 }
 

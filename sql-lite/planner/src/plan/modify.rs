@@ -37,6 +37,8 @@ pub enum Action {
     },
     Delete {
         old: Vec<Var>,
+        /// Those of `old` that the input must yield. The others may be NULL.
+        needed: Vec<Var>,
     },
 }
 

@@ -206,6 +206,9 @@ pub struct Scan {
     /// rows that the statement does not return, for which READ COMMITTED must not wait.
     pub early_lock: Option<Strength>,
     pub wait: Wait,
+    /// Whether the statement changes the rows. It then depends on all their columns, not only on `columns`, so that two
+    /// writers of a row conflict.
+    pub(crate) is_target: bool,
     /// The decoders for the primary index, and for the scanned index if that is another.
     pub(crate) decoders: [Derived<Arc<ScanDecoder>>; 2],
 }
@@ -226,6 +229,7 @@ impl Scan {
             lock: None,
             early_lock: None,
             wait: Wait::Block,
+            is_target: false,
             decoders: Default::default(),
         }
     }
@@ -257,8 +261,17 @@ impl Scan {
 
     /// Returns whether the index has all columns that the scan reads.
     pub fn is_covering(&self) -> bool {
-        let (table, index) = (&self.table, &self.table.indexes[self.index]);
-        self.index == 0 || self.columns.iter().all(|(position, _)| table.covers(index, table.columns[*position].id))
+        self.index == 0 || self.is_covered_by(&self.table.indexes[self.index])
+    }
+
+    /// Returns whether `index` has all columns on which the scan depends.
+    pub(crate) fn is_covered_by(&self, index: &Index) -> bool {
+        let covers = |position: usize| self.table.covers(index, self.table.columns[position].id);
+        if self.is_target {
+            (0..self.table.columns.len()).all(covers)
+        } else {
+            self.columns.iter().all(|it| covers(it.0))
+        }
     }
 }
 

@@ -436,9 +436,9 @@ impl Plan {
             Self::Recursive(union) => [&union.initial.columns[..], &union.step.columns].concat(),
             Self::Lock { targets, .. } => targets.iter().flat_map(|target| &target.key).copied().collect(),
             Self::Modify(modify) => match &modify.action {
-                Action::Insert { new: vars, .. } | Action::Update { old: vars, .. } | Action::Delete { old: vars } => {
-                    vars.clone()
-                }
+                Action::Insert { new: vars, .. }
+                | Action::Update { old: vars, .. }
+                | Action::Delete { needed: vars, .. } => vars.clone(),
             },
             Self::Values { .. }
             | Self::Scan(_)

@@ -329,10 +329,16 @@ impl<'a> IndexCodec<'a> {
         Ok(RowDecoder { prefix, region, own_keys, keys, fields })
     }
 
-    /// Like [`Self::decoder`], with the projection for the reads.
-    pub fn scan_decoder(&self, positions: &[usize], budget: &dyn ValueBudget) -> Result<ScanDecoder> {
+    /// Like [`Self::decoder`], with the projection for the reads. A scan that `changes_rows` has none.
+    pub fn scan_decoder(
+        &self,
+        positions: &[usize],
+        changes_rows: bool,
+        budget: &dyn ValueBudget,
+    ) -> Result<ScanDecoder> {
         let rows = self.decoder(positions, budget)?;
-        let projection = (positions.len() < self.table.columns.len()).then(|| rows.projection()).transpose()?;
+        let is_partial = !changes_rows && positions.len() < self.table.columns.len();
+        let projection = is_partial.then(|| rows.projection()).transpose()?;
         Ok(ScanDecoder { rows, projection })
     }
 

@@ -111,6 +111,22 @@ fn actions_and_checks_of_foreign_keys_work_in_batches() {
     });
 }
 
+#[test]
+fn a_deletion_has_memory_for_the_newer_version_of_a_large_row() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (a, b) = (sql.connect_read_committed(1), sql.connect_read_committed(2));
+        sql.run(&a, "CREATE TABLE t (k int PRIMARY KEY, n int, v text)");
+        sql.run(&a, "INSERT INTO t VALUES (1, 0, '')");
+        sql.run(&a, "BEGIN; UPDATE t SET v = repeat('x', 1500000)");
+        sql.run(&b, "SET statement_memory = '1MB'");
+        let deletion = sql.start_and_pause(&b, "DELETE FROM t WHERE n = 0");
+        sql.run(&a, "COMMIT");
+        assert!(sql.wait(&deletion).is_ok());
+        assert_eq!(sql.run(&a, "SELECT count(*) FROM t"), ["0"]);
+    });
+}
+
 /// The rows have 12 MiB, and each statement may use 8.
 #[test]
 fn statements_on_large_rows_need_memory_for_only_a_few() {

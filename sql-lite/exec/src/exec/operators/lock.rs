@@ -382,6 +382,8 @@ impl<'p> Lock<'p> {
                 self.follow_moves(target, &requests, &mut rows, &mut versions, runtime.context.txn()).await?;
             }
         }
+        // A scan on another node has not shown the statement how large the rows are.
+        rows.iter().flatten().for_each(|row| runtime.memory().allow_for_row(row.value.len()));
         self.memory.grow(versions.bytes)?;
 
         for (Request { candidate, target, key, .. }, row) in requests.into_iter().zip(rows) {

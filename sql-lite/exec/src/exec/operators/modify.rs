@@ -91,7 +91,7 @@ impl<'p> ModifyTable<'p> {
         let is_distinct = match &modify.action {
             // `ON CONFLICT` itself rejects a second change of a row.
             Action::Insert { .. } => true,
-            Action::Update { old, .. } | Action::Delete { old } => reads_rows_once(&modify.input, old),
+            Action::Update { old, .. } | Action::Delete { old, .. } => reads_rows_once(&modify.input, old),
         };
         let may_repeat = !(is_distinct && modifies_once(runtime.root));
         Ok(Self {
@@ -156,7 +156,7 @@ async fn apply<'p>(modify: &'p Modify, may_repeat: bool, runtime: &mut Runtime<'
             let row = runtime.values(old).collect();
             update(modify, row, assignments, may_repeat, runtime).await
         }
-        Action::Delete { old } => {
+        Action::Delete { old, .. } => {
             let row: Vec<Datum> = runtime.values(old).collect();
             let is_first = runtime.writes().delete(&modify.target, &row, may_repeat).await?;
             Ok(is_first.then_some(row))

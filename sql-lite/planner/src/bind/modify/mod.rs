@@ -7,6 +7,7 @@ mod assign;
 mod conflict;
 mod insert;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_sql_functions::functions::Volatility;
@@ -18,11 +19,11 @@ use pg_query::protobuf::{DeleteStmt, Node, RangeVar, ReturningClause, UpdateStmt
 
 use self::assign::SetClause;
 use super::columns::compute;
-use super::query::{Query, cross_join, full_scan, table_item};
+use super::query::{Query, cross_join, table_item};
 use super::scope::{Clause, Item, unreachable_item};
 use super::{Binder, ast, bind_table};
 use crate::introspection::resolve_relation;
-use crate::plan::{self, Action, BoundTable, Expr, ExprKind, LockTarget, Modify, Plan, Var};
+use crate::plan::{self, Action, BoundTable, Expr, ExprKind, LockTarget, Modify, Plan, Scan, Var};
 
 /// The table that a statement modifies.
 struct TargetTable<'n> {
@@ -76,6 +77,21 @@ fn update_lock(table: &Table, old: &[Var], set: &SetClause) -> (Strength, Option
     (Strength::NoKeyExclusive, (!changes.is_empty()).then(|| Expr::new(ExprKind::Or(changes), Type::BOOL)))
 }
 
+/// Returns the variables of `row` from which its index entries are computed. They include all columns that a foreign
+/// key can refer to.
+fn indexed_vars(target: &BoundTable, row: &[Var]) -> Result<Vec<Var>> {
+    let mut positions = BTreeSet::from_iter(target.table.region_position());
+    for (index, bound) in target.table.indexes.iter().zip(&target.indexes) {
+        for column in index.key_columns().chain(index.include.iter().copied()) {
+            positions.insert(target.table.position(column)?);
+        }
+        for expr in bound.keys.iter().chain(&bound.predicate) {
+            positions.extend(plan::Node::Expr(expr).free_vars().into_iter().map(|var| var.0));
+        }
+    }
+    Ok(positions.into_iter().filter_map(|position| row.get(position).copied()).collect())
+}
+
 impl Binder<'_> {
     pub(super) fn update(&mut self, node: &UpdateStmt) -> Result<Query> {
         let target = self.target_table(&node.relation, Privilege::Update)?;
@@ -92,7 +108,8 @@ impl Binder<'_> {
         let target = self.target_table(&node.relation, Privilege::Delete)?;
         let (input, old) = self.matching_rows(&target, &node.using_clause, &node.where_clause)?;
         let input = target.lock(input, &old, Strength::Removal, None)?;
-        self.modification(target, input, Action::Delete { old }, &node.returning_clause)
+        let needed = if node.returning_clause.is_some() { old.clone() } else { indexed_vars(&target.bound, &old)? };
+        self.modification(target, input, Action::Delete { old, needed }, &node.returning_clause)
     }
 
     fn target_table<'n>(&mut self, name: &'n Option<RangeVar>, privilege: Privilege) -> Result<TargetTable<'n>> {
@@ -136,7 +153,8 @@ impl Binder<'_> {
         let item = target.item(&row)?;
         self.scope.enter();
         self.scope.current().items.push(item);
-        let mut plan = full_scan(table, target.name(), &row);
+        let scan = Scan::full(Arc::clone(table), target.name().to_owned(), row.iter().copied().enumerate().collect());
+        let mut plan = Plan::Scan(Box::new(Scan { is_target: true, ..scan }));
         if let Some(others) = self.join_all(others)? {
             let used = plan::Node::Plan(&others).free_vars();
             if row.iter().any(|var| used.contains(var)) {

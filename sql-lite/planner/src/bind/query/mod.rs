@@ -35,7 +35,7 @@ pub(super) use self::function::is_multiple_unnest;
 use self::grouping::Aggregate;
 use self::grouping_sets::GroupingCall;
 pub(super) use self::locking::Lockable;
-pub(super) use self::relation::{Relations, full_scan, table_item};
+pub(super) use self::relation::{Relations, table_item};
 use self::window::WindowGroup;
 pub(super) use self::window::option as frame_option;
 use super::Binder;

@@ -345,6 +345,6 @@ pub(crate) fn table_item(table: &Table, alias: Option<&str>, row: &[Var]) -> Res
     })
 }
 
-pub(crate) fn full_scan(table: &Arc<Table>, alias: &str, row: &[Var]) -> Plan {
+fn full_scan(table: &Arc<Table>, alias: &str, row: &[Var]) -> Plan {
     Plan::Scan(Box::new(Scan::full(Arc::clone(table), alias.to_owned(), row.iter().copied().enumerate().collect())))
 }

@@ -205,7 +205,10 @@ impl Planner<'_> {
     pub(super) fn read_by(&self, scan: &Scan, mut path: AccessPath) -> Result<Plan> {
         let (reverse, is_ordered, regions) = (path.reverse == Some(true), path.is_ordered(), path.regions.take());
         let through = |(index, ranges): (usize, Vec<KeyRange>), columns: Vec<(usize, Var)>| {
+            // The branches of a union only find the keys of the rows.
+            let is_target = scan.is_target && columns == scan.columns;
             Plan::Scan(Box::new(Scan {
+                is_target,
                 index,
                 ranges,
                 regions: regions.clone(),
@@ -333,8 +336,8 @@ impl<'a> Paths<'a> {
     }
 
     fn single(&self, matcher: &Matcher<'a>, ranges: Vec<KeyRange>) -> Candidate<'a> {
-        let (index, table) = (matcher.index, &self.scan.table);
-        let is_covering = self.scan.columns.iter().all(|(column, _)| table.covers(index, table.columns[*column].id));
+        let index = matcher.index;
+        let is_covering = self.scan.is_covered_by(index);
         let read = self.planner.estimator.read(self.source, index, &ranges, is_covering);
         let keys = index.keys.iter().take(ranges.iter().map(depth).min().unwrap_or(0));
         let narrowed = keys.map(|key| Some(&key.part)).chain(index.predicate.as_ref().map(|_| None)).collect();
