@@ -32,7 +32,7 @@ WORKFLOW_LINTERS := actionlint=1.7 shellcheck=0.11
 with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$PATH"
 
 .PHONY: help demo dev test test-quick test-scenarios libraries shell
-.PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench instruction-count packages
+.PHONY: lint build dist dist-binaries image sim models fuzz random-sql bench costs packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
@@ -132,7 +132,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|tpcc|txn|consistency  ARGS="--help"
   figures            Run the benchmarks of docs/performance.md, save their reports in bin/figures, and draw the
                      README's chart. Takes over an hour.  ARGS="etcd postgres"
-  instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
+  costs              Count the instructions, allocations, copied bytes, wake-ups, syncs and Raft entries of a get, a
+                     put, a point SELECT, an insert and TPC-B.  ARGS="--help"
 
 demo, sim, explore, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line
 `result key=value ...`, and exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and
@@ -358,8 +359,8 @@ bench: dist-binaries
 figures: dist-binaries
 	@scripts/figures $(DIST_DIR) $(ARGS)
 
-instruction-count: libraries
-	@scripts/instruction-count $(ARGS)
+costs: build
+	@testing/e2e/run costs/count $(ARGS)
 
 libraries: packages
 	@scripts/install-rocksdb $(ROCKSDB_VERSION) $(ROCKSDB_PREFIX)
@@ -400,4 +401,4 @@ packages:
 		$(if $(filter lint-workflows,$(MAKECMDGOALS)),$(WORKFLOW_LINTERS:%=conda:%)) \
 		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \
 		$(if $(filter e2e-compose,$(MAKECMDGOALS)),conda:docker-compose) \
-		$(if $(filter instruction-count,$(MAKECMDGOALS)),valgrind)
+		$(if $(filter costs,$(MAKECMDGOALS)),valgrind)

@@ -1,5 +1,4 @@
-//! Puts spread over many ranges, each in its own Raft entry. `make instruction-count` runs this test with more puts
-//! under callgrind to count the instructions per put.
+//! Puts spread over many ranges, each in its own Raft entry.
 
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ fn submit(world: &mut World, store: StoreId, at: u64, number: u32) -> CallerId {
 
 #[test]
 fn put_takes_one_append_and_one_ack_per_follower() {
-    let puts: u32 = std::env::var("COST_PUTS").map_or(800, |puts| puts.parse().unwrap());
+    let puts: u32 = 800;
     let mut world = World::with_ranges(RANGES);
     let stores: Vec<_> = world.nodes.keys().copied().collect();
     for at in 1..=RANGES {
