@@ -13,7 +13,8 @@ export ROCKSDB_LIB_DIR := $(ROCKSDB_PREFIX)/lib
 export JEMALLOC_OVERRIDE := $(HOME)/.cache/flotilla/jemalloc/libjemalloc_pic.a
 
 # bin/ links to the programs of `build` or of `dist-binaries`, whichever ran last. This folder always has the latter.
-DIST_DIR := $(abspath $(CARGO_TARGET_DIR))/dist
+DIST_FOLDER := dist$(if $(filter no,$(BOLT)),,/laid-out)
+DIST_DIR := $(abspath $(CARGO_TARGET_DIR))/$(DIST_FOLDER)
 
 NODES ?= 6
 SEEDS ?= 1000
@@ -53,8 +54,8 @@ Usage: make TARGET [VARIABLE=value ...]
   docs               Build the documentation site in bin/docs, and check all links. Needs micromamba.
   shell              Start a shell in which cargo shares the libraries and the compiled crates with these targets.
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
-  dist               Build the same for other machines, with RocksDB linked in and with link-time optimisation, and the
-                     Debian package bin/flotilla_*.deb.
+  dist               Build the same for other machines, with RocksDB linked in, link-time optimisation and a code layout
+                     from a profile, and the Debian package bin/flotilla_*.deb.  BOLT=no skips the layout.
   wheel              Build the Python SDK, bin/flotilla_client-*.whl.
   crates             Package the Rust SDK and the crates that it needs, and compile the packages. Needs Rust 1.90.
   release            Build the archive, the Debian package, the Helm chart, the wheel, licence notices and checksums
@@ -211,9 +212,13 @@ dist: dist-binaries
 # Without these two variables, Cargo compiles RocksDB and jemalloc from source and links them statically.
 # With --workspace, the simulator would enable the feature that can turn safety rules off.
 dist-binaries: packages
-	env -u ROCKSDB_LIB_DIR -u JEMALLOC_OVERRIDE \
+	env -u ROCKSDB_LIB_DIR -u JEMALLOC_OVERRIDE FLOTILLA_KEEP_RELOCATIONS=1 \
 		cargo build --profile dist --package=flotilla-node --package=flotilla-bench
-	@$(call link,dist,flotilla flotilla-bench,bin)
+ifneq ($(BOLT),no)
+	scripts/lay-out $(CARGO_TARGET_DIR)/dist/flotilla $(DIST_DIR)
+	@ln -f $(CARGO_TARGET_DIR)/dist/flotilla-bench $(DIST_DIR)/
+endif
+	@$(call link,$(DIST_FOLDER),flotilla flotilla-bench,bin)
 
 wheel: packages
 	@scripts/build-wheel bin

@@ -14,6 +14,14 @@ fn main() {
     // keeps: LZ4 uses xxHash only for its frame format, libpg_query only for fingerprints, and Flotilla uses neither.
     println!("cargo::rustc-link-arg=-Wl,--allow-multiple-definition");
 
+    // BOLT needs the relocations to move functions (scripts/lay-out).
+    if env::var("CARGO_PKG_NAME").as_deref() == Ok("flotilla-node") {
+        println!("cargo::rerun-if-env-changed=FLOTILLA_KEEP_RELOCATIONS");
+        if env::var_os("FLOTILLA_KEEP_RELOCATIONS").is_some() {
+            println!("cargo::rustc-link-arg=-Wl,--emit-relocs");
+        }
+    }
+
     // `debug_assertions` cannot tell the builds apart, because it is off in every profile.
     println!("cargo::rustc-check-cfg=cfg(unoptimised)");
     if matches!(env::var("OPT_LEVEL").as_deref(), Ok("0" | "1")) {

@@ -39,7 +39,8 @@ SCHEMA_CHANGE_SECONDS = 12
 def new_cluster(directory, nodes, variables):
     variables = variables | {"FLOTILLA_RUNTIME_THREADS": "1", "FLOTILLA_RAFTSTORE_THREADS": "1"}
     variables = [own | variables for own in layout(THREE_DATACENTERS[:nodes], sql=True, cache="256MiB")]
-    return Cluster(directory, variables=variables, cluster_settings=["placement.balance_leaders=false"])
+    settings = ["placement.balance_leaders=false", "sql.auto_analyze=false"]
+    return Cluster(directory, variables=variables, cluster_settings=settings)
 
 
 def wait_for_cleanup(cluster):
