@@ -53,6 +53,8 @@ const QUERIES: &[&str] = &[
     "SELECT n, z.* FROM generate_series(0, 5) n, \
      LATERAL (SELECT id FROM c WHERE a = n ORDER BY id {|DESC} LIMIT {1|2}) z ORDER BY 1, 2",
     "SELECT n, ARRAY(SELECT b FROM p WHERE a = n ORDER BY b {|DESC} LIMIT 2) FROM generate_series(0, 5) n ORDER BY 1",
+    "SELECT n, (SELECT count(*) FROM (SELECT FROM $X WHERE {id|a|b} = n % 4 {|AND region = $R} \
+     UNION ALL SELECT LIMIT 3) z) FROM generate_series(0, 15) n ORDER BY 1",
 ];
 
 const CONDITIONS: &[&str] = &[

@@ -104,7 +104,7 @@ pub(super) struct IndexScan<'p> {
     reader: Option<Box<SpanReader>>,
     /// Takes over the remaining spans once the scan has been materialised.
     cursor: Option<Box<Cursor<'p>>>,
-    /// Whether [`RepeatedScans`] has counted the current start.
+    /// Whether [`RepeatedScans`] has counted the current start. One that ends in the first of several regions is not.
     is_counted: bool,
     order: RegionOrder,
     /// The primary keys of the rows that a scan with `SKIP LOCKED` has fetched.
@@ -483,7 +483,7 @@ impl<'p> IndexScan<'p> {
             self.has_started = true;
             self.spans_memory.grow(self.remaining.spans.iter().skip(1).map(span_bytes).sum())?;
             if self.scan.table.homing.is_some() {
-                self.choose_order(runtime.env().gateway_region());
+                self.choose_order(runtime.env().gateway_region().filter(|_| !runtime.repeated_scans.is_due(self.scan)));
             }
         }
         self.chunk = Default::default();
@@ -491,7 +491,8 @@ impl<'p> IndexScan<'p> {
         while !self.has_row() && self.has_unread() {
             if !self.remaining.references.is_empty() {
                 Box::pin(self.fetch_references(runtime)).await?;
-            } else if !std::mem::replace(&mut self.is_counted, true)
+            } else if !matches!(&self.order, RegionOrder::LocalFirst(rest) if !rest.is_empty())
+                && !std::mem::replace(&mut self.is_counted, true)
                 && runtime.repeated_scans.count_start(self.plan, self.scan, &runtime.context.env)
             {
                 Box::pin(self.use_materialized(runtime)).await?;

@@ -104,11 +104,11 @@ impl<'p> RepeatedScans<'p> {
 fn threshold(plan: &Plan, scan: &Scan, env: &Environment) -> u64 {
     let is_plain_read = scan.lock.is_none() && scan.early_lock.is_none() && scan.wait == Wait::Block;
     // The scan must not come to depend on a region that it would not have read.
-    let has_one_region = match &scan.regions {
-        Some(KeyValues::Equal(region)) => is_fixed(region),
-        _ => scan.table.homing.is_none(),
+    let has_fixed_regions = match &scan.regions {
+        Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) => is_fixed(value),
+        _ => !scan.is_local_first(),
     };
-    if !is_plain_read || !has_one_region || !env.settings.enable_optimizer {
+    if !is_plain_read || !has_fixed_regions || scan.is_merged() || !env.settings.enable_optimizer {
         return u64::MAX;
     }
     // Tests set this so that a few rows use every path.
