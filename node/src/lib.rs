@@ -50,6 +50,7 @@ pub mod peer;
 mod pg;
 pub mod ports;
 mod rate_limit;
+mod responses;
 pub mod rpc;
 pub mod run;
 mod scan_threads;

@@ -17,16 +17,16 @@ use flotilla_types::{
     CheckId, Command, GcTtls, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
     RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
 };
+use futures::FutureExt as _;
 use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 
 use super::disk::Space;
 use super::liveness::LivenessMailbox;
 use super::log::WriteTimer;
 use super::raftstore::leaderless::Leaderless;
 use super::raftstore::mailbox::Mailbox;
-use super::raftstore::responses::Responder;
 use super::raftstore::shard_mailbox::{Query, QueuedRequest};
 use super::raftstore::totals::Totals;
 use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
@@ -34,6 +34,7 @@ use super::startup::identity::Identity;
 use super::workers::hash_results::HashResults;
 use super::workers::throttle::Rates;
 use crate::clock::NodeClock;
+use crate::responses;
 
 /// A status query is repeated up to this many times while replicas move between the raftstore threads.
 const STATUS_ATTEMPTS: usize = 8;
@@ -69,8 +70,8 @@ pub(crate) struct Shared {
     pub(crate) totals: Arc<Totals>,
     /// Whether the store is suspended because its clock is not trusted.
     pub(crate) suspended: Arc<AtomicBool>,
-    /// Whether the store fails its requests because it is stalled (docs/design/leases.md, 2.14). Only changes are sent.
-    pub(crate) stalled: watch::Sender<bool>,
+    /// Whether the store fails its requests because it is stalled (docs/design/leases.md, 2.14).
+    pub(crate) stalled: Arc<AtomicBool>,
     /// Whether [`StoreHandle::drain`] has been called.
     pub(crate) draining: AtomicBool,
     /// Admits incoming snapshots. Cleared when the store closes, so that a handle does not keep the engine open.
@@ -169,38 +170,37 @@ impl StoreHandle {
     }
 
     /// Executes a request on this store's replica of a range. `gateway` is the store of the node that sent it. The
-    /// lock waits and the consensus round of a sampled request become children of `span`.
+    /// lock waits and the consensus round of a sampled request become children of `span`. The request is queued
+    /// before the future is polled, so that the future does not have to hold it.
     ///
     /// # Errors
     /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store has
     /// stopped, is stalled or its clock issues no timestamps, and `Ambiguous` if the store stopped or stalled while a
     /// request other than a read was in flight.
-    pub async fn request_from(
+    pub fn request_from(
         &self,
         gateway: StoreId,
         request: RangeRequest,
         span: Option<SharedSpan>,
-    ) -> Result<RangeReply, RangeError> {
+    ) -> impl Future<Output = Result<RangeReply, RangeError>> + Send + use<> {
         let is_read = matches!(request.command, Command::Read { .. } | Command::Feed(_));
-        let not_serving = |reason: &str| RangeError::StoreNotServing { store: self.store(), reason: reason.to_owned() };
-        let mut stalled = self.shared.stalled.subscribe();
-        if *stalled.borrow_and_update() {
-            return Err(not_serving(STALLED));
+        let (store, stalled) = (self.store(), Arc::clone(&self.shared.stalled));
+        let not_serving = move |reason: &str| RangeError::StoreNotServing { store, reason: reason.to_owned() };
+        let (responder, response) = responses::channel();
+        if stalled.load(Ordering::SeqCst) {
+            responder.send(Err(not_serving(STALLED)));
+        } else {
+            self.shared.mailbox.request(QueuedRequest { request, gateway, responder, span, queued_at: Instant::now() });
         }
-        let (responder, outcome) = Responder::channel();
-        self.shared.mailbox.request(QueuedRequest { request, gateway, responder, span, queued_at: Instant::now() })?;
-        let reason = tokio::select! {
-            biased;
-            outcome = outcome => match outcome {
-                Ok(result) => return result,
-                Err(_) => "the store is stopping",
-            },
-            _ = stalled.changed() => STALLED,
-        };
-        if is_read {
-            return Err(not_serving(reason));
-        }
-        Err(RangeError::Ambiguous { reason: format!("the request is still in flight, and {reason}") })
+        response.map(move |result| {
+            result.unwrap_or_else(|| {
+                let reason = if stalled.load(Ordering::SeqCst) { STALLED } else { "the store is stopping" };
+                if is_read {
+                    return Err(not_serving(reason));
+                }
+                Err(RangeError::Ambiguous { reason: format!("the request is still in flight, and {reason}") })
+            })
+        })
     }
 
     /// Starts receiving a snapshot.

@@ -24,10 +24,10 @@ use flotilla_storage::log::LogOp;
 use flotilla_storage::log::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::watch;
 
 use super::disk::LowSpace;
 use super::fatal::{Failure, OnFailure};
+use super::raftstore::callers::Callers;
 use super::raftstore::mailbox::Mailbox;
 use super::raftstore::totals::Totals;
 use crate::clock::{NodeClock, Readings};
@@ -175,6 +175,7 @@ pub(crate) struct LivenessLoop {
     pub(crate) liveness: Liveness,
     pub(crate) mailbox: Arc<LivenessMailbox>,
     pub(crate) raftstore: Arc<Mailbox>,
+    pub(crate) callers: Arc<Callers>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) log: Arc<LogWriter>,
     pub(crate) network: Arc<dyn Network>,
@@ -187,8 +188,8 @@ pub(crate) struct LivenessLoop {
     pub(crate) low_space: Arc<LowSpace>,
     pub(crate) watch: ClockWatch,
     pub(crate) suspended: Arc<AtomicBool>,
-    /// The latest result of [`Liveness::is_stalled`]. Only changes are sent.
-    pub(crate) stalled: watch::Sender<bool>,
+    /// The latest result of [`Liveness::is_stalled`].
+    pub(crate) stalled: Arc<AtomicBool>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -238,7 +239,12 @@ impl LivenessLoop {
         let now = self.now();
         self.clock.set_stalled_since(self.liveness.log_stalled_since(now));
         let is_stalled = self.liveness.is_stalled(now);
-        self.stalled.send_if_modified(|known| std::mem::replace(known, is_stalled) != is_stalled);
+        self.stalled.store(is_stalled, Ordering::SeqCst);
+        // Each tick repeats this, for the requests that were just entering or leaving the mailbox.
+        if is_stalled {
+            self.raftstore.shards().for_each(|shard| shard.fail_requests());
+            self.callers.fail_all();
+        }
     }
 
     /// Counts peers' rejections as evidence against the wall clock, but only while the HLC tracks the wall clock. After

@@ -14,7 +14,7 @@ use flotilla_storage::log::writer::LogWriter;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_storage::rocks::PointReader;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use super::config::StoreConfig;
 use super::disk::{LowSpace, Space};
@@ -25,7 +25,6 @@ use super::metrics;
 use super::raftstore::callers::Callers;
 use super::raftstore::event_loop::RaftStoreLoop;
 use super::raftstore::mailbox::Mailbox;
-use super::raftstore::responses::ResponseDispatcher;
 use super::raftstore::totals::Totals;
 use super::snapshot::receive::ReceiveManager;
 use super::startup::boot::{Booted, StartError};
@@ -38,6 +37,7 @@ use super::workers::io::IoQueue;
 use super::workers::reclaim::Reclaim;
 use super::workers::throttle::Rates;
 use crate::ports::Ports;
+use crate::responses::Wakeups;
 
 /// The state shared between a store's threads.
 pub(crate) struct Wiring {
@@ -71,7 +71,7 @@ pub(crate) struct Wiring {
     /// Whether the store is suspended because its clock is not trusted.
     suspended: Arc<AtomicBool>,
     /// The latest result of [`Liveness::is_stalled`].
-    stalled: watch::Sender<bool>,
+    stalled: Arc<AtomicBool>,
 }
 
 /// Recovers the raftstore from the engine and the log. Returns its shards with their initial effects.
@@ -133,7 +133,7 @@ impl Wiring {
             low_space: Arc::default(),
             space: Arc::clone(&booted.disk.latest),
             suspended: Arc::default(),
-            stalled: watch::Sender::default(),
+            stalled: Arc::default(),
         };
         Ok((wiring, liveness))
     }
@@ -166,7 +166,7 @@ impl Wiring {
             space: Arc::clone(&self.space),
             write_timer: Arc::clone(&self.write_timer),
             suspended: Arc::clone(&self.suspended),
-            stalled: self.stalled.clone(),
+            stalled: Arc::clone(&self.stalled),
             totals: Arc::clone(&self.totals),
             draining: AtomicBool::new(false),
             incoming: ArcSwapOption::new(Some(incoming)),
@@ -224,7 +224,7 @@ impl Wiring {
             metrics: metrics::RaftStoreMetrics::new(shard),
             memory: self.config.range_memory.clone(),
             service_time: self.config.service_time.clone(),
-            responses: ResponseDispatcher::default(),
+            wakeups: Wakeups::default(),
         }
     }
 
@@ -233,6 +233,7 @@ impl Wiring {
             liveness,
             mailbox: Arc::clone(&self.liveness),
             raftstore: Arc::clone(&self.mailbox),
+            callers: Arc::clone(&self.callers),
             clock: Arc::clone(&self.ports.clock),
             log,
             network: Arc::clone(&self.ports.network),
@@ -242,7 +243,7 @@ impl Wiring {
             low_space: Arc::clone(&self.low_space),
             watch: ClockWatch::new(self.ports.clock.max_offset()),
             suspended: Arc::clone(&self.suspended),
-            stalled: self.stalled.clone(),
+            stalled: Arc::clone(&self.stalled),
             on_failure: self.config.on_failure.clone(),
         }
     }

@@ -5,18 +5,19 @@ use std::time::Instant;
 
 use crossbeam::utils::CachePadded;
 use flotilla_range::event::{CallerId, ShardId};
-use flotilla_types::RangeId;
 use flotilla_types::budget::Reservation;
+use flotilla_types::{RangeError, RangeId};
 use parking_lot::Mutex;
 use slab::Slab;
 
 use super::phases::PhaseSpans;
-use super::responses::Responder;
+use crate::responses::Responder;
 use crate::store::range_memory::ResultOwner;
 
 /// A request in flight.
 pub(crate) struct Caller {
-    pub(crate) responder: Responder,
+    /// `None` once a stall has failed the request.
+    pub(crate) responder: Option<Responder<RangeError>>,
     pub(crate) owner: ResultOwner,
     /// Set if the request is sampled.
     pub(crate) phases: Option<Box<PhaseSpans>>,
@@ -55,6 +56,13 @@ impl Callers {
         table.lock().try_remove(slot)
     }
 
+    /// Drops all responders. The ids stay in use until the raftstore has replied.
+    pub(crate) fn fail_all(&self) {
+        for table in &self.0 {
+            table.lock().iter_mut().for_each(|(_, caller)| caller.responder = None);
+        }
+    }
+
     fn locate(&self, caller: CallerId) -> Option<(&Mutex<Slab<Caller>>, usize)> {
         Some((self.0.get(usize::from(caller.0 as u8))?, (caller.0 >> u8::BITS) as usize))
     }
@@ -80,16 +88,27 @@ pub(crate) struct WriteSample {
 mod tests {
     use super::*;
 
+    fn caller(responder: Option<Responder<RangeError>>) -> Caller {
+        Caller { responder, owner: ResultOwner::default(), phases: None, _memory: None }
+    }
+
     #[tokio::test]
-    async fn caller_id_is_unique_until_removed() {
+    async fn late_reply_to_a_failed_caller_reaches_no_other() {
+        let (callers, (responder, response)) = (Callers::new(1), crate::responses::channel());
+        let failed = callers.insert(ShardId(0), caller(Some(responder)));
+        callers.fail_all();
+        assert_eq!(response.await, None);
+        assert_ne!(callers.insert(ShardId(0), caller(None)), failed);
+    }
+
+    #[test]
+    fn caller_id_is_unique_until_removed() {
         let callers = Callers::new(2);
-        let caller =
-            || Caller { responder: Responder::channel().0, owner: ResultOwner::default(), phases: None, _memory: None };
-        let (a, b) = (callers.insert(ShardId(0), caller()), callers.insert(ShardId(1), caller()));
+        let (a, b) = (callers.insert(ShardId(0), caller(None)), callers.insert(ShardId(1), caller(None)));
         assert_ne!(a, b);
         assert!(callers.remove(CallerId::NONE).is_none());
         assert!(callers.remove(a).is_some());
         assert!(callers.remove(a).is_none(), "the caller was already removed");
-        assert_eq!(callers.insert(ShardId(0), caller()), a, "ids are reused");
+        assert_eq!(callers.insert(ShardId(0), caller(None)), a, "ids are reused");
     }
 }

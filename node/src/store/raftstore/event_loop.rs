@@ -29,7 +29,7 @@ use flotilla_storage::engine::{Engine, WriteBatch};
 use flotilla_storage::log::LogOp;
 use flotilla_storage::log::writer::{LogWriter, Submission};
 use flotilla_storage::rocks::PointReader;
-use flotilla_types::{Command, RangeError, StoreId};
+use flotilla_types::{Command, RangeError, RangeReply, StoreId};
 use metrics::{Counter, Histogram};
 use tokio::sync::oneshot;
 
@@ -37,12 +37,12 @@ use super::callers::{Caller, Callers, WriteSample};
 use super::leaderless::LeaderlessTracker;
 use super::mailbox::Mailbox;
 use super::phases::PhaseSpans;
-use super::responses::{RangeResult, ResponseDispatcher};
 use super::service_time::ServiceTime;
 use super::shard_mailbox::{Batch, Query, QueuedRequest};
 use super::totals::Totals;
 use crate::clock::NodeClock;
 use crate::ports::{Network, Push, RangeTasks};
+use crate::responses::Wakeups;
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::liveness::LivenessMailbox;
 use crate::store::log::DurableAcks;
@@ -96,7 +96,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) metrics: RaftStoreMetrics,
     pub(crate) memory: RangeMemory,
     pub(crate) service_time: ServiceTime,
-    pub(crate) responses: ResponseDispatcher,
+    pub(crate) wakeups: Wakeups,
 }
 
 /// State that the loop carries between iterations.
@@ -104,6 +104,8 @@ struct LoopState {
     /// Whether the last iteration could not get a timestamp. No timer can fire until the HLC upper bound rises, which
     /// wakes the loop.
     unready: bool,
+    /// When the last iteration ended.
+    ended_at: Instant,
     /// The write that is currently being timed for the metrics.
     sample: Option<WriteSample>,
     /// The latest append submitted to the log writer.
@@ -112,7 +114,7 @@ struct LoopState {
     persisted: AppendSeq,
     /// `sends` and `replies` collect the output of one iteration, and are empty between iterations.
     sends: Vec<(StoreId, PeerMessage)>,
-    replies: Vec<(CallerId, RangeResult)>,
+    replies: Vec<(CallerId, Result<RangeReply, RangeError>)>,
     /// Cached handles for `Effect::Count` and `Effect::Timing`, which are emitted for every proposal.
     counters: BTreeMap<&'static str, Counter>,
     histograms: BTreeMap<&'static str, Histogram>,
@@ -155,6 +157,7 @@ impl RaftStoreLoop {
         let now = Instant::now();
         let mut state = LoopState {
             unready: false,
+            ended_at: now,
             sample: None,
             submitted: AppendSeq(0),
             persisted: AppendSeq(0),
@@ -176,7 +179,9 @@ impl RaftStoreLoop {
         let (mut batch, mut events) = (Batch::default(), Vec::new());
         let mut outcome = self.execute(recovery_effects, &mut state);
         while outcome.is_ok() {
-            let until = self.wake_at(&state);
+            // A stall fails the requests in the mailbox and in `callers`, so nothing may block between the two.
+            self.await_log(&mut events, &mut state);
+            let until = self.wake_at(!events.is_empty(), &state);
             let awaits_log = self.raftstore.awaits_log();
             if self.mailbox.shard(self.shard).take(until, awaits_log, &mut batch).is_err() {
                 return;
@@ -191,12 +196,12 @@ impl RaftStoreLoop {
         }
     }
 
-    fn wake_at(&self, state: &LoopState) -> Instant {
-        let now = Instant::now();
+    fn wake_at(&self, has_events: bool, state: &LoopState) -> Instant {
+        let now = state.ended_at;
         if state.unready {
             return now + ITERATION_INTERVAL_MAX;
         }
-        if self.raftstore.has_work() {
+        if has_events || self.raftstore.has_work() {
             return now;
         }
         let latest = now + if state.draining.is_empty() { ITERATION_INTERVAL_MAX } else { DRAIN_POLL_INTERVAL };
@@ -205,47 +210,49 @@ impl RaftStoreLoop {
 
     /// Runs one iteration: steps the raftstore with all queued input, and executes the resulting effects.
     fn iterate(&mut self, batch: &mut Batch, events: &mut Vec<Event>, state: &mut LoopState) -> Result<(), Failure> {
-        self.await_log(events, state);
         // Read the clock after draining the mailbox, so that the timestamp is above that of every message in the batch.
         let reading = self.clock.now();
         state.unready = reading.is_err();
         let Ok(hlc) = reading else {
             self.metrics.unready_iterations.increment(1);
-            self.point_reader.release_if_idle();
             self.reject_unready(batch, state);
+            self.point_reader.release_if_idle();
+            state.ended_at = Instant::now();
             return Ok(());
         };
-        let started = Instant::now();
-        if state.backlog_at.elapsed() >= BACKLOG_INTERVAL {
-            state.backlog_at = started;
-            self.point_reader.release_if_idle();
-            let backlog = self.engine.backlog();
-            self.metrics.backlog.set(f64::from(backlog));
-            events.push(Event::Backlog(backlog));
-            events.extend(state.busy_changed().map(Event::Busy));
-            self.has_many_requests.store(self.raftstore.has_many_requests(self.clock.mono()), Ordering::Relaxed);
-            self.totals.set_last_client_request(self.raftstore.last_client_request());
-        }
+        let mut mono = self.clock.mono();
+        let started = self.clock.instant_of(mono);
         for event in &*events {
             if let Event::ReadFinished(read) = event {
                 self.background.reads.release(read);
             }
         }
-        let requests = batch.requests.len();
-        events.reserve(batch.messages.len() + requests);
+        let (internal, requests) = (events.len(), batch.requests.len());
         let messages = batch.messages.drain(..);
         events.extend(messages.map(|(from, message)| Event::Message { from, message }));
         for queued in batch.requests.drain(..) {
-            events.extend(self.admit(queued, started, state));
+            self.admit(queued, started, events, state);
+        }
+        if started >= state.backlog_at + BACKLOG_INTERVAL {
+            state.backlog_at = started;
+            self.point_reader.release_if_idle();
+            let backlog = self.engine.backlog();
+            self.metrics.backlog.set(f64::from(backlog));
+            let reports = std::iter::once(Event::Backlog(backlog)).chain(state.busy_changed().map(Event::Busy));
+            events.splice(internal..internal, reports);
+            mono = self.clock.mono();
+            self.has_many_requests.store(self.raftstore.has_many_requests(mono), Ordering::Relaxed);
+            self.totals.set_last_client_request(self.raftstore.last_client_request());
         }
         for query in batch.queries.drain(..) {
             if let Some(drained) = self.handle_query(query, state) {
                 events.push(Event::Drain);
                 state.draining.push(drained);
             }
+            mono = self.clock.mono();
         }
         self.metrics.events.record(events.len() as f64);
-        let now = Now { hlc, mono: self.clock.mono() };
+        let now = Now { hlc, mono };
         let view = self.view.load_full();
         let readers = Readers { cached: &self.point_reader, blocking: self.engine.as_ref() };
         let effects = self.raftstore.step(std::mem::take(events), now, readers, view.as_ref());
@@ -262,8 +269,9 @@ impl RaftStoreLoop {
                 let _ = synced.send(());
             }
         }
-        self.run_periodic(state);
-        self.metrics.iteration.record(started.elapsed());
+        self.run_periodic(started, state);
+        state.ended_at = Instant::now();
+        self.metrics.iteration.record(state.ended_at.saturating_duration_since(started));
         Ok(())
     }
 
@@ -287,7 +295,7 @@ impl RaftStoreLoop {
         batch.messages.clear();
         for queued in batch.requests.drain(..) {
             let reason = self.clock.unready_reason().to_owned();
-            queued.responder.reject(RangeError::StoreNotServing { store: self.store, reason });
+            queued.responder.send(Err(RangeError::StoreNotServing { store: self.store, reason }));
         }
         for query in batch.queries.drain(..) {
             // A drain completes immediately, because an unready store loses its leaderships when its leases expire.
@@ -295,15 +303,15 @@ impl RaftStoreLoop {
         }
     }
 
-    /// Returns the event for a request, or rejects the request if its user has no memory for it.
-    fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Option<Event> {
+    /// Adds the event for a request, or rejects the request if its user has no memory for it.
+    fn admit(&self, queued: QueuedRequest, now: Instant, events: &mut Vec<Event>, state: &mut LoopState) {
         let QueuedRequest { mut request, gateway, responder, span, queued_at } = queued;
         let mut owner = ResultOwner::of(&request);
         let memory = match self.memory.reserve_request(&mut request, &mut owner) {
             Ok(memory) => memory,
             Err(error) => {
-                responder.reject(error);
-                return None;
+                responder.send(Err(error));
+                return;
             }
         };
         let waited = now.saturating_duration_since(queued_at);
@@ -311,7 +319,8 @@ impl RaftStoreLoop {
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let is_write = matches!(request.command, Command::Write { .. });
         let phases = span.map(|span| Box::new(PhaseSpans::new(span)));
-        let caller = self.callers.insert(self.shard, Caller { responder, owner, phases, _memory: memory });
+        let caller =
+            self.callers.insert(self.shard, Caller { responder: Some(responder), owner, phases, _memory: memory });
         if is_write && state.sample.is_none() {
             let range = request.range;
             state.sample = Some(WriteSample {
@@ -323,7 +332,7 @@ impl RaftStoreLoop {
                 durable: Arc::default(),
             });
         }
-        Some(Event::Request { caller, gateway, request })
+        events.push(Event::Request { caller, gateway, request });
     }
 
     /// Responds to a read-only query, or records that its caller waits. For a drain, returns its response channel
@@ -476,16 +485,17 @@ impl RaftStoreLoop {
                 if let Some(phases) = phases {
                     phases.finish(result.as_ref().err().map(error_class));
                 }
+                let Some(responder) = responder else { continue };
                 let result = result.map_err(|error| owner.translate(error));
-                self.responses.push(responder, result.and_then(|reply| self.memory.charge_result(owner, reply)));
+                self.wakeups.push(responder.send(result.and_then(|reply| self.memory.charge_result(owner, reply))));
             }
         }
-        self.responses.flush();
+        self.wakeups.flush();
     }
 
     /// Runs periodic work: updates gauges and completes drains.
-    fn run_periodic(&self, state: &mut LoopState) {
-        if state.leaderless_at.elapsed() >= LEADERLESS_INTERVAL {
+    fn run_periodic(&self, started: Instant, state: &mut LoopState) {
+        if started >= state.leaderless_at + LEADERLESS_INTERVAL {
             state.leaderless_at = Instant::now();
             let view = self.view.load_full();
             let leaderless = state.leaderless.update(self.raftstore.leaderless(view.as_ref()), self.clock.mono());
@@ -493,7 +503,7 @@ impl RaftStoreLoop {
             self.metrics.leaderless.set(self.totals.leaderless().count as f64);
             state.sample.take_if(|sample| sample.queued_at.elapsed() >= SAMPLE_TIMEOUT);
         }
-        if state.gauges_at.elapsed() >= GAUGE_INTERVAL {
+        if started >= state.gauges_at + GAUGE_INTERVAL {
             state.gauges_at = Instant::now();
             let now = (self.clock.peek(), self.clock.mono());
             self.totals.update_gauges(self.shard, &self.raftstore, now, &self.metrics);

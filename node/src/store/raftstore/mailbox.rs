@@ -48,8 +48,8 @@ impl Mailbox {
         self.registry.route(event, |shard, event| self.shard(shard).push_event(event));
     }
 
-    pub(crate) fn request(&self, queued: QueuedRequest) -> Result<(), RangeError> {
-        self.owner_of(queued.request.range).request(queued)
+    pub(crate) fn request(&self, queued: QueuedRequest) {
+        self.owner_of(queued.request.range).request(queued);
     }
 
     /// Queues as many of a peer's messages as fit, and returns the number dropped.

@@ -7,7 +7,6 @@ pub(super) mod leaderless;
 pub(super) mod mailbox;
 mod phases;
 mod queue_limit;
-pub(super) mod responses;
 pub(super) mod service_time;
 pub(super) mod shard_mailbox;
 pub(super) mod totals;

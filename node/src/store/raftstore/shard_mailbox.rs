@@ -23,7 +23,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::queue_limit::QueueLimit;
-use super::responses::Responder;
+use crate::responses::Responder;
 
 /// Maximum number of queued requests.
 const REQUESTS_MAX: usize = 16 << 10;
@@ -38,7 +38,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub(crate) struct QueuedRequest {
     pub(crate) request: RangeRequest,
     pub(crate) gateway: StoreId,
-    pub(crate) responder: Responder,
+    pub(crate) responder: Responder<RangeError>,
     /// Set if the request is sampled.
     pub(crate) span: Option<SharedSpan>,
     pub(crate) queued_at: Instant,
@@ -116,7 +116,12 @@ impl Batch {
 
     /// Moves the internal events into `events`, and leaves requests, messages and queries in place.
     pub(crate) fn take_internal(&mut self, events: &mut Vec<Event>) {
-        events.extend(self.persisted.take().map(Event::Persisted));
+        if let Some(seq) = self.persisted.take() {
+            events.push(Event::Persisted(seq));
+        }
+        if !self.has_internal(false) {
+            return;
+        }
         events.extend(self.flushed.take().map(Event::Flushed));
         events.extend(self.support_withdrawn.drain(..).map(|(peer, epoch)| Event::SupportWithdrawn { peer, epoch }));
         if std::mem::take(&mut self.support_changed) {
@@ -268,20 +273,29 @@ impl ShardMailbox {
         dropped
     }
 
-    /// Queues a request. Fails if the queue is full or the mailbox is closed.
-    pub(crate) fn request(&self, queued: QueuedRequest) -> Result<(), RangeError> {
+    /// Queues a request, or rejects it if the queue is full or the mailbox is closed.
+    pub(crate) fn request(&self, queued: QueuedRequest) {
         let bytes = queued.request.approximate_bytes();
         let mut state = self.state.lock();
         if state.closed {
-            return Err(self.stopped());
+            queued.responder.send(Err(self.stopped()));
+            return;
         }
         let batch = &mut state.batch;
         if batch.requests.len() >= REQUESTS_MAX || !self.request_limit.try_add(&mut batch.request_bytes, bytes) {
-            return Err(RangeError::Overloaded { queue: "the store's request queue".into(), retry_after: RETRY_AFTER });
+            let queue = "the store's request queue".into();
+            queued.responder.send(Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER }));
+            return;
         }
         batch.requests.push(queued);
         self.wake(state);
-        Ok(())
+    }
+
+    /// Drops the queued requests, and with them their responders.
+    pub(crate) fn fail_requests(&self) {
+        let mut state = self.state.lock();
+        state.batch.requests.clear();
+        self.request_limit.clear(&mut state.batch.request_bytes);
     }
 
     /// Queues a query. If the queue is full or closed, the query is dropped, which closes its response channel.
@@ -355,27 +369,22 @@ impl ShardMailbox {
     ) -> Result<(), Closed> {
         let mut state = self.state.lock();
         state.awaits_log = awaits_log;
+        let mut is_over = false;
         loop {
-            let remaining = until.saturating_duration_since(Instant::now());
-            let last_attempt = state.closed || remaining.is_zero();
+            let last_attempt = state.closed || is_over;
             if take(&mut state.batch, last_attempt) {
                 return Ok(());
             }
             if state.closed {
                 return Err(Closed);
             }
-            if remaining.is_zero() {
+            if is_over {
                 return Ok(());
             }
-            state = self.wait(state, remaining);
+            state.waiting = true;
+            is_over = self.filled.wait_until(&mut state, until).timed_out();
+            state.waiting = false;
         }
-    }
-
-    fn wait<'a>(&'a self, mut state: MutexGuard<'a, State>, time: Duration) -> MutexGuard<'a, State> {
-        state.waiting = true;
-        self.filled.wait_for(&mut state, time);
-        state.waiting = false;
-        state
     }
 }
 
