@@ -222,7 +222,7 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
                 if let Some(round_trip) = round_trip {
                     peers.metrics(link.peer).locality.round_trip.record(round_trip);
                 }
-                peers.forward_clock(link.peer, response.now);
+                peers.compare_and_forward_clock(link.peer, response.now);
                 if response.clock_ahead {
                     peers.metrics(link.peer).clock_ahead.increment(1);
                     peers.store().into_iter().for_each(|store| store.clock_rejected_by(link.peer));

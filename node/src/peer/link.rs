@@ -73,7 +73,7 @@ impl Link {
     }
 
     /// Returns the connection that carries `request` and its response.
-    pub(super) fn for_request(&self, request: &RangeRequest) -> &FramedLink {
+    pub(super) fn for_request(&self, request: &RangeRequest) -> &Arc<FramedLink> {
         if is_bulk(request) { &self.bulk } else { &self.raft }
     }
 

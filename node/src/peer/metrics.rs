@@ -18,8 +18,8 @@ pub(super) struct PeerMetrics {
     pub(super) locality: LocalityMetrics,
     /// Frames dropped, by either node, because the sender's clock was too far ahead.
     pub(super) clock_ahead: Counter,
-    /// The peer's timestamp minus the local wall clock when its last frame arrived, in seconds. Network delay lowers
-    /// the value.
+    /// The peer's timestamp minus the local wall clock when its last heartbeat frame arrived, in seconds. Network
+    /// delay lowers the value.
     pub(super) clock_offset: Gauge,
 }
 
@@ -99,22 +99,31 @@ impl PeerMetrics {
         }
     }
 
-    pub(super) fn raft_frame_sent(&self, class: ConnectionClass, frame: &wire::RaftFrame) {
-        let request_bytes = encoded_bytes(&frame.requests);
-        self.locality.raft_bytes.increment(self.class(class).sent(frame) - request_bytes);
+    /// Counts a frame of `bytes`, of which its forwarded requests take `request_bytes`.
+    pub(super) fn raft_frame_sent(
+        &self,
+        class: ConnectionClass,
+        frame: &wire::RaftFrame,
+        bytes: usize,
+        request_bytes: usize,
+    ) {
+        self.class(class).sent(bytes);
+        self.locality.raft_bytes.increment((bytes - request_bytes) as u64);
         self.class(class).messages_sent.increment((frame.envelopes.len() + frame.requests.len()) as u64);
-        self.locality.request_bytes.increment(request_bytes);
+        self.locality.request_bytes.increment(request_bytes as u64);
         self.locality.requests.increment(frame.requests.len() as u64);
     }
 
     /// Counts the responses to forwarded requests that were sent back on the peer's connection of `class`.
-    pub(super) fn raft_response_sent(&self, class: ConnectionClass, response: &wire::RaftFrameResponse) {
-        self.class(class).messages_sent.increment(response.replies.len() as u64);
-        self.locality.request_bytes.increment(encoded_bytes(&response.replies));
+    pub(super) fn raft_response_sent(&self, class: ConnectionClass, replies: usize, bytes: usize) {
+        self.class(class).messages_sent.increment(replies as u64);
+        self.locality.request_bytes.increment(bytes as u64);
     }
 
     pub(super) fn heartbeat_frame_sent(&self, frame: &wire::HeartbeatFrame) {
-        self.locality.heartbeat_bytes.increment(self.heartbeats.sent(frame));
+        let bytes = frame.encoded_len();
+        self.heartbeats.sent(bytes);
+        self.locality.heartbeat_bytes.increment(bytes as u64);
         // The coalesced Raft heartbeats of a frame count as one message, and so do their responses.
         let coalesced = [frame.raft_heartbeats.len(), frame.raft_heartbeat_responses.len()].map(|count| count.min(1));
         let messages = frame.heartbeats.len() + frame.replies.len() + coalesced.iter().sum::<usize>();
@@ -128,15 +137,8 @@ impl PeerMetrics {
 }
 
 impl ClassMetrics {
-    /// Counts a sent frame, and returns its size in bytes.
-    fn sent(&self, frame: &impl Message) -> u64 {
-        let bytes = frame.encoded_len() as u64;
+    fn sent(&self, frame_bytes: usize) {
         self.sent.increment(1);
-        self.bytes_sent.increment(bytes);
-        bytes
+        self.bytes_sent.increment(frame_bytes as u64);
     }
-}
-
-fn encoded_bytes(messages: &[impl Message]) -> u64 {
-    messages.iter().map(|message| message.encoded_len() as u64).sum()
 }

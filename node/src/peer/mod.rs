@@ -57,9 +57,10 @@ use flotilla_types::{
     ClusterId, ClusterVersion, Contact, GatewayId, Generation, Locality, PeerStatus, RangeDescriptor, RangeError,
     RangeId, RangeReply, RangeRequest, StoreId, Timestamp, VersionRange, rounded,
 };
-use futures::future::{BoxFuture, join_all, select};
-use futures::{FutureExt as _, stream};
+use futures::future::{BoxFuture, join_all, ready, select};
+use futures::{FutureExt as _, TryFutureExt as _, stream};
 use parking_lot::Mutex;
+use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -75,7 +76,7 @@ pub use self::listener::serve;
 use self::metrics::{LocalityMetrics, PeerMetrics};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use self::raft::fuzz;
-use self::raft::link::{RAFT_BYTES_DEFAULT, RaftItem};
+use self::raft::link::{FramedLink, RAFT_BYTES_DEFAULT, RaftItem};
 use self::signals::Signals;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
@@ -123,8 +124,8 @@ pub struct Peers {
     /// The oldest cluster version that a peer may run. Only increases.
     minimum_version: AtomicU32,
     clock: Arc<NodeClock>,
-    links: DashMap<StoreId, Arc<Link>>,
-    metrics: DashMap<StoreId, Arc<PeerMetrics>>,
+    links: DashMap<StoreId, Arc<Link>, FxBuildHasher>,
+    metrics: DashMap<StoreId, Arc<PeerMetrics>, FxBuildHasher>,
     local_node: OnceLock<LocalNode>,
     store: OnceLock<StoreHandle>,
     cluster_handler: OnceLock<Arc<dyn ClusterHandler>>,
@@ -177,8 +178,8 @@ impl Peers {
             cluster: Mutex::default(),
             minimum_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             clock,
-            links: DashMap::new(),
-            metrics: DashMap::new(),
+            links: DashMap::default(),
+            metrics: DashMap::default(),
             local_node: OnceLock::new(),
             store: OnceLock::new(),
             cluster_handler: OnceLock::new(),
@@ -236,7 +237,21 @@ impl Peers {
     }
 
     /// Executes a request from `gateway` on this node's `store`.
-    async fn execute(
+    fn execute(
+        self: &Arc<Self>,
+        store: &StoreHandle,
+        gateway: StoreId,
+        request: RangeRequest,
+    ) -> impl Future<Output = Result<RangeReply, SendError>> + Send + use<> {
+        if request.origin.trace.is_none() && !request.needs_processing() {
+            return store.request_from(gateway, request, None).map_err(SendError::Range).left_future();
+        }
+        let (peers, store) = (Arc::clone(self), store.clone());
+        async move { peers.trace_and_process(&store, gateway, request).await }.boxed().right_future()
+    }
+
+    /// Executes a request that is sampled or has a program.
+    async fn trace_and_process(
         &self,
         store: &StoreHandle,
         gateway: StoreId,
@@ -247,9 +262,7 @@ impl Peers {
             span.set_number("flotilla.range.id", request.range.0);
         }
         let result = match self.scan_threads.get().filter(|_| request.needs_processing()) {
-            Some(threads) => {
-                Box::pin(threads.process(store, gateway, request, span.clone(), self.range_memory())).await
-            }
+            Some(threads) => threads.process(store, gateway, request, span.clone(), self.range_memory()).await,
             None => store.request_from(gateway, request, span.clone()).await,
         };
         if let Some(span) = span {
@@ -509,21 +522,23 @@ impl Peers {
     /// dropped.
     fn forward_clock(&self, peer: StoreId, now: Option<v1::Timestamp>) -> bool {
         let Some(now) = now else { return false };
-        let now = Timestamp::from(now);
-        let wall = self.clock.readings().wall;
-        let metrics = self.metrics(peer);
-        // A gateway has better measurements, from its pings.
-        if !self.is_gateway() {
-            metrics.clock_offset.set(Duration::from_nanos(now.wall).as_secs_f64() - wall.as_secs_f64());
-        }
-        match self.clock.forward(now) {
+        match self.clock.forward(now.into()) {
             Ok(()) => true,
             Err(error) => {
                 tracing::debug!(%peer, %error, "dropped a frame because of its timestamp");
-                metrics.clock_ahead.increment(1);
+                self.metrics(peer).clock_ahead.increment(1);
                 false
             }
         }
+    }
+
+    /// Like [`Self::forward_clock`], for the heartbeat connection, whose frames also show the clock offset.
+    fn compare_and_forward_clock(&self, peer: StoreId, now: Option<v1::Timestamp>) -> bool {
+        if let Some(now) = now.map(Timestamp::from) {
+            let offset = Duration::from_nanos(now.wall).as_secs_f64() - self.clock.readings().wall.as_secs_f64();
+            self.metrics(peer).clock_offset.set(offset);
+        }
+        self.forward_clock(peer, now)
     }
 
     /// Returns whether `reading` is ahead of this node's clock by more than the maximum offset. If a frame was dropped
@@ -608,28 +623,40 @@ impl Peers {
         self.links.get(&peer).map(|link| Arc::clone(&link))
     }
 
-    /// Sends a request to `peer` and waits for the response. With `relay_to`, the peer passes it on to that store.
-    async fn forward(
+    /// Sends a request to `peer` and returns its response. With `relay_to`, the peer passes it on to that store.
+    fn forward(
         &self,
         peer: StoreId,
         mut request: RangeRequest,
         relay_to: Option<StoreId>,
         progress: AttemptProgress,
-    ) -> Result<RangeReply, SendError> {
+    ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
+        let link = match self.link_for(peer, &request) {
+            Ok(link) => link,
+            Err(error) => return Box::pin(ready(Err(error))),
+        };
+        link.fit_scan(&mut request.command, || self.clock.mono());
+        let (pending, response) = link.forward(request, relay_to, progress);
+        Box::pin(response.map(move |result| {
+            drop(pending);
+            result.unwrap_or_else(|| Err(SendError::Lost("this node is stopping".to_owned())))
+        }))
+    }
+
+    /// Returns the connection on which to send `request`, or the reason for not sending it.
+    fn link_for(&self, peer: StoreId, request: &RangeRequest) -> Result<Arc<FramedLink>, SendError> {
         // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
         self.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
         let link = self.link(peer).ok_or_else(|| SendError::NotSent(format!("{peer} is not a known peer")))?;
         if link.raft.silence.is_silent() {
             return Err(SendError::NotSent(format!("{peer} has lost its store liveness support and does not respond")));
         }
-        self.record_gateway_request(&request);
-        let link = link.for_request(&request);
+        self.record_gateway_request(request);
+        let link = link.for_request(request);
         if !link.has_responded() {
             return Err(SendError::NotSent(format!("{peer}: not connected")));
         }
-        link.fit_scan(&mut request.command, || self.clock.mono());
-        let (_pending, outcome) = link.forward(request, relay_to, progress);
-        outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node is stopping".to_owned())))
+        Ok(Arc::clone(link))
     }
 
     /// Counts dropped messages. For the Raft connection, also reports the peer as unreachable, so that leaders probe it
@@ -718,7 +745,7 @@ fn clock_offset_error(store: StoreId) -> RangeError {
 
 impl Network for PeerNetwork {
     fn send(&self, batch: Vec<(StoreId, PeerMessage)>) {
-        let mut raft: BTreeMap<StoreId, Vec<RaftItem>> = BTreeMap::new();
+        let mut raft = Vec::with_capacity(batch.len());
         for (to, message) in batch {
             let item = match message {
                 PeerMessage::Raft(envelope) => RaftItem::Envelope(envelope),
@@ -736,10 +763,14 @@ impl Network for PeerNetwork {
                     continue;
                 }
             };
-            raft.entry(to).or_default().push(item);
+            raft.push((to, item));
         }
-        let has_few_peers = raft.len() <= DIRECT_PEERS_MAX;
-        for (to, items) in raft {
+        // The sort is stable, so each peer's messages stay in order.
+        raft.sort_by_key(|(to, _)| *to);
+        let has_few_peers = raft.chunk_by(|a, b| a.0 == b.0).count() <= DIRECT_PEERS_MAX;
+        while let Some(&(to, _)) = raft.last() {
+            let first = raft.partition_point(|(other, _)| *other < to);
+            let items = raft.drain(first..).map(|(_, item)| item);
             let count = items.len();
             let send =
                 |link: Arc<Link>| if has_few_peers { link.raft.send(items) } else { link.raft.queue.push(items).len() };
@@ -802,13 +833,10 @@ impl flotilla_kv::Transport for PeerNetwork {
         if let Some(service_time) = self.0.service_time.get() {
             service_time.record_sent_request();
         }
-        let peers = Arc::clone(&self.0);
-        Box::pin(async move {
-            if let Some(store) = peers.store().filter(|store| store.store() == to) {
-                return peers.execute(&store, to, request).await;
-            }
-            peers.forward(to, request, None, progress).await
-        })
+        match self.0.store.get().filter(|store| store.store() == to) {
+            Some(store) => Box::pin(self.0.execute(store, to, request)),
+            None => self.0.forward(to, request, None, progress),
+        }
     }
 
     fn relay(
@@ -818,8 +846,7 @@ impl flotilla_kv::Transport for PeerNetwork {
         request: RangeRequest,
         progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>> {
-        let peers = Arc::clone(&self.0);
-        Box::pin(async move { peers.forward(via, request, Some(to), progress).await })
+        self.0.forward(via, request, Some(to), progress)
     }
 
     fn peers(&self) -> Vec<PeerStatus> {

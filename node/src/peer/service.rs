@@ -109,7 +109,7 @@ impl Peer for PeerService {
                 }
                 peers.metrics(caller.store).class(ConnectionClass::Heartbeats).received.increment(1);
                 let ping_sent_ns = frame.ping_sent_ns;
-                if !peers.forward_clock(caller.store, frame.now) {
+                if !peers.compare_and_forward_clock(caller.store, frame.now) {
                     // This node's clock may be the wrong one, and the clock measurements in heartbeat responses are its
                     // only way to find out.
                     let replies = frame

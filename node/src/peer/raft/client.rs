@@ -1,6 +1,7 @@
 //! The dialling side of a Raft or bulk connection. It sends Raft messages and forwarded requests, and receives
 //! acknowledgements and responses.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,17 +10,18 @@ use flotilla_proto::internal as wire;
 use flotilla_types::{RangeError, RangeReply};
 use futures::StreamExt as _;
 use tokio::io::{ReadHalf, WriteHalf};
-use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tokio_util::codec::FramedRead;
 use tonic::Status;
 
 use super::link::{FramedLink, PROGRESS_INTERVAL};
-use super::writer::{FrameWriter, frame_of};
+use super::writer::{Frame, FrameWriter, frame_of};
 use super::{ProtoCodec, is_read_only};
 use crate::listener::Stream;
 use crate::peer::class::ConnectionClass;
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
 use crate::peer::{Peers, clock_offset_error, handshake};
+use crate::responses::Wakeups;
 
 /// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
 pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<FramedLink>) -> Status {
@@ -56,13 +58,16 @@ async fn send(peers: &Arc<Peers>, link: &FramedLink, incarnation: u64, to: Write
     pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The handshake is sent immediately in a frame of its own. The peer's response confirms that the connection works.
     let handshake = wire::Handshake { bulk: link.class == ConnectionClass::Bulk, ..local_node.handshake(link.peer) };
-    let mut frame = wire::RaftFrame { handshake: Some(handshake), ..wire::RaftFrame::default() };
+    let mut frame = Frame::default();
+    frame.message.handshake = Some(handshake);
     let mut is_batch = false;
     loop {
         // If the clock cannot issue a timestamp, wait for one: closing the connection would fail all requests in
         // flight.
         let now = peers.clock.wait_for_now().await;
-        if let Err(error) = writer.write(link, frame, now).await {
+        let written = writer.write(link, &mut frame, now);
+        drop(frame);
+        if let Err(error) = written.await {
             return Status::unavailable(format!("connection failed: {error}"));
         }
         let next_frame_is_due = async {
@@ -90,19 +95,36 @@ async fn receive(peers: &Peers, link: &FramedLink, from: ReadHalf<Stream>) -> St
     let mut responses = FramedRead::new(from, ProtoCodec::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
     // How long nothing has arrived, and how much of the next response had arrived at the last check.
     let (mut silence, mut buffered) = (Duration::ZERO, 0);
+    // The timer is moved only when it fires, which is cheaper than doing so for each response.
+    let (mut check, mut check_at) = (pin!(sleep(PROGRESS_INTERVAL)), Duration::ZERO);
+    let mut wakeups = Wakeups::of_task();
     loop {
-        match timeout(PROGRESS_INTERVAL, responses.next()).await {
-            Ok(Some(Ok(response))) => {
+        let received = tokio::select! {
+            biased;
+            received = responses.next() => Some(received),
+            () = &mut check => None,
+        };
+        let mono = peers.clock.mono();
+        if received.is_none() {
+            let is_early = mono < check_at;
+            let next = if is_early { check_at } else { mono + PROGRESS_INTERVAL };
+            check.as_mut().reset(peers.clock.instant_of(next).into());
+            if is_early {
+                continue;
+            }
+        }
+        match received {
+            Some(Some(Ok(response))) => {
                 if let Some(rejection) = response.rejection {
                     return handshake::rejection_from_wire(rejection);
                 }
-                handle_response(peers, link, response);
-                (silence, buffered) = (Duration::ZERO, 0);
+                handle_response(peers, link, response, mono, &mut wakeups);
+                (silence, buffered, check_at) = (Duration::ZERO, 0, mono + PROGRESS_INTERVAL);
             }
-            Ok(Some(Err(error))) => return Status::unavailable(format!("connection failed: {error}")),
-            Ok(None) => return Status::unavailable("the peer closed the connection"),
-            Err(_) if responses.read_buffer().len() > buffered => {
-                let (mono, before) = (peers.clock.mono(), buffered);
+            Some(Some(Err(error))) => return Status::unavailable(format!("connection failed: {error}")),
+            Some(None) => return Status::unavailable("the peer closed the connection"),
+            None if responses.read_buffer().len() > buffered => {
+                let before = buffered;
                 (silence, buffered) = (Duration::ZERO, responses.read_buffer().len());
                 link.silence.record_response(mono);
                 // The incomplete response may be for any request, or ahead of its response.
@@ -112,11 +134,11 @@ async fn receive(peers: &Peers, link: &FramedLink, from: ReadHalf<Stream>) -> St
                     link.limit_scans(((buffered - before) / 2) as u64, mono);
                 }
             }
-            Err(_) => {
+            None => {
                 silence += PROGRESS_INTERVAL;
                 // A middlebox may be accepting the bytes and discarding them. If no acknowledgement is overdue, this
                 // node has sent nothing, because its log disk is stalled.
-                let is_overdue = link.unacknowledged_for(peers.clock.mono()) >= PING_TIMEOUT;
+                let is_overdue = link.unacknowledged_for(mono) >= PING_TIMEOUT;
                 if is_overdue && silence >= PING_INTERVAL + PING_TIMEOUT {
                     return Status::unavailable("the peer does not acknowledge frames");
                 }
@@ -125,7 +147,13 @@ async fn receive(peers: &Peers, link: &FramedLink, from: ReadHalf<Stream>) -> St
     }
 }
 
-fn handle_response(peers: &Peers, link: &FramedLink, response: wire::RaftFrameResponse) {
+fn handle_response(
+    peers: &Peers,
+    link: &FramedLink,
+    response: wire::RaftFrameResponse,
+    mono: Duration,
+    wakeups: &mut Wakeups,
+) {
     let mut clock_ok = true;
     let is_forwarded = peers.forward_clock(link.peer, response.now);
     if !is_forwarded {
@@ -137,11 +165,11 @@ fn handle_response(peers: &Peers, link: &FramedLink, response: wire::RaftFrameRe
     if response.clock_ahead {
         peers.metrics(link.peer).clock_ahead.increment(1);
     }
-    link.silence.record_response(peers.clock.mono());
+    link.silence.record_response(mono);
     link.acknowledged(response.acknowledged);
     if response.receiving {
         // The incomplete frame does not delay the requests that have already arrived.
-        link.made_progress(peers.clock.mono(), response.acknowledged);
+        link.made_progress(mono, response.acknowledged);
     }
     for reply in response.replies {
         let result = result_from_wire(reply.result);
@@ -149,8 +177,11 @@ fn handle_response(peers: &Peers, link: &FramedLink, response: wire::RaftFrameRe
         let may_be_probe = matches!(result, Err(SendError::Range(RangeError::RangeNotFound { .. })));
         let discard = (!clock_ok && result.as_ref().is_ok_and(is_read_only)) || (!is_forwarded && may_be_probe);
         let result = if discard { Err(clock_offset_error(link.peer).into()) } else { result };
-        link.complete(reply.id, result, peers.range_memory());
+        if let Some(wakeup) = link.complete(reply.id, result, peers.range_memory()) {
+            wakeups.push(wakeup);
+        }
     }
+    wakeups.flush();
 }
 
 pub(super) fn result_from_wire(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply, SendError> {

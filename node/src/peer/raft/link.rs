@@ -1,7 +1,8 @@
 //! The outgoing state of a Raft or bulk connection: its send queue, the forwarded requests that await a response, and
 //! the frames that await an acknowledgement.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -11,12 +12,13 @@ use flotilla_range::message::Envelope;
 use flotilla_types::{Command, RangeError, RangeId, RangeReply, RangeRequest, Read, ReplicaId, StoreId, Term, TxnOp};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::oneshot;
+use rustc_hash::FxHashMap;
 
 use super::writer::IdleWriter;
 use crate::peer::class::ConnectionClass;
 use crate::peer::failures::Silence;
 use crate::peer::outbox::{ByteSize, Outbox};
+use crate::responses::{self, Responder, Response, Wakeup};
 use crate::store::{RangeMemory, ResultOwner};
 
 /// Maximum number of items queued for a connection: several rounds of messages from all ranges of a busy store.
@@ -44,7 +46,7 @@ pub(in crate::peer) enum RaftItem {
     Merge(bytes::Bytes),
     ReadLease(bytes::Bytes),
     Closed(bytes::Bytes),
-    Request(Box<ForwardedRequest>),
+    Request { request: Box<ForwardedRequest>, encoded_bytes: usize },
     Cancel { request: u64 },
     Flush,
 }
@@ -55,14 +57,14 @@ impl ByteSize for RaftItem {
             Self::Envelope(envelope) => 48 + envelope.message.len(),
             Self::Release { .. } | Self::Removed { .. } | Self::Cancel { .. } | Self::Flush => 48,
             Self::Merge(message) | Self::ReadLease(message) | Self::Closed(message) => 48 + message.len(),
-            Self::Request(request) => 48 + request.encoded_len(),
+            Self::Request { encoded_bytes, .. } => 48 + encoded_bytes,
         }
     }
 }
 
 /// A forwarded request that awaits its response.
 struct Waiting {
-    response: oneshot::Sender<Result<RangeReply, SendError>>,
+    response: Responder<SendError>,
     owner: ResultOwner,
     progress: AttemptProgress,
     /// The number of the frame that carries the request, or `None` while the request is queued.
@@ -111,7 +113,7 @@ pub(in crate::peer) struct FramedLink {
     requests_bytes_max: usize,
     next_request: AtomicU64,
     /// The forwarded requests that are queued or sent, by request id.
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    waiting: Mutex<FxHashMap<u64, Waiting>>,
     unacknowledged: Mutex<Unacknowledged>,
     /// The arguments of the last call of [`FramedLink::limit_scans`].
     scan_limit: Mutex<Option<(u64, Duration)>>,
@@ -156,26 +158,26 @@ impl FramedLink {
     /// Queues a request for the peer. The returned channel yields the response, or an error if the request cannot be
     /// queued or the connection fails. With `relay_to`, the peer passes the request on to that store.
     pub(in crate::peer) fn forward(
-        &self,
+        self: &Arc<Self>,
         request: RangeRequest,
         relay_to: Option<StoreId>,
         progress: AttemptProgress,
-    ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
+    ) -> (Pending, Response<SendError>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
-        let (response, outcome) = oneshot::channel();
+        let (response, outcome) = responses::channel();
         let (owner, has_program) = (ResultOwner::of(&request), request.needs_processing());
         self.waiting.lock().insert(id, Waiting { response, owner, progress, frame: None });
-        let request =
-            ForwardedRequest { id, request: Some((&request).into()), relay_to: relay_to.map_or(0, |to| to.0) };
+        let relay_to = relay_to.map_or(0, |to| to.0);
+        let request = Box::new(ForwardedRequest { id, request: Some((&request).into()), relay_to });
         if self.queue.queued().1 > self.requests_bytes_max {
             let error =
                 RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
             self.fail(id, SendError::Range(error));
-        } else if self.send([RaftItem::Request(Box::new(request))]) > 0 {
+        } else if self.send([RaftItem::Request { encoded_bytes: request.encoded_len(), request }]) > 0 {
             let reason = if self.queue.is_open() { "the send queue is full" } else { "not connected" };
             self.fail(id, SendError::NotSent(format!("{}: {reason}", self.peer)));
         }
-        (Pending { link: self, id, has_program }, outcome)
+        (Pending { link: Arc::clone(self), id, has_program }, outcome)
     }
 
     /// Records that the link is so slow that a response should have at most `bytes`. A larger one could outlast the
@@ -201,26 +203,27 @@ impl FramedLink {
 
     /// Completes the pending request `id`, and charges its result to `memory`. Does nothing if the request is no longer
     /// pending.
-    pub(in crate::peer) fn complete(&self, id: u64, result: Result<RangeReply, SendError>, memory: &RangeMemory) {
-        let waiting = self.waiting.lock().remove(&id);
-        if let Some(Waiting { response, owner, .. }) = waiting {
-            let result = result.and_then(|reply| memory.charge_result(owner, reply).map_err(SendError::Range));
-            // The send fails if the caller has stopped waiting.
-            let _ = response.send(result);
-        }
+    pub(in crate::peer) fn complete(
+        &self,
+        id: u64,
+        result: Result<RangeReply, SendError>,
+        memory: &RangeMemory,
+    ) -> Option<Wakeup> {
+        let Waiting { response, owner, .. } = self.waiting.lock().remove(&id)?;
+        Some(response.send(result.and_then(|reply| memory.charge_result(owner, reply).map_err(SendError::Range))))
     }
 
     fn fail(&self, id: u64, error: SendError) {
         let waiting = self.waiting.lock().remove(&id);
         if let Some(waiting) = waiting {
-            let _ = waiting.response.send(Err(error));
+            waiting.response.send(Err(error));
         }
     }
 
     /// Handles a failure of the connection. Queued requests fail as not sent, and sent requests fail as ambiguous.
     pub(in crate::peer) fn on_failure(&self, reason: &str) {
         for item in self.queue.shut() {
-            if let RaftItem::Request(request) = item {
+            if let RaftItem::Request { request, .. } = item {
                 self.fail(request.id, SendError::NotSent(format!("{}: {reason}", self.peer)));
             }
         }
@@ -236,7 +239,7 @@ impl FramedLink {
     pub(in crate::peer) fn fail_pending(&self, reason: &str) {
         let lost: Vec<_> = std::mem::take(&mut *self.waiting.lock()).into_values().collect();
         for waiting in lost {
-            let _ = waiting.response.send(Err(SendError::Lost(format!("{}: {reason}", self.peer))));
+            waiting.response.send(Err(SendError::Lost(format!("{}: {reason}", self.peer))));
         }
     }
 
@@ -306,13 +309,13 @@ impl FramedLink {
 }
 
 /// A guard that removes a pending request from its link when dropped, and makes the peer stop its program.
-pub(in crate::peer) struct Pending<'a> {
-    link: &'a FramedLink,
+pub(in crate::peer) struct Pending {
+    link: Arc<FramedLink>,
     id: u64,
     has_program: bool,
 }
 
-impl Drop for Pending<'_> {
+impl Drop for Pending {
     fn drop(&mut self) {
         let was_waiting = self.link.waiting.lock().remove(&self.id).is_some();
         if was_waiting && self.has_program {
@@ -328,8 +331,8 @@ mod tests {
 
     use super::*;
 
-    fn link() -> FramedLink {
-        FramedLink::new(StoreId(2), ConnectionClass::Raft, RAFT_BYTES_DEFAULT)
+    fn link() -> Arc<FramedLink> {
+        Arc::new(FramedLink::new(StoreId(2), ConnectionClass::Raft, RAFT_BYTES_DEFAULT))
     }
 
     fn request() -> RangeRequest {

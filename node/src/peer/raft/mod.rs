@@ -34,6 +34,9 @@ use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 /// version of what follows.
 const PREFACE: &[u8; 8] = b"\x00raft/4\n";
 
+/// Covers the fields of a frame or response other than its items, so that the write buffer grows at most once for it.
+const HEADER_BYTES: usize = 128;
+
 /// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.
 struct ProtoCodec<M> {
     frames: LengthDelimitedCodec,
@@ -56,11 +59,14 @@ impl<M> ProtoCodec<M> {
 impl<M: Message> Encoder<&M> for ProtoCodec<M> {
     type Error = io::Error;
 
+    /// Fills in the length afterwards, because computing it costs about as much as encoding.
     fn encode(&mut self, message: &M, to: &mut BytesMut) -> io::Result<()> {
-        let length = message.encoded_len();
-        to.reserve(size_of::<u32>() + length);
-        to.put_u32(u32::try_from(length).map_err(io::Error::other)?);
-        message.encode(to).map_err(io::Error::other)
+        to.put_u32(0);
+        let start = to.len();
+        message.encode_raw(to);
+        let length = u32::try_from(to.len() - start).map_err(io::Error::other)?;
+        to[start - size_of::<u32>()..start].copy_from_slice(&length.to_be_bytes());
+        Ok(())
     }
 }
 

@@ -33,6 +33,9 @@ const QUEUED_PER_FREE: usize = 4;
 /// A user with more than this queued has a backlog. Sending it takes about 8 ms at 1 Gbit/s.
 const BACKLOG_BYTES: usize = 1 << 20;
 
+/// What an item counts in addition to its encoded size.
+const ITEM_BYTES: usize = 48;
+
 /// An item queued for sending to the caller.
 pub(super) enum Outgoing {
     /// An acknowledgement. `clock_ahead` reports that a frame was dropped because of its timestamp.
@@ -52,6 +55,12 @@ pub(super) struct QueuedBytes {
     total: Arc<AtomicUsize>,
 }
 
+impl QueuedBytes {
+    pub(super) const fn encoded(&self) -> usize {
+        self.bytes - ITEM_BYTES
+    }
+}
+
 impl Drop for QueuedBytes {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -62,7 +71,7 @@ impl ByteSize for Outgoing {
     fn byte_size(&self) -> usize {
         match self {
             Self::Reply(_, queued) => queued.bytes,
-            Self::Acknowledged { .. } | Self::Receiving => 48,
+            Self::Acknowledged { .. } | Self::Receiving => ITEM_BYTES,
         }
     }
 }
@@ -72,7 +81,7 @@ pub(super) struct ResponseQueue {
     /// The second queue has the responses of users with a backlog, and the first has all other items.
     queues: [Outbox<Outgoing>; 2],
     incarnations: [u64; 2],
-    /// The number of calls of [`Self::take`], which decides whose turn it is.
+    /// The number of frames taken, which decides whose turn it is.
     takes: AtomicUsize,
     /// The bytes in both queues, for each account that has any.
     by_account: Mutex<BTreeMap<Account, usize>>,
@@ -132,16 +141,14 @@ impl ResponseQueue {
         push_to(&self.queues[usize::from(has_backlog)], item)
     }
 
-    /// Waits for items, and takes those for one frame.
-    pub(super) async fn take(&self) -> Option<Vec<Outgoing>> {
-        let turn = self.takes.fetch_add(1, Ordering::Relaxed) % 2;
-        let items = tokio::select! {
-            biased;
-            items = self.queues[turn].take(self.incarnations[turn], FRAME_BYTES) => items,
-            items = self.queues[1 - turn].take(self.incarnations[1 - turn], FRAME_BYTES) => items,
-        };
-        items.iter().flatten().for_each(|item| self.release(item));
-        items
+    /// Takes the items for one frame, or returns `None` if there are none.
+    pub(super) fn take(&self) -> Option<Vec<Outgoing>> {
+        let take = |at: usize| self.queues[at].take_now(self.incarnations[at], FRAME_BYTES).filter(|it| !it.is_empty());
+        let turn = self.takes.load(Ordering::Relaxed) % 2;
+        let items = take(turn).or_else(|| take(1 - turn))?;
+        self.takes.fetch_add(1, Ordering::Relaxed);
+        items.iter().for_each(|item| self.release(item));
+        Some(items)
     }
 
     /// Stops counting `item` towards the share of its account.
@@ -179,7 +186,7 @@ impl ResponseQueue {
             Err(SendError::Lost(reason)) => R::Lost(reason),
         };
         let reply = Box::new(wire::ForwardedReply { id, result: Some(result) });
-        let (bytes, total) = (48 + reply.encoded_len(), Arc::clone(&self.total));
+        let (bytes, total) = (ITEM_BYTES + reply.encoded_len(), Arc::clone(&self.total));
         total.fetch_add(bytes, Ordering::Relaxed);
         Outgoing::Reply(reply, QueuedBytes { bytes, account, total })
     }
@@ -227,10 +234,10 @@ mod tests {
     }
 
     /// Empties `queue`, and returns the ids and results in the order in which they would be sent.
-    async fn drain(queue: &ResponseQueue) -> Vec<(u64, Result<RangeReply, SendError>)> {
+    fn drain(queue: &ResponseQueue) -> Vec<(u64, Result<RangeReply, SendError>)> {
         let mut sent = Vec::new();
         while queue.queued().0 > 0 {
-            for item in queue.take().await.unwrap() {
+            for item in queue.take().unwrap() {
                 let Outgoing::Reply(reply, _) = item else { panic!("not a reply") };
                 let wire::ForwardedReply { id, result } = *reply;
                 sent.push((id, result_from_wire(result)));
@@ -239,8 +246,8 @@ mod tests {
         sent
     }
 
-    #[tokio::test]
-    async fn large_results_of_one_user_neither_fail_nor_hold_up_the_requests_of_another() {
+    #[test]
+    fn large_results_of_one_user_neither_fail_nor_hold_up_the_requests_of_another() {
         // The results of the writes take the queue beyond every limit.
         for large in [read(2 << 20), failed_comparison(2 << 20)] {
             let total = Arc::new(AtomicUsize::new(0));
@@ -250,7 +257,7 @@ mod tests {
             }
             assert!(!queue.admits(MALLORY) && queue.admits(ALICE));
             queue.push_result(0, ALICE, Ok(read(100_000))).unwrap();
-            let sent = drain(&queue).await;
+            let sent = drain(&queue);
             assert!(sent[..2].iter().any(|(id, result)| *id == 0 && result.is_ok()));
             assert!(queue.admits(MALLORY) && queue.by_account.lock().is_empty());
             assert_eq!(total.load(Ordering::Relaxed), 0);
@@ -282,8 +289,8 @@ mod tests {
         assert!(total < 2 * LIMIT + 100 * 2 * FRAME_BYTES, "{total}");
     }
 
-    #[tokio::test]
-    async fn only_read_results_are_discarded_when_the_share_is_used_up() {
+    #[test]
+    fn only_read_results_are_discarded_when_the_share_is_used_up() {
         let (queue, row) = (queue(&Arc::default()), TxnOpResult::Row(None));
         let replies = [
             failed_comparison(LIMIT),
@@ -295,16 +302,16 @@ mod tests {
         for reply in replies {
             queue.push_result(1, ALICE, Ok(reply)).unwrap();
         }
-        let kept: Vec<_> = drain(&queue).await.iter().map(|(_, result)| result.is_ok()).collect();
+        let kept: Vec<_> = drain(&queue).iter().map(|(_, result)| result.is_ok()).collect();
         assert_eq!(kept, [true, false, false, true, true]);
     }
 
-    #[tokio::test]
-    async fn gateway_learns_whether_its_relay_has_sent_a_request() {
+    #[test]
+    fn gateway_learns_whether_its_relay_has_sent_a_request() {
         let queue = queue(&Arc::default());
         for error in [SendError::NotSent("down".to_owned()), SendError::Lost("reset".to_owned())] {
             queue.push_result(1, ALICE, Err(error.clone())).unwrap();
-            assert_eq!(drain(&queue).await, [(1, Err(error))]);
+            assert_eq!(drain(&queue), [(1, Err(error))]);
         }
     }
 }

@@ -2,8 +2,10 @@
 //! requests, and sends back acknowledgements and responses.
 
 use std::collections::HashMap;
+use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_kv::SendError;
@@ -15,6 +17,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tokio_util::sync::CancellationToken;
@@ -22,12 +25,13 @@ use tonic::Status;
 
 use super::link::{PROGRESS_INTERVAL, RETRY_AFTER};
 use super::responses::{Outgoing, ResponseQueue, share_used_error};
-use super::{PREFACE, ProtoCodec};
+use super::{HEADER_BYTES, PREFACE, ProtoCodec};
 use crate::listener::{self, Stream};
 use crate::peer::class::ConnectionClass;
 use crate::peer::gateway::{ConnectedGateway, FrameClock};
 use crate::peer::handshake::{self, Caller};
 use crate::peer::metrics::PeerMetrics;
+use crate::peer::outbox::ByteSize as _;
 use crate::peer::{PeerNetwork, Peers, clock_offset_error, convert};
 use crate::store::StoreHandle;
 
@@ -50,6 +54,8 @@ const REMOVAL_GRACE: Duration = Duration::from_secs(10);
 /// How long a rejected caller has to read the rejection and close the connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The id, the account and the result of a forwarded request.
+type Completed = (u64, Account, Result<RangeReply, SendError>);
 type FrameReader = FramedRead<ReadHalf<Stream>, ProtoCodec<wire::RaftFrame>>;
 type ResponseWriter = FramedWrite<WriteHalf<Stream>, ProtoCodec<wire::RaftFrameResponse>>;
 
@@ -65,9 +71,11 @@ pub(in crate::peer) async fn serve(peers: Arc<Peers>, connection: listener::Conn
             connection.control.info.set_authenticated();
             frames.decoder_mut().set_bytes_max(peers.message_bytes_max);
             tokio::select! {
-                ended = accepted.receive_frames(&mut frames) => ended,
-                () = accepted.send_responses(&mut responses) => Ok(()),
+                // A response is sent in the poll that queues it, even if receiving has used up the task's budget.
+                biased;
                 rejection = accepted.reject_after_removal() => Err(rejection),
+                ended = accepted.receive_frames(&mut frames) => ended,
+                () = unconstrained(accepted.send_responses(&mut responses)) => Ok(()),
             }
         }
         Err(status) => Err(status),
@@ -178,6 +186,8 @@ impl Connection {
     /// Processes incoming frames until the connection fails or the caller is rejected.
     async fn receive_frames(&self, frames: &mut FrameReader) -> Result<(), Status> {
         let mut requests = FuturesUnordered::new();
+        // The set wakes its own task whenever it has polled all of its futures, unless it has one that stays idle.
+        requests.push(pending::<Completed>().left_future());
         let mut acknowledge = std::pin::pin!(sleep(Duration::ZERO));
         let mut ack_pending = false;
         let mut check_progress = std::pin::pin!(sleep(PROGRESS_INTERVAL));
@@ -218,8 +228,11 @@ impl Connection {
             (silence, buffered) = (Duration::ZERO, 0);
             self.peers.check_not_superseded(self.caller)?;
             let (source, clock) = self.source_of(&frame);
-            let admitted = self.handle_frame(frame, requests.len())?.into_iter();
-            requests.extend(admitted.map(|admitted| self.execute(source, clock, admitted)));
+            // A gateway's clock rarely makes its requests wait, and is otherwise forwarded once for all of them.
+            let must_wait = |clock: &FrameClock| clock.forward(&self.peers.clock).now_or_never() != Some(true);
+            let clock = clock.filter(|clock| !frame.requests.is_empty() && must_wait(clock));
+            let start = |admitted| requests.push(self.execute(source, clock, admitted).right_future());
+            self.handle_frame(frame, requests.len() - 1, start)?;
             if !ack_pending {
                 ack_pending = true;
                 acknowledge.as_mut().reset(Instant::now() + ACK_DELAY);
@@ -234,20 +247,28 @@ impl Connection {
         handshake::rejection(&removed.into())
     }
 
-    /// Sends queued responses until the connection fails.
+    /// Sends queued responses until the connection fails. Only [`Self::receive_frames`] queues them, and this must be
+    /// polled after it, so waiting for the queue needs no waker.
     async fn send_responses(&self, to: &mut ResponseWriter) {
-        while let Some(items) = self.responses.take().await {
+        loop {
+            let items = poll_fn(|_| self.responses.take().map_or(Poll::Pending, Poll::Ready)).await;
             let acknowledged = self.last_received.load(Ordering::Relaxed);
             let mut response =
                 wire::RaftFrameResponse { now: self.peers.now(), acknowledged, ..wire::RaftFrameResponse::default() };
+            to.write_buffer_mut().reserve(HEADER_BYTES + items.iter().map(Outgoing::byte_size).sum::<usize>());
+            response.replies.reserve_exact(items.len());
+            let mut reply_bytes = 0;
             for item in items {
                 match item {
                     Outgoing::Acknowledged { clock_ahead } => response.clock_ahead |= clock_ahead,
                     Outgoing::Receiving => response.receiving = true,
-                    Outgoing::Reply(reply, _) => response.replies.push(*reply),
+                    Outgoing::Reply(reply, queued) => {
+                        response.replies.push(*reply);
+                        reply_bytes += queued.encoded();
+                    }
                 }
             }
-            self.metrics().raft_response_sent(self.class, &response);
+            self.metrics().raft_response_sent(self.class, response.replies.len(), reply_bytes);
             if to.send(&response).await.is_err() {
                 return;
             }
@@ -255,11 +276,16 @@ impl Connection {
         }
     }
 
-    /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
+    /// Delivers a frame's messages to the store, and calls `start` for each request that it admits. `in_flight` is
     /// the number of this peer's requests that are already executing.
-    fn handle_frame(&self, frame: wire::RaftFrame, in_flight: usize) -> Result<Vec<Admitted>, Status> {
+    fn handle_frame(
+        &self,
+        frame: wire::RaftFrame,
+        in_flight: usize,
+        mut start: impl FnMut(Admitted),
+    ) -> Result<(), Status> {
         self.metrics().class(self.class).received.increment(1);
-        // A gateway's frame holds only requests, and `execute` forwards the clock for each of them.
+        // A gateway's frame holds only requests, and the clock is forwarded before they are executed.
         let clock_ok = self.gateway.is_some() || self.peers.forward_clock(self.caller.store, frame.now);
         self.last_received.store(frame.number, Ordering::Relaxed);
         if !clock_ok {
@@ -267,7 +293,7 @@ impl Connection {
             for request in frame.requests {
                 self.responses.reject(request.id, clock_offset_error(self.store.store()))?;
             }
-            return Ok(Vec::new());
+            return Ok(());
         }
         let mut messages: Vec<_> = frame
             .envelopes
@@ -299,10 +325,9 @@ impl Connection {
         if !messages.is_empty() {
             self.store.deliver(self.caller.store, messages);
         }
-        let capacity = REQUESTS_MAX.saturating_sub(in_flight + self.responses.queued().0);
-        let mut admitted = Vec::with_capacity(frame.requests.len());
+        let mut capacity = REQUESTS_MAX.saturating_sub(in_flight + self.responses.queued().0);
         for wire::ForwardedRequest { id, request, relay_to } in frame.requests {
-            if admitted.len() >= capacity {
+            if capacity == 0 {
                 let queue = "the node's forwarded request queue".into();
                 self.responses.reject(id, RangeError::Overloaded { queue, retry_after: RETRY_AFTER })?;
                 continue;
@@ -314,13 +339,14 @@ impl Connection {
                 Ok(request) => {
                     let cancellation = request.needs_processing().then(|| self.programs.add(id));
                     let relay_to = (relay_to != 0).then_some(StoreId(relay_to));
-                    admitted.push(Admitted { id, request, relay_to, cancellation });
+                    capacity -= 1;
+                    start(Admitted { id, request, relay_to, cancellation });
                 }
                 Err(error) => self.responses.reject(id, RangeError::Invalid { message: error.to_string() })?,
             }
         }
         frame.cancelled.into_iter().for_each(|id| self.programs.cancel(id));
-        Ok(admitted)
+        Ok(())
     }
 
     /// Returns the store to which the requests of `frame` are attributed, and its clock readings if a gateway sent it.
@@ -331,18 +357,21 @@ impl Connection {
         (gateway.nearest_member(&self.peers), Some(FrameClock { now, physical }))
     }
 
-    async fn execute(
+    fn execute(
         &self,
         source: StoreId,
         clock: Option<FrameClock>,
         Admitted { id, request, relay_to, cancellation }: Admitted,
-    ) -> (u64, Account, Result<RangeReply, SendError>) {
+    ) -> impl Future<Output = Completed> {
         let account = request.origin.account;
-        let Some(cancellation) = cancellation else {
-            return (id, account, self.respond(source, clock, request, relay_to).await);
+        let result = if let Some(cancellation) = cancellation {
+            self.programs.run(id, cancellation, self.respond(source, clock, request, relay_to)).boxed().left_future()
+        } else if clock.is_some() || relay_to.is_some() {
+            self.respond(source, clock, request, relay_to).boxed().left_future()
+        } else {
+            self.peers.execute(&self.store, source, request).right_future()
         };
-        let run = Box::pin(self.programs.run(id, cancellation, self.respond(source, clock, request, relay_to)));
-        (id, account, run.await)
+        result.map(move |result| (id, account, result))
     }
 
     async fn respond(
@@ -377,8 +406,7 @@ mod tests {
     #[test]
     fn a_cancellation_ends_only_its_own_program() {
         let programs = Programs::default();
-        let [mut first, mut second] =
-            [1, 2].map(|id| Box::pin(programs.run(id, programs.add(id), std::future::pending())));
+        let [mut first, mut second] = [1, 2].map(|id| Box::pin(programs.run(id, programs.add(id), pending())));
         assert!((&mut first).now_or_never().is_none());
         [1, 3].into_iter().for_each(|id| programs.cancel(id));
         assert!(matches!(first.now_or_never(), Some(Err(SendError::Lost(_)))));

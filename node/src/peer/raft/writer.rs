@@ -14,13 +14,13 @@ use std::sync::Arc;
 use flotilla_kv::Clock as _;
 use flotilla_proto::internal as wire;
 use flotilla_types::Timestamp;
-use futures::{FutureExt as _, SinkExt as _};
+use futures::{FutureExt as _, SinkExt};
 use parking_lot::Mutex;
 use tokio::io::WriteHalf;
 use tokio_util::codec::FramedWrite;
 
 use super::link::{FramedLink, RaftItem};
-use super::{PREFACE, ProtoCodec};
+use super::{HEADER_BYTES, PREFACE, ProtoCodec};
 use crate::listener::Stream;
 use crate::peer::outbox::ByteSize as _;
 use crate::peer::{Peers, convert};
@@ -48,14 +48,22 @@ impl FrameWriter {
     /// Numbers a frame and sends it. `now` must have been read after the frame's contents were produced, so that it is
     /// above all their timestamps (docs/design/leases.md, 1.2).
     ///
-    /// If the previous call has completed, the first poll buffers the whole frame. The future may then be dropped, and
-    /// the next call sends the rest.
-    pub(super) async fn write(
+    /// The frame is buffered at once. The future may be dropped, and the next call then sends the rest.
+    pub(super) fn write(
         &mut self,
         link: &FramedLink,
-        mut frame: wire::RaftFrame,
+        frame: &mut Frame,
         now: Timestamp,
-    ) -> io::Result<()> {
+    ) -> impl Future<Output = io::Result<()>> + use<'_> {
+        let buffered = self.buffer(link, frame, now);
+        async move {
+            buffered?;
+            SinkExt::<&wire::RaftFrame>::flush(&mut self.frames).await
+        }
+    }
+
+    fn buffer(&mut self, link: &FramedLink, frame: &mut Frame, now: Timestamp) -> io::Result<()> {
+        let Frame { message: frame, item_bytes, request_bytes } = frame;
         (frame.number, frame.now) = (self.number, Some(now.into()));
         self.number += 1;
         if self.peers.is_gateway() {
@@ -65,9 +73,12 @@ impl FrameWriter {
             link.sent(self.incarnation, frame.number, self.peers.clock.mono());
             link.sent_requests(frame.number, &frame.requests);
         }
-        self.peers.metrics(link.peer).raft_frame_sent(link.class, &frame);
-        // `send` also flushes, so no part of the frame stays in the TLS buffer.
-        self.frames.send(&frame).await
+        let start = self.frames.write_buffer().len() + size_of::<u32>();
+        self.frames.write_buffer_mut().reserve(HEADER_BYTES + *item_bytes);
+        self.frames.start_send_unpin(&*frame)?;
+        let bytes = self.frames.write_buffer().len() - start;
+        self.peers.metrics(link.peer).raft_frame_sent(link.class, frame, bytes, *request_bytes);
+        Ok(())
     }
 }
 
@@ -97,7 +108,7 @@ impl IdleWriter {
         // A blocked write starts a timer, which needs a runtime.
         let runtime = writer.peers.runtime.clone();
         let _context = runtime.enter();
-        if !matches!(writer.write(link, frame_of([item]), now).now_or_never(), Some(Ok(()))) {
+        if !matches!(writer.write(link, &mut frame_of([item]), now).now_or_never(), Some(Ok(()))) {
             // The task waits for the socket, or finds it broken. Until then the queue is not empty, so no other sender
             // uses the writer.
             link.queue.push([RaftItem::Flush]);
@@ -115,10 +126,20 @@ impl Drop for Loan<'_> {
     }
 }
 
+/// A frame, with the sizes that are known from its items.
+#[derive(Default)]
+pub(super) struct Frame {
+    pub(super) message: wire::RaftFrame,
+    item_bytes: usize,
+    request_bytes: usize,
+}
+
 /// Returns a frame that carries `items`.
-pub(super) fn frame_of(items: impl IntoIterator<Item = RaftItem>) -> wire::RaftFrame {
-    let mut frame = wire::RaftFrame::default();
-    for item in items {
+pub(super) fn frame_of(items: impl IntoIterator<Item = RaftItem, IntoIter: ExactSizeIterator>) -> Frame {
+    let (mut whole, mut items) = (Frame::default(), items.into_iter());
+    let frame = &mut whole.message;
+    while let Some(item) = items.next() {
+        whole.item_bytes += item.byte_size();
         match item {
             RaftItem::Envelope(envelope) => frame.envelopes.push(convert::envelope_to_wire(envelope)),
             RaftItem::Release { range, replica, term } => {
@@ -130,12 +151,19 @@ pub(super) fn frame_of(items: impl IntoIterator<Item = RaftItem>) -> wire::RaftF
             RaftItem::ReadLease(message) => frame.read_leases.push(message),
             RaftItem::Merge(message) => frame.merges.push(message),
             RaftItem::Closed(message) => frame.closed_timestamps.push(message),
-            RaftItem::Request(request) => frame.requests.push(*request),
+            RaftItem::Request { request, encoded_bytes } => {
+                // Requests are large structs, which a growing list would copy repeatedly.
+                if frame.requests.is_empty() {
+                    frame.requests.reserve_exact(1 + items.len());
+                }
+                frame.requests.push(*request);
+                whole.request_bytes += encoded_bytes;
+            }
             RaftItem::Cancel { request } => frame.cancelled.push(request),
             RaftItem::Flush => {}
         }
     }
-    frame
+    whole
 }
 
 #[cfg(test)]
