@@ -4,6 +4,7 @@
 //! a message is therefore paid once per iteration and not once per range.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 
 use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::log::LogOp;
@@ -14,7 +15,11 @@ use crate::flush::{FlushQueue, PostFlushAction};
 use crate::message::{MergeMessage, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{GroupReady, Outbox};
 
-/// The output of one iteration, grouped by kind until [`finish`](Self::finish) orders it.
+/// The capacity that a list of events or effects keeps after a large iteration.
+pub(crate) const KEPT_CAPACITY: usize = 1024;
+
+/// The output of one iteration, grouped by kind until [`finish`](Self::finish) orders it. The next
+/// iteration uses the same lists again.
 #[derive(Default)]
 pub(crate) struct IterationOutput {
     /// Completed engine batches, interleaved with the effects that read the engine between them.
@@ -96,42 +101,68 @@ impl IterationOutput {
 
     fn close_batch(&mut self) {
         if !self.batch.is_empty() {
-            self.engine_effects.push(Effect::Write(std::mem::take(&mut self.batch)));
+            self.engine_effects.push(Effect::Write(take(&mut self.batch)));
         }
     }
 
-    /// Returns the effects in execution order: tasks for the read pool, engine writes, the log append, messages, other
-    /// effects, and finally the replies to applied commands. Counts the engine changes in `flushes` and queues the
-    /// post-flush actions there.
+    /// Moves the output to `ordered` in execution order: tasks for the read pool, engine writes, the log append,
+    /// messages, other effects, and finally the replies to applied commands. Counts the engine changes in `flushes` and
+    /// queues the post-flush actions there. The caller must drain `applied` afterwards.
     ///
     /// `append` is the sequence number of the log append, or `None` if there is nothing to append.
-    pub(crate) fn finish(mut self, append: Option<AppendSeq>, flushes: &mut FlushQueue) -> Vec<Effect> {
-        assert!(append.is_some() || self.log_ops.is_empty(), "{} log operations have no append", self.log_ops.len());
-        if self.has_adopted || !self.batch.is_empty() {
-            self.engine_effects.push(Effect::Write(self.batch));
+    pub(crate) fn finish(&mut self, append: Option<AppendSeq>, flushes: &mut FlushQueue, ordered: &mut Vec<Effect>) {
+        // All fields are named, so that a new one cannot carry over into the next iteration unnoticed.
+        let Self {
+            engine_effects,
+            batch,
+            scratch_batch,
+            log_ops,
+            readies,
+            awaits_log,
+            acks,
+            messages,
+            heartbeats,
+            heartbeat_responses,
+            effects,
+            replies,
+            applied: _,
+            entries_applied,
+            bulk_keys,
+            last_bulk_range,
+            post_flush,
+            has_adopted,
+        } = self;
+        assert!(append.is_some() || log_ops.is_empty(), "{} log operations have no append", log_ops.len());
+        assert!(readies.is_empty(), "{} readies have no append", readies.len());
+        if take(has_adopted) || !batch.is_empty() {
+            engine_effects.push(Effect::Write(take(batch)));
         }
         // A task must see the engine as the iteration saw it when it checked the read. The iteration's own writes may
         // already destroy the replica.
-        let mut effects = self.engine_effects;
-        // Effects are large, so growing the list step by step would be a noticeable part of an iteration.
-        let sends = self.messages.len() + self.heartbeats.len() + self.heartbeat_responses.len();
-        effects.reserve(sends + self.effects.len() + self.replies.len() + 2);
-        effects.splice(..0, self.effects.extract_if(.., |effect| matches!(effect, Effect::Read(_))));
-        effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flushes.count_change());
-        flushes.push(self.post_flush);
-        effects.extend(append.map(|seq| Effect::Append { seq, ops: self.log_ops, acks: self.acks }));
-        let heartbeats = self.heartbeats.into_iter().map(|(to, batch)| (to, PeerMessage::RaftHeartbeats(batch)));
-        let responses =
-            self.heartbeat_responses.into_iter().map(|(to, batch)| (to, PeerMessage::RaftHeartbeatResponses(batch)));
-        let messages = self.messages.into_iter().chain(heartbeats).chain(responses);
-        effects.extend(messages.map(|(to, message)| Effect::Send { to, message }));
-        let ingests = self.effects.iter().filter(|effect| matches!(effect, Effect::Ingest { .. }));
-        ingests.for_each(|_| flushes.count_change());
-        effects.extend(self.effects);
-        effects.extend(self.replies);
-        if self.entries_applied > 0 {
-            effects.push(Effect::Count("flotilla_entries_applied_total", self.entries_applied));
+        ordered.extend(effects.extract_if(.., |effect| matches!(effect, Effect::Read(_))));
+        engine_effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flushes.count_change());
+        ordered.append(engine_effects);
+        flushes.push(take(post_flush));
+        let acks = take(acks);
+        if let Some(seq) = append {
+            ordered.push(Effect::Append { seq, ops: take(log_ops), acks });
         }
-        effects
+        while let Some((to, batch)) = heartbeats.pop_first() {
+            messages.push((to, PeerMessage::RaftHeartbeats(batch)));
+        }
+        while let Some((to, batch)) = heartbeat_responses.pop_first() {
+            messages.push((to, PeerMessage::RaftHeartbeatResponses(batch)));
+        }
+        ordered.extend(messages.drain(..).map(|(to, message)| Effect::Send { to, message }));
+        messages.shrink_to(KEPT_CAPACITY);
+        effects.iter().filter(|effect| matches!(effect, Effect::Ingest { .. })).for_each(|_| flushes.count_change());
+        for list in [effects, replies] {
+            ordered.append(list);
+            list.shrink_to(KEPT_CAPACITY);
+        }
+        if *entries_applied > 0 {
+            ordered.push(Effect::Count("flotilla_entries_applied_total", take(entries_applied)));
+        }
+        (*scratch_batch, *awaits_log, *bulk_keys, *last_bulk_range) = (WriteBatch::default(), false, 0, None);
     }
 }

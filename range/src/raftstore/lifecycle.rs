@@ -121,6 +121,7 @@ impl RaftStore {
             blocked_reads: BlockedReads::default(),
             feeds: Feeds::new(shard.id(), Arc::clone(&registry), Arc::clone(&outboxes)),
             verdicts: Verdicts::default(),
+            spare_output: None,
             shard,
         };
         Shard::create_all(&registry, group.heartbeat_interval, mono).into_iter().map(create).collect()
@@ -638,7 +639,9 @@ mod tests {
         let mut store = boot_empty(&engine);
         let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::ZERO };
         let mut step = |event| {
-            store.step(vec![event], now, Readers { cached: &engine, blocking: &engine }, &SupportView::default())
+            let (readers, mut effects) = (Readers { cached: &engine, blocking: &engine }, Vec::new());
+            store.step(&mut vec![event], now, readers, &SupportView::default(), &mut effects);
+            effects
         };
         let votes = |effects: &[Effect]| effects.iter().any(|effect| matches!(effect, Effect::Send { .. }));
         let mut logged = |event| {
@@ -658,11 +661,12 @@ mod tests {
         let engine = MemoryEngine::new();
         let mut store = boot_empty(&engine);
         // Returns the log operations of one step.
-        let mut step = |secs, events: Vec<Event>| {
+        let mut step = |secs, mut events: Vec<Event>| {
             let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::from_secs(secs) };
             let readers = Readers { cached: &engine, blocking: &engine };
-            let mut logged = Vec::new();
-            for effect in store.step(events, now, readers, &SupportView::default()) {
+            let (mut effects, mut logged) = (Vec::new(), Vec::new());
+            store.step(&mut events, now, readers, &SupportView::default(), &mut effects);
+            for effect in effects {
                 match effect {
                     Effect::Write(batch) => engine.write(&batch).unwrap(),
                     Effect::Append { ops, .. } => logged.extend(ops),

@@ -74,7 +74,7 @@ use flotilla_types::{RangeId, ReplicaId, StoreId};
 use crate::event::{AppendSeq, Effect, Event, FlushMark, Now, Readers};
 use crate::flush::{FlushQueue, PostFlushAction};
 use crate::gc::GcConfig;
-use crate::iteration::IterationOutput;
+use crate::iteration::{IterationOutput, KEPT_CAPACITY};
 use crate::message::{Envelope, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason, Role, Support};
 pub use crate::replica::LockStats;
@@ -150,30 +150,42 @@ pub struct RaftStore {
     blocked_reads: BlockedReads<Dispatched>,
     feeds: Feeds,
     verdicts: Verdicts,
+    /// The emptied output of the last iteration.
+    spare_output: Option<Box<IterationOutput>>,
 }
 
 /// The iteration.
 impl RaftStore {
-    /// Runs one iteration and returns the effects to execute, in order.
+    /// Runs one iteration, which drains `events` and appends the effects to execute, in order, to `effects`.
     ///
     /// `engine` must reflect all [`Effect::Write`]s of earlier iterations. `support` is the current view of store
     /// liveness.
-    pub fn step(&mut self, events: Vec<Event>, now: Now, engine: Readers<'_>, support: &dyn Support) -> Vec<Effect> {
+    pub fn step(
+        &mut self,
+        events: &mut Vec<Event>,
+        now: Now,
+        engine: Readers<'_>,
+        support: &dyn Support,
+        effects: &mut Vec<Effect>,
+    ) {
         let may_campaign = self.health.may_campaign();
         let has_many_requests = self.health.has_many_requests(now.mono);
         let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, has_many_requests };
         let metered = MeteredReader::new(engine.cached);
         let limited = NonBlocking::new(&metered, |_: &[u8]| metered.bytes() < ITERATION_READ_BYTES_MAX);
         let engine = Readers { cached: &limited, blocking: engine.blocking };
-        let mut out = IterationOutput::default();
+        let mut out = self.spare_output.take().unwrap_or_default();
         self.release_replicas(ctx, &mut out);
         self.replay_splits(ctx, engine, &mut out);
         self.sleep.start_once(ctx, &mut self.replicas);
         self.adopt_replicas(ctx, &mut out);
         self.feeds.run_tasks(ctx, &mut self.replicas, &mut out.effects);
-        for event in self.forward_foreign(events, &mut out) {
+        self.forward_foreign(events, &mut out);
+        for event in events.drain(..) {
             self.handle_event(ctx, event, engine, &mut out);
         }
+        events.shrink_to(KEPT_CAPACITY);
+        effects.shrink_to(KEPT_CAPACITY);
         self.retry_blocked_reads(ctx, engine.cached, &mut out);
         self.run_store_timers(ctx, &mut out);
         for range in self.scheduler.take_ready(ctx.mono) {
@@ -192,7 +204,8 @@ impl RaftStore {
         self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
         self.health.finish_iteration(ctx.mono);
         self.coordinate_shards(ctx, &mut out);
-        self.finish(out)
+        self.finish(&mut out, effects);
+        self.spare_output = Some(out);
     }
 
     /// Returns the registry that all shards of the store share.
@@ -757,19 +770,17 @@ impl RaftStore {
     }
 
     /// Orders the iteration's output, and records which flush will make the newly applied entries truncatable.
-    fn finish(&mut self, mut out: IterationOutput) -> Vec<Effect> {
-        let append = self.appends.submit(&mut out);
-        let applied = std::mem::take(&mut out.applied);
-        let effects = out.finish(append, &mut self.flushes);
+    fn finish(&mut self, out: &mut IterationOutput, effects: &mut Vec<Effect>) {
+        let append = self.appends.submit(out);
+        out.finish(append, &mut self.flushes, effects);
         let mark = self.flushes.current_mark();
-        for range in applied {
+        for range in out.applied.drain(..) {
             let Some(replica) = self.replicas.get_mut(range) else { continue };
             let index = replica.state().applied.pos.index;
             if replica.retention_mut().applied(mark, index) {
                 self.flushes.push_at(mark, PostFlushAction::MayTruncate { range });
             }
         }
-        effects
     }
 
     /// Wakes the range's replica if it is asleep.

@@ -453,11 +453,12 @@ impl World {
             let reader = &Counting { inner: reader, reads: &self.engine_reads };
             self.iterations += 1;
             node.route_events();
-            let events = std::mem::take(&mut node.shards[shard.index()].events);
-            let effects = {
+            let (mut events, mut effects) = (std::mem::take(&mut node.shards[shard.index()].events), Vec::new());
+            {
                 let cached = NonBlocking::new(reader, |key: &[u8]| node.reads.is_cached(key));
-                node.raftstore[shard].step(events, now, Readers { cached: &cached, blocking: reader }, view.as_ref())
-            };
+                let readers = Readers { cached: &cached, blocking: reader };
+                node.raftstore[shard].step(&mut events, now, readers, view.as_ref(), &mut effects);
+            }
             for effect in effects {
                 match effect {
                     Effect::Read(task) => node.events.extend(node.reads.submit(task, engine.snapshot(), key)),

@@ -518,12 +518,12 @@ impl Host {
                 return Ok(());
             };
             let now = Now { hlc, mono: env.time };
-            let events = std::mem::take(&mut node.shards[shard.index()].events);
-            let effects = {
+            let (mut events, mut effects) = (std::mem::take(&mut node.shards[shard.index()].events), Vec::new());
+            {
                 let cached = node.reads.cached(&self.disk.engine, self.disk.has_slow_reads);
                 let readers = Readers { cached: &cached, blocking: &self.disk.engine };
-                node.raftstore[shard].step(events, now, readers, node.view.as_ref())
-            };
+                node.raftstore[shard].step(&mut events, now, readers, node.view.as_ref(), &mut effects);
+            }
             peers = self.execute_effects(env, shard, effects, hlc).or(peers);
             let Some(node) = &mut self.node else { return Ok(()) };
             if node.shards[shard.index()].events.is_empty() && !node.raftstore[shard].has_work() {

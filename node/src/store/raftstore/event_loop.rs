@@ -152,8 +152,8 @@ impl LoopState {
 }
 
 impl RaftStoreLoop {
-    /// Runs until the mailbox is closed or a fatal failure occurs.
-    pub(crate) fn run(mut self, recovery_effects: Vec<Effect>) {
+    /// Executes the `effects` of the recovery, and runs until the mailbox is closed or a fatal failure occurs.
+    pub(crate) fn run(mut self, mut effects: Vec<Effect>) {
         let now = Instant::now();
         let mut state = LoopState {
             unready: false,
@@ -177,7 +177,7 @@ impl RaftStoreLoop {
             busy: false,
         };
         let (mut batch, mut events) = (Batch::default(), Vec::new());
-        let mut outcome = self.execute(recovery_effects, &mut state);
+        let mut outcome = self.execute(&mut effects, &mut state);
         while outcome.is_ok() {
             // A stall fails the requests in the mailbox and in `callers`, so nothing may block between the two.
             self.await_log(&mut events, &mut state);
@@ -189,7 +189,7 @@ impl RaftStoreLoop {
             batch.take_internal(&mut events);
             self.totals.count_iteration(self.shard);
             state.note_persisted(&events);
-            outcome = self.iterate(&mut batch, &mut events, &mut state);
+            outcome = self.iterate(&mut batch, &mut events, &mut effects, &mut state);
         }
         if let Err(failure) = outcome {
             self.on_failure.report(failure);
@@ -209,7 +209,13 @@ impl RaftStoreLoop {
     }
 
     /// Runs one iteration: steps the raftstore with all queued input, and executes the resulting effects.
-    fn iterate(&mut self, batch: &mut Batch, events: &mut Vec<Event>, state: &mut LoopState) -> Result<(), Failure> {
+    fn iterate(
+        &mut self,
+        batch: &mut Batch,
+        events: &mut Vec<Event>,
+        effects: &mut Vec<Effect>,
+        state: &mut LoopState,
+    ) -> Result<(), Failure> {
         // Read the clock after draining the mailbox, so that the timestamp is above that of every message in the batch.
         let reading = self.clock.now();
         state.unready = reading.is_err();
@@ -255,11 +261,11 @@ impl RaftStoreLoop {
         let now = Now { hlc, mono };
         let view = self.view.load_full();
         let readers = Readers { cached: &self.point_reader, blocking: self.engine.as_ref() };
-        let effects = self.raftstore.step(std::mem::take(events), now, readers, view.as_ref());
+        self.raftstore.step(events, now, readers, view.as_ref(), effects);
         if let Some(sample) = state.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
             sample.iteration_start = started;
         }
-        let service_time = self.service_time.of_iteration(requests, &effects);
+        let service_time = self.service_time.of_iteration(requests, effects);
         self.execute(effects, state)?;
         if !service_time.is_zero() {
             self.service_time.occupy(service_time.saturating_sub(started.elapsed()));
@@ -357,8 +363,8 @@ impl RaftStoreLoop {
         None
     }
 
-    fn execute(&mut self, effects: Vec<Effect>, state: &mut LoopState) -> Result<(), Failure> {
-        for effect in effects {
+    fn execute(&mut self, effects: &mut Vec<Effect>, state: &mut LoopState) -> Result<(), Failure> {
+        for effect in effects.drain(..) {
             match effect {
                 Effect::Read(task) => self.background.reads.submit(task),
                 Effect::Write(batch) => self.write(&batch)?,

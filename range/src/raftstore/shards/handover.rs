@@ -147,41 +147,40 @@ impl RaftStore {
         out.effects.extend([Effect::Notify(to), Effect::Count("flotilla_raftstore_handovers_total", 1)]);
     }
 
-    /// Returns the events that this shard must handle, and forwards those whose ranges have moved since they were
+    /// Keeps the events that this shard must handle, and forwards those whose ranges have moved since they were
     /// routed. An event that has overtaken its replica comes back to this shard in a later step.
-    pub(in crate::raftstore) fn forward_foreign(
-        &mut self,
-        events: Vec<Event>,
-        out: &mut IterationOutput,
-    ) -> Vec<Event> {
+    pub(in crate::raftstore) fn forward_foreign(&mut self, events: &mut Vec<Event>, out: &mut IterationOutput) {
         if !self.shard.has_siblings() {
-            return events;
+            return;
         }
-        let mut own = Vec::with_capacity(events.len());
-        for event in events {
-            let is_own = |range| self.replicas.get(range).is_some() || self.shard.owns(range);
-            let (kept, foreign) = match (event.destination(), event) {
-                (Destination::Owner(range), event) if is_own(range) => (Some(event), None),
+        let is_own = |range| self.replicas.get(range).is_some() || self.shard.owns(range);
+        let mut forward = |event: Event| out.effects.push(Effect::Forward(Box::new(event)));
+        events.retain_mut(|event| match (event.destination(), event) {
+            (Destination::Owner(range), _) if is_own(range) => true,
+            (Destination::Owner(_), event) => {
                 // The I/O layer has already stopped counting the result's size, and must not subtract it twice.
-                (Destination::Owner(_), Event::ReadFinished(read)) => {
-                    (None, Some(Event::ReadFinished(FinishedRead { bytes: 0, ..read })))
+                if let Event::ReadFinished(FinishedRead { bytes, .. }) = event {
+                    *bytes = 0;
                 }
-                (Destination::Owner(_), event) => (None, Some(event)),
-                (_, Event::Message { from, mut message }) => {
-                    let foreign = extract_heartbeats(&mut message, |range| !is_own(range));
-                    (Some(Event::Message { from, message }), foreign.map(|message| Event::Message { from, message }))
+                // The replacement is removed at once.
+                forward(std::mem::replace(event, Event::SupportChanged));
+                false
+            }
+            (_, Event::Message { from, message }) => {
+                if let Some(message) = extract_heartbeats(message, |range| !is_own(range)) {
+                    forward(Event::Message { from: *from, message });
                 }
-                (_, event) => (Some(event), None),
-            };
-            if let Some(Event::Request { request, .. }) = &kept
+                true
+            }
+            _ => true,
+        });
+        for event in &*events {
+            if let Event::Request { request, .. } = event
                 && is_read(&request.command)
             {
                 self.shard.balancer.add_load(request.range, 1);
             }
-            own.extend(kept);
-            out.effects.extend(foreign.map(|event| Effect::Forward(Box::new(event))));
         }
-        own
     }
 
     /// Adds the replicas that other shards have handed over.
