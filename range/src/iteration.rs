@@ -50,6 +50,8 @@ pub(crate) struct IterationOutput {
     /// The keys of the bulk requests that were evaluated, and the range of the last such request.
     pub(crate) bulk_keys: usize,
     pub(crate) last_bulk_range: Option<RangeId>,
+    /// The bytes that gets have read when they were dispatched.
+    pub(crate) immediate_bytes: u64,
     /// Actions to run once this iteration's engine changes are flushed.
     pub(crate) post_flush: Vec<PostFlushAction>,
     /// Whether a replica has arrived from another shard. The iteration then has an engine write and a log append, even
@@ -129,6 +131,7 @@ impl IterationOutput {
             entries_applied,
             bulk_keys,
             last_bulk_range,
+            immediate_bytes,
             post_flush,
             has_adopted,
         } = self;
@@ -164,5 +167,6 @@ impl IterationOutput {
             ordered.push(Effect::Count("flotilla_entries_applied_total", take(entries_applied)));
         }
         (*scratch_batch, *awaits_log, *bulk_keys, *last_bulk_range) = (WriteBatch::default(), false, 0, None);
+        *immediate_bytes = 0;
     }
 }

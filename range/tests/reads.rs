@@ -256,3 +256,14 @@ fn conditional_txns_work_without_support() {
         );
     }
 }
+
+#[test]
+fn get_is_ordered_with_a_write_of_the_same_iteration() {
+    let (mut world, leader) = settled(|_, _| 0);
+    let commands = [get(ReadAt::Leaseholder), write(&world, 2, put("k", "new")), get(ReadAt::Leaseholder)];
+    let callers = commands.map(|command| world.submit(leader, command));
+    world.run_until("all responses", |world| callers.iter().all(|caller| world.responses.contains_key(caller)));
+    let [before, written, after] = callers.map(|caller| world.responses[&caller].clone());
+    assert_eq!([value(&before), value(&after)], ["old", "new"].map(|text| Some(Some(text.to_owned()))));
+    assert!(before.unwrap().timestamp < written.unwrap().timestamp);
+}

@@ -70,6 +70,18 @@ fn leased_read_wakes_no_replica_but_write_does() {
 }
 
 #[test]
+fn gets_keep_a_user_range_awake() {
+    let mut world = settled();
+    assert_eq!(world.write(2, put("k", "2")), Ok(WriteResult::Done));
+    for _ in 0..150 {
+        assert_eq!(text(world.get("k")), Some("2".to_owned()));
+        world.run_for(Duration::from_millis(100));
+        assert!(!world.all_asleep());
+    }
+    world.run_until("all ranges sleep again", World::all_asleep);
+}
+
+#[test]
 fn system_range_falls_asleep_while_it_is_polled() {
     let mut world = World::new();
     world.run_until("the system range has a leader", |world| world.leader(RangeId::SYSTEM).is_some());

@@ -196,6 +196,11 @@ impl Latches {
         granted
     }
 
+    /// Returns whether any command holds a write latch on `key`, or waits for one.
+    pub(crate) fn has_writer(&self, key: &Key) -> bool {
+        !self.is_empty() && self.last_conflict(&KeySpan::point(key.clone()), Access::Read, LatchId(self.next)).is_some()
+    }
+
     /// Returns whether the command holds its latches, as opposed to waiting for them or having released them.
     pub(crate) fn is_granted(&self, id: LatchId) -> bool {
         self.commands.get(&id).is_some_and(|command| command.is_granted)

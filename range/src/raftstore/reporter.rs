@@ -86,6 +86,10 @@ impl Reporter {
         self.active.insert(range);
     }
 
+    pub(super) fn is_active(&self, range: RangeId) -> bool {
+        self.active.contains(&range)
+    }
+
     /// Stops visiting a replica that leaves the shard, and returns the size limit that applied to it. Its report stays.
     pub(super) fn detach(&mut self, range: RangeId) -> u64 {
         self.active.remove(&range);

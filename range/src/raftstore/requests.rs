@@ -76,6 +76,15 @@ impl RaftStore {
         if request.origin.account != Account::CLUSTER || replica.is_user_range() {
             self.health.record_client_request();
         }
+        if replica.can_read_now(ctx, &request, out) {
+            self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
+            let gc = self.gc.config_of(replica);
+            // Processing a sleeping leader makes the reporter follow its load again.
+            if !replica.read_now(ctx, (caller, gateway), request, &gc, engine, out) || !self.reporter.is_active(range) {
+                self.scheduler.enqueue(range);
+            }
+            return;
+        }
         let limits = self.reporter.limits(replica);
         if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono) {
             out.effects.push(Effect::Count("flotilla_range_backpressure_rejections_total", 1));

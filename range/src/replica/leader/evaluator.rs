@@ -450,7 +450,8 @@ impl Evaluator<'_> {
         }
         let batch = op.batch_spans();
         let spans = batch.as_deref().unwrap_or(std::slice::from_ref(span));
-        let floor = spans.iter().map(|span| self.min_past_write_timestamp(span, Some(txn))).max().unwrap_or_default();
+        let locked = if op.locks() { spans } else { &[] };
+        let floor = locked.iter().map(|span| self.min_past_write_timestamp(span, Some(txn))).max().unwrap_or_default();
         if op.locks() {
             self.caches.refreshing_writers.record_all(header, spans, ctx.now);
         }

@@ -35,6 +35,7 @@ mod evaluator;
 mod gc;
 mod grants;
 mod holding;
+mod immediate_read;
 mod invariants;
 mod large_spans;
 mod lock_ops;
@@ -226,7 +227,8 @@ impl Leader {
     }
 
     /// Checks that this leader can serve the request and returns the spans that it must latch. The only admin command
-    /// that arrives here is a split; the others take no latches and go to `run_admin`.
+    /// that arrives here is a split; the others take no latches and go to `run_admin`. `can_read_now` makes the same
+    /// checks for a get.
     fn admit(
         &self,
         core: &ReplicaCore,
