@@ -133,6 +133,9 @@ impl<T> BlockedReads<T> {
 
     /// Removes the reads that should be retried.
     pub(super) fn take_due(&mut self, mono: Duration) -> Vec<T> {
+        if self.timers.is_empty() && self.changed.is_empty() {
+            return Vec::new();
+        }
         while let Some(&(at, range)) = self.timers.first()
             && at <= mono
         {
