@@ -88,3 +88,28 @@ async fn gets_puts_selects_and_scans_stay_within_their_allocations() {
     within_bounds.push(is_within(&node, "prepared point SELECT", SELECT_MAX, select).await);
     assert_eq!(within_bounds, [true; 4], "a request allocates more than its bound; see the counts above");
 }
+
+#[tokio::test]
+async fn bulk_statements_stay_within_their_allocations_for_each_row() {
+    const ROWS: u64 = 60_000;
+    let (dir, sql_address) = (tempfile::tempdir().unwrap(), ports::reserve());
+    let builder = Process::single_node(dir.path()).env("MALLOC_CONF", "tcache:false");
+    let node = builder.option("sql-listen", sql_address).spawn();
+    node.wait_for_text("Press Ctrl-C").await;
+    let url = format!("postgresql://root@{sql_address}/flotilla");
+    let (sql, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let insert = format!("INSERT INTO t SELECT k, k * 7919 % 1009, 'text' FROM generate_series(1, {ROWS}) k");
+    // Without statistics, the node would collect them during the measurement.
+    for statement in ["CREATE TABLE t (k int PRIMARY KEY, n int, v text)", &insert, "ANALYZE t"] {
+        sql.batch_execute(statement).await.unwrap();
+    }
+    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 20)] {
+        let before = allocations(&node).await;
+        sql.batch_execute(statement).await.unwrap();
+        // These reads wait until the intents in both indexes are resolved.
+        sql.batch_execute("SELECT count(*) FROM t WHERE k > 0; SELECT count(*) FROM t WHERE n >= 0").await.unwrap();
+        let count = allocations(&node).await - before;
+        assert!(count <= bound * ROWS, "{statement}: {count} allocations for {ROWS} rows");
+    }
+}
