@@ -226,7 +226,7 @@ impl<'p> IndexScan<'p> {
                 };
                 limit = rest;
                 let row_key = references.get(position).unwrap_or(&key);
-                if runtime.decode(&self.decoder, &self.scan.columns, row_key.as_bytes(), &value).is_err() {
+                if runtime.decode(&self.decoder.rows, &self.scan.columns, row_key.as_bytes(), &value).is_err() {
                     return Ok(Attempt::Failed);
                 }
                 let added = match encode_key(&inner, &key, &mut encoder, runtime) {
