@@ -334,7 +334,11 @@ impl Txn {
                     }
                 }
                 // Only unchecked inserts get these two. A duplicate may still succeed, so the caller aborts the record.
-                Err(Failed::Rejected(TxnRejection::WriteTooOld { key, .. })) => return Err(KvError::KeyExists { key }),
+                Err(Failed::Rejected(TxnRejection::WriteTooOld { key, existing, .. })) => {
+                    // A later read could still miss a version at a future timestamp.
+                    let is_visible = existing <= self.router.shared.clock.now()?;
+                    return Err(if is_visible { KvError::KeyExists { key } } else { needs_locks() });
+                }
                 Err(Failed::Rejected(TxnRejection::LockHeld(_))) => return Err(needs_locks()),
                 Err(Failed::Kv(KvError::CrossesRanges { .. })) => break,
                 // The caller reports this only if it succeeds in aborting the record.

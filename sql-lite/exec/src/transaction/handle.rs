@@ -693,7 +693,7 @@ impl Transaction {
     /// Calls [`Txn::insert_at_commit`]. Checks the size limits.
     pub(crate) async fn insert_at_commit(&self, writes: Vec<(Key, Option<Bytes>)>) -> Result<bool> {
         writes.iter().try_for_each(|(key, value)| check_write_size(key, value.as_ref()))?;
-        Ok(self.0.state.lock().await.txn()?.insert_at_commit(writes, self.deadline()).await?)
+        Ok(self.0.state.lock().await.txn()?.insert_at_commit(writes)?)
     }
 
     /// Starts to send writes as intents; see [`Txn::stream_writes`]. Reads do not see them until [`Self::show_writes`].

@@ -36,7 +36,7 @@ fn an_insert_takes_one_round_trip_once_the_upgrade_is_finalized() {
             (1..=3).for_each(|node| sql.start_engine(node));
             let (mut sql, a, _) = setup(sql);
             for level in LEVELS {
-                sql.run(&a, &format!("SET default_transaction_isolation = '{level}'; DELETE FROM t"));
+                sql.run(&a, &format!("SET default_transaction_isolation = '{level}'; DELETE FROM t; TABLE log"));
                 for insert in [
                     "INSERT INTO t VALUES (1, 1, 1)",
                     "INSERT INTO t VALUES (2), (3)",
@@ -120,5 +120,43 @@ fn a_duplicate_is_found_after_a_split_that_the_gateway_has_not_seen() {
         }
         sql.run(&b, "INSERT INTO t VALUES (3, 3)");
         assert_eq!(sql.run(&a, "SELECT k, u FROM t ORDER BY k"), ["1 1", "2 2", "3 3"]);
+    });
+}
+
+#[test]
+fn an_insert_during_an_outage_can_be_cancelled_and_is_not_ambiguous() {
+    with_stack(|| {
+        let (mut sql, a, _) = setup(SqlCluster::new(1));
+        let cancel = a.session.try_lock().unwrap().cancel_handle();
+        sql.run(&a, "INSERT INTO t VALUES (1)");
+        (2..=3).for_each(|node| sql.cluster.crash(node, Duration::from_secs(100)));
+        sql.cluster.run_for(Duration::from_millis(1500));
+        let pending = sql.start(&a, "INSERT INTO t VALUES (2)", Recorder::default());
+        sql.cluster.run_for(Duration::from_millis(100));
+        cancel.cancel();
+        assert_eq!(sql.wait(&pending).unwrap_err().state.code(), "57014");
+        assert_eq!(sql.error(&a, "INSERT INTO t VALUES (2)"), "58000");
+    });
+}
+
+#[test]
+fn one_of_two_inserts_succeeds_and_the_other_never_does_although_messages_are_lost_or_late() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup(SqlCluster::new(1));
+        sql.cluster.degrade_network(0.05, 0.05);
+        for key in 0..40 {
+            let inserts = [&a, &b].map(|session| {
+                let insert = format!("INSERT INTO t VALUES ({key}, {key}, {})", session.node);
+                sql.start(session, &insert, Recorder::default())
+            });
+            let winner = match inserts.map(|insert| sql.wait(&insert).err().map(|error| error.state.code())) {
+                [None, Some("23505")] => a.node,
+                [Some("23505"), None] => b.node,
+                errors => panic!("{key}: {errors:?}"),
+            };
+            // A late duplicate of either commit now finds its keys absent.
+            assert_eq!(sql.run(&a, "DELETE FROM t RETURNING k, v"), [format!("{key} {winner}")]);
+        }
+        assert_eq!(sql.cluster.failures(), Vec::<String>::new());
     });
 }
