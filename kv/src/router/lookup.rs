@@ -53,7 +53,7 @@ impl Router {
         Box::pin(self.find_unless_suspect(target, None, deadline)).await
     }
 
-    pub(super) fn find_cached(&self, target: &Target) -> Option<Arc<RangeDescriptor>> {
+    pub(crate) fn find_cached(&self, target: &Target) -> Option<Arc<RangeDescriptor>> {
         match target {
             Target::Key(key) => self.shared.cache.owner(key),
             Target::Before(end) => self.shared.cache.owner_below(end),

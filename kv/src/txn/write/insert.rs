@@ -35,7 +35,7 @@ impl Txn {
         let Some(((first, _), (last, _))) = writes.first().zip(writes.last()) else { return Ok(false) };
         let Some(owner) = self.router.find_cached(&Target::Key(first.clone())) else { return Ok(false) };
         // During an outage, a request for locks can be cancelled and fails definitely. A commit would be ambiguous.
-        let is_available = owner.is_quorum(|replica| self.router.shared.transport.is_live(replica.store));
+        let is_available = owner.is_quorum(|replica| !self.router.shared.transport.is_silent(replica.store));
         if !is_available || !owner.span.contains(last) {
             return Ok(false);
         }
