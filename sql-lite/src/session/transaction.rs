@@ -108,7 +108,7 @@ impl Work {
         } else if awaits_poll {
             Box::pin(work.catalog.txn().poll_before_reading()).await?;
         }
-        work.catalog.begin_statement_with(!work.has_fixed_snapshot && !awaits_poll).await?;
+        work.catalog.begin_statement().await?;
         if as_of.is_some() {
             work.later = session.later_catalog(&work.catalog).await?;
         }

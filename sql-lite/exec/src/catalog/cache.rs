@@ -218,30 +218,22 @@ impl Catalog {
 
     /// Returns the descriptors with all changes that were acknowledged before this call.
     pub async fn current(&self, deadline: Duration) -> Result<Snapshot> {
-        Ok(self.current_version(deadline).await?.snapshot)
+        Ok(self.current_version(deadline).await?.snapshot.clone())
     }
 
     /// Like [`Self::current`], and also returns the number of that version.
     pub async fn current_numbered(&self, deadline: Duration) -> Result<(u64, Snapshot)> {
-        self.current_version(deadline).await.map(|version| (version.number, version.snapshot))
+        self.current_version(deadline).await.map(|version| (version.number, version.snapshot.clone()))
     }
 
-    pub(super) async fn current_version(&self, deadline: Duration) -> Result<Version> {
-        match self.cached_as_of(window::now(self.router())?) {
-            Some(cached) => Ok(Arc::unwrap_or_clone(cached)),
-            None => self.read_with_statistics(deadline).await,
-        }
-    }
-
-    pub(super) async fn read_with_statistics(&self, deadline: Duration) -> Result<Version> {
-        Box::pin(join(self.read(deadline), self.0.statistics.check_briefly())).await.0
-    }
-
-    /// Returns the cached version if it has all changes that were acknowledged before the clock read `now`.
-    pub(super) fn cached_as_of(&self, now: Timestamp) -> Option<Arc<Version>> {
+    pub(super) async fn current_version(&self, deadline: Duration) -> Result<Arc<Version>> {
+        let now = window::now(self.router())?;
         // An acknowledged change can be ahead of this node's clock by the maximum offset.
         let limit = now.plus(self.router().clock().max_offset());
-        self.latest().inspect(|cached| self.renew_if_due(cached, now)).filter(|cached| cached.valid_until >= limit)
+        match self.latest().inspect(|cached| self.renew_if_due(cached, now)) {
+            Some(cached) if cached.valid_until >= limit => Ok(cached),
+            _ => Box::pin(join(self.read(deadline), self.0.statistics.check_briefly())).await.0,
+        }
     }
 
     /// Returns the cached version, however old it is.
@@ -250,10 +242,10 @@ impl Catalog {
     }
 
     /// Like [`Self::latest`], and keeps the cache renewed.
-    pub(super) fn cached(&self) -> Option<Version> {
+    pub(super) fn cached(&self) -> Option<Arc<Version>> {
         let cached = self.latest()?;
         self.renew_if_due(&cached, self.router().clock().now().ok()?);
-        Some(Arc::unwrap_or_clone(cached))
+        Some(cached)
     }
 
     /// Starts to renew `cached` if half its usable time has passed.
@@ -274,14 +266,14 @@ impl Catalog {
 
     /// Waits until the cached version is valid at least until `at`, and returns it. Reads nothing itself, so the caller
     /// needs another way to end the wait.
-    pub(super) async fn cached_until(&self, at: Timestamp) -> Version {
+    pub(super) async fn cached_until(&self, at: Timestamp) -> Arc<Version> {
         let new_signal = || {
             let (sender, receiver) = oneshot::channel();
             (sender, receiver.shared())
         };
         loop {
             let change = self.0.next_change.lock().get_or_insert_with(new_signal).1.clone();
-            let cached = self.latest().map(Arc::unwrap_or_clone);
+            let cached = self.latest();
             if let Some(cached) = cached.filter(|cached| cached.valid_until >= at) {
                 return cached;
             }
@@ -319,7 +311,7 @@ impl Catalog {
     }
 
     /// Reads the current version, and caches it.
-    pub(super) async fn read(&self, deadline: Duration) -> Result<Version> {
+    pub(super) async fn read(&self, deadline: Duration) -> Result<Arc<Version>> {
         ::metrics::counter!("flotilla_sql_catalog_reads_total").increment(1);
         let read = self.router().get(keys::state(), deadline).await?;
         let find = |number| self.latest().filter(|cached| cached.number == number);
@@ -328,16 +320,16 @@ impl Catalog {
         let version = self.version_of(&read, deadline).await?;
         let mut next_change = self.0.next_change.lock();
         if self.latest().is_none_or(|old| (old.number, old.valid_until) <= (version.number, version.valid_until)) {
-            self.0.cached.store(Some(Arc::new(version.clone())));
+            self.0.cached.store(Some(Arc::clone(&version)));
             *next_change = None;
         }
         Ok(version)
     }
 
     /// Returns the catalog as of a past timestamp.
-    pub(super) async fn version_at(&self, at: Timestamp, deadline: Duration) -> Result<Version> {
-        let covers = |cached: &Version| (cached.valid_from..=cached.valid_until).contains(&at);
-        let cached = self.latest().map(Arc::unwrap_or_clone).filter(covers);
+    pub(super) async fn version_at(&self, at: Timestamp, deadline: Duration) -> Result<Arc<Version>> {
+        let covers = |cached: &Arc<Version>| (cached.valid_from..=cached.valid_until).contains(&at);
+        let cached = self.latest().filter(covers);
         if let Some(cached) = cached {
             return Ok(cached);
         }
@@ -345,12 +337,12 @@ impl Catalog {
     }
 
     /// Returns the version that a read of the state record names.
-    async fn version_of(&self, read: &GetResult, deadline: Duration) -> Result<Version> {
+    async fn version_of(&self, read: &GetResult, deadline: Duration) -> Result<Arc<Version>> {
         let state = State::decode(read.row.as_ref().map(|row| &row.value[..]))?;
         let (at, lead_time) = (read.timestamp, window::lead_time(self.router()));
         // No lock can be requested in a window before its start, so a node need not follow a distant one.
         let soon = at.plus(lead_time + window::LENGTH);
-        Ok(Version {
+        Ok(Arc::new(Version {
             number: state.version,
             snapshot: self.snapshot(state.version, read.timestamp, deadline).await?,
             valid_from: read.row.as_ref().map(|row| row.timestamp).unwrap_or_default(),
@@ -360,13 +352,13 @@ impl Catalog {
             window_end: state.end(),
             period: state.period(),
             is_delayed: !state.period().is_zero() || state.next_start(at, lead_time) > soon,
-        })
+        }))
     }
 
     /// Returns the descriptors of version `number`, which is the current one at timestamp `at`. They share the memory
     /// of those that the cached version has too.
     pub(super) async fn snapshot(&self, number: u64, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        let cached = self.latest().map(Arc::unwrap_or_clone);
+        let cached = self.latest();
         let mut snapshot = match &cached {
             Some(cached) if cached.number == number => return Ok(cached.snapshot.clone()),
             _ if number == 0 => return Ok(Snapshot::initial()),
@@ -404,7 +396,7 @@ impl Catalog {
             }
             Ok(id)
         };
-        if let Some(ids) = self.changed_ids(cached.as_ref(), number, at, deadline).await? {
+        if let Some(ids) = self.changed_ids(cached.as_deref(), number, at, deadline).await? {
             let found = self.get_all_at(ids.iter().copied().map(keys::descriptor).collect(), at, deadline).await?;
             for (id, read) in ids.into_iter().zip(found) {
                 if let Some(row) = read.row {

@@ -22,7 +22,7 @@ use super::{dependencies, placement};
 #[derive(Clone)]
 pub(super) struct Changes {
     /// The committed version to which the changes were applied.
-    pub(super) base: Version,
+    pub(super) base: Arc<Version>,
     /// All descriptors, with the changes applied.
     pub(super) snapshot: Snapshot,
     /// The descriptors that were added, replaced, removed or touched.
@@ -57,7 +57,7 @@ enum Impact {
 }
 
 impl Changes {
-    pub(super) fn new(base: Version) -> Self {
+    pub(super) fn new(base: Arc<Version>) -> Self {
         let snapshot = base.snapshot.clone();
         let (ids, touched, unlocked, scanned, uncharged, loads, changed_keys) = Default::default();
         Self { base, snapshot, ids, touched, unlocked, scanned, uncharged, loads, changed_keys }
@@ -179,7 +179,7 @@ impl Changes {
     /// Applies the changes to a later catalog version. Fails with a retryable error if this transaction and a committed
     /// one have changed the same part of a descriptor, if two objects would have the same name, or if an object would
     /// lose its parent or a relation that it depends on.
-    pub(super) fn rebased(&self, latest: Version) -> Result<Self> {
+    pub(super) fn rebased(&self, latest: Arc<Version>) -> Result<Self> {
         if latest.number == self.base.number {
             return Ok(Self { base: latest, ..self.clone() });
         }

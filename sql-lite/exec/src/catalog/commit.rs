@@ -49,10 +49,10 @@ pub(super) async fn write_changes(
         return Err(error!(SERIALIZATION_FAILURE, "the schema change took too long to commit"));
     }
     txn.set_commit_deadline(state.end()).await?;
-    let mut latest = changes.base.clone();
+    let mut latest = Arc::clone(&changes.base);
     if state.version != latest.number {
         let snapshot = catalog.snapshot(state.version, read, txn.deadline()).await?;
-        latest = Version { number: state.version, snapshot, ..latest };
+        latest = Arc::new(Version { number: state.version, snapshot, ..*latest });
     }
     let changes = changes.rebased(latest)?;
     let memory_bytes = catalog.memory().budget.limit();

@@ -29,7 +29,7 @@ impl Catalog {
 
     /// Returns the descriptors as of a past timestamp.
     pub async fn snapshot_at(&self, at: Timestamp, deadline: Duration) -> Result<Snapshot> {
-        Ok(self.version_at(at, deadline).await?.snapshot)
+        Ok(self.version_at(at, deadline).await?.snapshot.clone())
     }
 
     /// Starts to follow the changes of the descriptors `ids` above the timestamp `after`.

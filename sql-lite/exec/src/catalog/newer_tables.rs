@@ -60,7 +60,7 @@ pub(super) struct TableUse {
     /// The descriptor with the transaction's own changes.
     pub(super) table: Arc<Table>,
     /// The catalog version of the statement.
-    pub(super) current: Version,
+    pub(super) current: Arc<Version>,
     pub(super) row_use: RowUse,
     pub(super) change: OwnChange,
     /// Whether the statement can be planned again with a substitute.
@@ -77,7 +77,7 @@ pub(super) struct NewerTables {
 
 struct State {
     /// The catalog at the read timestamp, as of the last call of [`NewerTables::catalog_at_snapshot`].
-    visible: Version,
+    visible: Arc<Version>,
     /// The descriptors with which the current statement is planned instead of the real ones.
     substitutes: Vec<Arc<Table>>,
     /// The tables whose new storage a statement has read without moving the snapshot.
@@ -90,7 +90,7 @@ struct State {
 
 impl NewerTables {
     /// `first` is the version that the transaction has used so far.
-    pub(super) fn new(catalog: Catalog, txn: Transaction, first: Version) -> Self {
+    pub(super) fn new(catalog: Catalog, txn: Transaction, first: Arc<Version>) -> Self {
         let (substitutes, read_tables, commit_min) = Default::default();
         let state = State { visible: first, substitutes, read_tables, is_fixed: false, commit_min };
         Self { catalog, txn, state: Mutex::new(state) }
@@ -147,16 +147,17 @@ impl NewerTables {
 
     /// Returns the read timestamp, and the catalog at that timestamp. Sends requests only if the snapshot has moved to
     /// a point between the versions that the transaction knows.
-    pub(super) async fn catalog_at_snapshot(&self, current: &Version) -> Result<(Timestamp, Version)> {
-        let (read, known) = (self.txn.read_timestamp().await.unwrap_or_default(), self.state.lock().visible.clone());
+    pub(super) async fn catalog_at_snapshot(&self, current: &Arc<Version>) -> Result<(Timestamp, Arc<Version>)> {
+        let (read, known) =
+            (self.txn.read_timestamp().await.unwrap_or_default(), Arc::clone(&self.state.lock().visible));
         let visible = if read >= current.valid_from {
-            current.clone()
+            Arc::clone(current)
         } else if read <= known.valid_until {
             known
         } else {
             self.catalog.version_at(read, self.txn.deadline()).await?
         };
-        self.state.lock().visible = visible.clone();
+        self.state.lock().visible = Arc::clone(&visible);
         Ok((read, visible))
     }
 

@@ -239,13 +239,14 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
     let (registry, now) = (&catalog.locks().registry, window::now(catalog.router())?);
     // With a cut-off period, the cache may show that no window starts soon, however old it is.
     let soon = now.plus(window::lead_time(catalog.router()));
-    let is_recent = |cached: &Version| {
+    let is_recent = |cached: &Arc<Version>| {
         now.since(cached.read_at) < WINDOW_INTERVAL || (cached.window.is_none() && cached.valid_until > soon)
     };
-    let Version { window, window_end, valid_until, .. } = match catalog.cached().filter(is_recent) {
+    let version = match catalog.cached().filter(is_recent) {
         Some(cached) => cached,
         None => catalog.read(deadline).await?,
     };
+    let Version { window, window_end, valid_until, .. } = *version;
     let known = {
         let mut registry = registry.lock();
         if registry.joined.as_ref().map(|joined| joined.window) != window {

@@ -197,13 +197,7 @@ impl TxnCatalog {
 
     /// Starts a statement, which gets the current catalog version with the transaction's own changes. A read of the
     /// past keeps the version of its timestamp.
-    pub fn begin_statement(&self) -> impl Future<Output = Result<()>> {
-        self.begin_statement_with(false)
-    }
-
-    /// Like [`Self::begin_statement`]. `has_just_begun` says that the transaction was begun for this statement and has
-    /// not waited since, so that its reading of the clock shows whether the cached version is current.
-    pub async fn begin_statement_with(&self, has_just_begun: bool) -> Result<()> {
+    pub async fn begin_statement(&self) -> Result<()> {
         let Shared { catalog, txn, as_of, view, .. } = &*self.0;
         let (takes_snapshot, keeps_version) = {
             let mut view = view.lock();
@@ -219,13 +213,8 @@ impl TxnCatalog {
             return self.renew_guards().await;
         }
         let version = match as_of {
-            Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await.map(Arc::new)?,
-            None => {
-                match catalog.cached_as_of(if has_just_begun { txn.began() } else { window::now(self.router())? }) {
-                    Some(cached) => cached,
-                    None => catalog.read_with_statistics(txn.deadline()).await.map(Arc::new)?,
-                }
-            }
+            Some(at) => Box::pin(catalog.version_at(*at, txn.deadline())).await?,
+            None => catalog.current_version(txn.deadline()).await?,
         };
         // Below `valid_from`, the data may not match the descriptors: an index may still lack entries.
         if takes_snapshot && txn.read_timestamp().await < Some(version.valid_from) {
@@ -238,20 +227,19 @@ impl TxnCatalog {
     /// Takes the current catalog version between two statements, so that one can be prepared with it.
     pub async fn refresh(&self) -> Result<()> {
         let Shared { catalog, txn, as_of, .. } = &*self.0;
-        if as_of.is_some() { Ok(()) } else { self.set_version(catalog.current_version(txn.deadline()).await?.into()) }
+        if as_of.is_some() { Ok(()) } else { self.set_version(catalog.current_version(txn.deadline()).await?) }
     }
 
     fn set_version(&self, version: Arc<Version>) -> Result<()> {
         let View { base, changes, newer_tables, .. } = &mut *self.0.view.lock();
         if let Some(changes) = changes.as_deref_mut().filter(|changes| changes.base.number != version.number) {
-            *changes = changes.rebased(Version::clone(&version))?;
+            *changes = changes.rebased(Arc::clone(&version))?;
         }
         let number = version.number;
         let earlier = base.replace(version).filter(|old| old.number != number && !self.is_read_committed());
         match (&*newer_tables, earlier) {
             (Some(newer_tables), _) => newer_tables.clear_substitutes(),
             (None, Some(first)) => {
-                let first = Arc::unwrap_or_clone(first);
                 *newer_tables = Some(Arc::new(NewerTables::new(self.0.catalog.clone(), self.0.txn.clone(), first)));
             }
             (None, None) => {}
@@ -314,7 +302,7 @@ impl TxnCatalog {
         // The first result stays, even if the snapshot moves later.
         let listed = match (listed, &newer_tables) {
             (Some(listed), _) => listed,
-            (None, Some(newer_tables)) => Box::pin(newer_tables.catalog_at_snapshot(&base)).await?.1.snapshot,
+            (None, Some(newer_tables)) => Box::pin(newer_tables.catalog_at_snapshot(&base)).await?.1.snapshot.clone(),
             (None, None) => base.snapshot.clone(),
         };
         self.0.view.lock().listed = Some(listed.clone());
@@ -370,9 +358,9 @@ impl TxnCatalog {
         if self.0.as_of.is_none() {
             return Ok(None);
         }
-        let Version { number, snapshot, .. } = self.0.catalog.current_version(deadline).await?;
-        let is_later = self.0.view.lock().base.as_ref().is_some_and(|base| base.number < number);
-        Ok(is_later.then_some(LaterCatalog { snapshot, as_of: self.0.as_of }))
+        let current = self.0.catalog.current_version(deadline).await?;
+        let is_later = self.0.view.lock().base.as_ref().is_some_and(|base| base.number < current.number);
+        Ok(is_later.then(|| LaterCatalog { snapshot: current.snapshot.clone(), as_of: self.0.as_of }))
     }
 
     pub fn roles(&self) -> &TxnRoles {
@@ -446,13 +434,8 @@ impl TxnCatalog {
             } else {
                 OwnChange::OtherTables
             };
-            let request = TableUse {
-                table,
-                current: Version::clone(current),
-                row_use,
-                change,
-                may_substitute: !view.has_effects,
-            };
+            let request =
+                TableUse { table, current: Arc::clone(current), row_use, change, may_substitute: !view.has_effects };
             (Arc::clone(newer_tables), Box::new(request))
         };
         Box::pin(newer_tables.prepare_use(&request)).await
@@ -513,11 +496,8 @@ impl TxnCatalog {
         let needed = mode.locks(id).chain(epoch.map(|epoch| (epoch, Access::Shared)));
         let has_waited = !locks.try_share(needed.clone().map(|(id, _)| id))
             && Box::pin(locks.acquire(needed.collect(), txn.limits().lock_timeout)).await?;
-        let latest = if has_waited {
-            Some(Arc::new(Box::pin(catalog.current_version(txn.deadline())).await?))
-        } else {
-            catalog.latest()
-        };
+        let latest =
+            if has_waited { Some(Box::pin(catalog.current_version(txn.deadline())).await?) } else { catalog.latest() };
         let latest = latest.filter(|latest| latest.number >= header.version);
         let is_outdated = latest.as_ref().is_some_and(|latest| {
             !guard.holds_in(&latest.snapshot) || (has_waited && has_changed(&descriptor, &latest.snapshot))
@@ -595,13 +575,14 @@ impl TxnCatalog {
         locks.reserve_memory()?;
         let has_waited = locks.acquire(mode.locks(id).collect(), timeout).await?;
         locks.mark_explicit(id);
-        let Version { snapshot: current, read_at, window_end, .. } = catalog.current_version(txn.deadline()).await?;
+        let version = catalog.current_version(txn.deadline()).await?;
+        let Version { snapshot: ref current, read_at, window_end, .. } = *version;
         let (keeps_snapshot, old) = (view.lock().keeps_snapshot, descriptor.header().epochs);
         // A new index or comment must not fail a dump that has read the catalog and now locks its tables.
         let only_reads = keeps_snapshot && mode == LockMode::AccessShare;
         let differs = |new: Epochs| if only_reads { new.readers != old.readers } else { new != old };
         let is_redefined = current.get(id).is_none_or(|it| differs(it.header().epochs));
-        if is_redefined || (self.may_repeat() && has_changed(&descriptor, &current)) {
+        if is_redefined || (self.may_repeat() && has_changed(&descriptor, current)) {
             return Err(self.outdated(&descriptor));
         }
         // As in PostgreSQL, a transaction that locks its tables before it reads sees all that was written to them.
@@ -711,8 +692,8 @@ impl TxnCatalog {
         let mut view = self.0.view.lock();
         view.has_effects = true;
         let View { base, changes, has_announced, .. } = &mut *view;
-        let changes = changes
-            .get_or_insert_with(|| Box::new(Changes::new(base.as_deref().cloned().expect("a statement has begun"))));
+        let changes =
+            changes.get_or_insert_with(|| Box::new(Changes::new(base.clone().expect("a statement has begun"))));
         changes.ids.insert(id);
         changes.unlocked.insert(id);
         let is_defaults = |changes: &Changes| matches!(changes.snapshot.get(id), Some(Descriptor::Defaults(_)));
@@ -871,7 +852,7 @@ impl TxnCatalog {
         view.statistics.clone_from(&savepoint.statistics);
         if self.is_read_committed() {
             if let Some(changes) = &savepoint.changes {
-                view.base = Some(Arc::new(changes.base.clone()));
+                view.base = Some(Arc::clone(&changes.base));
             }
             view.used.clone_from(&savepoint.used);
         }
