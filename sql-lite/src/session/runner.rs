@@ -32,7 +32,7 @@ use super::request::{Checkpoint, Request};
 use super::rows::Rows;
 use super::settings::SessionSettings;
 use super::shared::Shared;
-use super::statistics::{Recorder, StatementKey};
+use super::statistics::{StatementKey, StatementMetrics};
 use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
 use super::{Output, TransactionStatus, notifications};
@@ -44,7 +44,7 @@ pub(super) struct Runner {
     session: Arc<Shared>,
     pub(super) txn: Option<SqlTransaction>,
     pub(super) portals: Portals,
-    recorder: Recorder,
+    metrics: StatementMetrics,
 }
 
 /// The state before an attempt to run a statement, which a retry restores.
@@ -58,7 +58,7 @@ struct Attempt {
 
 impl Runner {
     pub(super) fn new(session: Arc<Shared>) -> Self {
-        Self { session, txn: None, portals: Portals::default(), recorder: Recorder::default() }
+        Self { session, txn: None, portals: Portals::default(), metrics: StatementMetrics::default() }
     }
 
     pub(super) fn status(&self) -> TransactionStatus {
@@ -257,16 +257,16 @@ impl Runner {
     fn record_statistics(&mut self, request: &mut Request<'_>, failed: bool) {
         let Shared { node, user, user_created, database, activity, .. } = &*self.session;
         let Some(query) = activity.lock().query.clone() else { return };
-        let key = || StatementKey {
+        let key = StatementKey {
             text: Arc::clone(&query.normalized),
             user: Arc::clone(user),
             user_created: *user_created,
             database: *database,
         };
         let (time, usage) = request.end_statement();
-        self.recorder.count(query.kind, time);
+        self.metrics.record(query.kind, time);
         self.session.counters.count_rows(query.kind, usage.rows);
-        self.recorder.entry(&query.normalized, || node.statistics.entry(key())).record(time, usage, failed);
+        node.statistics.record(key, time, usage, failed);
     }
 
     /// Runs a transaction control statement, and returns its tag.

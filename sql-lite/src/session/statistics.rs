@@ -1,9 +1,8 @@
 //! The node's statement statistics (`pg_stat_statements`) and SQL metrics. They are kept in memory.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_sql_types::error::SqlError;
@@ -15,8 +14,6 @@ use parking_lot::Mutex;
 
 /// Maximum number of entries. When it is reached, the half with the fewest calls is dropped.
 const ENTRIES_MAX: usize = 2048;
-/// The number of statements whose entries a session finds without locking the list of all.
-const RECENT_MAX: usize = 32;
 
 /// What statistics are grouped by.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,50 +53,25 @@ pub struct StatementTotals {
     pub time_max: Duration,
 }
 
-/// A session's references to the metrics and the entries that it updates.
+/// The count and the duration for each kind of statement. A session keeps them, and so looks them up only once.
 #[derive(Default)]
-pub(super) struct Recorder {
-    /// The count and the duration for each kind of statement.
-    metrics: Vec<(&'static str, metrics::Counter, metrics::Histogram)>,
-    /// Entries with the address of the text for which they were looked up. Another text may have that address by now.
-    recent: VecDeque<(usize, Weak<Entry>)>,
-}
+pub(super) struct StatementMetrics(Vec<(&'static str, metrics::Counter, metrics::Histogram)>);
 
-impl Recorder {
+impl StatementMetrics {
     /// Updates the metrics for a statement with the label `kind`.
-    pub(super) fn count(&mut self, kind: &'static str, time: Duration) {
-        let position = self.metrics.iter().position(|(known, ..)| *known == kind).unwrap_or_else(|| {
+    pub(super) fn record(&mut self, kind: &'static str, time: Duration) {
+        let position = self.0.iter().position(|(known, ..)| *known == kind).unwrap_or_else(|| {
             let count = metrics::counter!("flotilla_sql_statements_total", "kind" => kind);
-            self.metrics.push((kind, count, metrics::histogram!("flotilla_sql_statement_seconds")));
-            self.metrics.len() - 1
+            self.0.push((kind, count, metrics::histogram!("flotilla_sql_statement_seconds")));
+            self.0.len() - 1
         });
-        let (_, count, seconds) = &self.metrics[position];
+        let (_, count, seconds) = &self.0[position];
         count.increment(1);
         seconds.record(time);
     }
-
-    /// Returns the session's entry for the normalized `text`. Calls `look_up` unless it is a recent one.
-    pub(super) fn entry(&mut self, text: &Arc<str>, look_up: impl FnOnce() -> Arc<Entry>) -> Arc<Entry> {
-        let address = text.as_ptr().addr();
-        let recent = self.recent.iter().find(|(known, _)| *known == address).and_then(|(_, entry)| entry.upgrade());
-        recent.filter(|entry| entry.text == *text && !entry.is_removed.load(Ordering::Relaxed)).unwrap_or_else(|| {
-            let entry = look_up();
-            self.recent.truncate(RECENT_MAX - 1);
-            self.recent.push_front((address, Arc::downgrade(&entry)));
-            entry
-        })
-    }
 }
 
-/// The statistics for one [`StatementKey`].
-pub(super) struct Entry {
-    text: Arc<str>,
-    totals: Mutex<Totals>,
-    /// Busy sessions could otherwise keep an entry alive that is no longer listed.
-    is_removed: AtomicBool,
-}
-
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Totals {
     calls: u64,
     errors: u64,
@@ -109,9 +81,18 @@ struct Totals {
     usage: Usage,
 }
 
-impl Entry {
-    pub(super) fn record(&self, time: Duration, usage: Usage, failed: bool) {
-        let mut totals = self.totals.lock();
+#[derive(Default)]
+pub(super) struct Statistics(Mutex<BTreeMap<StatementKey, Totals>>);
+
+impl Statistics {
+    pub(super) fn record(&self, key: StatementKey, time: Duration, usage: Usage, failed: bool) {
+        let mut entries = self.0.lock();
+        if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
+            let mut kept: Vec<_> = std::mem::take(&mut *entries).into_iter().collect();
+            kept.sort_by_key(|(_, totals)| totals.calls);
+            entries.extend(kept.into_iter().skip(ENTRIES_MAX / 2));
+        }
+        let totals = entries.entry(key).or_insert_with(|| Totals { time_min: time, ..Totals::default() });
         totals.calls += 1;
         totals.errors += u64::from(failed);
         totals.time += time;
@@ -121,50 +102,19 @@ impl Entry {
         totals.usage.retries += usage.retries;
         totals.usage.round_trips += usage.round_trips;
     }
-}
-
-#[derive(Default)]
-pub(super) struct Statistics(Mutex<BTreeMap<StatementKey, Arc<Entry>>>);
-
-impl Statistics {
-    /// Returns the entry for `key`, and creates it if necessary.
-    pub(super) fn entry(&self, key: StatementKey) -> Arc<Entry> {
-        let mut entries = self.0.lock();
-        if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
-            let mut kept: Vec<_> = std::mem::take(&mut *entries).into_iter().collect();
-            kept.sort_by_cached_key(|(_, entry)| entry.totals.lock().calls);
-            kept.drain(..ENTRIES_MAX / 2).for_each(|(_, entry)| entry.is_removed.store(true, Ordering::Relaxed));
-            entries.extend(kept);
-        }
-        Arc::clone(entries.entry(key).or_insert_with_key(|key| {
-            let totals = Mutex::new(Totals { time_min: Duration::MAX, ..Totals::default() });
-            Arc::new(Entry { text: Arc::clone(&key.text), totals, is_removed: AtomicBool::new(false) })
-        }))
-    }
-
-    /// Returns a copy of the entries that have a call.
-    fn list(&self) -> Vec<(StatementKey, Totals)> {
-        let entries = self.0.lock();
-        let all = entries.iter().map(|(key, entry)| (key.clone(), *entry.totals.lock()));
-        all.filter(|(_, totals)| totals.calls > 0).collect()
-    }
 
     /// Removes the entries whose `userid`, `dbid` and `queryid` satisfy `matches`.
     pub(super) fn remove(&self, matches: &dyn Fn([i64; 3]) -> bool) {
-        self.0.lock().retain(|key, entry| {
-            let is_removed = matches([role_oid(&key.user).into(), key.database.0.into(), key.query_id()]);
-            entry.is_removed.store(is_removed, Ordering::Relaxed);
-            !is_removed
-        });
+        self.0.lock().retain(|key, _| !matches([role_oid(&key.user).into(), key.database.0.into(), key.query_id()]));
     }
 
     /// Returns the `limit` entries with the highest total time.
     pub(super) fn top(&self, limit: usize) -> Vec<StatementTotals> {
-        let describe = |(key, totals): &(StatementKey, Totals)| {
+        let describe = |(key, totals): (&StatementKey, &Totals)| {
             let Totals { calls, errors, time, time_max, usage: Usage { rows, retries, .. }, .. } = *totals;
             StatementTotals { statement: Arc::clone(&key.text), calls, errors, retries, rows, time, time_max }
         };
-        let mut top: Vec<_> = self.list().iter().map(describe).collect();
+        let mut top: Vec<_> = self.0.lock().iter().map(describe).collect();
         top.sort_by_key(|totals| Reverse(totals.time));
         top.truncate(limit);
         top
@@ -172,7 +122,7 @@ impl Statistics {
 
     /// Returns the rows of `pg_stat_statements` for the user with this name and time of creation, or for all.
     pub(super) fn rows(&self, user: Option<(&str, Timestamp)>) -> Vec<Vec<Datum>> {
-        let entries = self.list();
+        let entries = self.0.lock();
         let visible = entries.iter().filter(|(key, _)| user.is_none_or(|user| (&*key.user, key.user_created) == user));
         visible.map(|(key, totals)| totals.row(key)).collect()
     }
