@@ -197,8 +197,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// # Errors
     /// Fails on an I/O error or a full disk. A failure affects only performance.
     fn set_low_write_load(&self, low: bool) -> Result<(), EngineError>;
-    /// Rebuilds the parts of in-memory indexes that were given up, and adapts caching to the size of the data. Call
-    /// this periodically on a background thread. It affects only the cost of reads, and usually returns at once.
+    /// Rebuilds the parts of in-memory indexes that were given up. Call this periodically on a background thread. It
+    /// affects only the cost of reads, and usually returns at once.
     fn maintain(&self) {}
     /// Verifies that the engine can still keep its data. Call this periodically: no other call reports a deleted file,
     /// and only a write reports a failed compaction. An engine without files and background work has nothing to check.

@@ -5,7 +5,6 @@
 //! it. For the same reason, `unordered_write`, `pipelined_write` and `delete_file_in_range` are never used. No WAL is
 //! needed because unflushed writes are replayed from the Raft log.
 
-mod cache_fill;
 mod health;
 mod lock_index;
 mod point_reader;
@@ -38,7 +37,6 @@ use crate::keys;
 use crate::keys::PhysicalSpan;
 use crate::os::open_files;
 
-use cache_fill::CacheFill;
 use lock_index::{LockIndex, LockKeys};
 pub use point_reader::PointReader;
 use point_reader::SnapshotLookups;
@@ -137,7 +135,6 @@ pub struct RocksEngine {
     compacts_early: AtomicBool,
     /// Since when the write load has been low while L0 had enough files for an early compaction.
     early_due_since: Mutex<Option<Instant>>,
-    cache_fill: Mutex<CacheFill>,
     config: RocksOptions,
 }
 
@@ -165,7 +162,6 @@ impl RocksEngine {
             options: Arc::new(options),
             compacts_early: AtomicBool::new(false),
             early_due_since: Mutex::new(None),
-            cache_fill: Mutex::default(),
             config,
         })
     }
@@ -224,12 +220,9 @@ fn table(cache_bytes: usize) -> BlockBasedOptions {
 
 fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
     // The rocksdb crate has no setters for these options. They must be set first, because the options returned by
-    // `get_options_from_string` do not keep a previously configured block cache alive. The last one removes the blocks
-    // of deleted files from the cache, where they would outlast those of the files that replace them.
+    // `get_options_from_string` do not keep a previously configured block cache alive.
     let mut options = Options::default()
-        .get_options_from_string(
-            "strict_bytes_per_sync=true;target_file_size_is_upper_bound=true;uncache_aggressiveness=300",
-        )
+        .get_options_from_string("strict_bytes_per_sync=true;target_file_size_is_upper_bound=true")
         .map_err(|error| engine_error("configure the engine", &error))?;
     // Flushes and compactions write back 1 MiB at a time, and wait for it. On a slow disk, every Raft log fsync and
     // every read would otherwise queue behind whole SSTs.
@@ -489,11 +482,6 @@ impl Engine for RocksEngine {
 
     fn maintain(&self) {
         self.locks.load_unindexed(&self.db);
-        let [files, memtables] =
-            ["rocksdb.live-sst-files-size", "rocksdb.cur-size-all-mem-tables"].map(|it| self.property(it));
-        if let Err(error) = self.cache_fill.lock().update(&self.db, files, memtables, self.config.cache_bytes as u64) {
-            tracing::warn!(%error, "failed to set whether compactions fill the block cache");
-        }
     }
 
     fn check_health(&self) -> Result<(), EngineError> {
