@@ -117,6 +117,7 @@ pub(super) async fn start_bound_queries(executor: &mut Executor<'_, '_>) -> Resu
     for name in executor.portals.bound_queries() {
         // A retry of the transaction would not start the query again.
         executor.session.note_side_effect();
+        executor.is_restartable = false;
         start_portal(executor, &name).await?;
     }
     Ok(())

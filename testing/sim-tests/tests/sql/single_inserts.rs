@@ -107,6 +107,28 @@ fn an_insert_waits_only_for_a_transaction_that_inserts_or_deletes_its_key() {
 }
 
 #[test]
+fn an_insert_that_starts_a_bound_query_cannot_be_repeated_and_waits_for_the_lock() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup(SqlCluster::new(1));
+        sql.run(&b, "INSERT INTO t VALUES (1)");
+        sql.run(&a, "BEGIN; INSERT INTO t VALUES (2)");
+        let session = Arc::clone(&b.session);
+        let pending = sql.spawn(b.node, async move {
+            let (mut session, mut client) = (session.lock().await, Recorder::default());
+            for (name, text) in [("query", "SELECT 1"), ("insert", "INSERT INTO t VALUES (2)")] {
+                session.parse(name, text, &[]).await.unwrap();
+                session.bind(name, name, &[], &[], &[]).await.unwrap();
+            }
+            let result = session.execute("insert", 0, true, &mut client).await;
+            result.map_err(|error| error.state.code())
+        });
+        sql.cluster.run_for(Duration::from_secs(1));
+        sql.run(&a, "ROLLBACK");
+        assert_eq!(sql.wait(&pending), Ok(()));
+    });
+}
+
+#[test]
 fn a_duplicate_is_found_after_a_split_that_the_gateway_has_not_seen() {
     with_stack(|| {
         let (mut sql, a, b) = setup(SqlCluster::new(1));
