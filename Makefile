@@ -12,6 +12,8 @@ export ROCKSDB_LIB_DIR := $(ROCKSDB_PREFIX)/lib
 # The distribution's jemalloc. Its folder goes on the linker's search path, so it must not hold another RocksDB.
 export JEMALLOC_OVERRIDE := $(HOME)/.cache/flotilla/jemalloc/libjemalloc_pic.a
 
+# BOLT is tested only on x86-64 (docs/design/adr/0120-code-layout.md).
+BOLT ?= $(if $(filter x86_64,$(shell uname -m)),yes,no)
 # bin/ links to the programs of `build` or of `dist-binaries`, whichever ran last. This folder always has the latter.
 DIST_FOLDER := dist$(if $(filter no,$(BOLT)),,/laid-out)
 DIST_DIR := $(abspath $(CARGO_TARGET_DIR))/$(DIST_FOLDER)
@@ -54,8 +56,8 @@ Usage: make TARGET [VARIABLE=value ...]
   docs               Build the documentation site in bin/docs, and check all links. Needs micromamba.
   shell              Start a shell in which cargo shares the libraries and the compiled crates with these targets.
   build              Build the optimised bin/flotilla and bin/flotilla-bench, for use on this machine.
-  dist               Build the same for other machines, with RocksDB linked in, link-time optimisation and a code layout
-                     from a profile, and the Debian package bin/flotilla_*.deb.  BOLT=no skips the layout.
+  dist               Build the same for other machines, with RocksDB linked in, link-time optimisation and, on x86-64, a
+                     code layout from a profile, and the Debian package bin/flotilla_*.deb.  BOLT=no skips the layout.
   wheel              Build the Python SDK, bin/flotilla_client-*.whl.
   crates             Package the Rust SDK and the crates that it needs, and compile the packages. Needs Rust 1.90.
   release            Build the archive, the Debian package, the Helm chart, the wheel, licence notices and checksums
