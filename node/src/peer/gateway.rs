@@ -25,6 +25,7 @@ use flotilla_types::{
 use futures::{Stream, StreamExt as _, stream};
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
+use rand::seq::IndexedRandom as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -163,8 +164,8 @@ pub(super) fn respond_to_pings(
 pub(super) struct ConnectedGateway {
     pub(super) metrics: Arc<PeerMetrics>,
     locality: Locality,
-    /// The member that is nearest to the gateway, and a receiver that signals when the list of members changes.
-    nearest: Mutex<(StoreId, watch::Receiver<u64>)>,
+    /// The members that are nearest to the gateway, and a receiver that signals when the list of members changes.
+    nearest: Mutex<(Vec<StoreId>, watch::Receiver<u64>)>,
     /// Counts the gateway. `None` on its bulk connection, so that it is counted once.
     connected: Option<Gauge>,
 }
@@ -180,21 +181,28 @@ impl ConnectedGateway {
         let connected = (!handshake.bulk).then(|| gauge!("flotilla_gateways_connected"));
         connected.iter().for_each(|connected| connected.increment(1));
         let metrics = Arc::new(PeerMetrics::new(StoreId::GATEWAY, traffic));
-        Some(Self { metrics, locality, nearest: Mutex::new((StoreId::GATEWAY, changes)), connected })
+        Some(Self { metrics, locality, nearest: Mutex::new((Vec::new(), changes)), connected })
     }
 
-    /// Returns the node whose locality is nearest to the gateway's. Load statistics count the gateway's requests as
+    /// Returns a node whose locality is nearest to the gateway's. Load statistics count the gateway's requests as
     /// coming from that node, because the placement driver moves leaders towards their load but knows no gateways.
+    /// The choice among equals is random: a fixed node would attract all leaders, although it saves no forwarding.
     pub(super) fn nearest_member(&self, peers: &Peers) -> StoreId {
         let (nearest, changes) = &mut *self.nearest.lock();
         if changes.has_changed().unwrap_or(false) {
             changes.mark_unchanged();
             let members = peers.directory.members().into_iter();
-            let found = members.min_by_key(|member| member.contact.locality.diversity(&self.locality));
-            *nearest = found.map_or(*nearest, |member| member.store);
+            let distances = members.map(|member| (member.contact.locality.diversity(&self.locality), member.store));
+            *nearest = nearest_stores(distances.collect());
         }
-        *nearest
+        nearest.choose(&mut rand::rng()).copied().unwrap_or(StoreId::GATEWAY)
     }
+}
+
+/// Returns up to three of the stores with the least distance. A range counts the requests of only a few gateways.
+fn nearest_stores(distances: Vec<(usize, StoreId)>) -> Vec<StoreId> {
+    let least = distances.iter().map(|(distance, _)| *distance).min();
+    distances.into_iter().filter(|(distance, _)| Some(*distance) == least).map(|(_, store)| store).take(3).collect()
 }
 
 impl Drop for ConnectedGateway {
@@ -240,6 +248,14 @@ mod tests {
     use crate::peer::directory::Directory;
 
     const MAX_OFFSET: Duration = Duration::from_millis(250);
+
+    #[test]
+    fn load_of_a_gateway_is_divided_among_equally_near_nodes() {
+        let nearest = |distances: &[usize]| nearest_stores(distances.iter().copied().zip((1..).map(StoreId)).collect());
+        assert_eq!(nearest(&[1, 0, 1]), [StoreId(2)]);
+        assert_eq!(nearest(&[2, 1, 1, 1, 1]), [StoreId(2), StoreId(3), StoreId(4)]);
+        assert!(nearest(&[]).is_empty());
+    }
 
     #[test]
     fn handshake_of_a_gateway_is_checked_but_not_recorded() {
