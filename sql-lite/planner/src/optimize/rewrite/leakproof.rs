@@ -56,6 +56,8 @@ pub(crate) fn is_safe_subquery(subquery: &Subquery) -> bool {
             false
         }
         Plan::Window(_) | Plan::ProjectSet { .. } | Plan::CteScan { .. } => false,
+        // A count or an offset from an outer row can be negative.
+        Plan::Limit { .. } => plan.exprs().into_iter().all(is_invariant),
         _ => plan.exprs().into_iter().all(is_safe),
     };
     let has_result = match &subquery.kind {
