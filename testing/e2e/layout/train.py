@@ -84,7 +84,8 @@ class TrainingCluster(EtcdCluster):
     SERVES_SQL = True
 
     def connect(self, node):
-        tls = {"sslcert": self.certs / "client.root.crt", "sslkey": self.certs / "client.root.key"} if self.certs else {}
+        files = {"sslcert": "client.root.crt", "sslkey": "client.root.key"} if self.certs else {}
+        tls = {option: self.certs / name for option, name in files.items()}
         return psycopg.connect(f"postgresql://root@{node.sql}/flotilla", autocommit=True, **tls)
 
 
