@@ -28,7 +28,9 @@ impl Txn {
             && self.router.shared.config.txn.one_phase
             && self.writes.is_buffering();
         let is_first = self.record.meta().is_none() && self.reads.is_empty();
-        if !is_supported || !is_first || writes.len() > GROUP_MAX || bytes > REQUEST_BYTES_MAX {
+        // A condition that the commit must validate holds only up to that timestamp, so any reader could fail it.
+        let has_expired = self.conditions.commit_max().is_some_and(|max| Some(max) < self.timestamps.last_reading());
+        if !is_supported || !is_first || has_expired || writes.len() > GROUP_MAX || bytes > REQUEST_BYTES_MAX {
             return Ok(false);
         }
         writes.sort_unstable_by(|a, b| a.0.cmp(&b.0));

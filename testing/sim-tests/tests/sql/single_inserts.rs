@@ -45,6 +45,9 @@ fn an_insert_takes_one_round_trip_once_the_upgrade_is_finalized() {
                     assert_eq!(round_trips(&mut sql, &a, insert), expected, "{insert} at {level}");
                 }
             }
+            sql.run(&a, "SELECT pg_advisory_lock(1)");
+            assert!(round_trips(&mut sql, &a, "INSERT INTO t VALUES (5)") >= 2);
+            sql.run(&a, "SELECT pg_advisory_unlock(1)");
             sql.run(&a, "SET statement_timeout = '10s'");
             assert_eq!(round_trips(&mut sql, &a, "INSERT INTO t VALUES (4)"), 2);
         }

@@ -79,6 +79,8 @@ fn is_suitable(batch: &Batch, target: &BoundTable, repetition: Repetition, conte
         && context.env.caller.session().is_some_and(|session| session.is_only_statement())
         // `statement_timeout` would not end a commit's wait for an unavailable range.
         && context.txn().limits().deadline.is_none()
+        // Advisory locks limit the timestamp of the commit, so any reader of the table could cause a retry.
+        && context.txn().dependents().is_empty()
         && table.homing.is_none()
         && !table.header.id.is_temporary()
         && table.indexes.iter().all(|index| index.state == IndexState::Public)
