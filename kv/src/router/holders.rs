@@ -26,6 +26,8 @@ const DISTANT: Duration = Duration::from_millis(5);
 const WASTE_INTERVAL: Duration = Duration::from_millis(50);
 /// The wasted probes that the limit allows in this time may all be sent at once.
 const WASTE_BURST: Duration = Duration::from_secs(1);
+/// How often a descriptor that lists only distant replicas is reread while it is used for historical reads.
+const REREAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What is known about the holders of one range.
 #[derive(Debug, Clone, Default)]
@@ -41,6 +43,8 @@ pub(crate) struct Holders {
     known: DashMap<RangeId, RangeHolders>,
     /// Each wasted probe costs `WASTE_INTERVAL`, and probes stop while the delay is `WASTE_BURST` or more.
     waste: Mutex<RateLimiter>,
+    /// The monotonic time before which [`Router::find_near_replica`] does not reread the descriptor of a range.
+    reread_at: DashMap<RangeId, Duration>,
 }
 
 impl Holders {
@@ -144,6 +148,28 @@ impl Router {
         if holders.contains(&store) || holders.iter().all(|holder| descriptor.on_store(*holder).is_some()) {
             return;
         }
+        self.reread(descriptor);
+    }
+
+    /// Occasionally rereads `descriptor` in the background if all its replicas are distant. Call this after a
+    /// historical read, which a new replica in this region could have served.
+    pub(super) fn find_near_replica(&self, descriptor: &Arc<RangeDescriptor>) {
+        let Shared { clock, holders, transport, .. } = &*self.shared;
+        if !descriptor.replicas.iter().all(|it| transport.round_trip(it.store).is_some_and(|time| time >= DISTANT)) {
+            return;
+        }
+        let mono = clock.mono();
+        if holders.reread_at.get(&descriptor.range).is_some_and(|at| mono < *at) {
+            return;
+        }
+        if holders.reread_at.len() >= HINTS_MAX {
+            holders.reread_at.clear();
+        }
+        holders.reread_at.insert(descriptor.range, mono + REREAD_INTERVAL);
+        self.reread(descriptor);
+    }
+
+    fn reread(&self, descriptor: &Arc<RangeDescriptor>) {
         let (router, suspect) = (self.clone(), Arc::clone(descriptor));
         let (target, deadline) = (Target::Key(suspect.span.start.clone()), self.shared.clock.mono() + PROBE_INTERVAL);
         self.tasks().spawn(Box::pin(async move { drop(router.find_again(&target, suspect, deadline).await) }));

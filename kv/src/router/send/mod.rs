@@ -410,7 +410,7 @@ impl Router {
                 let (choice, command) = (attempt.choice, attempt.command);
                 let next = match self.await_response(&mut attempt, &descriptor, deadline, &mut attempts).await {
                     Ok(reply) => {
-                        self.record_success(choice, descriptor.range, command);
+                        self.record_success(choice, &descriptor, command);
                         // An unanswered attempt may still be in flight and find its condition satisfied.
                         return match attempts.maybe_applied {
                             Some(message) if command.duplicate_may_contradict(&reply.reply) => {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{LockedBy, RangeDescriptor, RangeError, RangeId, StoreId, Term, TxnRejection};
+use flotilla_types::{LockedBy, RangeDescriptor, RangeError, StoreId, Term, TxnRejection};
 
 use super::kind::{CommandKind, Operation};
 use super::{Attempts, Choice, Failed, Limit, NOT_READY_PAUSE, Next, Sent};
@@ -15,11 +15,13 @@ const MEMORY_RETRIES_MAX: u32 = 30;
 
 impl Router {
     /// Records that the chosen replica has served `command`.
-    pub(super) fn record_success(&self, choice: Choice, range: RangeId, command: CommandKind) {
+    pub(super) fn record_success(&self, choice: Choice, descriptor: &Arc<RangeDescriptor>, command: CommandKind) {
+        let range = descriptor.range;
         let (shared, Choice { store, suits_holder, is_holder, leader }) = (&self.shared, choice);
         shared.replicas.record_response(range, store);
         if command.is_historical {
-            // Any replica may have served it.
+            // Any replica may have served it, so the leader is not known.
+            self.find_near_replica(descriptor);
         } else if is_holder && leader.is_some() {
             shared.holders.record_success(range, store, shared.clock.mono());
         } else if suits_holder && leader == Some(store) {
@@ -252,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_lease_is_not_described_as_a_redirect() {
-        let (range, term) = (RangeId(3), Term(1));
+        let (range, term) = (flotilla_types::RangeId(3), Term(1));
         let error = RangeError::NotLeaseholder { range, leader: Some(StoreId(1)), term };
         assert!(describe(&error, StoreId(1)).starts_with("the leader of r3 is on s1 but has no valid lease"));
         assert_eq!(describe(&error, StoreId(2)), "not the leaseholder of r3; the leader is on s1");
