@@ -30,7 +30,7 @@ const CLEAN_UP_DELAY_MAX: Duration = Duration::from_millis(10);
 /// A write is held until at most this many of its range's commit times have passed since the last round started.
 const COMMIT_TIMES_MAX: u32 = 3;
 /// With this many writes, the fixed cost of a round is not worth a further wait.
-const WRITES_MAX: usize = 16;
+const WRITES_MAX: usize = 24;
 /// The number of ranges among which the locks of a commit are looked for.
 const LOCKING_RANGES_MAX: usize = 32;
 
@@ -74,7 +74,8 @@ pub(super) struct Rounds {
     /// Whether a client has written since the last round, and when the last round with such a write started.
     has_client_write: bool,
     client_round_at: Duration,
-    /// A moving average of the time for which a held clean-up keeps its locks: a little over two of those rounds.
+    /// The time for which a held clean-up may keep its locks: a little over two of those rounds. It rises at once and
+    /// falls gradually, because the rounds of one transaction follow each other more closely than its clean-up does.
     lock_time: Duration,
     /// The ranges in which transactions have most recently taken locks, newest first. A shard has no index by key.
     locking_ranges: VecDeque<RangeId>,
@@ -235,7 +236,7 @@ impl Rounds {
         self.last = Some(Round { started_at: mono, fastest, writes, next_writes: None });
         if std::mem::take(&mut self.has_client_write) {
             let interval = mono.saturating_sub(std::mem::replace(&mut self.client_round_at, mono));
-            self.lock_time = (3 * self.lock_time + (interval * 5 / 2).min(2 * CLEAN_UP_DELAY_MAX)) / 4;
+            self.lock_time = (self.lock_time * 7 / 8).max(interval * 5 / 2).min(2 * CLEAN_UP_DELAY_MAX);
         }
     }
 }
