@@ -171,6 +171,8 @@ fn commit_wait_ends_when_a_stalled_disk_has_stopped_the_clock() {
         while router.clock().now().is_ok() {
             router.clock().sleep(MS).await;
         }
+        // Without a new statement, the commit would use the last reading of the clock, and would not wait.
+        txn.begin_statement()?;
         txn.commit(deadline).await
     });
     cluster.run_for(MS * 200);

@@ -63,6 +63,8 @@ fn commit(cluster: &mut Cluster, rows: [u32; 2]) {
     });
     cluster.poll_calls();
     cluster.wait(&committed.unwrap(), LONG).unwrap().result.unwrap();
+    // This starts the task of the clean-up.
+    cluster.poll_calls();
 }
 
 /// Starts a client that writes `keys` one after another, with up to `pause` before each. It returns its total time.

@@ -119,6 +119,7 @@ fn committed_notifications_arrive_once_despite_splits_and_crashes() {
             sql.cluster.transfer(&key, 1);
             sql.run(&victim, &send(ids.next().unwrap()));
             let _interrupted = sql.start(&victim, &send(ids.next().unwrap()), Recorder::default());
+            sql.cluster.poll_calls();
             sql.cluster.run_for(delay);
             sql.cluster.crash(1, Duration::from_secs(1));
             sql.run(&survivor, &send(ids.next().unwrap()));

@@ -255,6 +255,7 @@ fn sessions_count_a_repeated_statement_in_one_entry_also_after_a_reset() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);
         let sessions = [sql.connect(1), sql.connect(1)];
+        sql.run(&sessions[0], "CREATE EXTENSION pg_stat_statements");
         for _ in 0..2 {
             for session in sessions.iter().cycle().take(6) {
                 sql.run(session, "SELECT 1 AS counted");

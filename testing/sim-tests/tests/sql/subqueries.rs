@@ -125,7 +125,7 @@ fn a_subquery_that_refers_only_two_levels_up_becomes_a_join() {
             AND NOT EXISTS (SELECT 1 FROM k d WHERE d.y = a.x))";
         assert!(!sql.run(&session, &format!("EXPLAIN {joined}")).concat().contains("SubPlan"));
         compare(&mut sql, &session, joined);
-        let unreached = "SELECT id FROM k a WHERE EXISTS (SELECT FROM k c WHERE c.x = a.id + 99
+        let unreached = "SELECT id FROM k a WHERE EXISTS (SELECT FROM k c WHERE c.y = a.id + 99
             AND NOT EXISTS (SELECT FROM k d WHERE d.x = 1 / a.y))";
         compare(&mut sql, &session, unreached);
     });
