@@ -12,10 +12,10 @@ use tokio_postgres::NoTls;
 use crate::test_node::{Process, get, ports, put, text};
 
 // These are about 10% above the measured counts.
-const GET_MAX: u64 = 76;
-const PUT_MAX: u64 = 118;
-const SELECT_MAX: u64 = 146;
-const SCAN_MAX: u64 = 145;
+const GET_MAX: u64 = 49;
+const PUT_MAX: u64 = 86;
+const SELECT_MAX: u64 = 40;
+const SCAN_MAX: u64 = 129;
 /// The number of requests in one measurement.
 const REQUESTS: u64 = 200;
 /// The node's other work only ever adds allocations, so a measurement above the bound is repeated for this long. That
