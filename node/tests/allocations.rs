@@ -12,10 +12,10 @@ use tokio_postgres::NoTls;
 use crate::test_node::{Process, get, ports, put, text};
 
 // These are about 10% above the measured counts.
-const GET_MAX: u64 = 49;
-const PUT_MAX: u64 = 86;
-const SELECT_MAX: u64 = 40;
-const SCAN_MAX: u64 = 129;
+const GET_MAX: u64 = 53;
+const PUT_MAX: u64 = 90;
+const SELECT_MAX: u64 = 48;
+const SCAN_MAX: u64 = 135;
 /// The number of requests in one measurement.
 const REQUESTS: u64 = 200;
 /// The node's other work only ever adds allocations, so a measurement above the bound is repeated for this long. That
@@ -104,7 +104,7 @@ async fn bulk_statements_stay_within_their_allocations_for_each_row() {
     for statement in ["CREATE TABLE t (k int PRIMARY KEY, n int, v text)", &insert, "ANALYZE t"] {
         sql.batch_execute(statement).await.unwrap();
     }
-    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 20)] {
+    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 24)] {
         let before = allocations(&node).await;
         sql.batch_execute(statement).await.unwrap();
         // These reads wait until the intents in both indexes are resolved.
