@@ -41,11 +41,6 @@ pub trait Transport: Send + Sync + 'static {
         progress: AttemptProgress,
     ) -> BoxFuture<'static, Result<RangeReply, SendError>>;
 
-    /// Calls `send` once. A store should receive the requests of that call together, so that they share their syncs.
-    fn send_together(&self, send: &mut dyn FnMut()) {
-        send();
-    }
-
     /// Returns the state of the connection to every other store, ordered by store id.
     fn peers(&self) -> Vec<PeerStatus>;
 

@@ -13,11 +13,9 @@ mod replicas;
 pub(crate) mod send;
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_types::budget::{Consumer, MemoryTotal};
@@ -283,15 +281,6 @@ impl Router {
             Either::Left((value, _)) => Some(value),
             Either::Right(_) => None,
         }
-    }
-
-    /// Runs `requests`, and passes those that it sends at once to [`Transport::send_together`].
-    pub(crate) fn send_together<F: Future>(&self, mut requests: Pin<&mut F>) -> impl Future<Output = F::Output> {
-        poll_fn(move |context| {
-            let mut result = Poll::Pending;
-            self.shared.transport.send_together(&mut || result = requests.as_mut().poll(context));
-            result
-        })
     }
 
     /// Records that `version` is active. Does nothing if a newer one is known.

@@ -849,13 +849,6 @@ impl flotilla_kv::Transport for PeerNetwork {
         self.0.forward(via, request, Some(to), progress)
     }
 
-    fn send_together(&self, send: &mut dyn FnMut()) {
-        match self.0.store.get() {
-            Some(store) => store.request_together(send),
-            None => send(),
-        }
-    }
-
     fn peers(&self) -> Vec<PeerStatus> {
         // A connection notices a partition only after up to seven seconds, but a peer counts as silent after one.
         let (mono, mut statuses) = (self.0.clock.mono(), self.0.statuses());

@@ -203,11 +203,6 @@ impl StoreHandle {
         })
     }
 
-    /// Calls `send`, and wakes the raftstore only afterwards for the requests that this thread has queued meanwhile.
-    pub(crate) fn request_together<R>(&self, send: impl FnOnce() -> R) -> R {
-        self.shared.mailbox.request_together(send)
-    }
-
     /// Starts receiving a snapshot.
     ///
     /// # Errors

@@ -13,7 +13,6 @@ mod limiter;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::pin::pin;
 use std::time::Duration;
 
 use flotilla_types::{
@@ -267,7 +266,7 @@ impl Router {
             for run in self.runs_by_range(&sorted, deadline).await {
                 tasks.push(self.resolve_in_range(meta, outcome, ignored, &sorted, run, deadline).boxed());
             }
-            self.send_together(pin!(for_each_range(tasks, CONCURRENT_RANGES))).await
+            for_each_range(tasks, CONCURRENT_RANGES).await
         })
     }
 

@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -164,11 +163,8 @@ impl Txn {
             let add = |add: &Increment| send_increment(&router, &header, carrier, add.clone(), deadline);
             let adds: Vec<_> = writes.increments.iter().map(add).collect();
             let batches = write_groups(&router, &header, carrier, groups, deadline);
-            let results = {
-                let all = pin!(join3(batches, join_all(adds), OptionFuture::from(record)));
-                heartbeat.unless_aborted(router.send_together(all)).await
-            };
-            let Some((sent, added, record)) = results else { return Err(self.aborted()) };
+            let all = join3(batches, join_all(adds), OptionFuture::from(record));
+            let Some((sent, added, record)) = heartbeat.unless_aborted(all).await else { return Err(self.aborted()) };
 
             let mut retries = Retries::new(true);
             let rejected = self.record_intents(sent, &mut retries);

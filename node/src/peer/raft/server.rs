@@ -232,7 +232,7 @@ impl Connection {
             let must_wait = |clock: &FrameClock| clock.forward(&self.peers.clock).now_or_never() != Some(true);
             let clock = clock.filter(|clock| !frame.requests.is_empty() && must_wait(clock));
             let start = |admitted| requests.push(self.execute(source, clock, admitted).right_future());
-            self.store.request_together(|| self.handle_frame(frame, requests.len() - 1, start))?;
+            self.handle_frame(frame, requests.len() - 1, start)?;
             if !ack_pending {
                 ack_pending = true;
                 acknowledge.as_mut().reset(Instant::now() + ACK_DELAY);

@@ -1,6 +1,5 @@
 //! The input of the raftstore as a whole. Each shard has its own mailbox, and this one routes to them.
 
-use std::cell::Cell;
 use std::sync::Arc;
 
 use flotilla_range::event::{Event, ShardId};
@@ -9,24 +8,6 @@ use flotilla_range::raftstore::Registry;
 use flotilla_types::{GcTtls, Protections, RangeDescriptor, RangeError, RangeId, RangeSettings, StoreId};
 
 use super::shard_mailbox::{QueuedRequest, ShardMailbox};
-
-thread_local! {
-    /// While this thread is in [`Mailbox::request_together`], one bit for each shard that it has yet to wake.
-    static UNWOKEN: Cell<Option<u64>> = const { Cell::new(None) };
-}
-
-const _: () = assert!(ShardId::COUNT_MAX as u32 <= u64::BITS);
-
-/// Ends [`Mailbox::request_together`], also after a panic.
-struct WakeOnDrop<'a>(&'a Mailbox);
-
-impl Drop for WakeOnDrop<'_> {
-    fn drop(&mut self) {
-        let unwoken = UNWOKEN.take().unwrap_or(0);
-        let shards = self.0.shards().enumerate().filter(|(index, _)| unwoken & (1 << index) != 0);
-        shards.for_each(|(_, shard)| shard.wake_for_requests());
-    }
-}
 
 /// Passes each input to the shard that owns its range, or to all shards. See [`ShardMailbox`] for the methods.
 pub(crate) struct Mailbox {
@@ -68,18 +49,7 @@ impl Mailbox {
     }
 
     pub(crate) fn request(&self, queued: QueuedRequest) {
-        let owner = self.registry.owner(queued.request.range);
-        let Some(unwoken) = UNWOKEN.get() else { return self.shard(owner).request(queued) };
-        UNWOKEN.set(Some(unwoken | (1 << owner.index())));
-        self.shard(owner).push_request(queued, false);
-    }
-
-    /// Calls `send`, and then wakes the shards for its requests. A shard that woke for the first request would propose
-    /// it alone, and the others would need a second sync.
-    pub(crate) fn request_together<R>(&self, send: impl FnOnce() -> R) -> R {
-        UNWOKEN.set(UNWOKEN.get().or(Some(0)));
-        let _wake = WakeOnDrop(self);
-        send()
+        self.owner_of(queued.request.range).request(queued);
     }
 
     /// Queues as many of a peer's messages as fit, and returns the number dropped.

@@ -275,19 +275,6 @@ impl ShardMailbox {
 
     /// Queues a request, or rejects it if the queue is full or the mailbox is closed.
     pub(crate) fn request(&self, queued: QueuedRequest) {
-        self.push_request(queued, true);
-    }
-
-    /// Wakes the raftstore if requests are queued.
-    pub(super) fn wake_for_requests(&self) {
-        let state = self.state.lock();
-        if !state.batch.requests.is_empty() {
-            self.wake(state);
-        }
-    }
-
-    /// Like [`Self::request`]. Unless `wakes` is set, the caller must call [`Self::wake_for_requests`] soon.
-    pub(super) fn push_request(&self, queued: QueuedRequest, wakes: bool) {
         let bytes = queued.request.approximate_bytes();
         let mut state = self.state.lock();
         if state.closed {
@@ -301,9 +288,7 @@ impl ShardMailbox {
             return;
         }
         batch.requests.push(queued);
-        if wakes {
-            self.wake(state);
-        }
+        self.wake(state);
     }
 
     /// Drops the queued requests, and with them their responders.
