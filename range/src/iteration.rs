@@ -50,8 +50,7 @@ pub(crate) struct IterationOutput {
     /// The keys of the bulk requests that were evaluated, and the range of the last such request.
     pub(crate) bulk_keys: usize,
     pub(crate) last_bulk_range: Option<RangeId>,
-    /// The number of gets that have succeeded when they were dispatched, and the bytes that gets have read then.
-    pub(crate) immediate_reads: usize,
+    /// The bytes that gets have read when they were dispatched.
     pub(crate) immediate_bytes: u64,
     /// Actions to run once this iteration's engine changes are flushed.
     pub(crate) post_flush: Vec<PostFlushAction>,
@@ -102,17 +101,6 @@ impl IterationOutput {
         self.batch.is_empty() && self.engine_effects.is_empty()
     }
 
-    /// Returns whether the output consists of the replies to `count` immediate reads.
-    pub(crate) fn has_only_replies(&self, count: usize) -> bool {
-        self.immediate_reads == count && self.effects.len() == count && !self.has_adopted
-    }
-
-    /// Like [`Self::finish`], for an output that [has only replies](Self::has_only_replies).
-    pub(crate) fn finish_gets(&mut self, ordered: &mut Vec<Effect>) {
-        ordered.append(&mut self.effects);
-        (self.immediate_reads, self.immediate_bytes) = (0, 0);
-    }
-
     fn close_batch(&mut self) {
         if !self.batch.is_empty() {
             self.engine_effects.push(Effect::Write(take(&mut self.batch)));
@@ -143,7 +131,6 @@ impl IterationOutput {
             entries_applied,
             bulk_keys,
             last_bulk_range,
-            immediate_reads,
             immediate_bytes,
             post_flush,
             has_adopted,
@@ -180,6 +167,6 @@ impl IterationOutput {
             ordered.push(Effect::Count("flotilla_entries_applied_total", take(entries_applied)));
         }
         (*scratch_batch, *awaits_log, *bulk_keys, *last_bulk_range) = (WriteBatch::default(), false, 0, None);
-        (*immediate_reads, *immediate_bytes) = (0, 0);
+        *immediate_bytes = 0;
     }
 }

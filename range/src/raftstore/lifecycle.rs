@@ -41,7 +41,6 @@ use super::sleep::SleepTracker;
 use super::snapshots::Snapshots;
 use super::splits::PendingSplits;
 use super::table::{ReplicaTable, Unstartable};
-use super::timers::Timers;
 use super::truncate::LogTruncator;
 use super::verdicts::Verdicts;
 use super::{RaftStore, RaftStoreConfig};
@@ -122,7 +121,6 @@ impl RaftStore {
             blocked_reads: BlockedReads::default(),
             feeds: Feeds::new(shard.id(), Arc::clone(&registry), Arc::clone(&outboxes)),
             verdicts: Verdicts::default(),
-            timers: Timers::default(),
             spare_output: None,
             shard,
         };
@@ -388,10 +386,6 @@ impl RaftStore {
         // A recreated child may itself be the parent of a pending child, so repeat until no parent makes progress.
         loop {
             let parents = self.pending_splits.replaying_parents(&self.replicas);
-            if parents.is_empty() {
-                return;
-            }
-            self.timers.expire();
             let applied = |replicas: &ReplicaTable| -> Vec<_> {
                 parents.iter().map(|parent| replicas.get(*parent).map(|replica| replica.state().applied.pos)).collect()
             };

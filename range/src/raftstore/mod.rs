@@ -3,7 +3,6 @@
 //! [`RaftStore::step`] runs one iteration:
 //!
 //! 1. Dispatch the events. Messages are stepped into their Raft groups, and requests queue for their latches.
-//!    A get that need not wait is evaluated here.
 //! 2. Process each range that received an event or whose timer fired: evaluate the requests that hold their latches,
 //!    propose, collect the group's log entries and messages, and apply committed entries. Evaluation sees all writes of
 //!    earlier iterations.
@@ -18,7 +17,6 @@
 //! | `table`, `peers` | the replicas, and the stores that they share ranges with |
 //! | `shards` | dividing the store's replicas among several threads |
 //! | `scheduler` | the ready queue and the per-range timers |
-//! | `timers` | the earliest timer of all components, and the work that an iteration may skip |
 //! | `rounds` | the requests that wait in order to share a round of consensus |
 //! | `appends` | the log appends in flight |
 //! | `health`, `admission` | suspension, drain, disk space and load, and the requests rejected because of them |
@@ -62,7 +60,6 @@ mod snapshots;
 mod splits;
 mod status;
 mod table;
-mod timers;
 mod truncate;
 mod verdicts;
 
@@ -105,7 +102,6 @@ use snapshots::Snapshots;
 use splits::PendingSplits;
 pub use status::{AppliedStatus, RangeStatus};
 use table::ReplicaTable;
-use timers::Timers;
 use truncate::LogTruncator;
 use verdicts::Verdicts;
 
@@ -154,7 +150,6 @@ pub struct RaftStore {
     blocked_reads: BlockedReads<Dispatched>,
     feeds: Feeds,
     verdicts: Verdicts,
-    timers: Timers,
     /// The emptied output of the last iteration.
     spare_output: Option<Box<IterationOutput>>,
 }
@@ -180,54 +175,37 @@ impl RaftStore {
         let limited = NonBlocking::new(&metered, |_: &[u8]| metered.bytes() < ITERATION_READ_BYTES_MAX);
         let engine = Readers { cached: &limited, blocking: engine.blocking };
         let mut out = self.spare_output.take().unwrap_or_default();
-        if self.registry().take_notified(self.shard.id()) || self.has_work_for_siblings() {
-            self.timers.expire();
-        }
         self.release_replicas(ctx, &mut out);
         self.replay_splits(ctx, engine, &mut out);
         self.sleep.start_once(ctx, &mut self.replicas);
         self.adopt_replicas(ctx, &mut out);
-        let has_only_gets = self.timers.has_only_gets(events, ctx.mono);
-        if !has_only_gets {
-            self.feeds.run_tasks(ctx, &mut self.replicas, &mut out.effects);
-        }
-        let event_count = events.len();
+        self.feeds.run_tasks(ctx, &mut self.replicas, &mut out.effects);
         self.forward_foreign(events, &mut out);
         for event in events.drain(..) {
             self.handle_event(ctx, event, engine, &mut out);
         }
         events.shrink_to(KEPT_CAPACITY);
         effects.shrink_to(KEPT_CAPACITY);
-        self.health.finish_iteration(ctx.mono);
-        if has_only_gets && out.has_only_replies(event_count) && !self.has_work() {
-            out.finish_gets(effects);
-        } else {
-            self.process_ranges(ctx, engine, &mut out);
-            self.finish(&mut out, effects);
-            self.timers.set_next_wake(self.earliest_timer(), ctx.mono);
-        }
-        self.spare_output = Some(out);
-    }
-
-    /// Processes the ranges that are ready, together with the store-wide work that precedes and follows them.
-    fn process_ranges(&mut self, ctx: &Ctx<'_>, engine: Readers<'_>, out: &mut IterationOutput) {
-        self.retry_blocked_reads(ctx, engine.cached, out);
-        self.run_store_timers(ctx, out);
+        self.retry_blocked_reads(ctx, engine.cached, &mut out);
+        self.run_store_timers(ctx, &mut out);
         for range in self.scheduler.take_ready(ctx.mono) {
-            self.run_range(ctx, range, engine, out);
+            self.run_range(ctx, range, engine, &mut out);
         }
-        self.release_held(ctx, engine, out);
+        self.release_held(ctx, engine, &mut out);
         self.scheduler.start_after(out.last_bulk_range);
-        self.read_leases.renew_if_due(ctx, self.shard.id(), out);
-        self.closed.send_if_due(ctx, &mut self.sleep, &mut self.replicas, self.health.is_suspended(), out);
-        self.feeds.finish_iteration(ctx, &mut self.replicas, out);
-        self.evict_entry_caches(out);
-        if self.snapshots.send_due(ctx, &mut self.replicas, out) {
-            self.shard.notify_siblings(out);
+        self.read_leases.renew_if_due(ctx, self.shard.id(), &mut out);
+        self.closed.send_if_due(ctx, &mut self.sleep, &mut self.replicas, self.health.is_suspended(), &mut out);
+        self.feeds.finish_iteration(ctx, &mut self.replicas, &mut out);
+        self.evict_entry_caches(&mut out);
+        if self.snapshots.send_due(ctx, &mut self.replicas, &mut out) {
+            self.shard.notify_siblings(&mut out);
         }
         self.reporter.update_if_due(&mut self.replicas, ctx.mono);
-        self.reporter.start_measurements(&mut self.replicas, ctx.mono, out);
-        self.coordinate_shards(ctx, out);
+        self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
+        self.health.finish_iteration(ctx.mono);
+        self.coordinate_shards(ctx, &mut out);
+        self.finish(&mut out, effects);
+        self.spare_output = Some(out);
     }
 
     /// Returns the registry that all shards of the store share.
@@ -265,10 +243,6 @@ impl RaftStore {
     /// Returns the monotonic time at which the caller must step even without events, or `None` if no timer is set.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
-        self.timers.next_wake()
-    }
-
-    fn earliest_timer(&self) -> Option<Duration> {
         let timers = [
             self.scheduler.next_wake(),
             self.rounds.next_wake(),
@@ -799,11 +773,6 @@ impl RaftStore {
     fn finish(&mut self, out: &mut IterationOutput, effects: &mut Vec<Effect>) {
         let append = self.appends.submit(out);
         out.finish(append, &mut self.flushes, effects);
-        for effect in &*effects {
-            if let Effect::Notify(shard) = effect {
-                self.registry().set_notified(*shard);
-            }
-        }
         let mark = self.flushes.current_mark();
         for range in out.applied.drain(..) {
             let Some(replica) = self.replicas.get_mut(range) else { continue };

@@ -119,7 +119,6 @@ impl RaftStore {
     /// [unhealthy replicas](Self::unhealthy_replicas). `mono` is the monotonic time. The call wakes no range, and its
     /// cost does not depend on the number of idle ranges.
     pub fn refresh_reports(&mut self, mono: Duration) -> Vec<(RangeId, ReplicaId)> {
-        self.timers.expire();
         self.reporter.update_if_due(&mut self.replicas, mono);
         self.reporter.refresh_reports(&self.replicas);
         self.unhealthy_replicas()

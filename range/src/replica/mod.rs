@@ -37,7 +37,7 @@ pub(crate) mod truncation;
 pub(crate) use follower_read::{FollowerRead, FollowerResult};
 pub(crate) use gc_scan::PageStatus;
 pub use leader::LockStats;
-pub(crate) use leader::{ChangeTracker, MeteredReader, key_of_plain_get};
+pub(crate) use leader::{ChangeTracker, MeteredReader};
 pub(crate) use leased_read::LeasedRead;
 pub(crate) use merge::FlushBarrier;
 pub(crate) use request::is_bulk_work;

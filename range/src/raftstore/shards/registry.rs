@@ -35,8 +35,6 @@ pub struct Registry {
     /// For each shard, whether it must adopt a replica, or give one up for a merge. The shard checks this in every step
     /// without locking `state`.
     has_work: Box<[AtomicBool]>,
-    /// For each shard, whether an `Effect::Notify` has named it. That wake-up may coincide with other events.
-    is_notified: Box<[AtomicBool]>,
     /// The number of replicas that have been put in transit.
     handovers: AtomicU64,
     /// The leaders' reports to the placement driver. All shards share one log, so the driver polls the store once.
@@ -110,7 +108,6 @@ impl Registry {
             routes: RwLock::default(),
             state: Mutex::default(),
             has_work: (0..shards).map(|_| AtomicBool::new(false)).collect(),
-            is_notified: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             handovers: AtomicU64::new(0),
             reports: Mutex::new(ChangeLog::new(boot)),
         }
@@ -120,15 +117,6 @@ impl Registry {
     #[must_use]
     pub fn count(&self) -> usize {
         self.has_work.len()
-    }
-
-    pub(crate) fn set_notified(&self, shard: ShardId) {
-        self.is_notified[shard.index()].store(true, Ordering::SeqCst);
-    }
-
-    pub(crate) fn take_notified(&self, shard: ShardId) -> bool {
-        let flag = &self.is_notified[shard.index()];
-        flag.load(Ordering::SeqCst) && flag.swap(false, Ordering::SeqCst)
     }
 
     /// Returns the ids of all shards, in ascending order.

@@ -74,7 +74,6 @@ impl Replica {
         assert!(write.is_none(), "a get in {} was evaluated to a write", core.range());
         out.immediate_bytes += engine.bytes();
         if matches!(out.effects[before..], [Effect::Reply { result: Ok(_), .. }]) {
-            out.immediate_reads += 1;
             return true;
         }
         group.into_remaining().into_iter().for_each(|pending| leader.submit(core, ctx, *pending, &mut out.effects));

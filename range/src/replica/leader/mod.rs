@@ -56,7 +56,6 @@ mod write_group;
 
 pub use abandoned_locks::LockStats;
 pub(crate) use change_tracker::ChangeTracker;
-pub(crate) use immediate_read::key_of_plain_get;
 pub(crate) use metered_reader::MeteredReader;
 
 use std::time::Duration;
