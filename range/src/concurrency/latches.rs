@@ -10,17 +10,10 @@
 //! when that one is released. A point latch finds that command with an index lookup, so its cost does not depend on the
 //! number of waiters. A multi-key span is compared with each earlier command once, because few such spans are in flight
 //! at a time. The caller bounds the number of commands.
-//!
-//! A *batch* is a command with many ascending spans. Those are not indexed, because a binary search finds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_types::{Key, KeySpan};
-
-/// Minimum number of spans of a batch. The unit tests need small ones.
-const BATCH_SPANS_MIN: usize = if cfg!(test) { 2 } else { 256 };
-/// Maximum number of batches, all of which each point latch searches. Further ones are indexed like other commands.
-const BATCHES_MAX: usize = 8;
 
 /// Identifies a command that holds latches or waits for them. Ids increase in arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,25 +51,10 @@ pub struct Latches {
     point_writes: BTreeSet<(Key, LatchId)>,
     /// Latches on multi-key spans, held or requested, in arrival order.
     wide: Vec<(LatchId, KeySpan, Access)>,
-    /// The commands whose latches are in none of the above, in arrival order.
-    batches: Vec<LatchId>,
-}
-
-/// Returns the access to `key` that the ascending `spans` of a batch have, if any.
-fn access_in_batch(spans: &[(KeySpan, Access)], key: &Key) -> Option<Access> {
-    // Most keys lie outside a batch.
-    if *key < spans.first()?.0.start || *key >= spans.last()?.0.end {
-        return None;
-    }
-    let (span, access) = &spans[spans.partition_point(|(span, _)| span.end <= *key)];
-    (span.start <= *key).then_some(*access)
 }
 
 /// Returns the last command before `before` that has a latch on `key` in `points`.
 fn last_on_key(points: &BTreeSet<(Key, LatchId)>, key: &Key, before: LatchId) -> Option<LatchId> {
-    if points.is_empty() {
-        return None;
-    }
     points.range(..(key.clone(), before)).next_back().filter(|(other, _)| other == key).map(|(_, id)| *id)
 }
 
@@ -87,18 +65,11 @@ impl Latches {
         let id = LatchId(self.next);
         self.next += 1;
         let conflict = self.next_conflict(&spans, (id, 0), id);
-        let is_batch = spans.len() >= BATCH_SPANS_MIN
-            && self.batches.len() < BATCHES_MAX
-            && spans.iter().flat_map(|(span, _)| [&span.start, &span.end]).is_sorted();
-        if is_batch {
-            self.batches.push(id);
-        } else {
-            for (span, access) in &spans {
-                if span.is_point() {
-                    self.points(*access).insert((span.start.clone(), id));
-                } else {
-                    self.wide.push((id, span.clone(), *access));
-                }
+        for (span, access) in &spans {
+            if span.is_point() {
+                self.points(*access).insert((span.start.clone(), id));
+            } else {
+                self.wide.push((id, span.clone(), *access));
             }
         }
         self.commands.insert(id, Command { spans, waiters: Vec::new(), is_granted: conflict.is_none() });
@@ -109,8 +80,7 @@ impl Latches {
     #[must_use]
     pub fn last_writer_with(&self, spans: &[(KeySpan, Access)]) -> Option<LatchId> {
         let (written, _) = spans.iter().find(|(_, access)| *access == Access::Write)?;
-        let (key, next) = (&written.start, LatchId(self.next));
-        let id = last_on_key(&self.point_writes, key, next).max(self.last_batch(key, Access::Read, next))?;
+        let id = last_on_key(&self.point_writes, &written.start, LatchId(self.next))?;
         (self.commands.get(&id)?.spans == spans).then_some(id)
     }
 
@@ -145,14 +115,7 @@ impl Latches {
         let write = last_on_key(&self.point_writes, &span.start, before);
         let read = if access == Access::Write { last_on_key(&self.point_reads, &span.start, before) } else { None };
         let wide = self.wide.iter().rev().find(|(id, other, theirs)| *id < before && conflicts(other, *theirs));
-        write.max(read).max(wide.map(|(id, ..)| *id)).max(self.last_batch(&span.start, access, before))
-    }
-
-    /// Returns the last batch before `before` that conflicts with `access` to `key`.
-    fn last_batch(&self, key: &Key, access: Access, before: LatchId) -> Option<LatchId> {
-        self.batches.iter().rev().copied().filter(|id| *id < before).find(|id| {
-            access_in_batch(&self.commands[id].spans, key).is_some_and(|theirs| access.max(theirs) == Access::Write)
-        })
+        write.max(read).max(wide.map(|(id, ..)| *id))
     }
 
     /// Registers a waiter with the command that `next_conflict` returned. Returns whether there is one.
@@ -168,15 +131,11 @@ impl Latches {
     /// latches as a result, in arrival order. Releasing an id twice has no effect.
     pub fn release(&mut self, id: LatchId) -> Vec<LatchId> {
         let Some(command) = self.commands.remove(&id) else { return Vec::new() };
-        if let Ok(position) = self.batches.binary_search(&id) {
-            self.batches.remove(position);
-        } else {
-            for (span, access) in command.spans {
-                if span.is_point() {
-                    self.points(access).remove(&(span.start, id));
-                } else {
-                    self.wide.retain(|(other, _, _)| *other != id);
-                }
+        for (span, access) in command.spans {
+            if span.is_point() {
+                self.points(access).remove(&(span.start, id));
+            } else {
+                self.wide.retain(|(other, _, _)| *other != id);
             }
         }
         let mut granted = Vec::new();
@@ -209,10 +168,7 @@ impl Latches {
     /// Returns whether the command holds a write latch on `key`.
     pub(crate) fn may_write(&self, id: LatchId, key: &Key) -> bool {
         let Some(Command { spans, is_granted: true, .. }) = self.commands.get(&id) else { return false };
-        if self.batches.contains(&id) {
-            return access_in_batch(spans, key) == Some(Access::Write);
-        }
-        // The index keeps the check of all keys of a command from taking quadratic time.
+        // The index keeps the check of all keys of a batch from taking quadratic time.
         (spans.len() > 1 && self.point_writes.contains(&(key.clone(), id)))
             || spans.iter().any(|(span, access)| *access == Access::Write && span.contains(key))
     }
@@ -268,15 +224,6 @@ mod tests {
         assert!(!held);
         assert_eq!(latches.release(reader), [writer]);
         assert_eq!(latches.release(writer), [late]);
-    }
-
-    #[test]
-    fn a_waiting_batch_is_the_last_writer_of_its_keys() {
-        let mut latches = Latches::default();
-        let spans = [1, 2].map(|n| (KeySpan::point(keys::user(&[n])), Access::Write));
-        latches.acquire(spans[..1].to_vec());
-        let (batch, _) = latches.acquire(spans.to_vec());
-        assert_eq!([latches.last_writer_with(&spans[..1]), latches.last_writer_with(&spans)], [None, Some(batch)]);
     }
 
     #[test]
@@ -360,7 +307,7 @@ mod tests {
                 }
                 prop_assert!(check(&model));
             }
-            prop_assert!(latches.is_empty() && latches.wide.is_empty() && latches.batches.is_empty());
+            prop_assert!(latches.is_empty() && latches.wide.is_empty());
             prop_assert!(latches.point_reads.is_empty() && latches.point_writes.is_empty());
         }
     }

@@ -133,30 +133,6 @@ impl Intents {
     }
 
     fn insert(&mut self, key: &Key, lock: LockRecord) {
-        self.insert_with(lock, |txn| txn.keys.insert_key(key.as_bytes()));
-    }
-
-    /// Adds a run of edits that all write `lock`. More keys than fit would be merged anyway, so they share spans.
-    ///
-    /// Many intents must still have many spans. A push names one key of each, and only many keys make it search for the
-    /// other intents of an aborted transaction.
-    fn insert_run(&mut self, run: &[Edit], lock: LockRecord) {
-        let parts = run.chunks(run.len().div_ceil(self.spans_max));
-        self.insert_with(lock, |txn| {
-            for part in parts {
-                if let [first, .., last] = part
-                    && txn.keys.overlapping(first.key().as_bytes(), last.key().as_bytes()).is_empty()
-                {
-                    txn.keys.insert(KeySpan { start: first.key().detached(), end: last.key().next() });
-                    txn.is_exact = false;
-                } else {
-                    part.iter().for_each(|edit| txn.keys.insert_key(edit.key().as_bytes()));
-                }
-            }
-        });
-    }
-
-    fn insert_with(&mut self, lock: LockRecord, add_keys: impl FnOnce(&mut TxnIntents)) {
         if !lock.is_intent() {
             return;
         }
@@ -174,15 +150,18 @@ impl Intents {
         });
         self.update(id, |txn| {
             (txn.oldest, txn.was_written) = (txn.oldest.min(ts), true);
-            add_keys(txn);
+            txn.keys.insert_key(key.as_bytes());
         });
     }
 
     fn remove(&mut self, key: &Key, id: TxnId) {
-        match self.by_txn.get_mut(&id) {
-            Some(txn) if !txn.is_exact => (txn.needs_check, self.needs_check) = (true, true),
-            _ => self.update(id, |txn| drop(txn.keys.remove_containing(key.as_bytes()))),
-        }
+        self.update(id, |txn| {
+            if txn.is_exact {
+                txn.keys.remove_containing(key.as_bytes());
+            } else {
+                txn.needs_check = true;
+            }
+        });
     }
 
     /// Adds the intents that were `scanned` before these were written. With `any_released`, some may be gone.
@@ -322,14 +301,7 @@ impl ChangeTracker {
     pub(super) fn on_evaluated(&mut self, command: &Command) {
         let writes: Vec<(&Key, Timestamp)> = match command {
             Command::Write(versions) => versions.changes.iter().map(|(key, _)| (key, versions.timestamp)).collect(),
-            Command::Edit(edits) => {
-                let mut writes = Vec::new();
-                for run in edits.chunk_by(is_same_run) {
-                    let Some(at) = written_at(&run[0]) else { continue };
-                    writes.extend(run[..1].iter().chain(run[1..].last()).map(|edit| (edit.key(), at)));
-                }
-                writes
-            }
+            Command::Edit(edits) => edits.iter().filter_map(|edit| Some((edit.key(), written_at(edit)?))).collect(),
             // A cursor that passed `at` before this command is applied would continue through the restore.
             Command::SetRestoreState { at, .. } => {
                 return self.evaluated.push(ProposedWrite { span: KeySpan::ALL, oldest: *at });
@@ -367,24 +339,23 @@ impl ChangeTracker {
                     let changes = versions.changes.iter().cloned();
                     self.changes.extend(changes.map(|(key, value)| Change { key, value, timestamp, writer }));
                 }
-                Command::Edit(edits) => edits.chunk_by(is_same_run).for_each(|run| self.on_run_applied(run)),
+                Command::Edit(edits) => edits.iter().for_each(|edit| self.on_edit_applied(edit.clone())),
                 _ => {}
             }
         }
     }
 
-    fn on_run_applied(&mut self, run: &[Edit]) {
-        match &run[0] {
+    fn on_edit_applied(&mut self, edit: Edit) {
+        match edit {
             Edit::Version { key, timestamp, value, request } => {
-                let (key, value) = (key.clone(), value.clone());
-                self.changes.push(Change { key, value, timestamp: *timestamp, writer: *request });
+                self.changes.push(Change { key, value, timestamp, writer: request });
             }
-            Edit::PutLock { shared: false, lock, .. } => match LockRecord::decode(lock) {
-                Ok(lock) if self.intents.is_within_limit() => self.intents.insert_run(run, lock),
+            Edit::PutLock { key, shared: false, lock, .. } => match LockRecord::decode(&lock) {
+                Ok(lock) if self.intents.is_within_limit() => self.intents.insert(&key, lock),
                 _ => self.state = IntentState::Failed,
             },
             Edit::Release { key, txn, shared: false } => {
-                self.intents.remove(key, *txn);
+                self.intents.remove(&key, txn);
                 if let IntentState::Scanning { any_released, .. } = &mut self.state {
                     *any_released = true;
                 }
@@ -478,12 +449,6 @@ impl ChangeTracker {
     }
 }
 
-/// Returns whether two edits write identical locks on ascending keys of one SQL index.
-fn is_same_run(first: &Edit, second: &Edit) -> bool {
-    matches!((first, second), (Edit::PutLock { lock: a, .. }, Edit::PutLock { lock: b, .. }) if a == b)
-        && first.key().precedes_in_index(second.key())
-}
-
 /// Returns the lowest timestamp at which `edit` can lead to a version, or `None` if it cannot lead to one.
 fn written_at(edit: &Edit) -> Option<Timestamp> {
     match edit {
@@ -534,20 +499,5 @@ mod tests {
         small.add_scanned(first, false);
         drop((second, small));
         assert_eq!(store_bytes.load(Ordering::Relaxed), 0);
-    }
-
-    #[test]
-    fn a_long_run_has_many_spans_and_stays_covered_when_its_first_intent_is_released() {
-        let mut intents = Intents::new(32, (Arc::default(), usize::MAX));
-        add_txns(&mut intents, 1);
-        let (id, known) = intents.by_txn.pop_first().unwrap();
-        let lock = LockRecord::intent(known.meta, Timestamp::ZERO, Seq(1), None);
-        let run: Vec<_> = (0..40).map(|row| Edit::put_lock(&Key::new(vec![8, 0x29, 1, 0x29, 1, row]), &lock)).collect();
-        assert_eq!(run.chunk_by(is_same_run).count(), 1);
-        intents.insert_run(&run, lock.clone());
-        intents.insert_run(&run[1..], lock);
-        assert_eq!(intents.by_txn[&id].keys.spans().len(), 20);
-        intents.remove(run[0].key(), id);
-        assert!(intents.needs_check && run.iter().all(|edit| intents.by_txn[&id].keys.contains(edit.key().as_bytes())));
     }
 }
