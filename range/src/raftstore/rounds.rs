@@ -7,8 +7,7 @@
 //! | held request | starts a round when | or after |
 //! |---|---|---|
 //! | clean-up that nobody waits for | a request has to wait for a lock or a latch | 10 ms |
-//! | a write, on a busy store | the last round is over, and its writers are back | three commit times, at most 20 ms |
-//! | a step of a commit, on a busy store | its own range has applied its entries | 20 ms |
+//! | a write or a step of a commit, on a busy store | its own range has applied its entries | 20 ms |
 //!
 //! Safety does not depend on any of this, because the network may delay every request in the same way.
 
@@ -16,8 +15,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, EndKind, EndTxn, Key, KeySpan, LogIndex, Outcome, RangeId, RangeRequest, RecordOp, ResolveTarget,
-    Timestamp, TxnId, TxnOp, WorkClass, Write,
+    Command, EndKind, EndTxn, Key, KeySpan, Outcome, RangeId, RangeRequest, RecordOp, ResolveTarget, Timestamp, TxnId,
+    TxnOp, WorkClass, Write,
 };
 
 use super::table::ReplicaTable;
@@ -27,36 +26,13 @@ use crate::replica::Replica;
 const BUSY_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Longest time that each of the two steps of a clean-up is held.
 const CLEAN_UP_DELAY_MAX: Duration = Duration::from_millis(10);
-/// A write is held until at most this many of its range's commit times have passed since the last round started.
-const COMMIT_TIMES_MAX: u32 = 3;
-/// With this many writes, the fixed cost of a round is not worth a further wait.
-const WRITES_MAX: usize = 24;
 /// The number of ranges among which the locks of a commit are looked for.
 const LOCKING_RANGES_MAX: usize = 32;
-
-/// The latest round.
-struct Round {
-    started_at: Duration,
-    /// The entry that is expected to commit first. The round is over when it is applied.
-    fastest: Entry,
-    /// The number of writes that are expected to end with that entry.
-    writes: usize,
-    /// Once the round is over, the number of writes with which the next one starts.
-    next_writes: Option<usize>,
-}
-
-#[derive(Clone, Copy)]
-struct Entry {
-    range: RangeId,
-    index: LogIndex,
-    commit_time: Duration,
-}
 
 /// The state that ends when no request is held any more.
 struct Hold {
     until: Duration,
     has_clean_up: bool,
-    has_writes: bool,
 }
 
 /// The rounds of one shard, and the ranges that hold requests for the next one.
@@ -66,11 +42,8 @@ pub(super) struct Rounds {
     /// The ranges that hold requests, each with whether these wait only until it has applied its own entries.
     holders: BTreeMap<RangeId, bool>,
     hold: Option<Hold>,
-    last: Option<Round>,
-    /// The fastest of the entries that this iteration has proposed.
-    proposed: Option<Entry>,
-    /// The commit times of the ranges of the first `WRITES_MAX` writes since the last round.
-    writes: Vec<Duration>,
+    /// Whether this iteration has proposed an entry.
+    has_proposed: bool,
     /// Whether a client has written since the last round, and when the last round with such a write started.
     has_client_write: bool,
     client_round_at: Duration,
@@ -87,9 +60,7 @@ impl Rounds {
             is_busy: false,
             holders: BTreeMap::new(),
             hold: None,
-            last: None,
-            proposed: None,
-            writes: Vec::new(),
+            has_proposed: false,
             has_client_write: false,
             client_round_at: Duration::ZERO,
             lock_time: 2 * CLEAN_UP_DELAY_MAX,
@@ -113,22 +84,11 @@ impl Rounds {
             self.hold(range, false, mono + CLEAN_UP_DELAY_MAX).has_clean_up = true;
             return true;
         }
-        if !self.is_busy || !may_wait(command) {
-            return false;
-        }
-        let Some(replica) = replicas.get(range) else { return false };
-        // The other commands leave locks in other ranges, whose waiters this shard may not see.
-        if matches!(command, Command::Write { .. } | Command::Txn { op: TxnOp::Commit(_), .. })
-            && !replica.has_lock_waiters()
-            && let Some(until) = replica.commit_time(mono).and_then(|commit_time| self.add_write(commit_time, mono))
-        {
-            self.hold(range, false, until).has_writes = true;
-        } else if replica.has_proposals() {
+        let is_held = self.is_busy && may_wait(command) && replicas.get(range).is_some_and(Replica::has_proposals);
+        if is_held {
             self.hold(range, true, mono + BUSY_DELAY_MAX);
-        } else {
-            return false;
         }
-        true
+        is_held
     }
 
     fn record(&mut self, range: RangeId, command: &Command) {
@@ -146,7 +106,7 @@ impl Rounds {
 
     fn hold(&mut self, range: RangeId, is_behind_range: bool, until: Duration) -> &mut Hold {
         *self.holders.entry(range).or_default() |= is_behind_range;
-        let hold = self.hold.get_or_insert(Hold { until, has_clean_up: false, has_writes: false });
+        let hold = self.hold.get_or_insert(Hold { until, has_clean_up: false });
         hold.until = hold.until.min(until);
         hold
     }
@@ -165,36 +125,10 @@ impl Rounds {
         replicas.get(range).is_some_and(|it| it.may_keep_locks(txn, local, since)) && others.iter().all(is_unawaited)
     }
 
-    /// Counts a write to a range with this `commit_time`. Returns until when it may wait for others, if at all.
-    fn add_write(&mut self, commit_time: Duration, mono: Duration) -> Option<Duration> {
-        if self.writes.len() < WRITES_MAX {
-            self.writes.push(commit_time);
-        }
-        let last = self.last.as_ref().filter(|last| !is_much_slower(last.fastest.commit_time, commit_time))?;
-        let until = (last.started_at + COMMIT_TIMES_MAX * commit_time).min(mono + BUSY_DELAY_MAX);
-        (mono < until && !self.has_enough_writes()).then_some(until)
-    }
-
-    fn has_enough_writes(&self) -> bool {
-        self.last.as_ref().and_then(|last| last.next_writes).is_some_and(|enough| self.writes.len() >= enough)
-    }
-
     /// Takes note of what a range has proposed and applied, and of its new waiters. Call this after processing it.
     pub(super) fn observe(&mut self, range: RangeId, replica: &mut Replica, mono: Duration) {
         let activity = replica.take_activity();
-        if activity.has_proposed {
-            let commit_time = replica.commit_time(mono).unwrap_or(Duration::MAX);
-            if self.proposed.is_none_or(|fastest| commit_time < fastest.commit_time) {
-                self.proposed = Some(Entry { range, index: replica.group().last().index, commit_time });
-            }
-        }
-        if let Some(last) = &mut self.last
-            && last.fastest.range == range
-            && last.fastest.index <= replica.state().applied.pos.index
-        {
-            // A client that gets its response usually sends its next write. A single one thus never waits.
-            last.next_writes.get_or_insert((self.writes.len() + last.writes).min(WRITES_MAX));
-        }
+        self.has_proposed |= activity.has_proposed;
         let Some(hold) = &mut self.hold else { return };
         let mut is_due = hold.has_clean_up && activity.has_lock_wait;
         if !activity.is_holding {
@@ -213,37 +147,28 @@ impl Rounds {
     /// A range that is among the `applied` ones cannot, because the engine does not have this iteration's writes yet.
     pub(super) fn take_due(&mut self, applied: &[RangeId], mono: Duration) -> (Vec<RangeId>, bool) {
         let Some(hold) = &self.hold else { return (Vec::new(), false) };
-        if self.proposed.is_some() {
+        if self.has_proposed {
             let joining = self.holders.keys().copied().filter(|range| !applied.contains(range)).collect();
             self.holders.retain(|range, _| applied.contains(range));
             return (joining, true);
         }
-        let is_due = hold.until <= mono || (hold.has_writes && self.has_enough_writes());
-        if !is_due {
+        if mono < hold.until {
             return (Vec::new(), false);
         }
         let is_current = !applied.iter().any(|range| self.holders.contains_key(range));
         (std::mem::take(&mut self.holders).into_keys().collect(), is_current)
     }
 
-    /// Starts a round if the iteration has proposed an entry.
+    /// Records the interval between the rounds of clients, if the iteration has started one.
     pub(super) fn finish_iteration(&mut self, mono: Duration) {
         if self.holders.is_empty() {
             self.hold = None;
         }
-        let Some(fastest) = self.proposed.take() else { return };
-        let writes = self.writes.drain(..).filter(|time| !is_much_slower(*time, fastest.commit_time)).count();
-        self.last = Some(Round { started_at: mono, fastest, writes, next_writes: None });
-        if std::mem::take(&mut self.has_client_write) {
+        if std::mem::take(&mut self.has_proposed) && std::mem::take(&mut self.has_client_write) {
             let interval = mono.saturating_sub(std::mem::replace(&mut self.client_round_at, mono));
             self.lock_time = (self.lock_time * 7 / 8).max(interval * 5 / 2).min(2 * CLEAN_UP_DELAY_MAX);
         }
     }
-}
-
-/// Returns whether a range with the commit time `other` must not wait for one with `time`.
-fn is_much_slower(time: Duration, other: Duration) -> bool {
-    time / COMMIT_TIMES_MAX > other
 }
 
 /// The explicit commit of a transaction's record, or a resolution that follows it.

@@ -179,10 +179,9 @@ fn clean_up_of_a_hot_or_watched_key_is_not_held() {
 }
 
 #[test]
-fn puts_on_many_ranges_of_busy_stores_share_rounds() {
+fn puts_on_a_busy_store_share_rounds() {
     const PUTS: u32 = 20;
-    let leaders: Vec<u64> = (0..32).map(|range| range % 3 + 1).collect();
-    let (mut cluster, mut random) = (nearby(&leaders), ChaCha8Rng::seed_from_u64(1));
+    let (mut cluster, mut random) = (nearby(&[1; 32]), ChaCha8Rng::seed_from_u64(1));
     cluster.set_busy(true);
     let before = syncs_and_frames(&cluster);
     let start = |client: u32| {

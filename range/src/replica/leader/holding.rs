@@ -1,7 +1,5 @@
 //! What `raftstore::rounds` needs to know about a leader in order to hold its requests for a shared round.
 
-use std::time::Duration;
-
 use flotilla_types::{Key, Timestamp, TxnId};
 
 use crate::replica::Replica;
@@ -37,15 +35,6 @@ impl Replica {
 
     pub(crate) fn has_proposals(&self) -> bool {
         self.leader.as_ref().is_some_and(|leader| !leader.proposals.is_empty())
-    }
-
-    pub(crate) fn has_lock_waiters(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| !leader.sequencer.lock_waits.is_empty())
-    }
-
-    /// Estimates the time from a proposal to its application. Returns `None` before this leader's first one.
-    pub(crate) fn commit_time(&self, mono: Duration) -> Option<Duration> {
-        self.leader.as_ref()?.proposals.commit_time(mono)
     }
 
     /// Records whether the previous write of one of the `keys` that a commit resolves was at or above `since`.

@@ -686,7 +686,6 @@ impl Leader {
             replies.push(Effect::Count("flotilla_proposals_committed_total", 1));
             replies.push(Effect::Timing("flotilla_proposal_commit_seconds", ctx.mono.saturating_sub(proposed_at)));
         }
-        self.proposals.record_commit_time(ctx.mono.saturating_sub(proposed_at));
         for Proposal { caller, latch, reply, deadline, is_sampled, .. } in proposals {
             match caller {
                 Some(caller) if term == pos.term && accepted => {

@@ -90,8 +90,6 @@ pub(super) struct Proposals {
     /// A lower bound for the deadlines of the waiting callers. It is recomputed when it passes, not when entries apply.
     earliest_deadline: Option<Duration>,
     has_new: bool,
-    /// The time that recent entries took until they were applied. It rises at once, and falls gradually.
-    commit_time: Option<Duration>,
 }
 
 fn earliest_deadline<'a>(proposals: impl IntoIterator<Item = &'a Proposal>) -> Option<Duration> {
@@ -149,16 +147,6 @@ impl Proposals {
     /// Returns whether an entry was inserted since the last call.
     pub(super) fn take_has_new(&mut self) -> bool {
         std::mem::take(&mut self.has_new)
-    }
-
-    pub(super) fn record_commit_time(&mut self, time: Duration) {
-        // One stall must not make the range count as slow for long.
-        self.commit_time = Some((self.commit_time.unwrap_or_default() * 7 / 8).clamp(time, 3 * time));
-    }
-
-    /// Estimates how long an entry takes until it is applied, also if the oldest one is stuck.
-    pub(super) fn commit_time(&self, mono: Duration) -> Option<Duration> {
-        Some(self.commit_time?.max(mono.saturating_sub(self.oldest_proposed_at().unwrap_or(mono))))
     }
 
     /// Returns when the oldest unapplied entry was proposed.
