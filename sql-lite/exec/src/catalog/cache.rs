@@ -285,12 +285,8 @@ impl Catalog {
     /// announcement.
     pub(super) fn quiet_until(&self) -> Option<Timestamp> {
         let needed = self.router().clock().now().ok()?.plus(window::lead_time(self.router()) / 4);
-        self.without_window_until().filter(|until| *until >= needed)
-    }
-
-    /// Returns the timestamp up to which no window is open, unless the cached version knows of one.
-    pub(super) fn without_window_until(&self) -> Option<Timestamp> {
-        self.0.cached.load().as_deref().filter(|cached| cached.window.is_none()).map(|cached| cached.valid_until)
+        let until = self.0.cached.load().as_deref().filter(|cached| cached.window.is_none())?.valid_until;
+        (until >= needed).then_some(until)
     }
 
     /// Names the table or index that has `key`, for an error. This sends no request, so it may not know a new table.

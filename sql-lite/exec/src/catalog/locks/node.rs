@@ -2,23 +2,21 @@
 //!
 //! The task runs while a transaction of the node has locks, and then until the end of the window that it has joined. It
 //! looks for a new window several times within the lead time, so it has joined before any request can be stored.
-//!
-//! While the task is running and has found no window, a transaction takes shared locks without [`Registry`]'s mutex. It
-//! lists itself, locks its own state, and only then checks [`NodeLocks::is_quiet`]. The task clears that flag before it
-//! reads the requests or the list, so it either finds the new locks, or the transaction consults the registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use dashmap::DashMap;
 use flotilla_sql_types::error::Result;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{RequestId, Timestamp};
 use futures::channel::oneshot;
 use futures::future::join_all;
 use futures::lock::Mutex as AsyncMutex;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
+use rustc_hash::FxBuildHasher;
 
 use super::LockId;
 use super::request::{self, Progress, RequestIds, Requests};
@@ -33,17 +31,16 @@ const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of one user's locks that a poll transfers, so that other users need not wait for all of them.
 const TRANSFERS_PER_USER_MAX: usize = 64;
-/// The number of parts of the list of transactions, each with its own mutex.
-const SHARDS: usize = 32;
 
 /// The table locks of a node's transactions.
 #[derive(Default)]
 pub(in crate::catalog) struct NodeLocks {
-    pub(super) registry: Mutex<Registry>,
+    pub(super) registry: RwLock<Registry>,
     /// The transactions that have locks in memory, by their numbers.
-    txns: [Shard; SHARDS],
+    txns: DashMap<usize, Weak<Locks>, FxBuildHasher>,
     next_number: AtomicUsize,
-    is_quiet: AtomicBool,
+    /// Whether the task is running. It stops only while it excludes the readers of `registry`.
+    is_polled: AtomicBool,
     pub(super) request_ids: Mutex<RequestIds>,
     /// Held while the requests are read, so that an older result never replaces a newer one.
     polling: AsyncMutex<()>,
@@ -55,32 +52,26 @@ pub(in crate::catalog) struct NodeLocks {
     is_due: AtomicBool,
 }
 
-/// Aligned so that two shards share no cache line.
-#[derive(Default)]
-#[repr(align(64))]
-struct Shard(Mutex<Vec<(usize, Weak<Locks>)>>);
-
 impl NodeLocks {
-    /// Lists a transaction, and returns the number with which to remove it.
-    pub(super) fn insert(&self, txn: Weak<Locks>) -> usize {
+    /// Lists a transaction, and returns the number with which to remove it. Starts the task unless it is running.
+    /// The caller has locked `_registry`.
+    pub(super) fn insert(&self, _registry: &Registry, txn: Weak<Locks>, catalog: &Catalog) -> usize {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        self.txns[number % SHARDS].0.lock().push((number, txn));
+        self.txns.insert(number, txn);
+        if !self.is_polled.swap(true, Ordering::SeqCst) {
+            catalog.router().tasks().spawn_detached(Box::pin(poll_while_needed(catalog.clone())));
+        }
         number
     }
 
     pub(super) fn remove(&self, number: usize) {
-        self.txns[number % SHARDS].0.lock().retain(|(other, _)| *other != number);
+        self.txns.remove(&number);
     }
 
     /// Returns the listed transactions, beginning with the oldest.
     fn transactions(&self) -> Vec<Weak<Locks>> {
-        let all: BTreeMap<_, _> = self.txns.iter().flat_map(|shard| shard.0.lock().clone()).collect();
+        let all: BTreeMap<_, _> = self.txns.iter().map(|entry| (*entry.key(), entry.value().clone())).collect();
         all.into_values().collect()
-    }
-
-    /// Returns whether the task is between two polls, and the node knows of no window.
-    pub(super) fn is_quiet(&self) -> bool {
-        self.is_quiet.load(Ordering::SeqCst)
     }
 
     /// Starts the next poll at once, so that a request or an acknowledgement does not wait for [`POLL_INTERVAL`].
@@ -100,7 +91,6 @@ impl NodeLocks {
 /// The requests that the transactions with locks in memory must respect.
 #[derive(Default)]
 pub(super) struct Registry {
-    is_polled: bool,
     /// `None` unless a window is open or announced.
     joined: Option<Joined>,
     /// The timestamp up to which no lock has been taken exclusively, except those that `joined` lists as requested.
@@ -119,13 +109,6 @@ struct Joined {
 }
 
 impl Registry {
-    /// Starts the task unless it is running. The caller has listed its transaction.
-    pub(super) fn keep_polling(&mut self, catalog: &Catalog) {
-        if !std::mem::replace(&mut self.is_polled, true) {
-            catalog.router().tasks().spawn_detached(Box::pin(poll_while_needed(catalog.clone())));
-        }
-    }
-
     /// If a shared lock may be kept in memory, returns the timestamp up to which it cannot be revoked. `quiet_until` is
     /// the result of [`Catalog::quiet_until`] or of [`join`].
     pub(super) fn allows(&self, id: &LockId, quiet_until: Option<Timestamp>) -> Option<Timestamp> {
@@ -142,7 +125,7 @@ impl Registry {
 /// timestamp up to which that is known.
 pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<Option<Timestamp>> {
     let node = catalog.locks();
-    let is_known = || node.registry.lock().requested().is_some();
+    let is_known = || node.registry.read().requested().is_some();
     if is_known() {
         return Ok(None);
     }
@@ -153,7 +136,7 @@ pub(super) async fn join(catalog: &Catalog, deadline: Duration) -> Result<Option
             node.poll_now();
         }
     }
-    let registry = node.registry.lock();
+    let registry = node.registry.read();
     Ok(registry.joined.is_none().then_some(registry.known_until))
 }
 
@@ -168,13 +151,11 @@ async fn poll_while_needed(catalog: Catalog) {
         wake_up = node.next_wake_up();
         node.is_due.store(false, Ordering::SeqCst);
         {
-            let mut registry = node.registry.lock();
-            node.is_quiet.store(false, Ordering::SeqCst);
+            let registry = node.registry.write();
             // Short transactions keep the task running too, although none may be open at this moment.
-            let is_unused = next_number == node.next_number.load(Ordering::Relaxed)
-                && node.txns.iter().all(|shard| shard.0.lock().is_empty());
+            let is_unused = next_number == node.next_number.load(Ordering::Relaxed) && node.txns.is_empty();
             if is_unused && registry.joined.is_none() {
-                registry.is_polled = false;
+                node.is_polled.store(false, Ordering::SeqCst);
                 return;
             }
         }
@@ -190,8 +171,7 @@ async fn poll(catalog: &Catalog, deadline: Duration) -> Result<bool> {
     let polling = node.polling.lock().await;
     let requests = read_requests(catalog, deadline).await?;
     let (window, newest, acknowledged, requested, txns) = {
-        let registry = node.registry.lock();
-        node.is_quiet.store(registry.joined.is_none() && catalog.quiet_until().is_some(), Ordering::SeqCst);
+        let registry = node.registry.read();
         let (Some(joined), Some(requested)) = (&registry.joined, registry.requested()) else { return Ok(false) };
         let txns: Vec<_> = if requested.is_empty() { Vec::new() } else { node.transactions() };
         (joined.window, joined.newest, joined.acknowledged.clone(), requested, txns)
@@ -248,11 +228,10 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
     };
     let Version { window, window_end, valid_until, .. } = *version;
     let known = {
-        let mut registry = registry.lock();
+        let mut registry = registry.write();
         if registry.joined.as_ref().map(|joined| joined.window) != window {
             let new = |window| Joined { window, requested: None, newest: Timestamp::ZERO, acknowledged: None };
             registry.joined = window.map(new);
-            catalog.locks().is_quiet.store(false, Ordering::SeqCst);
         }
         if window.is_none() {
             registry.known_until = valid_until;
@@ -268,7 +247,7 @@ async fn read_requests(catalog: &Catalog, deadline: Duration) -> Result<Requests
         // its lock without waiting, learns from the cache that it is outdated.
         catalog.read(deadline).await?;
     }
-    let mut registry = registry.lock();
+    let mut registry = registry.write();
     // After the end of this window, another may have requests. Before its start, none has any.
     registry.known_until = read_at.min(window_end).max(valid_until.min(window));
     if let Some(joined) = &mut registry.joined {
@@ -281,7 +260,7 @@ async fn acknowledge(catalog: &Catalog, window: Timestamp, progress: Progress, d
     let (node, unused_id) = (catalog.locks(), catalog.router().request_id()?);
     let id = *node.id.get_or_init(|| unused_id);
     request::acknowledge(catalog.router(), window, id, &progress, deadline).await?;
-    if let Some(joined) = node.registry.lock().joined.as_mut().filter(|joined| joined.window == window) {
+    if let Some(joined) = node.registry.write().joined.as_mut().filter(|joined| joined.window == window) {
         joined.acknowledged = Some(progress);
     }
     Ok(())

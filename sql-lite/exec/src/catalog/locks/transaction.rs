@@ -21,7 +21,7 @@ use flotilla_sql_types::schema::Oid;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{Priority, Timestamp, Wait};
 use futures::future::{Either, join, select};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::held::{Exclusive, Held, LockConditions, revoke};
 use super::holder::{Holder, report_waits};
@@ -121,21 +121,6 @@ impl State {
         }
     }
 
-    /// Takes shared locks in memory for as long as `allows` returns the timestamp up to which one cannot be revoked.
-    /// Returns whether all are held.
-    fn share(&mut self, mut ids: impl Iterator<Item = LockId>, allows: impl Fn(&LockId) -> Option<Timestamp>) -> bool {
-        ids.all(|id| {
-            if self.covers(&id, Access::Shared) {
-                return true;
-            }
-            let unrevoked_until = allows(&id);
-            if unrevoked_until.is_some() {
-                self.held.insert(id, Held { scope: self.scope, unrevoked_until, ..Held::default() });
-            }
-            unrevoked_until.is_some()
-        })
-    }
-
     fn holder_handles(&self) -> Vec<WaitHandle> {
         self.holders.iter().filter_map(Weak::upgrade).map(|holder| holder.wait_handle()).collect()
     }
@@ -185,27 +170,25 @@ impl TxnLocks {
 
     /// Takes shared locks in memory, as far as that is possible without a request. Returns whether all are held.
     pub(in crate::catalog) fn try_share(&self, ids: impl Iterator<Item = LockId>) -> bool {
-        let (catalog, mut state) = (&self.0.catalog, self.listed_state());
-        if let Some(until) = catalog.without_window_until().filter(|_| catalog.locks().is_quiet()) {
-            return state.share(ids, |_| Some(until));
-        }
-        drop(state);
-        self.share_in_memory(ids, catalog.quiet_until())
+        self.share_in_memory(ids, self.0.catalog.quiet_until())
     }
 
-    /// Locks the state, and makes sure that the node lists the transaction.
-    fn listed_state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.0.state.lock();
-        state.registration.get_or_insert_with(|| self.0.catalog.locks().insert(Arc::downgrade(&self.0)));
-        state
-    }
-
-    fn share_in_memory(&self, ids: impl Iterator<Item = LockId>, quiet_until: Option<Timestamp>) -> bool {
+    fn share_in_memory(&self, mut ids: impl Iterator<Item = LockId>, quiet_until: Option<Timestamp>) -> bool {
+        let (catalog, node) = (&self.0.catalog, self.0.catalog.locks());
         // While the registry is locked, the node cannot learn of a request and miss these locks in its transfer.
-        let mut registry = self.0.catalog.locks().registry.lock();
-        let mut state = self.listed_state();
-        registry.keep_polling(&self.0.catalog);
-        state.share(ids, |id| registry.allows(id, quiet_until))
+        let registry = node.registry.read();
+        let mut state = self.0.state.lock();
+        state.registration.get_or_insert_with(|| node.insert(&registry, Arc::downgrade(&self.0), catalog));
+        ids.all(|id| {
+            if state.covers(&id, Access::Shared) {
+                return true;
+            }
+            let (unrevoked_until, scope) = (registry.allows(&id, quiet_until), state.scope);
+            if unrevoked_until.is_some() {
+                state.held.insert(id, Held { scope, unrevoked_until, ..Held::default() });
+            }
+            unrevoked_until.is_some()
+        })
     }
 
     /// Takes locks, and returns whether any of them needed the KV layer and so may have waited.
