@@ -36,6 +36,7 @@
 
 mod admin;
 mod backoff;
+mod boxed;
 mod bulk;
 mod config;
 mod error;
@@ -57,6 +58,7 @@ mod write;
 
 pub use admin::Halves;
 pub use backoff::Backoff;
+pub use boxed::pin_in_place;
 pub use bulk::{Loaded, Uncleared};
 pub use config::{RouterConfig, TxnConfig, WatchConfig};
 pub use error::{KvError, RetryReason};

@@ -373,7 +373,7 @@ impl Router {
         overload_retries: u32,
         build: &'a mut (dyn FnMut(&RangeDescriptor) -> Action + Send),
     ) -> BoxFuture<'a, Result<(RangeReply, Arc<RangeDescriptor>), Failed>> {
-        Box::pin(async move {
+        crate::pin_in_place(move || async move {
             let shared = &self.shared;
             let mut attempts = Attempts::new(self.backoff(), overload_retries);
             loop {

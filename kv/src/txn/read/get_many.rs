@@ -165,7 +165,7 @@ impl Txn {
     ) -> BoxFuture<'_, Result<Vec<Option<Row>>, KvError>> {
         let locking = if lock.is_some() { locking } else { LockOptions::default() };
         let batch = Batch { lock, locking, is_best_effort, bytes_max, wait, deadline };
-        Box::pin(async move {
+        crate::pin_in_place(move || async move {
             let mut sorted = Cow::Borrowed(&keys[..]);
             if !keys.is_sorted_by(|a, b| a < b) {
                 sorted.to_mut().sort_unstable();

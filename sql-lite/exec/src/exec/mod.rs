@@ -180,7 +180,7 @@ impl Execution {
         let (output, memory) = (Arc::new(Output::new(mode, &context.memory)), context.memory.clone());
         let (plan, rows) = (Arc::clone(&statement), Arc::clone(&output));
         // The future of a function would hold two copies of each argument that it owns.
-        let task = Box::pin(async move { run(&plan, &parameters, &context, &rows).await });
+        let task = flotilla_kv::pin_in_place(move || async move { run(&plan, &parameters, &context, &rows).await });
         Ok(Self { task: Some(task), statement, output, memory })
     }
 

@@ -121,7 +121,7 @@ impl<'p, T: Operator<'p>> DynOperator<'p> for T {
     }
 
     fn next_dyn<'a>(&'a mut self, runtime: &'a mut Runtime<'p>) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.next(runtime))
+        flotilla_kv::pin_in_place(move || self.next(runtime))
     }
 
     fn try_next_dyn(&mut self, runtime: &mut Runtime<'p>) -> Result<Option<bool>> {
