@@ -104,12 +104,14 @@ async fn bulk_statements_stay_within_their_allocations_for_each_row() {
     for statement in ["CREATE TABLE t (k int PRIMARY KEY, n int, v text)", &insert, "ANALYZE t"] {
         sql.batch_execute(statement).await.unwrap();
     }
-    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 24)] {
+    // The resolution of intents is left out. A read that waited for it would resolve some of them a second time, and
+    // how many depends on timing. `make costs` includes it.
+    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 20)] {
         let before = allocations(&node).await;
         sql.batch_execute(statement).await.unwrap();
-        // These reads wait until the intents in both indexes are resolved.
-        sql.batch_execute("SELECT count(*) FROM t WHERE k > 0; SELECT count(*) FROM t WHERE n >= 0").await.unwrap();
         let count = allocations(&node).await - before;
-        assert!(count <= bound * ROWS, "{statement}: {count} allocations for {ROWS} rows");
+        let line = format!("allocations per row of {statement}: {:.1}, at most {bound}\n", count as f64 / ROWS as f64);
+        std::io::stderr().write_all(line.as_bytes()).unwrap();
+        assert!(count <= bound * ROWS, "{line}");
     }
 }
