@@ -1,9 +1,9 @@
 //! Chooses the holder of a read lease that is nearer than the leader (docs/design/reads.md, "Reads at holders").
 //!
-//! Range descriptors do not name the holders. A router rereads a descriptor only when a request fails, so it would not
-//! learn that the placement policy has added one. If the leader is in another datacenter, a read instead *probes* the
-//! nearest replica. That replica serves the read, or its rejection lists the holders. A probe is *wasted* if the range
-//! has no holders. Like the cached leaders, the cached holders affect only latency.
+//! Range descriptors do not name the holders. A router rarely rereads a descriptor unless a request fails, so it would
+//! not learn that the placement policy has added one. If the leader is in another datacenter, a read instead *probes*
+//! the nearest replica. That replica serves the read, or its rejection lists the holders. A probe is *wasted* if the
+//! range has no holders. Like the cached leaders, the cached holders affect only latency.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,7 @@
 //! [`RaftStore::step`] runs one iteration:
 //!
 //! 1. Dispatch the events. Messages are stepped into their Raft groups, and requests queue for their latches.
+//!    A get that need not wait is evaluated here.
 //! 2. Process each range that received an event or whose timer fired: evaluate the requests that hold their latches,
 //!    propose, collect the group's log entries and messages, and apply committed entries. Evaluation sees all writes of
 //!    earlier iterations.

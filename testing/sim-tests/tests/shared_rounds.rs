@@ -181,19 +181,21 @@ fn clean_up_of_a_hot_or_watched_key_is_not_held() {
 #[test]
 fn puts_on_a_busy_store_share_rounds() {
     const PUTS: u32 = 20;
-    let (mut cluster, mut random) = (nearby(&[1; 32]), ChaCha8Rng::seed_from_u64(1));
-    cluster.set_busy(true);
-    let before = syncs_and_frames(&cluster);
-    let start = |client: u32| {
-        let keys = (0..PUTS).map(|_| key(random.random_range(0..32), client)).collect();
-        start_puts(&mut cluster, u64::from(client % 3 + 1), keys, ROUND, client.into())
-    };
-    for client in Vec::from_iter((0..64).map(start)) {
-        cluster.wait(&client, LONG).unwrap().result.unwrap();
-    }
-    let [syncs, frames] = each_since(&cluster, before, 64 * PUTS);
-    eprintln!("{syncs} syncs, {frames} frames");
-    assert!(syncs <= 0.2 && frames <= 0.5);
+    let [idle, busy] = [false, true].map(|is_busy| {
+        let (mut cluster, mut random) = (nearby(&[1; 4]), ChaCha8Rng::seed_from_u64(1));
+        cluster.set_busy(is_busy);
+        let before = syncs_and_frames(&cluster);
+        let start = |client: u32| {
+            let keys = (0..PUTS).map(|_| key(random.random_range(0..4), client)).collect();
+            start_puts(&mut cluster, u64::from(client % 3 + 1), keys, ROUND, client.into())
+        };
+        for client in Vec::from_iter((0..64).map(start)) {
+            cluster.wait(&client, LONG).unwrap().result.unwrap();
+        }
+        each_since(&cluster, before, 64 * PUTS)
+    });
+    eprintln!("syncs and frames: {idle:?} on an idle store, {busy:?} on a busy one");
+    assert!(busy[0] <= 0.8 * idle[0] && busy[1] <= 0.8 * idle[1]);
 }
 
 #[test]

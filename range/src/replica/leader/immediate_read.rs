@@ -20,7 +20,7 @@ use crate::replica::request::PendingRequest;
 const ITERATION_BYTES_MAX: u64 = 256 << 10;
 
 /// Returns the key of a get that takes no lock and that cannot be served at the closed timestamp.
-pub(crate) fn key_of_plain_get(command: &Command) -> Option<&Key> {
+fn key_of_plain_get(command: &Command) -> Option<&Key> {
     let key = match command {
         Command::Read { read: Read::Get { key }, .. } => key,
         Command::Txn { header, op: TxnOp::Get { key, lock: None } } if header.staging.is_none() => key,
