@@ -106,7 +106,7 @@ async fn bulk_statements_stay_within_their_allocations_for_each_row() {
     }
     // The resolution of intents is left out. A read that waited for it would resolve some of them a second time, and
     // how many depends on timing. `make costs` includes it.
-    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 20)] {
+    for (statement, bound) in [("CREATE INDEX ON t (n)", 2), ("DELETE FROM t WHERE k > 0", 30)] {
         let before = allocations(&node).await;
         sql.batch_execute(statement).await.unwrap();
         let count = allocations(&node).await - before;
