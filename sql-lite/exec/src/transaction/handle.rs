@@ -95,15 +95,15 @@ struct Shared {
 type IndexOfKey = Option<(Oid, StorageId)>;
 
 struct State {
-    /// `None` once the transaction has ended.
-    txn: Option<Txn>,
+    /// `None` once the transaction has ended. A `Txn` is large, and would otherwise be copied with each enclosing type.
+    txn: Option<Box<Txn>>,
     /// Whether the next statement is another attempt of the last one.
     is_repeating: bool,
 }
 
 impl State {
     fn txn(&mut self) -> Result<&mut Txn> {
-        self.txn.as_mut().ok_or_else(|| error!(NO_ACTIVE_SQL_TRANSACTION, "the transaction has ended"))
+        self.txn.as_deref_mut().ok_or_else(|| error!(NO_ACTIVE_SQL_TRANSACTION, "the transaction has ended"))
     }
 }
 
@@ -193,7 +193,7 @@ impl Transaction {
     pub fn begin(router: &Router, options: TxnOptions) -> Result<Self> {
         let (isolation, began) = (options.isolation, router.clock().now().map_err(KvError::from)?);
         let router = router.waiting_for_storage();
-        let txn = router.begin(options)?;
+        let txn = router.begin(options).map(Box::new)?;
         let shared = Shared {
             router,
             isolation,
@@ -358,17 +358,17 @@ impl Transaction {
 
     /// Returns [`Txn::has_reads`].
     pub(crate) async fn has_reads(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::has_reads)
+        self.0.state.lock().await.txn.as_deref().is_some_and(Txn::has_reads)
     }
 
     /// Returns [`Txn::uses_local_limits`].
     pub(crate) async fn uses_local_limits(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::uses_local_limits)
+        self.0.state.lock().await.txn.as_deref().is_some_and(Txn::uses_local_limits)
     }
 
     /// Returns whether the next scan is the first read of the snapshot, and would wait for a local limit if it is long.
     pub(crate) async fn may_await_local_limit(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(|txn| !txn.has_reads() && txn.uses_local_limits())
+        self.0.state.lock().await.txn.as_deref().is_some_and(|txn| !txn.has_reads() && txn.uses_local_limits())
     }
 
     /// Waits until no later read of `spans` by the statement can fail because of a concurrent write; see
@@ -390,7 +390,7 @@ impl Transaction {
 
     /// Returns [`Txn::can_poll_quickly`].
     pub(crate) async fn can_poll_quickly(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::can_poll_quickly)
+        self.0.state.lock().await.txn.as_deref().is_some_and(Txn::can_poll_quickly)
     }
 
     /// Calls [`Txn::poll_before_reading`]. If the poll fails although no store is down, as it does while one joins the
@@ -438,7 +438,7 @@ impl Transaction {
 
     /// Returns the read timestamp, or `None` before the first statement.
     pub async fn read_timestamp(&self) -> Option<Timestamp> {
-        self.0.state.lock().await.txn.as_ref()?.read_timestamp()
+        self.0.state.lock().await.txn.as_deref()?.read_timestamp()
     }
 
     /// Makes the transaction depend on a condition that is known to hold up to `valid_until`; see [`Txn::rely_on`].
@@ -473,7 +473,7 @@ impl Transaction {
 
     /// Returns whether the transaction has written or locked a key.
     pub async fn has_record(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(|txn| txn.handle().is_some())
+        self.0.state.lock().await.txn.as_deref().is_some_and(|txn| txn.handle().is_some())
     }
 
     /// Makes the commit fail with SQLSTATE 55000 unless `fence` holds at the commit timestamp.
@@ -509,7 +509,7 @@ impl Transaction {
 
     /// Returns whether the transaction can go on without a rollback.
     pub(crate) async fn is_usable(&self) -> bool {
-        self.0.state.lock().await.txn.as_ref().is_some_and(Txn::is_usable)
+        self.0.state.lock().await.txn.as_deref().is_some_and(Txn::is_usable)
     }
 
     /// Keeps the commit timestamp at or above `at`, without moving the read timestamp.
@@ -885,8 +885,7 @@ impl Transaction {
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         let mut state = self.0.state.lock().await;
         let deadline = self.deadline() + state.txn()?.time_allowance();
-        // A `Txn` is large, so it must not become a variable of this future.
-        let mut request = state.txn.take().map(|txn| txn.commit(deadline)).ok_or_else(mismatch)?;
+        let mut request = state.txn.take().ok_or_else(mismatch)?.commit(deadline);
         let error = match self.counted(Pin::new(&mut request)).await {
             Ok(committed) => return Ok(committed.at),
             Err(error) => error,
@@ -910,7 +909,7 @@ impl Transaction {
 
     /// Rolls back, and waits until `NOWAIT` would no longer find its locks held. Later calls on any clone fail.
     pub(crate) async fn rollback(&self) {
-        let roll_back = |txn: Txn| txn.rollback_and_confirm(self.now() + ROLLBACK_TIMEOUT);
+        let roll_back = |txn: Box<Txn>| txn.rollback_and_confirm(self.now() + ROLLBACK_TIMEOUT);
         let request = self.0.state.lock().await.txn.take().map(roll_back);
         if let Some(request) = request {
             request.await;
