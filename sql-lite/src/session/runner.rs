@@ -263,7 +263,11 @@ impl Runner {
             user_created: *user_created,
             database: *database,
         };
-        let (time, usage) = request.end_statement();
+        let (time, mut usage) = request.end_statement();
+        if failed {
+            // A statement can fail in its commit, after it has counted its rows.
+            usage.rows = 0;
+        }
         self.metrics.record(query.kind, time);
         self.session.counters.count_rows(query.kind, usage.rows);
         node.statistics.record(key, time, usage, failed);

@@ -73,7 +73,10 @@ fn a_duplicate_has_the_same_error_as_in_a_block_and_returns_no_row() {
             assert!(client.rows().is_empty(), "{rows}");
         }
         assert_eq!(sql.run(&a, "SELECT k FROM t ORDER BY k"), ["1", "2"]);
+        let inserted = "SELECT sum(rows) FROM pg_stat_statements WHERE query ILIKE 'insert%'";
+        let before = sql.run(&a, inserted);
         assert_eq!(sql.error(&a, "INSERT INTO log DEFAULT VALUES"), "23505");
+        assert_eq!(sql.run(&a, inserted), before);
         assert_eq!(sql.run(&a, "INSERT INTO log DEFAULT VALUES RETURNING id"), ["2"]);
     });
 }
