@@ -275,6 +275,8 @@ impl Executor<'_, '_> {
         for (argument, ty) in execute.params.iter().zip(&prepared.parameters) {
             let argument = argument.node.as_ref().ok_or_else(|| SqlError::internal("an argument is empty"))?;
             let expr = bind::bind_standalone(argument, None, Some(*ty), "EXECUTE parameter", &context.env)?;
+            // The plan must not rely on being repeated, because it does not know the effects of its arguments.
+            self.is_restartable &= expr.is_immediate();
             parameters.push(context.evaluate_on_row(&expr, &[]).await?);
         }
         prepared.check_domains(&mut parameters, &context.env)?;

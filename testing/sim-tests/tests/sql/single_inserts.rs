@@ -135,6 +135,20 @@ fn an_insert_that_starts_a_bound_query_cannot_be_repeated_and_waits_for_the_lock
 }
 
 #[test]
+fn the_arguments_of_execute_have_their_effects_once() {
+    with_stack(|| {
+        let (mut sql, a, b) = setup(SqlCluster::new(1));
+        sql.run(&b, "PREPARE p (int, int) AS INSERT INTO users VALUES ($1, $2) RETURNING id");
+        for (n, argument) in [(1, "nextval('users_id_seq')"), (2, "2 + pg_advisory_unlock(5)::int")] {
+            sql.run(&a, &format!("BEGIN ISOLATION LEVEL READ COMMITTED; INSERT INTO users VALUES (100, {n})"));
+            let pending = sql.start_and_pause(&b, &format!("EXECUTE p ({argument}, {n})"));
+            sql.run(&a, "ROLLBACK");
+            assert_eq!(sql.wait(&pending).unwrap().rows(), [[n.to_string()]], "{argument}");
+        }
+    });
+}
+
+#[test]
 fn a_duplicate_is_found_after_a_split_that_the_gateway_has_not_seen() {
     with_stack(|| {
         let (mut sql, a, b) = setup(SqlCluster::new(1));
