@@ -155,6 +155,12 @@ impl<'p> Runtime<'p> {
         &self.context.env
     }
 
+    /// Returns the environment of functions, which has the effects of the statement's calls of `set_config`.
+    #[inline]
+    pub(super) fn current_env(&self) -> &Environment {
+        self.changed_env.as_deref().unwrap_or(self.env())
+    }
+
     pub(super) const fn memory(&self) -> &'p MemoryBudget {
         &self.context.memory
     }
@@ -319,7 +325,7 @@ impl<'p> Runtime<'p> {
 
     #[inline]
     fn inputs(&self) -> Inputs<'_> {
-        let env = self.changed_env.as_deref().unwrap_or(self.env());
+        let env = self.current_env();
         Inputs { slots: &self.slots, parameters: self.parameters, env, in_lists: Some(&self.in_lists) }
     }
 

@@ -246,7 +246,7 @@ impl<'p> ProjectSet<'p> {
             runtime.eval_into(&call.args, &mut values).await?;
             let numbers = values.iter().filter(|value| matches!(value, Datum::Numeric(_)));
             self.row_steps += numbers.map(Datum::work_steps).sum::<usize>();
-            let args = Args { values: &values, types: &call.types, env: runtime.env() };
+            let args = Args { values: &values, types: &call.types, env: runtime.current_env() };
             let is_skipped = call.function.is_strict && values.iter().any(Datum::is_null);
             let mut set: RowSet = match call.function.body {
                 Body::Set(_) if is_skipped => Box::new(std::iter::empty()),

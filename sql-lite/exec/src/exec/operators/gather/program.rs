@@ -123,7 +123,7 @@ pub(super) struct PartialAggregate {
 pub(super) fn encode(pipeline: &Pipeline<'_>, runtime: &Runtime<'_>) -> Option<Bytes> {
     let own = pipeline.nodes.iter().flat_map(|node| node.produced_vars()).collect();
     let mut writer = Writer { out: Vec::new(), is_too_large: false, own, slots: FxHashMap::default(), runtime };
-    let env = runtime.env();
+    let env = runtime.current_env();
     writer.number(VERSION);
     writer.value(&Datum::Text(Arc::clone(&env.session_user)));
     writer.number(env.settings.statement_memory);

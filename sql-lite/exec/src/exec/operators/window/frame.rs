@@ -84,7 +84,7 @@ impl Edge {
     /// January 30 at 23:00 plus a month is later than January 31 at 01:00 plus a month.
     async fn search(&mut self, partition: &Partition, runtime: &mut Runtime<'_>) -> Result<usize> {
         let Distance::Value(offset) = &self.distance else { return Ok(self.group) };
-        let limit = offset.limit(runtime.get(offset.key.var), runtime.env())?;
+        let limit = offset.limit(runtime.get(offset.key.var), runtime.current_env())?;
         if partition.position == 0 {
             self.group = 0;
         }
