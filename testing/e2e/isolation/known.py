@@ -156,6 +156,17 @@ def duplicate_key_without_waiting(case):
 
 
 @known
+def key_share_does_not_wait(case):
+    """FOR KEY SHARE with NOWAIT or SKIP LOCKED does not wait for a row that an open transaction has updated and then
+    locked or deleted. PostgreSQL waits there, although it does not for any stronger lock."""
+    own = case.differing
+    stronger = re.sub("FOR KEY SHARE (NOWAIT|SKIP LOCKED)", r"FOR SHARE \1", own.sql)
+    if stronger == own.sql or case.difference.expected:
+        return False
+    return case.confirms([*case.without([own]), replace(own, step=replace(own.step, sql=stronger))])
+
+
+@known
 def reinserted_row_is_rechecked(case):
     """A row is identified by its primary key. If it is deleted while a statement waits for it, and another row gets the
     same key, the statement continues with the new row. PostgreSQL skips it."""

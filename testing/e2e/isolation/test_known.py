@@ -78,6 +78,15 @@ EXAMPLES = {
         correct="ERROR 23505",
         wrong=["INSERT 0 0", "INSERT 0 1"],
     ),
+    "key_share_does_not_wait": Example(
+        """a: BEGIN => a: BEGIN
+        a: UPDATE items SET v = 0 WHERE id = 1 => a: UPDATE 1
+        a: SELECT id FROM items WHERE id = 1 FOR UPDATE => a: SELECT 1 (1)
+        b: SELECT id FROM items WHERE id = 1 FOR KEY SHARE NOWAIT => b: ?""",
+        expected=None,
+        correct="ERROR 55P03",
+        wrong=["SELECT 1 (1)", "SELECT 0"],
+    ),
     "reinserted_row_is_rechecked": Example(
         """a: BEGIN => a: BEGIN
         a: DELETE FROM items WHERE id = 1 => a: DELETE 1
