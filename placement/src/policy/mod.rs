@@ -140,6 +140,7 @@ pub enum LeaderPolicy {
     Pinned(Vec<Locality>),
     /// The leader moves to the voter closest to the gateways that send most of the range's requests. That is the
     /// gateway's own, unless it is short of CPU.
+    #[serde(alias = "follow-load")]
     FollowLoad,
 }
 

@@ -64,7 +64,8 @@ fn text(status: &v1::PlacementStatusResponse) -> String {
 fn follow_load_hint(hint: &v1::FollowLoadHint) -> String {
     format!(
         "hint: node {} forwards {} requests/s to ranges that it could lead. To move their leaders there, run\n\
-         `flotilla policy set --default --leaders follow-load`, or the same for the span of their policy.",
+         `flotilla policy set --default --leaders follow-load`. If they have a policy of their own, change that one:\n\
+         `flotilla policy ls` lists the spans, and `ALTER TABLE ... SET PLACEMENT POLICY` changes a table's.",
         hint.node_id,
         whole(hint.requests_per_second)
     )
@@ -214,7 +215,8 @@ unsatisfiable policy  reason
 default               too few nodes
 
 hint: node 2 forwards 70 requests/s to ranges that it could lead. To move their leaders there, run
-`flotilla policy set --default --leaders follow-load`, or the same for the span of their policy.";
+`flotilla policy set --default --leaders follow-load`. If they have a policy of their own, change that one:
+`flotilla policy ls` lists the spans, and `ALTER TABLE ... SET PLACEMENT POLICY` changes a table's.";
         assert_eq!(text(&status), expected);
     }
 }

@@ -132,6 +132,7 @@ fn invalid_topologies_are_explained() {
         ("ranges = 30", "ranges = 0", "workload.ranges is 0"),
         (r#"{ name = "only", replicas = 3 }"#, "", "layouts is empty"),
         ("replicas = 3", r#"replicas = 3, leaders = "follow_load""#, "follow_load cannot be planned"),
+        ("replicas = 3", r#"replicas = 3, leaders = "follow-load""#, "follow_load cannot be planned"),
         ("replicas = 3", "survive = 'node'", "set either replicas or table"),
         ("replicas = 3", "table = 'global', non_voters = 1", "table decides the policy"),
         ("replicas = 3", "replicas = 3, home_region = 'a'", "need table"),
