@@ -167,6 +167,17 @@ def key_share_does_not_wait(case):
 
 
 @known
+def key_share_returns_newest_version(case):
+    """If FOR KEY SHARE waits, and another of its rows is updated meanwhile without a change of its keys, the statement
+    checks and returns the new version, as it does with any stronger lock. PostgreSQL returns the old version."""
+    own = case.differing
+    stronger = replace(own, step=replace(own.step, sql=own.sql.replace("FOR KEY SHARE", "FOR SHARE")))
+    if stronger == own or own.sent == own.ended or not (case.difference.expected and case.difference.actual):
+        return False
+    return case.confirms([stronger if each == own else each for each in case.statements])
+
+
+@known
 def reinserted_row_is_rechecked(case):
     """A row is identified by its primary key. If it is deleted while a statement waits for it, and another row gets the
     same key, the statement continues with the new row. PostgreSQL skips it."""

@@ -87,6 +87,16 @@ EXAMPLES = {
         correct="ERROR 55P03",
         wrong=["SELECT 1 (1)", "SELECT 0"],
     ),
+    "key_share_returns_newest_version": Example(
+        """a: BEGIN => a: BEGIN
+        a: DELETE FROM items WHERE id = 1 => a: DELETE 1
+        a: UPDATE items SET v = v + 1 WHERE id = 2 => a: UPDATE 1
+        b: SELECT v FROM items ORDER BY id FOR KEY SHARE =>
+        a: COMMIT => a: COMMIT; b: ?""",
+        expected="SELECT 2 (20) (30)",
+        correct="SELECT 2 (21) (30)",
+        wrong=["SELECT 3 (10) (21) (30)", "SELECT 1 (30)", "waits"],
+    ),
     "reinserted_row_is_rechecked": Example(
         """a: BEGIN => a: BEGIN
         a: DELETE FROM items WHERE id = 1 => a: DELETE 1
