@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, NODES, Query, TIMEOUT};
 use crate::history::{Call, Effect, History, NAMES, Response, RowVersion, Step, Table, show};
 use crate::invariants::{self, Invariant};
 use crate::schedule::{Age, Batches, Event, Gateways, InitialRows, Layout, Moment, Schedule};
-use crate::script::{SUM, Script};
+use crate::script::{SUM, Script, UNLOCK_ALL};
 
 /// The time after which a step counts as blocked: without and with a WAN, and in addition if it may have to wait for a
 /// schema change window. A wrong guess only changes the interleaving.
@@ -218,7 +218,9 @@ impl Execution<'_> {
         let client = &mut self.clients[session];
         if let Some(done) = client.running.as_ref().and_then(|(_, _, query)| query.take()) {
             let (returned, result) = done.result.expect("the task returns errors as values");
-            client.session = Some(returned);
+            // A client that cannot release its locks closes its connection, or others would rightly wait forever.
+            let is_unlock = client.running.as_ref().is_some_and(|(step, ..)| step.sql == UNLOCK_ALL);
+            client.session = (result.is_ok() || !is_unlock).then_some(returned);
             let complete = |it: Recorder| Response::Complete { tag: it.tag().unwrap_or("").into(), rows: it.rows() };
             self.end_step(session, done.at, result.map_or_else(Response::Error, complete));
         }

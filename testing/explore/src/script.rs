@@ -12,6 +12,8 @@ use crate::schedule::{Level, Lock, Savepoint, Schedule, Statement, ThirdSession,
 
 /// Stands in a step's SQL for the sum that the session has read from `ledger`.
 pub(crate) const SUM: &str = "$sum";
+/// The last step of a session that holds an advisory lock beyond its transaction.
+pub(crate) const UNLOCK_ALL: &str = "SELECT pg_advisory_unlock_all()";
 
 /// The values of a schedule that belong to one session.
 #[derive(Debug, Clone, Copy)]
@@ -93,7 +95,7 @@ impl Script {
         let mut commit = vec![step("COMMIT", Effect::Commit)];
         if self.lock.is_held_by_session() {
             begin.insert(0, lock(0));
-            commit.push(step("SELECT pg_advisory_unlock_all()", Effect::None));
+            commit.push(step(UNLOCK_ALL, Effect::None));
         }
         if self.lock != Lock::None {
             let work = match schedule.work {
