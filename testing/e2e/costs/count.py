@@ -3,7 +3,7 @@
 Instructions are those of a single node without replication, in user space, as callgrind counts them. `session` and
 `raftstore` are the parts of the SQL threads and of the raftstore threads. The other counts are sums over three nodes,
 of which the client's node leads all ranges. A wake-up is a voluntary context switch. Bulk statements are too slow
-under callgrind, so their instructions are not counted.
+under callgrind, so their instructions are not counted. Each count of a request is the median of three rounds.
 """
 
 import argparse
@@ -14,6 +14,7 @@ import json
 import pathlib
 import platform
 import re
+import statistics
 import struct
 import subprocess
 import sys
@@ -34,6 +35,7 @@ THREADS = {"raftstore": "RaftStore::step", "session": "flotilla_node::pg::connec
 COLUMNS = "instructions session raftstore allocations copied_bytes clock_reads wakeups syncs entries frames".split()
 # For some seconds after a schema change, every statement also reads the catalog's version.
 SCHEMA_CHANGE_SECONDS = 12
+ROUNDS = 3
 
 
 def new_cluster(directory, nodes, variables):
@@ -68,12 +70,17 @@ def measure(cluster, name, operation, count):
         with_cleanup(operation.run)
         seconds = time.monotonic() - start
 
+    def once():
+        busy = count(name, run)
+        # An equally long measurement also has the same cost of reading the counters.
+        idle = count("idle", lambda: time.sleep(seconds))
+        return {key: max(value - idle[key], 0) / operation.count for key, value in busy.items()}
+
     seconds = 0
     with_cleanup(operation.prepare)
-    busy = count(name, run)
-    # An equally long measurement also has the same cost of reading the counters.
-    idle = count("idle", lambda: time.sleep(seconds))
-    return {key: max(value - idle[key], 0) / operation.count for key, value in busy.items()}
+    # Periodic work can fall into only one of the two measurements. A bulk statement cannot be repeated.
+    rounds = [once() for _ in range(1 if name in BULK else ROUNDS)]
+    return {key: statistics.median(each.get(key, 0) for each in rounds) for key in rounds[0]}
 
 
 def wakeups(node):
