@@ -196,7 +196,8 @@ pub(crate) async fn resolve(router: Router, log: Log, index: usize, id: RequestI
     let mut record = log.lock()[index].clone();
     let done = router.transact(id, &one_shot, router.clock().mono() + TIMEOUT).await;
     record.was_ambiguous = true;
-    if record_result(&mut record, &one_shot, done) {
+    // On a paused node, this task can start after another has recorded the increments, which must not count twice.
+    if record.status == TxnStatus::Unknown && record_result(&mut record, &one_shot, done) {
         end(&log, index, &router, record);
     }
 }
