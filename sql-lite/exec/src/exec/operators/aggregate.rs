@@ -99,7 +99,7 @@ impl Column<'_> {
         let (aggregate, call) = (self.aggregate, &self.aggregate.call);
         match (values.filter(|values| !is_ignored(call, values)), &mut self.ordered, target) {
             (Some(values), None, Target::Group(group)) => {
-                accumulate(&mut *self.states, *group, call, values, runtime.env(), memory)
+                accumulate(&mut *self.states, *group, call, values, runtime.current_env(), memory)
             }
             (Some(values), Some(ordered), _) => ordered.push(aggregate, key, values, runtime),
             (values, None, Target::Record(encoder)) => {
@@ -312,7 +312,7 @@ impl<'p> Aggregates<'p> {
     /// Writes the results of `group` to the slots. Its states must not be used afterwards.
     fn write_results(&mut self, group: usize, runtime: &mut Runtime<'p>) -> Result<()> {
         for column in &mut self.columns {
-            let result = column.states.get(group).result(runtime.env())?;
+            let result = column.states.get(group).result(runtime.current_env())?;
             // A large state is freed before its result is charged, so that the budget need not hold both.
             if column.states.get(group).size_bytes() > KEPT_BYTES_MAX {
                 column.states.start(group, &mut self.memory)?;
@@ -424,7 +424,7 @@ impl<'p> Aggregate<'p> {
             has_row = self.input.next(runtime).await?;
         }
         self.aggregates.sort_arguments(runtime.env()).await?;
-        self.aggregates.add_sorted(0, &[], runtime.env()).await?;
+        self.aggregates.add_sorted(0, &[], &runtime.current_env().clone()).await?;
         self.finish_adjacent(has_row, runtime).map(|()| true)
     }
 
@@ -473,7 +473,7 @@ impl<'p> Aggregate<'p> {
     }
 
     async fn read_groups(&mut self, runtime: &mut Runtime<'p>) -> Result<Box<Groups>> {
-        let env = runtime.env();
+        let env = &runtime.current_env().clone();
         let mut table = Table {
             keys: KeyTable::new(env.spill.hash_seed()),
             values: ByteStrings::default(),
@@ -542,7 +542,7 @@ impl<'p> Aggregate<'p> {
     async fn next_sorted(&mut self, groups: &mut Groups, runtime: &mut Runtime<'p>) -> Result<bool> {
         let (Some(sorted), group_key) = (&mut groups.sorted, &mut groups.key) else { return Ok(false) };
         let Some((key, mut bytes)) = sorted.peek() else { return Ok(false) };
-        let (aggregates, env) = (&mut self.aggregates, runtime.env());
+        let (aggregates, env) = (&mut self.aggregates, &runtime.current_env().clone());
         group_key.set(&key[..key.len() - 1])?;
         // The results of the last group may be large, and would stay in memory beside those of this one.
         for column in &aggregates.columns {

@@ -145,7 +145,7 @@ impl<'p> FunctionState<'p> {
         if self.added.as_ref() == Some(&frame) {
             return Ok(self.result.clone());
         }
-        let (function, env) = (self.function, runtime.env());
+        let (function, env) = (self.function, &runtime.current_env().clone());
         let states = match &mut self.states {
             Some(states) => states,
             none => none.insert(new_states(&function.call)?),
