@@ -19,6 +19,7 @@ mod guards;
 mod historical_reads;
 mod job_owners;
 mod large_txns;
+mod lasting_faults;
 mod latency;
 mod local_reads;
 mod lock_strengths;

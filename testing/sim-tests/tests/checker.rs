@@ -17,6 +17,7 @@ fn histories() -> impl Iterator<Item = &'static History> {
             seed,
             Options {
                 seconds: 60,
+                lasting_faults: 0,
                 trace: false,
                 sql: SqlSeeds::None,
                 etcd: EtcdSeeds::None,

@@ -6,6 +6,7 @@ use flotilla_sim::{EtcdSeeds, Options, SafetyRule, Scenario, SqlSeeds, run};
 
 const MINUTE: Options = Options {
     seconds: 60,
+    lasting_faults: 1,
     trace: false,
     sql: SqlSeeds::None,
     etcd: EtcdSeeds::None,
@@ -42,6 +43,9 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "pauses",
         "stalled disks",
         "messages duplicated",
+        "lasting faults during a change of a range",
+        "liveness probes: transactions",
+        "liveness probes: watches",
     ];
     let txn_faults = [
         "requests duplicated",
@@ -115,7 +119,7 @@ fn sample_seeds_pass_and_cover_main_faults() {
 
 #[test]
 fn coordination_workload_fails_without_request_ids() {
-    let options = Options { seconds: 20, omit_request_ids: true, ..MINUTE };
+    let options = Options { seconds: 20, lasting_faults: 0, omit_request_ids: true, ..MINUTE };
     let has_wrong_state = |seed| run(seed, options).failures.iter().any(|failure| failure.contains("R1: "));
     assert!((1..=20).any(has_wrong_state), "no seed has found a duplicate that took effect");
 }

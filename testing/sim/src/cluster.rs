@@ -25,6 +25,7 @@ use flotilla_types::{
 };
 use parking_lot::Mutex;
 
+use crate::checks::liveness::{self, Probes};
 use crate::node::LIVENESS;
 use crate::run::final_checks::recovery;
 use crate::runtime::disk::Disk;
@@ -332,6 +333,19 @@ impl Cluster {
     pub fn run_messages(&mut self, count: u64) {
         let (until, limit) = (self.world.arrived + count, self.world.now() + Duration::from_secs(1));
         while self.world.arrived < until && self.world.step(limit).is_some() {}
+    }
+
+    /// Runs the simulation until every request that must be served during the current faults has been served or has
+    /// caused a [failure](Cluster::failures). Returns the number of those served. `unhealthy` lists the running stores
+    /// that count towards no majority.
+    pub fn check_liveness(&mut self, unhealthy: &[u64]) -> u64 {
+        let (unhealthy, before): (Vec<_>, _) =
+            (unhealthy.iter().copied().map(StoreId).collect(), self.count("liveness probes"));
+        let mut probes = Probes::start(&mut self.world, &unhealthy, None);
+        while !probes.poll(&mut self.world) {
+            self.run_for(liveness::POLL_INTERVAL);
+        }
+        self.count("liveness probes") - before
     }
 
     /// Returns the invariant violations found so far.

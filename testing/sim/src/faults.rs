@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_range::event::Event;
 use flotilla_types::{Locality, StoreId};
 use rand::Rng;
+use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
 use crate::runtime::network::Disturbance;
@@ -160,6 +161,45 @@ pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault
     (fault, Duration::from_millis(random.random_range(500..4000)))
 }
 
+/// A fault that stays until liveness has been checked.
+pub(crate) struct LastingFault {
+    pub(crate) faults: Vec<Fault>,
+    /// The running stores that count towards no majority, and whose clients need not be served.
+    pub(crate) unhealthy: Vec<StoreId>,
+}
+
+/// Chooses a lasting fault that strikes `target`, and that separates it from `other` if it is a partition.
+pub(crate) fn draw_lasting(world: &mut World, [target, other]: [StoreId; 2]) -> LastingFault {
+    let site = world.hosts[&target].locality.tiers.first();
+    let in_site = |store: &StoreId| *store == target || site.is_some() && !world.crosses_wan(target, *store);
+    let (up, site): (_, Vec<_>) = (world.up(), world.up().into_iter().filter(in_site).collect());
+    let random = &mut world.random;
+    let rest: Vec<_> = up.iter().copied().filter(|store| ![target, other].contains(store)).collect();
+    let mut side: Vec<_> = rest.iter().copied().filter(|_| random.random_bool(0.3)).collect();
+    side.push(target);
+    let bridge = rest.choose(random).copied().unwrap_or(other);
+    let cut = |a, b| [Fault::OneWay(a, b), Fault::OneWay(b, a)];
+    let pairs = up.iter().flat_map(|a| up.iter().filter(move |b| a < *b).map(move |b| (*a, *b)));
+    let some_links = pairs.filter(|_| random.random_bool(0.25)).flat_map(|(a, b)| cut(a, b)).chain(cut(target, other));
+    // Each line has a weight, the faults, and the stores that they make unhealthy.
+    let choices = [
+        (2, vec![Fault::Crash(vec![target])], vec![target]),
+        (1, site.iter().map(|store| Fault::Crash(vec![*store])).collect(), site.clone()),
+        (2, vec![Fault::Pause(target)], vec![target]),
+        (1, site.iter().map(|store| Fault::Pause(*store)).collect(), site.clone()),
+        (2, vec![Fault::Stall(target)], vec![target]),
+        (2, vec![Fault::Partition(side.clone())], vec![]),
+        (4, vec![Fault::PartialPartition(side, bridge)], vec![]),
+        (4, cut(target, other).into(), vec![]),
+        (2, some_links.collect(), vec![]),
+        (2, vec![Fault::OneWay(target, other)], vec![]),
+        (1, up.iter().map(|store| Fault::OneWay(*store, target)).collect(), vec![]),
+        (1, up.iter().map(|store| Fault::OneWay(target, *store)).collect(), vec![]),
+    ];
+    let (_, faults, unhealthy) = choices.choose_weighted(random, |choice| choice.0).expect("valid weights").clone();
+    LastingFault { faults, unhealthy }
+}
+
 impl World {
     /// Records that a fault lasts from now on for `duration`.
     pub(crate) fn record_fault(&mut self, duration: Duration) {
@@ -275,8 +315,8 @@ impl World {
         }
     }
 
-    /// Ends a fault. Crashes, pauses and stalls need no action because `inject` scheduled their end. Ending one network
-    /// fault also ends any other network fault that overlaps with it.
+    /// Ends a fault. Crashes and stalls need no action because `inject` scheduled their end. Ending one network fault
+    /// also ends any other network fault that overlaps with it.
     pub(crate) fn revert(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
@@ -297,11 +337,8 @@ impl World {
             }
             Fault::CrashTrigger(_) => self.crash_trigger = None,
             Fault::Disturb(store, disturbance) => self.network.disturbances.retain(|it| *it != (*store, *disturbance)),
-            Fault::Crash(_)
-            | Fault::DatacenterCrash(_)
-            | Fault::Pause(_)
-            | Fault::Stall(_)
-            | Fault::DamagedEntry(_) => {}
+            Fault::Pause(store) => self.resume(*store),
+            Fault::Crash(_) | Fault::DatacenterCrash(_) | Fault::Stall(_) | Fault::DamagedEntry(_) => {}
         }
     }
 

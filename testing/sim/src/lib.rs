@@ -17,7 +17,7 @@
 //!    ├► workload   random clients: key-value operations, transactions, watches, coordination, SQL and etcd
 //!    ├► faults     crashes, partitions, clock skew, disk faults
 //!    ├► admin      the administrator: policies, settings, adding and removing nodes
-//!    ├► checks     linearizability, the history of all written versions, the reads of holders, and a model of etcd
+//!    ├► checks     linearizability, the history of all written versions, the reads of holders, etcd, liveness
 //!    └► world      the event queue, which connects the nodes, and the invariants across nodes
 //!        ├► setup    the initial stores, localities and settings
 //!        ├► services the placement driver, jobs, settings and etcd service of one node

@@ -37,6 +37,9 @@ struct Args {
     /// Duration of the workload and fault injection for each seed, in virtual seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Number of lasting faults in each seed, during which requests must be served. Each adds about ten seconds.
+    #[arg(long, default_value_t = 1)]
+    lasting_faults: u32,
     /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     threads: u64,
@@ -91,6 +94,9 @@ const MERGE_COUNTERS: [(&str, &str); 5] = [
     ("txn_merges", "merges in the transaction workload"),
     ("coordination_merges", "merges in the coordination workload"),
 ];
+/// The same for the check of liveness.
+const LIVENESS_COUNTERS: [(&str, &str); 2] =
+    [("lasting_faults", "lasting faults"), ("liveness_probes", "liveness probes")];
 /// The same for watches and coordination.
 const COORDINATION_COUNTERS: [(&str, &str); 7] = [
     ("watch_events", "watch events checked"),
@@ -169,6 +175,7 @@ fn main() -> ExitCode {
     }));
     let options = Options {
         seconds: args.seconds,
+        lasting_faults: args.lasting_faults,
         trace: args.trace,
         sql: args.sql,
         etcd: args.etcd,
@@ -205,6 +212,7 @@ fn main() -> ExitCode {
         (&DRIVER_COUNTERS[..], args.seeds),
         // Many seeds have no aborted merge, or none in one of the workloads.
         (&MERGE_COUNTERS[..], args.seeds / 5),
+        (&LIVENESS_COUNTERS[..], args.seeds * u64::from(args.lasting_faults)),
         (&COORDINATION_COUNTERS[..], args.seeds),
         (&SQL_COUNTERS[..], count_of("seeds with SQL")),
         (&READ_LEASE_COUNTERS[..], count_of("seeds with regions")),
@@ -320,5 +328,6 @@ fn add_report(totals: &Mutex<Totals>, report: &Report, options: Options) {
     let (seed, bug) = (report.seed, if options.ignore_lost_locks { " --ignore-lost-locks" } else { "" });
     let rule = options.omitted_rule.map(|rule| format!(" --omit-rule {}", rule.name())).unwrap_or_default();
     let workloads = format!("--sql {sql} --etcd {}", format!("{:?}", options.etcd).to_lowercase());
-    println!("  replay: flotilla-sim --first {seed} --seeds 1 --seconds {seconds} {workloads}{bug}{rule} --trace");
+    let length = format!("--seconds {seconds} --lasting-faults {}", options.lasting_faults);
+    println!("  replay: flotilla-sim --first {seed} --seeds 1 {length} {workloads}{bug}{rule} --trace");
 }

@@ -1,11 +1,12 @@
 //! Runs one seed.
 //!
 //! A run has three phases. First, clients execute random operations and transactions while faults are injected and
-//! the placement driver and an administrator split, merge and move ranges. Second, all faults are healed and the
-//! cluster must recover. Third, the histories that the clients recorded are checked. The simulation stops at the first
-//! failure.
+//! the placement driver and an administrator split, merge and move ranges. A lasting fault, during which the cluster
+//! must serve, interrupts this phase. Second, all faults are healed and the cluster must recover. Third, the histories
+//! that the clients recorded are checked. The simulation stops at the first failure.
 
 pub(crate) mod final_checks;
+mod lasting_faults;
 mod range_changes;
 mod read_leases;
 
@@ -95,6 +96,8 @@ pub struct Options {
     /// Duration of the workload in virtual seconds, excluding healing and verification. A run of 60 seconds or more is
     /// extended, up to sixfold, if faults prevented too much of the workload.
     pub seconds: u64,
+    /// The number of lasting faults during which liveness is checked. Their time is added to `seconds`.
+    pub lasting_faults: u32,
     /// Whether to print every trace line to standard error.
     pub trace: bool,
     /// The seeds that run the SQL workload.
@@ -217,7 +220,16 @@ pub fn run(seed: u64, options: Options) -> Report {
 
 fn run_on_this_thread(seed: u64, options: Options) -> Report {
     let mut run = Run::new(seed, options);
-    let planned = Duration::from_secs(options.seconds);
+    let mut planned = Duration::from_secs(options.seconds);
+    for _ in 0..options.lasting_faults {
+        let share = run.world.random.random_range(0.3..0.9) / f64::from(options.lasting_faults);
+        run.run_until(run.world.now() + Duration::from_secs(options.seconds).mul_f64(share));
+        if run.world.failures.is_empty() {
+            let began = run.world.now();
+            run.check_lasting_fault();
+            planned += run.world.now() - began;
+        }
+    }
     run.run_until(planned);
     // If faults prevented too much of the workload, extend the run. After twice the planned duration, stop injecting
     // faults.
@@ -385,6 +397,7 @@ impl Run {
                 let pause = self.profile.interval.mul_f64(self.world.random.random_range(0.2..2.0));
                 self.plan(pause, Plan::Fault);
             }
+            Plan::Damage if self.faults_stopped => self.plan(Duration::from_secs(1), Plan::Damage),
             Plan::Damage => {
                 let stores: Vec<_> = self.world.hosts.keys().copied().collect();
                 let (fault, duration) = faults::draw_damage(&mut self.world.random, &stores);
@@ -627,7 +640,12 @@ impl Run {
     }
 
     fn stop_faults(&mut self) {
-        self.plans.retain(|_, plan| !matches!(plan, Plan::EndFault(_)));
+        for (id, plan) in std::mem::take(&mut self.plans) {
+            match plan {
+                Plan::EndFault(fault) => self.world.revert(&fault),
+                _ => drop(self.plans.insert(id, plan)),
+            }
+        }
         self.faults_stopped = true;
         self.world.heal();
     }

@@ -17,7 +17,7 @@ use crate::workload::transactions;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     Split,
     Merge,
     Transfer,
@@ -27,16 +27,25 @@ enum Kind {
 impl Run {
     /// Starts a random change of a range on a random running gateway.
     pub(super) fn change_range(&mut self) {
-        let Some(gateway) = self.world.up().choose(&mut self.world.random).copied() else { return };
+        if self.world.up().is_empty() {
+            return;
+        }
         let first = self.split_keys.pop();
         let kinds = [Kind::Split, Kind::Merge, Kind::Transfer, Kind::Move];
         let kind = if first.is_some() { Kind::Split } else { kinds[self.world.random.random_range(0..kinds.len())] };
+        self.start_change(kind, first);
+    }
+
+    /// Starts a change on a random running gateway, and returns its key. `first` is the key of an initial split.
+    pub(super) fn start_change(&mut self, kind: Kind, first: Option<Key>) -> Option<Key> {
+        let gateway = *self.world.up().choose(&mut self.world.random)?;
         // The driver may merge what a later split has divided. It keeps the initial splits, so that most transactions
         // span several ranges.
         let is_kept = first.is_some() || self.world.random.random_bool(0.3);
         let expiry = if is_kept { SplitExpiry::NEVER } else { SplitExpiry::NONE };
         let at = first.unwrap_or_else(|| self.draw_key(kind));
-        let Some(services) = self.world.services(gateway) else { return };
+        let at = if kind == Kind::Merge { self.boundary_near(&at)? } else { at };
+        let (services, key) = (self.world.services(gateway)?, at.clone());
         let (router, ids) = (services.router.clone(), Arc::clone(&services.ids));
         let deadline = self.world.now() + TIMEOUT;
         let members = self.world.hosts.values().filter(|host| host.fenced.is_none() && !host.is_removed);
@@ -48,10 +57,8 @@ impl Run {
                 split.map_ok(drop).boxed()
             }),
             Kind::Merge => {
-                let Some(boundary) = self.boundary_near(&at) else { return };
-                let (counters, description) =
-                    ([merge_counter(&boundary), "merges failed"], format!("merge at {boundary}"));
-                (counters, description, async move { router.merge(&boundary, deadline).await.map(drop) }.boxed())
+                let (counters, description) = ([merge_counter(&at), "merges failed"], format!("merge at {at}"));
+                (counters, description, async move { router.merge(&at, deadline).await.map(drop) }.boxed())
             }
             Kind::Transfer => {
                 let to = stores[self.world.random.random_range(0..stores.len())];
@@ -73,6 +80,7 @@ impl Run {
             let result = change.await.map_err(|error| error.to_string());
             changes.lock().push((counters, description, result));
         });
+        Some(key)
     }
 
     /// Chooses a key of one of the workloads.

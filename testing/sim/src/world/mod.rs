@@ -13,6 +13,7 @@ mod control;
 pub(crate) mod crash_trigger;
 mod etcd;
 mod invariants;
+mod pause;
 mod process;
 pub(crate) mod read_leases;
 mod relay;
@@ -676,12 +677,11 @@ impl World {
         }
     }
 
-    /// Returns the newest descriptor of the first range, which holds meta1, on any store that the gateway can reach.
+    /// Returns the newest descriptor of the first range, which holds meta1, on any store that the gateway or one of
+    /// its peers can reach. Real nodes pass this descriptor on to each other.
     fn find_first_range(&self, gateway: StoreId) -> Option<RangeDescriptor> {
-        let reachable = |store: &StoreId| {
-            *store == gateway
-                || !(self.network.cut.contains(&(gateway, *store)) || self.network.cut.contains(&(*store, gateway)))
-        };
+        let linked = |a, b| !(self.network.cut.contains(&(a, b)) || self.network.cut.contains(&(b, a)));
+        let reachable = |store: &StoreId| self.up().iter().any(|via| linked(gateway, *via) && linked(*via, *store));
         let nodes = self.hosts.iter().filter(|(store, _)| reachable(store)).filter_map(|(_, host)| host.node.as_ref());
         let known = nodes.filter_map(|node| node.raftstore.status_of(RangeId::META1)).map(|status| status.descriptor);
         known.max_by_key(|range| range.generation)

@@ -55,7 +55,7 @@ pub(crate) fn leaders(world: &World) -> BTreeMap<RangeId, StoreId> {
 }
 
 /// Runs the simulation until `holds` returns true. Returns `false` if `time` passes or the run fails first.
-fn within(run: &mut Run, time: Duration, mut holds: impl FnMut(&World) -> bool) -> bool {
+pub(crate) fn within(run: &mut Run, time: Duration, mut holds: impl FnMut(&World) -> bool) -> bool {
     let limit = run.world.now() + time;
     loop {
         if holds(&run.world) {

@@ -221,6 +221,11 @@ impl SqlWorkload {
         Some((client, self.clients[client].gateway()?))
     }
 
+    /// Returns a statement that reads and writes without changing the model, once the tables exist.
+    pub(crate) fn probe(&self) -> Option<&'static str> {
+        self.shared.lock().has_tables.then_some("UPDATE accounts SET balance = balance WHERE id = 1")
+    }
+
     /// Returns the clients that have a session.
     pub(crate) fn connected_clients(&self) -> Vec<usize> {
         (0..CLIENTS).filter(|client| self.clients[*client].gateway().is_some()).collect()
