@@ -69,9 +69,11 @@ pub use ports::{
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::Router;
+pub use router::admission::{ADMISSION_MARGIN, FirstAccess};
 pub use router::relay::relay;
 pub use scan_meter::ScanMeter;
 pub use span_scan::{ChunkLimits, SpanScan};
+pub use state::admission::Permit;
 pub use state::txn::registry::{LockWait, OpenTxn};
 pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::span::{ChildKind, SharedSpan, Span, Tracer, current_span, in_span, span_of_batch};

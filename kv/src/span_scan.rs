@@ -126,6 +126,12 @@ impl Part {
 }
 
 impl SpanScan {
+    /// Returns the start of the first span that has not been read, if any.
+    #[must_use]
+    pub fn next_start(&self) -> Option<&Key> {
+        Some(&self.parts.front()?.spans.front()?.start)
+    }
+
     /// Creates a scan of `spans`, which must not be empty or overlap, and must be in the order of the scan. With a
     /// `program`, the leaseholders' nodes return its output instead of the rows.
     #[must_use]

@@ -197,11 +197,13 @@ impl Router {
     /// Returns whether a replica that is nearer than the leader is known to serve the reads of `key`. Sends no request.
     #[must_use]
     pub fn has_near_holder(&self, key: &Key) -> bool {
+        self.cached_leader(key)
+            .is_some_and(|(descriptor, leader)| self.has_holder_nearer_than(descriptor.range, leader))
+    }
+
+    pub(super) fn has_holder_nearer_than(&self, range: RangeId, leader: StoreId) -> bool {
         let Shared { holders, transport, .. } = &*self.shared;
-        let Some((descriptor, leader)) = self.cached_leader(key).filter(|(_, leader)| transport.is_remote(*leader))
-        else {
-            return false;
-        };
-        holders.get(descriptor.range).stores.iter().any(|store| transport.distance(*store) < transport.distance(leader))
+        let is_nearer = |store: &StoreId| transport.distance(*store) < transport.distance(leader);
+        transport.is_remote(leader) && holders.get(range).stores.iter().any(is_nearer)
     }
 }

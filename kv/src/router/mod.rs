@@ -1,6 +1,7 @@
 //! The [`Router`] type, and how it delivers one request to one range.
 
 mod addressing;
+pub(crate) mod admission;
 mod cache;
 mod clock_poll;
 mod cut_off;
@@ -33,6 +34,7 @@ use self::misses::Misses;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
+use crate::state::admission::AdmissionQueues;
 use crate::state::txn::clock_polls::ClockPolls;
 use crate::state::txn::collect::CollectQueue;
 use crate::state::txn::heartbeat::Heartbeat;
@@ -74,6 +76,7 @@ pub(crate) struct Shared {
     /// The monotonic time, in nanoseconds, from which [`Router::find_again_in_background`] may begin another lookup.
     background_lookup_at: AtomicU64,
     pub(crate) routes: Routes,
+    admission: AdmissionQueues,
     pub(crate) rng: JitterRng,
     /// The transactions that this gateway coordinates.
     pub(crate) registry: Registry,
@@ -133,6 +136,7 @@ impl Router {
             holders: Holders::default(),
             background_lookup_at: AtomicU64::new(0),
             routes: Routes::default(),
+            admission: AdmissionQueues::default(),
             rng,
             registry,
             waits,

@@ -199,7 +199,7 @@ impl Router {
     }
 
     /// Returns the network's round-trip time to `store`, or zero if it is local or was never measured.
-    fn network_time(&self, store: StoreId) -> Duration {
+    pub(super) fn network_time(&self, store: StoreId) -> Duration {
         self.shared.transport.round_trip(store).unwrap_or_default()
     }
 

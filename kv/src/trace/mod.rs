@@ -40,7 +40,7 @@ pub struct Trace {
     pub keys_skipped: u64,
     /// The attempt that took longest.
     pub slowest: Option<Attempt>,
-    /// The total time spent in backoff between attempts.
+    /// The total time spent in backoff between attempts, and in an admission queue.
     pub backoff: Duration,
     /// Why the latest failed attempt failed, such as `lock_wait` or `no_response`.
     pub last_failure: Option<&'static str>,

@@ -30,6 +30,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `admission` | makes a client's transaction wait before its first step while the store is overloaded |
 //! | `step` | builds headers, sends a single operation, and records failures |
 //! | `retry` | repeats a step above the uncertain or newer versions that it has found |
 //! | `statement` | begins and repeats statements, and takes the snapshots of READ COMMITTED |
@@ -48,6 +49,7 @@
 //! only as long as its [`Txn`]: dropping that without a commit rolls the transaction back. If the node dies, the
 //! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
+mod admission;
 mod cleanup;
 mod commit;
 mod conflict;
@@ -70,7 +72,7 @@ use flotilla_types::budget::Consumer;
 use flotilla_types::{Isolation, Key, Priority, Purpose, RequestId, SeqRange, Timestamp, TxnId};
 use parts::{CommitState, Conditions, HeldLocks, ReadSet, Record, Statement, Timestamps, TxnTimestamps, WriteSet};
 
-use crate::{KvError, Router, TxnHandle};
+use crate::{KvError, Permit, Router, TxnHandle};
 
 pub use commit::Committed;
 pub use conflict::reported_waits::WaitHandle;
@@ -141,6 +143,8 @@ pub struct Txn {
     writes: WriteSet,
     held: HeldLocks,
     conditions: Conditions,
+    /// See [`Txn::admit`].
+    permit: Option<Permit>,
 }
 
 impl Router {
@@ -208,6 +212,7 @@ impl Router {
             reads: ReadSet::default(),
             held: HeldLocks::new(&options, &writes, Arc::clone(record.heartbeat())),
             conditions: Conditions::default(),
+            permit: None,
             router,
             options,
             record,

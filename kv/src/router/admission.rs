@@ -1,0 +1,149 @@
+//! Admits new client work, and probes the stores for whose queues it waits (see `state::admission`).
+//!
+//! Only the services that clients call use this. The cluster's own work, and every request of work that has been
+//! admitted, goes to the stores at once.
+
+use std::time::Duration;
+
+use flotilla_types::{
+    CLOSED_TIMESTAMP_LAG, Command, Key, Origin, RangeId, RangeRequest, Read, ReadAt, StoreId, Timestamp, keys,
+};
+use futures::FutureExt;
+use futures::channel::oneshot;
+
+use super::Shared;
+use crate::state::admission::{Adjusted, Entry, Permit, TARGET_DELAY};
+use crate::{AttemptProgress, KvError, Router, SendError, trace};
+
+/// Work leaves its admission queue when this much time is left until its deadline, or half of its time if that is less.
+/// If it began later, it would probably use the store without finishing.
+pub const ADMISSION_MARGIN: Duration = Duration::from_secs(1);
+/// How often waiting work checks whether its range has moved to another store.
+const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
+/// A probe must not wait in its range, for example for an election.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// What new work does first, which decides the store for which it waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstAccess {
+    /// A write or a lock.
+    Write,
+    /// A read without a lock, at the present or else at the given timestamp.
+    Read(Option<Timestamp>),
+}
+
+impl Router {
+    /// Waits until the store that serves `key` has capacity for a new request of a client. Hold the permit until the
+    /// request has ended. For an interactive transaction, use [`Txn::admit`](crate::Txn::admit).
+    ///
+    /// # Errors
+    /// Returns `Overloaded` if too little time would be left until `deadline`.
+    pub async fn admit(&self, key: &Key, access: FirstAccess, deadline: Duration) -> Result<Permit, KvError> {
+        Ok(self.admit_and_report(key, access, deadline).await?.0)
+    }
+
+    /// Like [`Self::admit`], and also returns whether the work has had to wait.
+    pub(crate) async fn admit_and_report(
+        &self,
+        key: &Key,
+        access: FirstAccess,
+        deadline: Duration,
+    ) -> Result<(Permit, bool), KvError> {
+        let (store, range) = self.destination(key, access, None);
+        match self.enter(store, range) {
+            Entry::Admitted(permit) => Ok((permit, false)),
+            // Boxed, so that the wait does not enlarge the future of every request.
+            Entry::Queued(granted) => Ok((Box::pin(self.wait(key, access, (store, granted), deadline)).await?, true)),
+        }
+    }
+
+    async fn wait(
+        &self,
+        key: &Key,
+        access: FirstAccess,
+        (mut store, mut granted): (StoreId, oneshot::Receiver<Permit>),
+        deadline: Duration,
+    ) -> Result<Permit, KvError> {
+        let clock = &self.shared.clock;
+        let began = clock.mono();
+        let give_up_at = deadline - (deadline.saturating_sub(began) / 2).min(ADMISSION_MARGIN);
+        let admitted = loop {
+            let permit = self.before(give_up_at.min(clock.mono() + REROUTE_INTERVAL), &mut granted).await;
+            let (current, range) = self.destination(key, access, Some(store));
+            match permit {
+                Some(Ok(permit)) if current == store => break Ok(permit),
+                _ if clock.mono() >= give_up_at => {
+                    let queue = format!("the admission queue of {store}").into();
+                    break Err(KvError::Overloaded { queue, retry_after: RETRY_AFTER });
+                }
+                None if current == store => {}
+                _ => match self.enter(current, range) {
+                    Entry::Admitted(permit) => break Ok(permit),
+                    Entry::Queued(next) => (store, granted) = (current, next),
+                },
+            }
+        };
+        let waited = clock.mono().saturating_sub(began);
+        trace::record_backoff(waited);
+        metrics::histogram!("flotilla_admission_wait_seconds").record(waited.as_secs_f64());
+        admitted
+    }
+
+    /// Returns the store that is expected to serve `key`, and its range. While the leader is unknown, work stays in the
+    /// queue of `current`, because an idle store would admit all of it at once.
+    fn destination(&self, key: &Key, access: FirstAccess, current: Option<StoreId>) -> (StoreId, RangeId) {
+        let Shared { cache, clock, replicas, transport, .. } = &*self.shared;
+        let or_local = |store: Option<StoreId>| store.unwrap_or_else(|| self.gateway_id().store());
+        let Some(descriptor) = cache.owner(key) else { return (or_local(current), RangeId(0)) };
+        let needs_leader = |leader: &StoreId| match access {
+            FirstAccess::Write => true,
+            FirstAccess::Read(Some(at)) if at <= clock.physical().minus(CLOSED_TIMESTAMP_LAG) => false,
+            FirstAccess::Read(_) => !self.has_holder_nearer_than(descriptor.range, *leader),
+        };
+        let stores = descriptor.replicas.iter().map(|replica| replica.store);
+        let store = replicas.leader(descriptor.range).map_or(current, |leader| Some(leader).filter(needs_leader));
+        (or_local(store.or_else(|| stores.min_by_key(|store| transport.distance(*store)))), descriptor.range)
+    }
+
+    fn enter(&self, store: StoreId, range: RangeId) -> Entry {
+        let Shared { admission, clock, tasks, .. } = &*self.shared;
+        let flow = (self.origin.account, range);
+        let (entry, needs_probes) = admission.enter(store, flow, clock.mono(), || self.network_time(store));
+        if needs_probes {
+            tasks.spawn_detached(self.clone().probe_while_work_waits(store, range).boxed());
+        }
+        entry
+    }
+
+    async fn probe_while_work_waits(self, store: StoreId, mut range: RangeId) {
+        let Shared { admission, clock, .. } = &*self.shared;
+        loop {
+            clock.sleep_until(admission.next_probe(store, clock.mono())).await;
+            let delay = self.measure_delay(store, range).await;
+            let Adjusted { limit, waiting, longest } = admission.adjust(store, delay, clock.mono());
+            metrics::gauge!("flotilla_admission_limit", "peer" => store.0.to_string()).set(limit as f64);
+            metrics::gauge!("flotilla_admission_queued", "peer" => store.0.to_string()).set(waiting as f64);
+            let Some(longest) = longest else { return };
+            range = longest;
+        }
+    }
+
+    /// Returns how long a request waits on its way to the raftstore thread of `range` on `store` and back, beyond the
+    /// network's round trip. The probe reads a key of the system range, so a client's range rejects it at once.
+    async fn measure_delay(&self, store: StoreId, range: RangeId) -> Duration {
+        let Shared { clock, routes, transport, .. } = &*self.shared;
+        let route = routes.get(store);
+        let due = clock.mono() + route.map_or_else(|| self.network_time(store), |route| route.round_trip);
+        let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::SYSTEM } };
+        let request = RangeRequest { range, timeout: PROBE_TIMEOUT, origin: Origin::default(), command };
+        let response = self.dispatch(store, route, request, AttemptProgress::default());
+        // A longer delay would not lower the limit any faster.
+        match self.before(due + TARGET_DELAY * 2, response).await {
+            // The work for a store that has failed must go on to find the new leaders.
+            Some(Err(SendError::NotSent(_) | SendError::Lost(_))) => Duration::ZERO,
+            None if !transport.is_live(store) => Duration::ZERO,
+            _ => clock.mono().saturating_sub(due),
+        }
+    }
+}

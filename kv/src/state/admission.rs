@@ -1,0 +1,324 @@
+//! The queues in which new client work waits while its store is overloaded (docs/design/admission.md).
+//!
+//! A gateway has one queue for each store. It limits the number of requests and transactions that have begun there and
+//! not ended, and follows the store's queueing delay, which `router::admission` measures with probes. The latency of
+//! the work itself would be no measure, because it includes lock waits, idle clients and unavailable ranges.
+//!
+//! A [`Permit`] counts against the limit only in the period in which it was granted, and in the next. Work that lasts
+//! longer is waiting for something else than the store, possibly for work in the queue.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dashmap::DashMap;
+use flotilla_types::{Account, RangeId, StoreId};
+use futures::channel::oneshot;
+use rustc_hash::FxBuildHasher;
+use smallvec::SmallVec;
+
+/// The queueing delay that the limit aims at. A transaction meets it several times, and should end before its first
+/// heartbeat is due.
+pub(crate) const TARGET_DELAY: Duration = Duration::from_millis(100);
+const LIMIT_MIN: usize = 4;
+/// The limit for a near store without recent probes. A distant one gets one more for each [`ROUND_TRIP_PER_PERMIT`].
+const LIMIT_INITIAL: usize = 8;
+const ROUND_TRIP_PER_PERMIT: Duration = Duration::from_millis(2);
+/// The time without a probe after which the limit returns to its initial value.
+const LIMIT_TTL: Duration = Duration::from_secs(5);
+/// The pause between two probes while work waits, as a multiple of the delay. It lets the last change take effect.
+const PROBE_PAUSE_FACTOR: u32 = 4;
+const PROBE_PAUSE_MIN: Duration = Duration::from_millis(1);
+/// The length of a period, and the interval between probes while no work waits.
+const PERIOD: Duration = Duration::from_secs(1);
+/// The length of a period while the store is slow, and may itself be the reason that work lasts long.
+const SLOW_PERIOD: Duration = Duration::from_secs(5);
+
+/// Flows take turns, so that neither a user nor a range waits behind the backlog of another.
+pub(crate) type Flow = (Account, RangeId);
+
+type Waiter = oneshot::Sender<Permit>;
+
+/// The queues of one gateway. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct AdmissionQueues(Arc<DashMap<StoreId, Queue, FxBuildHasher>>);
+
+/// The admission of one request or transaction. Drop it when that has ended.
+pub struct Permit {
+    queues: AdmissionQueues,
+    store: StoreId,
+    account: Account,
+    period: u64,
+}
+
+/// The result of [`AdmissionQueues::enter`].
+pub(crate) enum Entry {
+    Admitted(Permit),
+    /// Dropping the receiver leaves the queue.
+    Queued(oneshot::Receiver<Permit>),
+}
+
+/// The state of a queue after a probe.
+pub(crate) struct Adjusted {
+    pub(crate) limit: usize,
+    pub(crate) waiting: usize,
+    /// The range of the flow with the most waiting work. The probes end with `None`.
+    pub(crate) longest: Option<RangeId>,
+}
+
+#[derive(Default)]
+struct Queue {
+    limit: usize,
+    initial_limit: usize,
+    /// The monotonic time at which the limit was last set, or `None` before the first use.
+    adjusted_at: Option<Duration>,
+    /// The highest recent delay, at most [`TARGET_DELAY`]. It decays, because one probe can miss a store's backlog.
+    delay: Duration,
+    is_probing: bool,
+    period: u64,
+    period_began: Duration,
+    /// The permits of the current and of the previous period.
+    counted: [usize; 2],
+    /// The highest sum of `counted` since the last probe.
+    peak: usize,
+    /// The number of permits of any age, for each account that has one.
+    holders: Vec<(Account, usize)>,
+    /// Has no empty lists.
+    waiting: BTreeMap<Flow, VecDeque<Waiter>>,
+    last_served: Option<Flow>,
+}
+
+impl AdmissionQueues {
+    /// Admits or queues work for `store` at the monotonic time `now`. Also returns whether the caller must start to
+    /// probe the store, and call [`Self::adjust`] after each probe until that reports no waiting work.
+    pub(crate) fn enter(
+        &self,
+        store: StoreId,
+        flow @ (account, _): Flow,
+        now: Duration,
+        round_trip: impl FnOnce() -> Duration,
+    ) -> (Entry, bool) {
+        let mut queue = self.0.entry(store).or_default();
+        let age = queue.adjusted_at.map_or(Duration::MAX, |at| now.saturating_sub(at));
+        if age >= LIMIT_TTL && !queue.is_probing {
+            queue.initial_limit = LIMIT_INITIAL + round_trip().div_duration_f64(ROUND_TRIP_PER_PERMIT) as usize;
+            (queue.limit, queue.delay, queue.adjusted_at) = (queue.initial_limit, Duration::ZERO, Some(now));
+        }
+        let (entry, needs_probe) = if (queue.waiting.is_empty() && queue.has_capacity()) || queue.is_exempt(account) {
+            queue.count(account);
+            let permit = Permit { queues: self.clone(), store, account, period: queue.period };
+            (Entry::Admitted(permit), age >= PERIOD && queue.limit != queue.initial_limit)
+        } else {
+            let (waiter, granted) = oneshot::channel();
+            queue.waiting.entry(flow).or_default().push_back(waiter);
+            (Entry::Queued(granted), true)
+        };
+        (entry, needs_probe && !std::mem::replace(&mut queue.is_probing, true))
+    }
+
+    /// Returns the monotonic time of the next probe of `store`. It follows the requests of the work just admitted.
+    pub(crate) fn next_probe(&self, store: StoreId, now: Duration) -> Duration {
+        let due = self.0.get(&store).and_then(|queue| Some(queue.adjusted_at? + queue.delay * PROBE_PAUSE_FACTOR));
+        due.unwrap_or_default().max(now + PROBE_PAUSE_MIN)
+    }
+
+    /// Adapts the limit of `store` to the queueing `delay` that a probe has found.
+    pub(crate) fn adjust(&self, store: StoreId, delay: Duration, now: Duration) -> Adjusted {
+        self.update(store, None, |queue| queue.adjust(delay, now))
+    }
+
+    /// Applies `change`, and admits the work that then fits. `released` is the account that has returned a permit.
+    fn update<T>(&self, store: StoreId, released: Option<Account>, change: impl FnOnce(&mut Queue) -> T) -> T {
+        let mut queue = self.0.entry(store).or_default();
+        let result = change(&mut queue);
+        let admitted: SmallVec<[_; 2]> = std::iter::from_fn(|| queue.admit_next(released)).collect();
+        let period = queue.period;
+        // A permit whose waiter has just left is dropped here, which locks the queue.
+        drop(queue);
+        for (account, waiter) in admitted {
+            drop(waiter.send(Permit { queues: self.clone(), store, account, period }));
+        }
+        result
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.queues.update(self.store, Some(self.account), |queue| queue.release(self.account, self.period));
+    }
+}
+
+impl Queue {
+    const fn running(&self) -> usize {
+        self.counted[0] + self.counted[1]
+    }
+
+    const fn has_capacity(&self) -> bool {
+        self.running() < self.limit
+    }
+
+    /// Returns whether `account` gets a permit above the limit, because it has none. Another user's long transactions
+    /// could otherwise keep it waiting for two periods.
+    fn is_exempt(&self, account: Account) -> bool {
+        self.running() < 2 * self.limit && self.holders.iter().all(|(holder, _)| *holder != account)
+    }
+
+    fn count(&mut self, account: Account) {
+        self.counted[0] += 1;
+        self.peak = self.peak.max(self.running());
+        match self.holders.iter_mut().find(|(holder, _)| *holder == account) {
+            Some((_, permits)) => *permits += 1,
+            None => self.holders.push((account, 1)),
+        }
+    }
+
+    fn release(&mut self, account: Account, period: u64) {
+        if let Some(counted) = self.counted.get_mut((self.period - period) as usize) {
+            *counted -= 1;
+        }
+        self.holders.retain_mut(|(holder, permits)| {
+            *permits -= usize::from(*holder == account);
+            *permits > 0
+        });
+    }
+
+    /// Counts a permit for the next waiter, if one may start, and returns that waiter.
+    fn admit_next(&mut self, released: Option<Account>) -> Option<(Account, Waiter)> {
+        while !self.waiting.is_empty() {
+            let (&flow, _) = if self.has_capacity() {
+                let later = self.last_served.and_then(|last| self.waiting.range((Excluded(last), Unbounded)).next());
+                let next = later.or_else(|| self.waiting.first_key_value())?;
+                self.last_served = Some(*next.0);
+                next
+            } else {
+                let account = released.filter(|account| self.is_exempt(*account))?;
+                self.waiting.range((account, RangeId(0))..=(account, RangeId(u64::MAX))).next()?
+            };
+            let waiters = self.waiting.get_mut(&flow)?;
+            let waiter = std::iter::from_fn(|| waiters.pop_front()).find(|waiter| !waiter.is_canceled());
+            if waiters.is_empty() {
+                self.waiting.remove(&flow);
+            }
+            if let Some(waiter) = waiter {
+                self.count(flow.0);
+                return Some((flow.0, waiter));
+            }
+        }
+        None
+    }
+
+    fn adjust(&mut self, delay: Duration, now: Duration) -> Adjusted {
+        let is_slow = delay > TARGET_DELAY;
+        self.delay = delay.min(TARGET_DELAY).max(self.delay * 3 / 4);
+        // The delay is proportional to the work in progress. The limit changes by at most a factor of two.
+        let scale = |limit: usize, delay: Duration| {
+            (limit as f64 * TARGET_DELAY.div_duration_f64(delay).clamp(0.5, 2.0)) as usize
+        };
+        let limit = if is_slow {
+            scale(self.limit.min(self.peak), delay)
+        } else {
+            // A limit that is far from being used would let a burst through.
+            (scale(self.limit, self.delay) + 1).min(self.initial_limit.max(2 * self.peak))
+        };
+        (self.limit, self.adjusted_at) = (limit.max(LIMIT_MIN), Some(now));
+        if now >= self.period_began + if is_slow { SLOW_PERIOD } else { PERIOD } {
+            (self.period, self.period_began, self.counted) = (self.period + 1, now, [0, self.counted[0]]);
+        }
+        self.peak = self.running();
+        self.waiting.retain(|_, waiters| {
+            waiters.retain(|waiter| !waiter.is_canceled());
+            !waiters.is_empty()
+        });
+        let waiting = self.waiting.values().map(VecDeque::len).sum();
+        let longest = self.waiting.iter().max_by_key(|(_, waiters)| waiters.len()).map(|((_, range), _)| *range);
+        self.is_probing = longest.is_some();
+        Adjusted { limit: self.limit, waiting, longest }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORE: StoreId = StoreId(1);
+    const SLOW: Duration = Duration::from_secs(1);
+
+    /// Work that has entered a queue, and keeps its permits.
+    #[derive(Default)]
+    struct Clients {
+        queues: AdmissionQueues,
+        now: Duration,
+        round_trip: Duration,
+        running: VecDeque<(Flow, Permit)>,
+        waiting: Vec<(Flow, oneshot::Receiver<Permit>)>,
+    }
+
+    impl Clients {
+        fn enter(&mut self, count: usize, account: u64, range: u64) {
+            let flow = (Account(account), RangeId(range));
+            for _ in 0..count {
+                match self.queues.enter(STORE, flow, self.now, || self.round_trip).0 {
+                    Entry::Admitted(permit) => self.running.push_back((flow, permit)),
+                    Entry::Queued(granted) => self.waiting.push((flow, granted)),
+                }
+            }
+        }
+
+        /// Returns the flows that have been admitted since the last call.
+        fn admitted(&mut self) -> Vec<(u64, u64)> {
+            let before = self.running.len();
+            self.waiting.retain_mut(|(flow, granted)| {
+                granted.try_recv().unwrap().map(|permit| self.running.push_back((*flow, permit))).is_none()
+            });
+            self.running.iter().skip(before).map(|((account, range), _)| (account.0, range.0)).collect()
+        }
+
+        fn probe(&mut self, delay: Duration) -> usize {
+            self.now = self.queues.next_probe(STORE, self.now);
+            let limit = self.queues.adjust(STORE, delay, self.now).limit;
+            self.admitted();
+            limit
+        }
+    }
+
+    #[test]
+    fn limit_follows_the_delay_and_returns_to_its_initial_value() {
+        let mut clients = Clients::default();
+        clients.enter(100, 1, 1);
+        assert_eq!([Duration::ZERO; 3].map(|delay| clients.probe(delay)), [16, 32, 64]);
+        assert_eq!([SLOW; 5].map(|delay| clients.probe(delay)), [32, 16, 8, 4, 4]);
+        assert_eq!([Duration::ZERO; 2].map(|delay| clients.probe(delay)), [6, 11], "a slow probe is remembered");
+        clients.waiting.clear();
+        clients.running.clear();
+        clients.probe(Duration::ZERO);
+        (clients.now, clients.round_trip) = (clients.now + LIMIT_TTL, ROUND_TRIP_PER_PERMIT * 50);
+        clients.enter(100, 1, 1);
+        assert_eq!(clients.running.len(), LIMIT_INITIAL + 50);
+    }
+
+    #[test]
+    fn work_that_never_ends_does_not_block_a_store_that_stays_slow() {
+        let mut clients = Clients::default();
+        clients.enter(100, 1, 1);
+        while clients.running.len() == LIMIT_INITIAL {
+            assert!(clients.now <= SLOW_PERIOD * 2 + PERIOD);
+            clients.probe(SLOW);
+        }
+        assert_eq!(clients.running.len(), LIMIT_INITIAL + LIMIT_MIN);
+        clients.running.drain(..LIMIT_INITIAL);
+        assert_eq!(clients.admitted(), [], "a permit that no longer counts frees nothing");
+    }
+
+    #[test]
+    fn users_and_ranges_take_turns() {
+        let mut clients = Clients::default();
+        clients.enter(100, 1, 1);
+        clients.enter(1, 1, 2);
+        clients.enter(3, 2, 1);
+        assert_eq!(clients.running.pop_back().map(|((account, _), _)| account), Some(Account(2)));
+        assert_eq!(clients.admitted(), [(2, 1)], "a user without a permit is exempt");
+        clients.running.drain(..4);
+        assert_eq!(clients.admitted(), [(1, 1), (1, 2), (2, 1)]);
+    }
+}
