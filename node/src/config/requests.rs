@@ -88,7 +88,6 @@ impl RequestArgs {
         Ok(AdmissionConfig {
             limits: limits(self.key_max, self.value_max, self.request_max)?,
             in_flight_max: self.requests_max,
-            adaptive_limit: true,
             watchers_max: self.watchers_max.unwrap_or(watchers_that_fit.min(AdmissionConfig::default().watchers_max)),
             in_flight_bytes_max: memory.requests,
             timeout: self.request_timeout,

@@ -109,8 +109,8 @@ async fn only_large_scans_wait_while_the_background_threads_are_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.gateway.sql_listen = Some("127.0.0.1:0".to_owned());
-    // A slow machine must cause neither timeouts nor rejections.
-    (config.gateway.admission.timeout, config.gateway.admission.adaptive_limit) = (4 * TIMEOUT, false);
+    // A slow machine must cause no timeouts.
+    config.gateway.admission.timeout = 4 * TIMEOUT;
     config.liveness =
         flotilla_range::liveness::LivenessConfig::with_one_pace(Duration::from_secs(10), Duration::from_millis(800));
     let bulk_threads = config.read_pool.scan_threads.get();

@@ -135,13 +135,11 @@ pub struct TestNode {
 }
 
 /// Returns a configuration with a long support duration, so that the node's clock stays readable even if its Raft log
-/// stalls for several seconds, and with a fixed limit on requests in flight, so that other load on the machine causes
-/// no rejections. For tests that do not retry requests.
+/// stalls for several seconds. For tests that do not retry requests.
 pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
     config.liveness =
         flotilla_range::liveness::LivenessConfig::with_one_pace(Duration::from_secs(10), Duration::from_millis(800));
-    config.gateway.admission.adaptive_limit = false;
     config
 }
 

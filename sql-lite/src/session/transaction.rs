@@ -101,6 +101,7 @@ impl Work {
         if awaits_repair {
             work.catalog.set_awaits_repair();
         }
+        let _permit = work.catalog.require_admission().await?;
         work.apply_fence(session).await?;
         // The descriptors must be those of the final snapshot.
         if work.has_fixed_snapshot {

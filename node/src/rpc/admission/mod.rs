@@ -1,9 +1,9 @@
 //! Admission control: the checks that a request passes before it reaches the KV router.
 //!
 //! [`Admission`] rejects a request if the node is not serving, if its keys or values are too large, or if its user has
-//! no free slot for requests in flight. The number of slots adapts to CPU load (limiter.rs), and a guard releases a
-//! slot when the request ends. Admission also derives the request's deadline. [`Buffers`] has counted the request's
-//! memory before it gets this far.
+//! no free slot for requests in flight (limiter.rs). A guard releases the slot when the request ends. Admission also
+//! derives the request's deadline. [`Buffers`] has counted the request's memory before it gets this far. While a store
+//! is overloaded, the request then waits in the router's queue ([`Admitted::admit`]).
 //!
 //! An admitted `Kv` request must still be authorized (authorization.rs). Watches and requests that wait have a limit of
 //! their own (waiting.rs).
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_coordination::Coordinator;
-use flotilla_kv::{Router, Trace, WatchConfig};
+use flotilla_kv::{FirstAccess, Permit, Router, Trace, WatchConfig};
 use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
 use flotilla_system::versions::Versions;
@@ -51,8 +51,6 @@ pub struct AdmissionConfig {
     pub limits: Limits,
     /// Maximum number of requests in flight.
     pub in_flight_max: usize,
-    /// Whether the limit drops below `in_flight_max` while the CPUs are overloaded. Only tests turn this off.
-    pub adaptive_limit: bool,
     /// Maximum number of streams of changes and of requests that wait.
     pub watchers_max: u32,
     /// Maximum memory of the requests that are being executed, in bytes. It is raised if one user's share would not
@@ -98,7 +96,6 @@ impl Default for AdmissionConfig {
         Self {
             limits: Limits::default(),
             in_flight_max: 4096,
-            adaptive_limit: true,
             // Half of the streams of one connection, which therefore always has some left for other requests.
             watchers_max: 32_768,
             in_flight_bytes_max: 256 << 20,
@@ -155,7 +152,7 @@ impl Admission {
             context,
             config,
             buffers: config.buffers(memory),
-            limiter: ConcurrencyLimiter::start(config.in_flight_max, config.adaptive_limit),
+            limiter: Arc::new(ConcurrencyLimiter::new(config.in_flight_max)),
             waiting: Budget::new(config.watchers_max as usize),
             metrics: Arc::new(Metrics::new()),
             stop,
@@ -180,9 +177,7 @@ impl Admission {
         let acquired = match method {
             Method::Admin => self.limiter.acquire_admin(slots),
             Method::KeepAlive => self.limiter.acquire_keep_alive(slots),
-            // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
-            Method::Txn => self.limiter.acquire_one(slots, Priority::High),
-            _ => self.limiter.acquire_one(slots, Priority::Normal),
+            _ => self.limiter.acquire_one(slots),
         };
         let slot = Slot::InFlight { _slot: RequestSlot::new(self, method, acquired.ok_or_else(too_many_requests)?) };
         let deadline = router.clock().mono() + self.timeout(request.metadata());
@@ -421,7 +416,7 @@ impl StreamSlots {
 
     /// Acquires up to `wanted` slots and returns the number acquired.
     pub(crate) fn acquire(&mut self, wanted: usize) -> usize {
-        let count = self.admission.limiter.acquire(&mut self.slots, wanted, Priority::Normal);
+        let count = self.admission.limiter.acquire(&mut self.slots, wanted);
         self.admission.metrics.in_flight.increment(count as f64);
         count
     }
@@ -445,6 +440,11 @@ impl Drop for StreamSlots {
 }
 
 impl Admitted {
+    /// Waits until the store that serves `key` has capacity for this request; see [`Router::admit`].
+    pub(crate) async fn admit(&self, key: &Key, access: FirstAccess) -> Result<Permit, Status> {
+        self.router.admit(key, access, self.deadline).await.map_err(|error| kv_status(&error))
+    }
+
     /// Waits until this node's clock has passed the causality token, which orders the request after the response that
     /// returned the token. The order holds on all nodes, because every message between nodes carries the sender's
     /// clock.

@@ -6,7 +6,6 @@
 use std::future::pending;
 use std::time::Duration;
 
-use flotilla_types::Priority;
 use flotilla_types::budget::Reservation;
 use futures::stream::{self, Stream, StreamExt as _};
 use metrics::Gauge;
@@ -56,7 +55,7 @@ impl Admission {
         let (principal, router) = (Principal::of(request)?, self.kv_router()?);
         let memory = self.client_memory(request, &principal);
         // The request does some work before it waits, so an overloaded node rejects it like any other.
-        if self.limiter.acquire_one(self.slots(&memory), Priority::Normal).is_none() {
+        if self.limiter.acquire_one(self.slots(&memory)).is_none() {
             return Err(too_many_requests());
         }
         let full = |cause| {

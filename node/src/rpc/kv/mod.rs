@@ -9,7 +9,7 @@ mod txn;
 use std::pin::pin;
 
 use bytes::Bytes;
-use flotilla_kv::{ScanMeter, ScanRequest, Trace};
+use flotilla_kv::{FirstAccess, ScanMeter, ScanRequest, Trace};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, kv_server::Kv};
 use futures::stream::{BoxStream, TryStreamExt as _};
@@ -95,6 +95,7 @@ impl Kv for KvService {
             return Err(error_status(Reason::Invalid, "a resumable deletion cannot have fences: omit `resumable`"));
         }
         let work = pin!(async {
+            let _permit = admitted.admit(&span.start, FirstAccess::Write).await?;
             let id = admitted.request_id(delete.request_id.as_ref())?;
             // Unlike other requests, a deletion can lock many more keys than its message has.
             let router = admitted.router.charged_to(admitted.memory.consumer());

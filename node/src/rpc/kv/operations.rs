@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use flotilla_coordination::WriteConditions;
-use flotilla_kv::GetResult;
+use flotilla_kv::{FirstAccess, GetResult};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_types::{Compare, ConditionalOp, ConditionalTxn, Increment, Write, WriteResult};
@@ -21,6 +21,7 @@ pub(super) async fn get(admission: &Admission, admitted: &Admitted, get: v1::Get
     let key = admission.user_key(&get.key)?;
     admitted.wait_for_token(get.causality_token).await?;
     let (router, deadline, at) = (&admitted.router, admitted.deadline, get.at);
+    let _permit = admitted.admit(&key, FirstAccess::Read(at.map(Into::into))).await?;
     let read = || {
         let key = key.clone();
         async move {
@@ -149,8 +150,11 @@ pub(super) async fn transact(
     };
     let (success, failure) = (branch(success)?, branch(failure)?);
     admission.check_request_size(bytes)?;
-    let id = admitted.request_id(request_id.as_ref())?;
     let txn = ConditionalTxn { compares, success, failure };
+    let access = if txn.is_read_only() { FirstAccess::Read(None) } else { FirstAccess::Write };
+    let first = txn.keys().next().cloned().unwrap_or_default();
+    let _permit = admitted.admit(&first, access).await?;
+    let id = admitted.request_id(request_id.as_ref())?;
     let done = if let Some(conditions) = write_conditions(&fences, session.as_ref())? {
         let coordinator = admission.coordinator(admitted)?;
         let done = Box::pin(coordinator.transact_if(id, &txn, &conditions, admitted.deadline)).await;
@@ -212,6 +216,13 @@ async fn write(
     conditions: Option<Box<WriteConditions>>,
     write: Write,
 ) -> Result<(WriteResult, Option<v1::Timestamp>), Status> {
+    let first = match &write {
+        Write::Put { key, .. } | Write::Delete { key } | Write::CompareAndSwap { key, .. } => key,
+        Write::Increment(increment) => &increment.key,
+        Write::Batch { ops } if !ops.is_empty() => ops[0].key(),
+        _ => return Err(internal("unexpected kind of write")),
+    };
+    let _permit = admitted.admit(first, FirstAccess::Write).await?;
     let id = admitted.request_id(id)?;
     let (result, timestamp) = if let Some(conditions) = conditions {
         let coordinator = admission.coordinator(admitted)?;

@@ -8,7 +8,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{ScanChunk, ScanMeter, ScanRequest};
+use flotilla_kv::{FirstAccess, ScanChunk, ScanMeter, ScanRequest};
 use flotilla_proto::v1;
 use flotilla_types::{Key, keys};
 use futures::TryFutureExt as _;
@@ -49,16 +49,19 @@ impl Scan {
                 // not be polled while the client is slow, and would miss its deadline.
                 tokio::task::yield_now().await;
             }
-            Some((scan.read_chunk(next).await, (scan, false)))
+            Some((scan.read_chunk(next, is_first).await, (scan, false)))
         });
         await_first(chunks.boxed(), HEADERS_DELAY_MAX)
     }
 
-    async fn read_chunk(&mut self, mut next: ScanRequest) -> Result<v1::ScanResponse, Status> {
+    async fn read_chunk(&mut self, mut next: ScanRequest, is_first: bool) -> Result<v1::ScanResponse, Status> {
         let admitted = self.unauthorized.authorize(&self.request).await?;
+        // A scan that has begun does not wait again, and holds no permit while its client is slow.
+        let _permit =
+            if is_first { Some(admitted.admit(&next.span.start, FirstAccess::Read(next.at)).await?) } else { None };
         let (clock, held) = (admitted.router.clock(), self.memory.bytes());
-        let (deadline, bytes_max) =
-            (clock.mono() + self.timeout, self.memory.reserve_chunk(next.bytes_max, next.rows_max));
+        let deadline = if is_first { admitted.deadline } else { clock.mono() + self.timeout };
+        let bytes_max = self.memory.reserve_chunk(next.bytes_max, next.rows_max);
         let router = &admitted.router.in_class(self.meter.class());
         let read = || {
             let request = ScanRequest { bytes_max, ..next.clone() };

@@ -273,6 +273,22 @@ const fn step_name(step: Option<&Step>) -> &'static str {
     }
 }
 
+/// Returns the first key that a step names, if any, and whether the step writes or locks.
+fn first_access(step: &Step) -> Option<(&Bytes, bool)> {
+    Some(match step {
+        Step::Get(get) => (&get.key, get.lock().strength().is_some()),
+        Step::GetMany(get) => (get.keys.first()?, get.lock().strength().is_some()),
+        Step::Scan(scan) => (&scan.start, false),
+        Step::WriteMany(many) => (&many.writes.first()?.key, true),
+        Step::Put(put) => (&put.key, true),
+        Step::Delete(delete) => (&delete.key, true),
+        Step::DeleteRange(delete) => (&delete.start, true),
+        Step::CompareAndSet(compare) => (&compare.key, true),
+        Step::Increment(increment) => (&increment.key, true),
+        _ => return None,
+    })
+}
+
 impl Session {
     /// Authorizes, traces and executes a step.
     async fn checked_step(&mut self, unauthorized: &Unauthorized, request: v1::TxnRequest) -> Result<Reply, StepError> {
@@ -368,6 +384,9 @@ impl Session {
         deadline: Duration,
     ) -> Result<Reply, StepError> {
         let admission = &self.admission;
+        if let Some((key, locks)) = first_access(&step).filter(|_| txn.needs_admission()) {
+            txn.admit(&admission.user_key(key)?, locks, deadline).await?;
+        }
         Ok(match step {
             Step::Get(get) => {
                 let key = admission.user_key(&get.key)?;

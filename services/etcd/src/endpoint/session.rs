@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::current_span;
+use flotilla_kv::{FirstAccess, Permit, current_span};
 use flotilla_types::{ClusterVersion, Key, KeySpan, TraceContext, stable_hash};
 use futures::stream::BoxStream;
 
@@ -65,6 +65,7 @@ impl Session {
             let attempt = async {
                 let current = self.read_view(request.serializable, request.revision, deadline).await?;
                 let _scan = self.begin_scan_if(is_scan(request), deadline).await?;
+                let _permit = self.admit_read(&current, &request.key, !is_scan(request), deadline).await?;
                 let response = self.evaluator(&current, deadline).range(request).await?;
                 Ok::<_, EvalError>(RangeResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
             };
@@ -101,6 +102,10 @@ impl Session {
             let attempt = async {
                 let current = self.read_view(is_serializable, 0, deadline).await?;
                 let _scan = self.begin_scan_if(scans, deadline).await?;
+                let _permit = match first_key(&request) {
+                    Some(key) => self.admit_read(&current, key, !scans, deadline).await?,
+                    None => None,
+                };
                 let response = self.evaluator(&current, deadline).txn(&request).await?;
                 Ok::<_, EvalError>(TxnResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
             };
@@ -242,6 +247,23 @@ impl Session {
         Ok(if scans { Some(self.log().begin_scan(self.caller.consumer(), deadline).await?) } else { None })
     }
 
+    /// Waits while the store of `key` is overloaded, if a read of single keys needs that store. Scans have their own
+    /// limit, and writes share the requests of the sequencer.
+    async fn admit_read(
+        &self,
+        current: &Current,
+        key: &Bytes,
+        is_point: bool,
+        deadline: Duration,
+    ) -> Result<Option<Permit>> {
+        if !is_point || current.snapshot.is_in_memory(key) {
+            return Ok(None);
+        }
+        let router = self.log().router().for_user(self.caller.consumer().name().unwrap_or_default());
+        let access = FirstAccess::Read(Some(current.snapshot.data.checkpoint().timestamp()));
+        Ok(Some(router.admit(&self.log().name().key_row(key), access, deadline).await?))
+    }
+
     fn evaluator<'a>(&'a self, current: &'a Current, deadline: Duration) -> Evaluator<'a> {
         let memory =
             ResultMemory::new(self.endpoint.0.budget.clone(), self.caller.consumer().clone(), RESULT_BYTES_MAX);
@@ -291,6 +313,14 @@ impl Session {
 /// Returns whether a read may need pages of rows, or of the log for an old revision.
 fn is_scan(request: &RangeRequest) -> bool {
     !request.range_end.is_empty() || request.revision > 0
+}
+
+/// Returns the first key that a read-only transaction compares or reads.
+fn first_key(txn: &TxnRequest) -> Option<&Bytes> {
+    txn.compare.first().map(|compare| &compare.key).or_else(|| match txn.success.first()?.request.as_ref()? {
+        Request::RequestRange(range) => Some(&range.key),
+        _ => None,
+    })
 }
 
 struct TxnKind {

@@ -43,6 +43,12 @@ impl Snapshot {
         Ok(record.filter(|record| !self.overlay.hides(key, record)))
     }
 
+    /// Returns whether `key` and its value can be read without a request.
+    pub(crate) fn is_in_memory(&self, key: &Bytes) -> bool {
+        let is_complete = |record: Option<Record>| record.is_none_or(|record| record.value.is_some());
+        self.overlay.get(key).is_some() || self.data.cached(key).is_some_and(is_complete)
+    }
+
     /// Starts a scan in key order. `expected_rows` sizes its first read, and is 0 if all keys are needed.
     pub(crate) fn scan(&self, selection: Selection, expected_rows: u64) -> Scan<'_> {
         Scan { snapshot: self, rest: Some(selection), rows_max: expected_rows }

@@ -5,15 +5,15 @@
 
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_kv::{
-    Condition, ConditionCache, GetManyRequest, KeyWrite, KvError, LockGrant, Owner, Projection, RetryReason, Router,
-    Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions, WaitHandle,
+    ADMISSION_MARGIN, Condition, ConditionCache, GetManyRequest, KeyWrite, KvError, LockGrant, Owner, Projection,
+    RetryReason, Router, Savepoint, ScanChunk, ScanRequest, Trace, Txn, TxnOptions, WaitHandle,
 };
+use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_sql_functions::context::{MemoryBudget, Reservation};
 use flotilla_sql_types::codec::{KEY_BYTES_MAX, check_entry_size, check_size, storage_of};
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
@@ -99,6 +99,8 @@ struct State {
     txn: Option<Box<Txn>>,
     /// Whether the next statement is another attempt of the last one.
     is_repeating: bool,
+    /// See [`Transaction::require_admission`].
+    guards: Option<Weak<dyn ConditionCache>>,
 }
 
 impl State {
@@ -136,6 +138,20 @@ enum Response {
 }
 
 impl Step<'_> {
+    /// Returns the first key of the step, if it has one, and whether the step writes or locks.
+    fn first_access(&self) -> Option<(&Key, bool)> {
+        Some(match self {
+            Self::Get(keys, lock, _) => (keys.first()?, lock.is_some()),
+            Self::FindLocked(keys, _) => (keys.first()?, true),
+            Self::Scan(request, _) => (&request.span.start, false),
+            Self::NextChunk(scan, ..) => (scan.next_start()?, false),
+            Self::Write(writes) => (&writes.first()?.key, true),
+            Self::WriteCovered(writes) => (&writes.first()?.0, true),
+            Self::Stream(writes) => (&writes.first()?.key, true),
+            Self::Flush | Self::FinishStream => return None,
+        })
+    }
+
     /// Sends the step. Only the futures of gets and writes are embedded, which keeps this one small.
     async fn send(&mut self, txn: &mut Txn, wait: Wait, deadline: Duration) -> Result<Response, KvError> {
         let response = match self {
@@ -208,7 +224,7 @@ impl Transaction {
             has_streamed: AtomicBool::new(false),
             memory: OnceLock::new(),
             key_limits: Mutex::default(),
-            state: AsyncMutex::new(State { txn: Some(txn), is_repeating: false }),
+            state: AsyncMutex::new(State { txn: Some(txn), is_repeating: false, guards: None }),
         };
         Ok(Self(Arc::new(shared), None))
     }
@@ -224,6 +240,45 @@ impl Transaction {
     pub async fn charge_to(&self, budget: &MemoryBudget) -> Result<()> {
         self.0.memory.get_or_init(|| budget.clone());
         self.0.state.lock().await.txn().map(|txn| txn.charge_to(&budget.consumer()))
+    }
+
+    /// Makes the first read or write wait while its store is overloaded; see [`Txn::admit`]. The guards expire during
+    /// that wait, and `guards` renews them.
+    pub(crate) async fn require_admission(&self, guards: Weak<dyn ConditionCache>) {
+        self.0.state.lock().await.guards = Some(guards);
+    }
+
+    /// Implements [`Self::require_admission`] for a step with this first key, and whether it locks.
+    async fn admit(&self, state: &mut State, first: Option<(&Key, bool)>) -> Result<()> {
+        let (Some((key, locks)), Some(guards), Some(txn)) = (first, &state.guards, state.txn.as_deref_mut()) else {
+            return Ok(());
+        };
+        if !txn.needs_admission() {
+            return Ok(());
+        }
+        match txn.admit(key, locks, self.limited_deadline()).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Box::pin(self.renew_guards(txn, guards.upgrade())).await,
+            Err(error) => Err(Box::pin(self.not_admitted(error)).await),
+        }
+    }
+
+    async fn renew_guards(&self, txn: &mut Txn, guards: Option<Arc<dyn ConditionCache>>) -> Result<()> {
+        if let Some((guards, read)) = guards.zip(txn.read_timestamp()) {
+            for (owner, condition, valid_until) in guards.valid_at(read).await {
+                txn.renew(owner, condition, valid_until);
+            }
+        }
+        self.limited(pin!(txn.check_guards(self.limited_deadline()))).await
+    }
+
+    /// Converts the error of a wait for admission, which ends early if `statement_timeout` is about to expire.
+    pub(crate) async fn not_admitted(&self, error: KvError) -> SqlError {
+        let Some(limit) = self.limits().deadline.filter(|limit| *limit <= self.now() + ADMISSION_MARGIN) else {
+            return error.into();
+        };
+        self.0.router.clock().sleep_until(limit).await;
+        statement_timeout()
     }
 
     /// Returns the owner of the budget of [`Self::charge_to`], or else the node.
@@ -659,6 +714,7 @@ impl Transaction {
     /// Requests the next result of `scan` without waiting for it; see [`Txn::request_chunk`].
     pub(crate) async fn request_chunk(&self, scan: &mut SpanScan, limits: ChunkLimits, wait: Wait) -> Result<()> {
         let mut state = self.0.state.lock().await;
+        self.admit(&mut state, scan.next_start().map(|key| (key, false))).await?;
         let txn = state.txn()?;
         let deadline = self.step_deadline(txn);
         self.limited(pin!(txn.request_chunk(scan, limits, wait, deadline))).await
@@ -693,7 +749,9 @@ impl Transaction {
     /// Calls [`Txn::insert_at_commit`]. Checks the size limits.
     pub(crate) async fn insert_at_commit(&self, writes: Vec<(Key, Option<Bytes>)>) -> Result<bool> {
         writes.iter().try_for_each(|(key, value)| check_write_size(key, value.as_ref()))?;
-        Ok(self.0.state.lock().await.txn()?.insert_at_commit(writes)?)
+        let mut state = self.0.state.lock().await;
+        self.admit(&mut state, writes.first().map(|(key, _)| (key, true))).await?;
+        Ok(state.txn()?.insert_at_commit(writes)?)
     }
 
     /// Starts to send writes as intents; see [`Txn::stream_writes`]. Reads do not see them until [`Self::show_writes`].
@@ -742,6 +800,7 @@ impl Transaction {
         // and the timeout starts when that has found a lock.
         let (mut policy, mut lock_deadline) = (if lock_timeout.is_some() { Wait::Error } else { wait }, Duration::MAX);
         let mut state = self.0.state.lock().await;
+        self.admit(&mut state, step.first_access()).await?;
         loop {
             let mut txn = state.txn()?.projected(self.1.clone());
             let extra = if matches!(step, Step::Stream(_) | Step::FinishStream) { STREAM_TIME } else { Duration::ZERO };

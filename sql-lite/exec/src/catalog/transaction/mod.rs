@@ -17,13 +17,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use flotilla_kv::{Owner, Router};
+use flotilla_kv::{Condition, ConditionCache, FirstAccess, Owner, Permit, Router};
 use flotilla_sql_functions::context::{LaterCatalog, MemoryBudget};
 use flotilla_sql_types::codec::storage_span;
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{Descriptor, Epochs, Oid, Snapshot, Statistics, StorageId, Table, TableStatistics};
 use flotilla_system::jobs::Jobs;
 use flotilla_types::{Isolation, KeySpan, Purpose, Strength, Timestamp, Wait};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -34,7 +35,7 @@ use super::locks::{Access, LockId, LockMode, TxnLocks};
 use super::newer_tables::{NewerTables, OwnChange, RowUse, TableUse};
 use super::roles::{RolesSavepoint, TxnRoles};
 use super::temporary::{OnCommit, TemporaryObjects, TemporarySchema};
-use super::{StagedLoad, size, window};
+use super::{StagedLoad, keys, size, window};
 use crate::transaction::{Transaction, owners};
 
 /// The catalog with a transaction's uncommitted changes. Clones share the state.
@@ -137,6 +138,32 @@ impl Catalog {
     }
 }
 
+/// Renews the guards of a transaction that has waited for admission.
+impl ConditionCache for Shared {
+    fn valid_at(&self, _: Timestamp) -> BoxFuture<'_, Vec<(Owner, Condition, Timestamp)>> {
+        Box::pin(async move {
+            let used = self.view.lock().used.clone();
+            if self.as_of.is_some() || used.all().is_empty() {
+                return Vec::new();
+            }
+            // After a failure, the check of the guards sends a request of its own, and reports the error.
+            let Ok(latest) = self.catalog.current_version(self.txn.limited_deadline()).await else { return Vec::new() };
+            let guards = used.all().iter().filter(|guard| guard.holds_in(&latest.snapshot));
+            guards.map(|guard| (self.owner_of_epochs(), Condition::Guard(guard.span()), latest.valid_until)).collect()
+        })
+    }
+}
+
+impl Shared {
+    fn is_read_committed(&self) -> bool {
+        self.txn.isolation() == Isolation::ReadCommitted && self.as_of.is_none()
+    }
+
+    fn owner_of_epochs(&self) -> Owner {
+        if self.is_read_committed() { owners::STATEMENT_EPOCHS } else { owners::SNAPSHOT_EPOCHS }
+    }
+}
+
 impl View {
     fn committed(&self) -> Snapshot {
         self.base.as_ref().map(|base| base.snapshot.clone()).unwrap_or_default()
@@ -188,11 +215,27 @@ impl TxnCatalog {
     }
 
     fn is_read_committed(&self) -> bool {
-        self.0.txn.isolation() == Isolation::ReadCommitted && self.0.as_of.is_none()
+        self.0.is_read_committed()
     }
 
     fn owner_of_epochs(&self) -> Owner {
-        if self.is_read_committed() { owners::STATEMENT_EPOCHS } else { owners::SNAPSHOT_EPOCHS }
+        self.0.owner_of_epochs()
+    }
+
+    /// Makes a client's transaction wait while the store of its first read or write is overloaded. Call this before the
+    /// first statement. If that has to read the catalog, this waits for the catalog's store too, and returns a permit
+    /// to hold until the statement has begun.
+    pub async fn require_admission(&self) -> Result<Option<Permit>> {
+        let Shared { catalog, txn, as_of, .. } = &*self.0;
+        txn.require_admission(Arc::<Shared>::downgrade(&self.0)).await;
+        let limit = txn.began().plus(self.router().clock().max_offset());
+        if as_of.is_some() || catalog.latest().is_some_and(|cached| cached.valid_until >= limit) {
+            return Ok(None);
+        }
+        match Box::pin(self.router().admit(&keys::state(), FirstAccess::Read(None), txn.limited_deadline())).await {
+            Ok(permit) => Ok(Some(permit)),
+            Err(error) => Err(Box::pin(txn.not_admitted(error)).await),
+        }
     }
 
     /// Starts a statement, which gets the current catalog version with the transaction's own changes. A read of the
