@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
+mod admission;
 mod anomalies;
 mod backup;
 mod checker;

@@ -523,6 +523,11 @@ impl Cluster {
         self.world.hosts.values_mut().for_each(|host| host.iteration_time = Some(time));
     }
 
+    /// Gives every store a fixed capacity: each request that it receives, and each key that it writes, takes `time`.
+    pub fn set_service_time(&mut self, time: Duration) {
+        self.world.hosts.values_mut().for_each(|host| host.service_time = time);
+    }
+
     /// Tells every running store whether it is CPU-bound.
     pub fn set_busy(&mut self, is_busy: bool) {
         for store in self.world.up() {

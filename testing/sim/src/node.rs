@@ -172,6 +172,18 @@ struct ShardLoop {
     has_progressed: bool,
 }
 
+impl ShardLoop {
+    /// Delays the next step by `unit` for each request and each engine change of this one. Returns whether it has.
+    fn occupy(&mut self, unit: Duration, requests: usize, effects: &[Effect], now: Duration) -> bool {
+        if unit.is_zero() {
+            return false;
+        }
+        let changes = |effect: &Effect| if let Effect::Write(batch) = effect { batch.changes().count() } else { 0 };
+        self.paused_until = now + unit * (requests + effects.iter().map(changes).sum::<usize>()) as u32;
+        self.paused_until > now
+    }
+}
+
 /// An unfinished snapshot ingestion.
 struct Ingestion {
     shard: ShardId,
@@ -227,6 +239,8 @@ pub(crate) struct Host {
     pub(crate) paused_until: Duration,
     /// If set, the raftstore iterates only at multiples of this time, like that of an overloaded store.
     pub(crate) iteration_time: Option<Duration>,
+    /// For how long each request and each change of the engine keeps a shard busy.
+    pub(crate) service_time: Duration,
     /// The headroom of the disk in bytes, if it is nearly full.
     pub(crate) disk_headroom: Option<u64>,
     /// Whether the log reports that every range keeps old log files from being deleted, which forces log truncation.
@@ -286,6 +300,7 @@ impl Host {
             node: None,
             paused_until: Duration::ZERO,
             iteration_time: None,
+            service_time: Duration::ZERO,
             disk_headroom: None,
             is_pinned: false,
             is_removed: false,
@@ -519,12 +534,18 @@ impl Host {
             };
             let now = Now { hlc, mono: env.time };
             let (mut events, mut effects) = (std::mem::take(&mut node.shards[shard.index()].events), Vec::new());
+            let requests = events.iter().filter(|event| matches!(event, Event::Request { .. })).count();
             {
                 let cached = node.reads.cached(&self.disk.engine, self.disk.has_slow_reads);
                 let readers = Readers { cached: &cached, blocking: &self.disk.engine };
                 node.raftstore[shard].step(&mut events, now, readers, node.view.as_ref(), &mut effects);
             }
+            let is_occupied = node.shards[shard.index()].occupy(self.service_time, requests, &effects, env.time);
             peers = self.execute_effects(env, shard, effects, hlc).or(peers);
+            if is_occupied {
+                self.send_to_shard(env, shard, None);
+                break;
+            }
             let Some(node) = &mut self.node else { return Ok(()) };
             if node.shards[shard.index()].events.is_empty() && !node.raftstore[shard].has_work() {
                 break;

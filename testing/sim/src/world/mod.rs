@@ -522,6 +522,7 @@ impl World {
                 let caller = CallerId(self.next_seq);
                 self.in_flight.insert(caller, (from, to, call));
                 self.track_read(to, caller, call, &request);
+                self.trace.count("range requests");
                 self.send_event(to, Event::Request { caller, gateway: from, request });
             }
             Packet::Relay(call, store, request) => self.relay(from, to, store, call, request),
