@@ -50,7 +50,7 @@ pub enum MergeRequest {
         /// The attempt.
         attempt: LogIndex,
     },
-    /// Makes the leader propose `Unfreeze`. There is no response.
+    /// Makes the leader propose `Unfreeze`. A follower forwards it to its leader. There is no response.
     Unfreeze {
         /// The attempt, which was aborted.
         attempt: LogIndex,

@@ -44,6 +44,11 @@ impl RaftStore {
             MergeBody::Request(request) => request,
             MergeBody::Response(response) => return replica.on_merge_response(from, &message.right, response),
         };
+        if matches!(request, MergeRequest::Unfreeze { .. })
+            && let Some(leader) = replica.forwards_unfreeze_to(&message.right).filter(|to| ![store, from].contains(to))
+        {
+            return out.send_merge(store, leader, message);
+        }
         if let Some(response) = replica.on_merge_request(ctx, message.left, &message.right, request) {
             out.send_merge(store, from, MergeMessage { body: MergeBody::Response(response), ..message });
         } else if let MergeRequest::Freeze { attempt } = request {

@@ -20,7 +20,7 @@ use crate::codec::command::Command;
 use crate::codec::merge::MergeCommand;
 use crate::event::Effect;
 use crate::message::{MergeRequest, MergeResponse};
-use crate::raft::{Ctx, QuarantineReason};
+use crate::raft::{Ctx, QuarantineReason, Role};
 
 /// How far a store is in making the `Begin` and the `Freeze` of the current attempt durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -86,6 +86,14 @@ impl Replica {
                 None
             }
         }
+    }
+
+    /// Returns the leader's store if this replica is a follower that must pass on an `Unfreeze` for the descriptor
+    /// `named`. The left range's leader may not reach that store, but the quorums of the two leaders have a store in
+    /// common. A message cannot loop: if its receiver no longer leads, it knows only the leader of a later term.
+    pub(crate) fn forwards_unfreeze_to(&self, named: &RangeDescriptor) -> Option<StoreId> {
+        let is_follower = self.group().role().role == Role::Follower;
+        self.core.leader_store().filter(|_| is_follower && self.core.state.descriptor == *named)
     }
 
     /// Proposes `unfreeze` together with a `LeaseStart`, because a frozen range has rejected the first one of this
