@@ -20,7 +20,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use flotilla_types::{Command, Origin, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, StoreId, keys};
+use flotilla_types::{
+    ClusterVersion, Command, Origin, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, StoreId, keys,
+};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select, select_ok};
 use parking_lot::Mutex;
@@ -133,6 +135,21 @@ impl Router {
         self.search_route(store);
         metrics::counter!("flotilla_relayed_requests_total", "peer" => store.0.to_string()).increment(1);
         self.shared.transport.relay(via, store, request, progress)
+    }
+
+    /// Returns a node through which an RPC that is not for a range can reach `store`. Returns `None` at once if this
+    /// process is connected to `store` or the cluster version is below 16, and within a second if no relay reaches it.
+    ///
+    /// Such RPCs are rare, and do not show when a route has failed, so each call probes again.
+    pub async fn relay_for(&self, store: StoreId) -> Option<StoreId> {
+        self.peers().iter().find(|peer| peer.store == store)?.unreachable_for?;
+        if self.cluster_version() < ClusterVersion::V0_2 {
+            return None;
+        }
+        // As in the searches for a route, later calls try other relays.
+        let search = (self.shared.clock.mono().as_millis() / SEARCH_INTERVAL.as_millis()) as usize;
+        let relays = self.candidate_relays(store, search)?;
+        Some(self.find_relay(store, relays).boxed().await?.via)
     }
 
     /// Starts a search for the best path to `store` in the background, unless one has begun recently.

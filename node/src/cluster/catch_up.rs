@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::VoterProgress;
-use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_proto::internal as wire;
 use flotilla_system::nodes::some_ranges;
 use flotilla_system::placement::{DriverError, PlacementHandle};
 use flotilla_types::{RangeId, StoreId, keys, nanoseconds};
@@ -79,8 +79,10 @@ impl CatchUp {
         let response = if driver == store {
             self.respond(request).await.map_err(|error| error.to_string())
         } else {
-            let call = |mut client: PeerClient<_>| async move { client.catch_up(request).await };
-            let response = self.peers.call(driver, POLL_TIMEOUT, call).await;
+            let via = self.router.relay_for(driver).await;
+            let call = async { self.peers.client_via(driver, via).await?.catch_up(request).await };
+            let response = tokio::time::timeout(POLL_TIMEOUT, call).await;
+            let response = response.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no response")));
             response.map(tonic::Response::into_inner).map_err(|status| format!("{:?}", status.code()))
         };
         let response =

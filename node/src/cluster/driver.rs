@@ -32,27 +32,30 @@ pub(super) struct NodeHost {
     peers: Arc<Peers>,
     /// The connections of earlier polls. A poll takes its connection out and returns it only if it succeeds, so a
     /// connection that hangs or leads to an old address is not used again.
-    connections: Arc<Mutex<BTreeMap<StoreId, PeerClient<Channel>>>>,
+    connections: Arc<Mutex<BTreeMap<StoreId, Connection>>>,
 }
+
+/// A connection for polls, with its relay.
+type Connection = (Option<StoreId>, PeerClient<Channel>);
 
 impl NodeHost {
     pub(super) fn new(cluster: ClusterId, store: Option<StoreHandle>, peers: Arc<Peers>) -> Self {
         Self { cluster, store, peers, connections: Arc::default() }
     }
 
-    async fn report(&self, store: StoreId, cursor: ReportCursor) -> Result<StoreReport, Status> {
+    async fn report(&self, store: StoreId, via: Option<StoreId>, cursor: ReportCursor) -> Result<StoreReport, Status> {
         if self.store.as_ref().is_some_and(|local| local.store() == store) {
             return self.peers.report(cursor).await;
         }
         let open = self.connections.lock().remove(&store);
         let mut client = match open {
-            Some(client) => client,
-            None => self.peers.client(store).await?,
+            Some((relay, client)) if relay == via => client,
+            _ => self.peers.client_via(store, via).await?,
         };
         let cluster_id = self.cluster.0.to_vec().into();
         let request = wire::ReportRequest { cluster_id, store_id: store.0, cursor: Some(cursor.into()) };
         let report = StoreReport::try_from(client.report(request).await?.into_inner());
-        self.connections.lock().insert(store, client);
+        self.connections.lock().insert(store, (via, client));
         report.map_err(|error| Status::internal(error.to_string()))
     }
 }
@@ -73,9 +76,14 @@ impl Host for NodeHost {
         self.peers.directory.members().into_iter().map(|member| (member.store, member.contact.locality)).collect()
     }
 
-    fn poll(&self, store: StoreId, cursor: ReportCursor) -> BoxFuture<'static, Result<StoreReport, String>> {
+    fn poll(
+        &self,
+        store: StoreId,
+        via: Option<StoreId>,
+        cursor: ReportCursor,
+    ) -> BoxFuture<'static, Result<StoreReport, String>> {
         let host = self.clone();
-        Box::pin(async move { host.report(store, cursor).await.map_err(|status| status.message().to_owned()) })
+        Box::pin(async move { host.report(store, via, cursor).await.map_err(|status| status.message().to_owned()) })
     }
 
     fn learn_root(&self, descriptor: RangeDescriptor) {

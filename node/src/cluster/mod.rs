@@ -239,12 +239,12 @@ impl Cluster {
         self.catch_up.waiting_for()
     }
 
-    /// Opens a gRPC connection to the peer port of the node that hosts `store`.
+    /// Opens a gRPC connection to the peer port of the node that hosts `store`, through a relay if necessary.
     ///
     /// # Errors
     /// Fails if the node is unreachable.
     pub async fn connect(&self, store: StoreId) -> Result<Channel, Status> {
-        self.peers.channel(store).await
+        self.peers.channel_via(store, self.router.relay_for(store).await).await
     }
 
     /// Returns all known nodes in order of id, including the removed ones, each with whether it is reachable from this

@@ -51,7 +51,7 @@ enum Traffic {
 
 /// Opens a new gRPC connection to `address`, without identifying the caller.
 pub(crate) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, Status> {
-    connect_as(dialer, address, "flotilla", Traffic::Control).await
+    connect_as(dialer, address, address, "flotilla", Traffic::Control).await
 }
 
 /// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses its open one.
@@ -59,20 +59,30 @@ pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Sta
     if let Some(shared) = peers.link(peer).and_then(|link| link.shared_channel.lock().clone()) {
         return Ok(shared);
     }
+    open(peers, peer, None).await
+}
+
+/// Opens a new gRPC connection to `peer`. The `authority` of its requests defaults to the peer's address.
+pub(super) async fn open(peers: &Peers, peer: StoreId, authority: Option<&str>) -> Result<Channel, Status> {
     let address = address(peers, peer)?;
-    match peers.local_node() {
-        Some(local_node) => connect_as(&peers.dialer, &address, &local_node.user_agent(), Traffic::Control).await,
-        None => connect(&peers.dialer, &address).await,
-    }
+    let user_agent = peers.local_node().map_or_else(|| "flotilla".to_owned(), LocalNode::user_agent);
+    connect_as(&peers.dialer, &address, authority.unwrap_or(&address), &user_agent, Traffic::Control).await
 }
 
 /// Opens a new gRPC connection to `peer` for a snapshot or for backup files.
 pub(super) async fn bulk_channel(peers: &Peers, local_node: &LocalNode, peer: StoreId) -> Result<Channel, Status> {
-    connect_as(&peers.dialer, &address(peers, peer)?, &local_node.user_agent(), Traffic::Bulk).await
+    let address = address(peers, peer)?;
+    connect_as(&peers.dialer, &address, &address, &local_node.user_agent(), Traffic::Bulk).await
 }
 
-async fn connect_as(dialer: &Dialer, address: &str, user_agent: &str, traffic: Traffic) -> Result<Channel, Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).and_then(|to| to.user_agent(user_agent));
+async fn connect_as(
+    dialer: &Dialer,
+    address: &str,
+    authority: &str,
+    user_agent: &str,
+    traffic: Traffic,
+) -> Result<Channel, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{authority}")).and_then(|to| to.user_agent(user_agent));
     let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
     let endpoint = endpoint
         .http2_keep_alive_interval(PING_INTERVAL)
@@ -122,9 +132,12 @@ fn error_chain(error: &dyn std::error::Error) -> String {
 }
 
 pub(super) async fn client(peers: &Peers, peer: StoreId) -> Result<PeerClient<Channel>, Status> {
-    let channel = channel(peers, peer).await?;
+    Ok(client_on(peers, channel(peers, peer).await?))
+}
+
+pub(super) fn client_on(peers: &Peers, channel: Channel) -> PeerClient<Channel> {
     let bytes_max = peers.message_bytes_max;
-    Ok(PeerClient::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max))
+    PeerClient::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max)
 }
 
 /// Runs a connection until the node stops, and reconnects with exponential backoff whenever it fails.

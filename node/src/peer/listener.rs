@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use flotilla_client::progress::Progress;
 use flotilla_proto::internal::peer_server::PeerServer;
-use futures::TryFutureExt as _;
 use futures::future::Either;
+use futures::{FutureExt as _, TryFutureExt as _};
 use hyper::Request;
 use hyper::body::Incoming;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ use tower::ServiceExt as _;
 
 use super::raft::server;
 use super::service::PeerService;
-use super::{Peers, connection, handshake};
+use super::{Peers, connection, handshake, relay};
 use crate::listener::{Connection, Listener, http2};
 
 const PINGS: http2::Pings = http2::Pings { interval: Duration::from_secs(10), timeout: Duration::from_secs(3) };
@@ -41,7 +41,12 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
         .max_encoding_message_size(bytes_max);
     let directory = Arc::clone(&peers.directory);
     let check_caller = move |request| handshake::check_caller(request, &directory);
-    let routes = InterceptedService::new(forwarded.add_service(service).prepare(), check_caller);
+    let (local, relaying) = (forwarded.add_service(service).prepare(), Arc::clone(peers));
+    let dispatch = tower::service_fn(move |request: Request<Body>| match relay::destination(&request) {
+        Some(to) => Either::Left(relay::forward(Arc::clone(&relaying), to, request).map(Ok).boxed()),
+        None => Either::Right(local.clone().oneshot(request)),
+    });
+    let routes = InterceptedService::new(dispatch, check_caller);
     let runtime = peers.runtime.clone();
     let handler = move |request: Request<Incoming>| {
         let (progress, is_heartbeat) = (Progress::default(), HEARTBEAT_PATHS.contains(&request.uri().path()));

@@ -32,6 +32,7 @@ mod metrics;
 mod outbox;
 mod raft;
 mod reachability;
+mod relay;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod samples;
 mod service;

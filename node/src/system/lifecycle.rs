@@ -197,7 +197,8 @@ impl NodeLifecycle {
         }
         let call = async {
             let request = v1::RemainingRequest { node_id: store.0 };
-            NodesClient::new(self.peers.channel(driver).await?).remaining(request).await
+            let via = self.router.relay_for(driver).await;
+            NodesClient::new(self.peers.channel_via(driver, via).await?).remaining(request).await
         };
         let response = tokio::time::timeout(deadline.saturating_sub(self.router.clock().mono()), call).await;
         let response = response.map_err(|_| format!("node {} does not respond", driver.0))?;

@@ -38,7 +38,8 @@ impl Executor {
     }
 
     pub(super) async fn poll(self, store: StoreId, cursor: ReportCursor) -> Event {
-        let response = until(&self.router, self.now() + POLL_TIMEOUT, self.host.poll(store, cursor)).await;
+        let poll = async { self.host.poll(store, self.router.relay_for(store).await, cursor).await };
+        let response = until(&self.router, self.now() + POLL_TIMEOUT, poll).await;
         match response.unwrap_or_else(|| Err(format!("no response within {POLL_TIMEOUT:?}"))) {
             // Another node may have taken over the store's address.
             Ok(report) if report.store != store => Event::PollFailed(store),

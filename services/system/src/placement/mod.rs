@@ -40,8 +40,14 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the stores that have joined the cluster. Removed stores may be omitted.
     fn members(&self) -> Vec<(StoreId, Locality)>;
 
-    /// Requests the report of `store`, which may be this one. The error describes the failure, for the log.
-    fn poll(&self, store: StoreId, cursor: ReportCursor) -> BoxFuture<'static, Result<StoreReport, String>>;
+    /// Requests the report of `store`, which may be this one, directly or through the node `via`. The error describes
+    /// the failure, for the log.
+    fn poll(
+        &self,
+        store: StoreId,
+        via: Option<StoreId>,
+        cursor: ReportCursor,
+    ) -> BoxFuture<'static, Result<StoreReport, String>>;
 
     /// Passes on a descriptor of the meta1 range that was seen in a report or a response. It may be outdated. That
     /// range has no addressing record, so the router could otherwise list it with replicas that have long moved.

@@ -18,6 +18,8 @@ pub(crate) enum Call {
     Leadership(Responder<Option<Term>>),
     /// A poll of the placement driver.
     Report(ReportCursor, Responder<StoreReport>),
+    /// A poll that the receiver passes on to the given store.
+    RelayReport(StoreId, ReportCursor, Responder<StoreReport>),
     /// Requests what is left on a store from the node's placement driver.
     Remaining(StoreId, Responder<Remaining>),
     /// Commands for the sequencer of an etcd keyspace.
@@ -31,7 +33,7 @@ impl Call {
         match self {
             Self::Ping(responder) => responder.respond(Err(error)),
             Self::Leadership(responder) => responder.respond(Err(error)),
-            Self::Report(_, responder) => responder.respond(Err(error)),
+            Self::Report(_, responder) | Self::RelayReport(.., responder) => responder.respond(Err(error)),
             Self::Remaining(_, responder) => responder.respond(Err(error)),
             Self::Etcd(_, responder) => responder.respond(Err(error)),
         }

@@ -127,8 +127,16 @@ impl Host for Peers {
         Self::members(self)
     }
 
-    fn poll(&self, store: StoreId, cursor: ReportCursor) -> BoxFuture<'static, Result<StoreReport, String>> {
-        self.outbox.control(self.store, store, |responder| Call::Report(cursor, responder))
+    fn poll(
+        &self,
+        store: StoreId,
+        via: Option<StoreId>,
+        cursor: ReportCursor,
+    ) -> BoxFuture<'static, Result<StoreReport, String>> {
+        match via {
+            Some(via) => self.outbox.control(self.store, via, |responder| Call::RelayReport(store, cursor, responder)),
+            None => self.outbox.control(self.store, store, |responder| Call::Report(cursor, responder)),
+        }
     }
 
     /// A simulated router requests this descriptor from the reachable stores whenever it needs it.

@@ -110,6 +110,16 @@ impl World {
                 let changes = host.node.as_mut()?.raftstore.range_changes(cursor, now);
                 responder.respond(Ok(StoreReport { store, health: host.health(), peers, changes }))
             }
+            Call::RelayReport(to, cursor, responder) => {
+                self.trace.count("relayed polls");
+                let outbox = self.outbox.clone();
+                self.executor.spawn(store, async move {
+                    let report = outbox.control(store, to, |responder| Call::Report(cursor, responder)).await;
+                    let message = Message::Response(responder.respond(report));
+                    outbox.push(TaskOutput::Control { from: store, to: caller, message });
+                });
+                return None;
+            }
             Call::Remaining(subject, responder) => {
                 self.ask_driver(caller, store, subject, responder);
                 return None;
