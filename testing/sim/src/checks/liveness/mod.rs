@@ -105,7 +105,9 @@ impl Probe {
 fn draw_requests<'a>(world: &mut World, gateway: StoreId, spans: impl Iterator<Item = &'a KeySpan>) -> Vec<Request> {
     let suffix = format!("\0probe-{gateway}");
     let key_in = |span: &KeySpan, kind: u8| {
-        Some(Key::new([span.start.as_bytes(), suffix.as_bytes(), &[kind]].concat())).filter(|key| span.contains(key))
+        // The first range of user keys starts below the prefix that all of them have.
+        let start = if span.start == keys::USER { keys::user(b"") } else { span.start.clone() };
+        Some(Key::new([start.as_bytes(), suffix.as_bytes(), &[kind]].concat())).filter(|key| span.contains(key))
     };
     // The services and the coordination workload decode all versions in their parts of the keyspace.
     let is_writable = |span: &KeySpan| span.start.keyspace() == Keyspace::User && span.start < keys::user(b"x");
