@@ -339,7 +339,7 @@ const fn is_ambiguous(failed: &Failed) -> bool {
 
 /// Returns whether a step that failed with `error` has written nothing and leaves its transaction usable, like a failed
 /// statement in PostgreSQL after a rollback to the preceding savepoint.
-const fn leaves_usable(error: &KvError) -> bool {
+pub(super) const fn leaves_usable(error: &KvError) -> bool {
     matches!(
         error,
         KvError::Locked(_)

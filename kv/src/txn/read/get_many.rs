@@ -28,7 +28,7 @@ use crate::txn::write::parallel::GROUP_MAX;
 use crate::{KvError, Router};
 
 /// Maximum number of concurrent requests of one batch.
-const CONCURRENT_READS: usize = 64;
+pub(super) const CONCURRENT_READS: usize = 64;
 /// Maximum size of the rows in one range response, in bytes, unless a single row is larger.
 pub(crate) const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 
@@ -73,6 +73,11 @@ pub(crate) struct Batch {
 impl Batch {
     pub(crate) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
         Self { lock, locking: LockOptions::default(), is_best_effort: false, bytes_max, wait, deadline }
+    }
+
+    /// Returns the options for one of several concurrent `requests`, which share the size limit.
+    pub(super) fn share(&self, requests: usize) -> Self {
+        Self { bytes_max: (self.bytes_max / requests as u64).min(RESPONSE_BYTES_MAX), ..*self }
     }
 
     /// Returns whether the results depend on the read timestamp, so that a refresh must cover them. Those of a read of
@@ -271,7 +276,12 @@ impl Txn {
     }
 
     /// Builds the header for a round of requests for `keys`, of which there must be one.
-    fn batch_header(&mut self, keys: &[Key], batch: &Batch, is_first_round: bool) -> Result<TxnHeader, KvError> {
+    pub(super) fn batch_header(
+        &mut self,
+        keys: &[Key],
+        batch: &Batch,
+        is_first_round: bool,
+    ) -> Result<TxnHeader, KvError> {
         let mut header = if is_first_round && batch.lock.is_none() && self.reads.is_empty() {
             self.first_read_header(&keys[0], self.writes.seq(), batch.wait)
         } else {
@@ -326,7 +336,7 @@ impl Txn {
     }
 
     /// Records the locks in the response to a read of `keys`. Passes the result of each covered key to `accept`.
-    fn handle_rows(
+    pub(super) fn handle_rows(
         &mut self,
         reply: RangeReply,
         keys: &[Key],
@@ -397,7 +407,7 @@ async fn read_groups(
     let sizes: Vec<_> = keys.iter().map(|key| (key, key.as_bytes().len())).collect();
     let mut groups = router.group_by_range(header, &sizes, keys_max, batch.deadline).await;
     groups.truncate(CONCURRENT_READS);
-    let each = Batch { bytes_max: (batch.bytes_max / groups.len() as u64).min(RESPONSE_BYTES_MAX), ..*batch };
+    let each = batch.share(groups.len());
     let requests: Vec<_> = groups.iter().map(|group| read_group(router, header, &keys[group.clone()], each)).collect();
     let responses = join_all(requests).await;
     groups.iter().map(|group| group.start).zip(responses).collect()
@@ -405,7 +415,7 @@ async fn read_groups(
 
 /// Reads keys that lay in one range at lookup time. Returns the response and the number of keys in the request, which
 /// is lower if the range has split since.
-async fn read_group(
+pub(super) async fn read_group(
     router: &Router,
     header: &TxnHeader,
     keys: &[Key],

@@ -1,9 +1,11 @@
 //! The gets and scans of a transaction. They return its buffered writes in place of the stored rows.
 //!
-//! `get_many` and `scan_many` read from several ranges concurrently, and `skip_locked` reads without waiting. `refresh`
-//! and `compare` validate earlier reads at a later timestamp, and `uncertainty` makes that necessary less often.
+//! `get_many`, `get_any` and `scan_many` read from several ranges concurrently, and `skip_locked` reads without
+//! waiting. `refresh` and `compare` validate earlier reads at a later timestamp, and `uncertainty` makes that necessary
+//! less often.
 
 pub(super) mod compare;
+mod get_any;
 pub(super) mod get_many;
 pub(super) mod refresh;
 mod scan_many;

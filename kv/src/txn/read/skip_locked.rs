@@ -75,22 +75,29 @@ impl Txn {
 
     /// Reads several keys without waiting for intents, and without adding them to the transaction's read set. Returns
     /// one entry for each key of the request, which is `None` if the key is absent or skipped. Takes no locks.
+    /// With a `set_size` above one, this works like [`Txn::get_any`], and skips whole sets.
     ///
     /// # Errors
     /// See [`Txn::get_many`].
     pub async fn get_candidates(
         &mut self,
         request: &GetManyRequest,
+        set_size: usize,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let mut skipped = BTreeSet::new();
         loop {
             let keys = request.keys.iter().filter(|key| !skipped.contains(*key)).cloned().collect();
-            let reads = self.reads.save();
-            let result = self.get_many(GetManyRequest { keys, lock: None, ..*request }, Wait::Error, deadline).await;
+            let (rest, reads) = (GetManyRequest { keys, lock: None, ..*request }, self.reads.save());
+            let result = match set_size {
+                1 => self.get_many(rest, Wait::Error, deadline).await,
+                _ => self.get_any(rest, set_size, Wait::Error, deadline).await,
+            };
             self.reads.restore(reads);
             match result {
-                Err(KvError::Locked(by)) if !skipped.contains(&by.key) => drop(skipped.insert(by.key)),
+                Err(KvError::Locked(by)) if request.keys.contains(&by.key) && !skipped.contains(&by.key) => {
+                    skipped.extend(request.keys.chunks(set_size).filter(|set| set.contains(&by.key)).flatten());
+                }
                 result => {
                     let mut rows = result?.into_iter();
                     let row = |key| if skipped.contains(key) { None } else { rows.next().flatten() };

@@ -1,7 +1,7 @@
 //! Finds unique keys in a table that is homed by row, without knowing their regions.
 //!
-//! A unique key exists in at most one region at any timestamp (`write::unique`). So a search that finds it in the
-//! gateway's region need not read the others.
+//! A unique key exists in at most one region at any timestamp (`write::unique`). So a search ends at its first hit. It
+//! reads the others only if the gateway's region lacks the key, and does not wait for all of them if one has it.
 
 use std::collections::VecDeque;
 
@@ -40,22 +40,26 @@ pub(super) struct RegionSearch<'a> {
 
 impl<'a> RegionSearch<'a> {
     /// Begins a search for `keys`, which must not be empty. They must be all regionless keys or all stored keys.
-    pub(super) fn new(table: &'a Table, keys: &'a [Key], env: &Environment) -> Self {
-        let mut others: Vec<&str> = regions(table).filter(|_| region_of(&keys[0]).is_none()).collect();
+    /// The former are searched in `others`.
+    pub(super) fn new(mut others: Vec<&'a str>, keys: &'a [Key], env: &Environment) -> Self {
+        let is_stored = region_of(&keys[0]).is_some();
+        others.retain(|_| !is_stored);
         let local = others.iter().position(|region| Some(*region) == env.gateway_region()).map(|at| others.remove(at));
         let (found, wanted, positions) = Default::default();
         let mut search = Self { keys, others, found, found_bytes: 0, wanted, positions, is_local: true };
         match local {
             Some(region) => search.wanted = keys.iter().map(|key| in_region(key, region)).collect(),
-            None if search.others.is_empty() => search.wanted = keys.iter().cloned().collect(),
+            None if is_stored => search.wanted = keys.iter().cloned().collect(),
             None => search.accept(vec![None; keys.len()]),
         }
         search
     }
 
-    /// Returns the stored keys to read next, or `None` if the search has ended.
-    pub(super) fn next_keys(&mut self) -> Option<&[Key]> {
-        (!self.wanted.is_empty()).then(|| &*self.wanted.make_contiguous())
+    /// Returns the stored keys to read next, or `None` if the search has ended. They form sets of the returned size,
+    /// for [`Transaction::get_any`].
+    pub(super) fn next_keys(&mut self) -> Option<(&[Key], usize)> {
+        let set_size = if self.is_local { 1 } else { self.others.len() };
+        (!self.wanted.is_empty()).then(|| (&*self.wanted.make_contiguous(), set_size))
     }
 
     /// Takes the values of a prefix of [`Self::next_keys`]. `values` must not be empty.
@@ -99,9 +103,16 @@ pub async fn get_some_anywhere(
     txn: &Transaction,
     env: &Environment,
 ) -> Result<Vec<Option<(Key, Bytes)>>> {
-    let mut search = RegionSearch::new(table, keys, env);
-    while let Some(keys) = search.next_keys() {
+    if table.homing.is_none() {
         let rows = Box::pin(txn.get_some(keys, Wait::Block)).await?;
+        return Ok(rows.into_iter().map(|row| row.map(|row| (row.key, row.value))).collect());
+    }
+    let mut search = RegionSearch::new(regions(table).collect(), keys, env);
+    while let Some((keys, set_size)) = search.next_keys() {
+        let rows = match set_size {
+            1 => Box::pin(txn.get_some(keys, Wait::Block)).await?,
+            _ => Box::pin(txn.get_any(keys, set_size, Wait::Block)).await?,
+        };
         search.accept(rows.into_iter().map(|row| row.map(|row| row.value)).collect());
     }
     Ok(search.finish())

@@ -112,6 +112,8 @@ impl State {
 /// A step that may have to wait for a lock.
 enum Step<'a> {
     Get(&'a [Key], Option<Strength>, Option<KeyLock>),
+    /// Sets of keys, and their size.
+    GetAny(&'a [Key], usize),
     FindLocked(&'a [Key], Strength),
     /// The flag says whether the statement can be restarted.
     Scan(ScanRequest, bool),
@@ -162,11 +164,23 @@ impl Step<'_> {
                     (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request, wait, deadline).await,
                     (Some(KeyLock::AbsentBestEffort), ..) => txn.lock_absent_best_effort(request, wait, deadline).await,
                     (Some(_), ..) => txn.lock_absent(request, wait, deadline).await,
-                    (None, None, Wait::Skip) => Box::pin(txn.get_candidates(&request, deadline)).await,
+                    (None, None, Wait::Skip) => Box::pin(txn.get_candidates(&request, 1, deadline)).await,
                     _ => txn.get_many(request, wait, deadline).await,
                 };
                 match rows {
                     Err(KvError::ResultTooLarge { .. }) if keys.len() > 1 => Response::TooLarge,
+                    rows => Response::Rows(rows?),
+                }
+            }
+            Self::GetAny(keys, set_size) => {
+                let bytes_max = if keys.len() > *set_size { CHUNK_BYTES } else { SINGLE_ROW_BYTES };
+                let request = GetManyRequest { keys: keys.to_vec(), lock: None, bytes_max };
+                let rows = match wait {
+                    Wait::Skip => Box::pin(txn.get_candidates(&request, *set_size, deadline)).await,
+                    _ => txn.get_any(request, *set_size, wait, deadline).await,
+                };
+                match rows {
+                    Err(KvError::ResultTooLarge { .. }) if keys.len() > *set_size => Response::TooLarge,
                     rows => Response::Rows(rows?),
                 }
             }
@@ -601,6 +615,17 @@ impl Transaction {
         self.read_some(keys, None, None, wait).await
     }
 
+    /// Like [`Self::get_some`], for whole sets of `set_size` keys of which at most one exists; see [`Txn::get_any`].
+    pub(crate) async fn get_any(&self, keys: &[Key], set_size: usize, wait: Wait) -> Result<Vec<Option<Row>>> {
+        loop {
+            let keys = &keys[..self.keys_per_step(keys).next_multiple_of(set_size)];
+            let response = self.run(Step::GetAny(keys, set_size), wait).await?;
+            if let Some(rows) = self.adapt_keys_per_step(keys, response)? {
+                return Ok(rows);
+            }
+        }
+    }
+
     /// Returns an empty reservation for rows that are being received, if the transaction belongs to a session.
     pub(super) fn reserve(&self) -> Option<Reservation> {
         self.0.memory.get().map(MemoryBudget::reserve)
@@ -661,13 +686,21 @@ impl Transaction {
         only: Option<KeyLock>,
         wait: Wait,
     ) -> Result<Option<Vec<Option<Row>>>> {
-        let Some(first) = keys.first() else { return Ok(Some(Vec::new())) };
-        let rows = match self.run(Step::Get(keys, lock, only), wait).await? {
+        if keys.is_empty() {
+            return Ok(Some(Vec::new()));
+        }
+        let response = self.run(Step::Get(keys, lock, only), wait).await?;
+        self.adapt_keys_per_step(keys, response)
+    }
+
+    /// Returns the rows in the `response` to a read of `keys`, or `None` if they were too large.
+    fn adapt_keys_per_step(&self, keys: &[Key], response: Response) -> Result<Option<Vec<Option<Row>>>> {
+        let rows = match response {
             Response::Rows(rows) => Some(rows),
             Response::TooLarge => None,
             _ => return Err(mismatch()),
         };
-        let mut limits = self.0.key_limits.lock();
+        let (first, mut limits) = (&keys[0], self.0.key_limits.lock());
         match (&rows, limits.iter().position(|(index, _)| *index == storage_of(first))) {
             (None, None) => limits.push((storage_of(first), keys.len().div_ceil(4))),
             (None, Some(at)) => limits[at].1 = keys.len().div_ceil(4),
@@ -793,7 +826,8 @@ impl Transaction {
     /// Runs a step, and waits for locks as long as the policy and the time limits allow.
     async fn run(&self, mut step: Step<'_>, wait: Wait) -> Result<Response> {
         // A plain read waits only for a commit in progress. In PostgreSQL it would not wait, and so not time out.
-        let is_plain_read = matches!(step, Step::Scan(..) | Step::NextChunk(..) | Step::Get(_, None, _));
+        let is_plain_read =
+            matches!(step, Step::Scan(..) | Step::NextChunk(..) | Step::Get(_, None, _) | Step::GetAny(..));
         let limits = self.limits();
         let lock_timeout = limits.lock_timeout.filter(|_| wait == Wait::Block && !is_plain_read);
         // `lock_timeout` must not limit a step that is slow for another reason. So the first attempt does not wait,

@@ -1,6 +1,6 @@
 //! Finds the scan that a plan reads first. A lookup join reads it in advance for a batch of left rows.
 
-use super::{Expr, ExprKind, JoinKind, JoinMethod, KeyRange, Plan, Scan, SubqueryKind};
+use super::{Expr, ExprKind, JoinKind, JoinMethod, KeyRange, Plan, Regions, Scan, SubqueryKind};
 
 /// The scan that a plan starts once, before any other. Its ranges use no variable that the plan produces.
 #[derive(Clone, Copy)]
@@ -33,7 +33,8 @@ impl Plan {
         loop {
             plan = match plan {
                 Self::Scan(scan) => {
-                    let used = scan.ranges.iter().flat_map(KeyRange::exprs).count() + scan.regions.iter().count();
+                    let used = scan.ranges.iter().flat_map(KeyRange::exprs).count()
+                        + usize::from(matches!(scan.regions, Regions::One(_)));
                     let is_filtered = conditions > used;
                     return Some(LeadingScan { plan, scan, wanted, is_filtered });
                 }

@@ -194,9 +194,9 @@ pub struct Scan {
     /// The scan reads the union of these, and yields each row once. They may contain more rows than the query wants,
     /// so the conditions from which they were derived remain in a filter or a join.
     pub ranges: Vec<KeyRange>,
-    /// The regions to read if the table is homed by row, or `None` for all. Like a range, this is evaluated when the
-    /// scan starts, and its condition remains.
-    pub regions: Option<KeyValues>,
+    /// The regions to read if the table is homed by row. Like a range, this is evaluated when the scan starts, and its
+    /// condition remains.
+    pub regions: Regions,
     pub reverse: bool,
     /// Whether the plan relies on the order of the rows.
     pub(crate) is_ordered: bool,
@@ -223,7 +223,7 @@ impl Scan {
             columns,
             index: 0,
             ranges,
-            regions: None,
+            regions: Regions::All,
             reverse: false,
             is_ordered: false,
             lock: None,
@@ -244,7 +244,7 @@ impl Scan {
 
     /// Returns whether the scan may read more than one region of a table that is homed by row.
     pub fn has_several_regions(&self) -> bool {
-        self.table.homing.is_some() && !matches!(self.regions, Some(KeyValues::Equal(_)))
+        self.table.homing.is_some() && !matches!(self.regions, Regions::One(_))
     }
 
     /// Returns whether the scan has to merge several regions into the order of the index.
@@ -256,7 +256,9 @@ impl Scan {
     /// the keys that the gateway's region does not have.
     pub fn is_local_first(&self) -> bool {
         let is_point = |range: &KeyRange| range.is_point(&self.table.indexes[self.index]);
-        self.table.homing.is_some() && self.regions.is_none() && self.ranges.iter().all(is_point)
+        self.table.homing.is_some()
+            && matches!(self.regions, Regions::All | Regions::Matching { is_invariant: true, .. })
+            && self.ranges.iter().all(is_point)
     }
 
     /// Returns whether the index has all columns that the scan reads.
@@ -318,6 +320,30 @@ impl KeyRange {
     /// Returns whether a key can have one of several values.
     pub fn has_list(&self) -> bool {
         self.prefix.iter().any(|values| matches!(values, KeyValues::AnyOf(_)))
+    }
+}
+
+/// The regions that can have rows for a scan.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub enum Regions {
+    #[default]
+    All,
+    One(Expr),
+    Matching {
+        /// For each region of the table, an immediate condition that holds if any of its rows passes the filter.
+        conditions: Vec<Expr>,
+        /// Whether each condition has one value throughout an execution.
+        is_invariant: bool,
+    },
+}
+
+impl Regions {
+    pub fn exprs(&self) -> &[Expr] {
+        match self {
+            Self::All => &[],
+            Self::One(value) => std::slice::from_ref(value),
+            Self::Matching { conditions, .. } => conditions,
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::{FormatContext, Type, is_stable_cast};
 
 use super::{
-    Action, CteId, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, Subquery,
+    Action, CteId, Expr, ExprKind, FrameBound, JoinKind, JoinMethod, KeyValues, Plan, QuantifiedOp, Regions, Subquery,
     SubqueryKind, Var,
 };
 
@@ -94,8 +94,10 @@ macro_rules! children {
                         exprs.extend(rows.packed.$iter().flat_map(|packed| &$($mut)? packed.exprs));
                     }
                     Self::Scan(scan) => {
-                        if let Some(KeyValues::Equal(expr) | KeyValues::AnyOf(expr)) = &$($mut)? scan.regions {
-                            exprs.push(expr);
+                        match &$($mut)? scan.regions {
+                            Regions::All => {}
+                            Regions::One(value) => exprs.push(value),
+                            Regions::Matching { conditions, .. } => exprs.extend(conditions),
                         }
                         for range in &$($mut)? scan.ranges {
                             for values in &$($mut)? range.prefix {

@@ -10,7 +10,7 @@ use flotilla_sql_planner::introspection::VirtualTable;
 use flotilla_sql_planner::optimize::{Estimate, Estimates};
 use flotilla_sql_planner::plan::{
     Action, AggregateCall, Call, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Modify, Node, Plan,
-    Scan, SetOperator, SortKey, Statement, Var, Vars, display_expr,
+    Regions, Scan, SetOperator, SortKey, Statement, Var, Vars, display_expr,
 };
 use flotilla_sql_types::schema::{Index, KeyPart, Oid, Table, quote_identifier};
 use flotilla_sql_types::value::FormatContext;
@@ -231,10 +231,11 @@ impl<'a> Describer<'a> {
     fn regions(&self, scan: &Scan) -> Option<String> {
         let column = quote_identifier(&scan.table.column(scan.table.region_column()?).ok()?.name);
         let regions = match &scan.regions {
-            Some(KeyValues::Equal(value)) => format!("({column} = {})", self.expr(value)),
-            Some(KeyValues::AnyOf(array)) => format!("({column} = ANY ({}))", self.expr(array)),
-            _ if scan.is_local_first() => return Some("local first, then the others".to_owned()),
-            _ => "all".to_owned(),
+            Regions::One(value) => format!("({column} = {})", self.expr(value)),
+            Regions::All if scan.is_local_first() => return Some("local first, then the others".to_owned()),
+            _ if scan.is_local_first() => return Some("local first, of those that match the filter".to_owned()),
+            Regions::All => "all".to_owned(),
+            Regions::Matching { .. } => "those that match the filter".to_owned(),
         };
         Some(if scan.is_merged() { format!("{regions}, merged") } else { regions })
     }

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use flotilla_sql_functions::functions::{Body, Volatility};
-use flotilla_sql_planner::plan::{Action, Expr, ExprKind, KeyRange, KeyValues, Modify, Node, Plan, Scan};
+use flotilla_sql_planner::plan::{Action, Expr, ExprKind, KeyRange, KeyValues, Modify, Node, Plan, Regions, Scan};
 use flotilla_sql_types::codec::{IndexCodec, display_key, region_of, relation_span, span_in_region};
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::Datum;
@@ -64,11 +64,19 @@ pub(in crate::exec) async fn evaluate_spans<'p>(scan: &'p Scan, runtime: &mut Ru
 }
 
 /// Returns the regions that a scan of a table that is homed by row has to read.
-async fn evaluate_regions<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<&'p str>> {
+pub(super) async fn evaluate_regions<'p>(scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<&'p str>> {
     let mut regions: Vec<&str> = regions(&scan.table).collect();
-    if let Some(values) = &scan.regions {
-        let values = alternatives(values, runtime).await?;
-        regions.retain(|region| values.iter().any(|value| matches!(value, Datum::Text(text) if **text == **region)));
+    match &scan.regions {
+        Regions::All => {}
+        Regions::One(value) => {
+            let value = runtime.eval(value).await?;
+            regions.retain(|region| matches!(&value, Datum::Text(text) if **text == **region));
+        }
+        Regions::Matching { conditions, .. } => {
+            // An error belongs to the filter, which may never evaluate the condition on a row of that region.
+            let mut values = conditions.iter().map(|condition| runtime.eval_now(condition));
+            regions.retain(|_| !matches!(values.next(), Some(Ok(Datum::Null | Datum::Bool(false)))));
+        }
     }
     Ok(regions)
 }
@@ -109,10 +117,8 @@ async fn possible_spans<'p>(plan: &'p Plan, scan: &'p Scan, runtime: &mut Runtim
     if table.homing.is_none() {
         return Ok(spans);
     }
-    let regions = match &scan.regions {
-        Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) if !is_fixed(value) => regions(table).collect(),
-        _ => evaluate_regions(scan, runtime).await?,
-    };
+    let are_regions_fixed = scan.regions.exprs().iter().all(is_fixed);
+    let regions = if are_regions_fixed { evaluate_regions(scan, runtime).await? } else { regions(table).collect() };
     let (mut stored, regionless): (Vec<_>, Vec<_>) =
         spans.into_iter().partition(|span| region_of(&span.start).is_some());
     let _memory = runtime.memory().reserve_bytes(regions.len() * regionless.iter().map(span_bytes).sum::<usize>())?;

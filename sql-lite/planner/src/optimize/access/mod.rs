@@ -22,8 +22,8 @@ use super::estimate::{Estimate, Read, Source};
 use super::physical::Planner;
 use super::{VarSet, has_subquery, is_invariant, parts};
 use crate::plan::{
-    Branch, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Node, Plan, Scan, SetOperator, SortKey,
-    Var,
+    Branch, Expr, ExprKind, Join, JoinKind, JoinMethod, KeyRange, KeyValues, Node, Plan, Regions, Scan, SetOperator,
+    SortKey, Var,
 };
 
 /// The cost by which a narrower path may exceed another one and still win. It is about ten round trips.
@@ -71,8 +71,7 @@ impl<'a> Order<'a> {
 pub(super) struct AccessPath {
     /// The ranges of each index that is read, by its position in `Table::indexes`.
     indexes: Vec<(usize, Vec<KeyRange>)>,
-    /// See [`Scan::regions`].
-    regions: Option<KeyValues>,
+    regions: Regions,
     /// Whether the scan runs backwards, if it yields the wanted order.
     reverse: Option<bool>,
     /// `None` for a union of indexes.
@@ -115,7 +114,7 @@ struct Paths<'a> {
     source: &'a Source,
     matchers: &'a [Matcher<'a>],
     conditions: Vec<&'a Expr>,
-    regions: Option<KeyValues>,
+    regions: Regions,
     order: Order<'a>,
 }
 
@@ -146,7 +145,7 @@ impl Planner<'_> {
         let own: VarSet = scan.columns.iter().map(|(_, var)| *var).collect();
         let (source, matchers) = (self.estimator.source(scan), Matcher::all(scan, &own, self.estimator, self.env)?);
         let conditions: Vec<_> = conditions.into_iter().map(|condition| self.deciding_branch(condition)).collect();
-        let regions = matchers.first().and_then(|matcher| matcher.regions(scan, &conditions));
+        let regions = matchers.first().and_then(|matcher| matcher.regions(scan, &conditions)).unwrap_or_default();
         let paths = Paths { planner: self, scan, source: &source, matchers: &matchers, conditions, regions, order };
         let mut candidates = paths.candidates(left_vars.is_none())?;
         if let Some(left_vars) = left_vars {
@@ -178,10 +177,7 @@ impl Planner<'_> {
                 best = Some((position, own));
             }
         }
-        Ok(best.map(|(position, _)| AccessPath {
-            regions: paths.regions.clone(),
-            ..candidates.swap_remove(position).path
-        }))
+        Ok(best.map(|(position, _)| AccessPath { regions: paths.regions, ..candidates.swap_remove(position).path }))
     }
 
     /// Returns `a = $1` for an optional condition such as `$1 IS NULL OR a = $1`, if the arguments make the other
@@ -203,7 +199,8 @@ impl Planner<'_> {
     /// A union reads the primary keys from each index, removes the duplicates, and looks the rows up. The scan of the
     /// primary index yields all variables, so a `Lock` treats it like any other.
     pub(super) fn read_by(&self, scan: &Scan, mut path: AccessPath) -> Result<Plan> {
-        let (reverse, is_ordered, regions) = (path.reverse == Some(true), path.is_ordered(), path.regions.take());
+        let (reverse, is_ordered, regions) =
+            (path.reverse == Some(true), path.is_ordered(), std::mem::take(&mut path.regions));
         let through = |(index, ranges): (usize, Vec<KeyRange>), columns: Vec<(usize, Var)>| {
             // The branches of a union only find the keys of the rows.
             let is_target = scan.is_target && columns == scan.columns;
@@ -221,7 +218,7 @@ impl Planner<'_> {
         if path.indexes.len() == 1 {
             return Ok(through(path.indexes.remove(0), scan.columns.clone()));
         }
-        if let Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) = &regions {
+        for value in regions.exprs() {
             self.env.reserve_temporary(path.indexes.len() * Node::Expr(value).copy_bytes())?;
         }
         let table = &scan.table;
@@ -342,8 +339,8 @@ impl<'a> Paths<'a> {
         let keys = index.keys.iter().take(ranges.iter().map(depth).min().unwrap_or(0));
         let narrowed = keys.map(|key| Some(&key.part)).chain(index.predicate.as_ref().map(|_| None)).collect();
         let path = AccessPath {
-            regions: None,
-            reverse: direction(self.scan, matcher, &ranges, self.regions.as_ref(), self.order),
+            regions: Regions::All,
+            reverse: direction(self.scan, matcher, &ranges, &self.regions, self.order),
             read: Some(read),
             estimate: read.estimate(),
             is_one_row: is_one_row(index, &ranges),
@@ -361,7 +358,8 @@ impl<'a> Paths<'a> {
         let fetch = Read { seeks: 1.0, entries: 1.0, is_secondary: false, ..*reads.get(1)? };
         let keys = reads.iter().map(Read::estimate).reduce(Estimate::followed_by)?;
         let estimate = keys.deduplicated(keys.rows).lookup_join(&fetch, keys.rows);
-        let path = AccessPath { indexes, regions: None, reverse: None, read: None, estimate, is_one_row: false };
+        let path =
+            AccessPath { indexes, regions: Regions::All, reverse: None, read: None, estimate, is_one_row: false };
         Some(Candidate { path, narrowed: vec![None] })
     }
 
@@ -383,7 +381,7 @@ fn direction(
     scan: &Scan,
     matcher: &Matcher<'_>,
     ranges: &[KeyRange],
-    regions: Option<&KeyValues>,
+    regions: &Regions,
     order: Order<'_>,
 ) -> Option<bool> {
     order.keys.first()?;
@@ -391,8 +389,7 @@ fn direction(
     let prefix = if let [range] = ranges { &range.prefix[..] } else { &[] };
     // The keys that cannot affect the order any further: those with a single value, and those already matched.
     let fixed = index.keys.iter().zip(prefix).filter(|(_, values)| !matches!(values, KeyValues::AnyOf(_)));
-    let region =
-        scan.table.region_column().filter(|_| matches!(regions, Some(KeyValues::Equal(_)))).map(KeyPart::Column);
+    let region = scan.table.region_column().filter(|_| matches!(regions, Regions::One(_))).map(KeyPart::Column);
     let mut settled: Vec<_> = fixed.map(|(key, _)| &key.part).chain(&region).collect();
     let (mut keys, mut reverse) = (index.keys.iter().chain(&scan.table.primary_index().keys), None);
     for wanted in order.keys {

@@ -15,8 +15,12 @@ use flotilla_sql_types::value::{Datum, DefaultFormat, Type};
 use super::implication::implies;
 use crate::bind::bind_readable_index;
 use crate::optimize::estimate::Estimator;
-use crate::optimize::{VarSet, has_subquery, is_volatile, mirrored, parts, uses_any, without_noop_casts};
-use crate::plan::{Call, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Scan, Var, conjuncts};
+use crate::optimize::{
+    VarSet, as_var, has_subquery, is_invariant, is_volatile, mirrored, parts, uses_any, without_noop_casts,
+};
+use crate::plan::{
+    Call, Comparison, Expr, ExprKind, KeyRange, KeyValues, Node, QuantifiedOp, Regions, Scan, Var, conjuncts,
+};
 
 /// Matches conditions with the keys of one index.
 pub(super) struct Matcher<'a> {
@@ -139,12 +143,48 @@ impl<'a> Matcher<'a> {
     }
 
     /// Returns the regions to which `conditions` restrict `scan`, if its table is homed by row.
-    pub(super) fn regions(&self, scan: &Scan, conditions: &[&Expr]) -> Option<KeyValues> {
+    pub(super) fn regions(&self, scan: &Scan, conditions: &[&Expr]) -> Option<Regions> {
         let position = scan.table.region_position()?;
         let column = in_scan(Expr::var(Var(position), scan.table.columns[position].ty), scan)?;
-        let values = conditions.iter().filter_map(|condition| self.values(&column, condition));
-        let is_usable = |values: &KeyValues| matches!(values, KeyValues::Equal(value) | KeyValues::AnyOf(value) if !has_subquery(value));
-        values.filter(is_usable).min_by_key(|values| matches!(values, KeyValues::AnyOf(_)))
+        let mut comparisons = conditions.iter().filter_map(|condition| self.comparison(&column, condition));
+        if let Some((_, value)) = comparisons.find(|(op, value)| *op == Comparison::Equal && !has_subquery(value)) {
+            return value.try_clone(self.env).ok().map(Regions::One);
+        }
+        // A table has few regions, so trying each works for any form of the conditions.
+        let var = as_var(&column)?;
+        let implied = conditions.iter().filter_map(|condition| self.implied_for(var, condition, true));
+        let condition = Expr::and(implied.filter(|it| uses_any(it, self.own)).collect())?;
+        let in_region = |region: &String| {
+            let mut copy = condition.try_clone(self.env).ok()?;
+            replace_var(&mut copy, var, region);
+            Some(copy)
+        };
+        let conditions: Vec<_> = scan.table.homing.as_ref()?.regions.iter().map(in_region).collect::<Option<_>>()?;
+        Some(Regions::Matching { is_invariant: conditions.iter().all(is_invariant), conditions })
+    }
+
+    /// Returns a condition that is true whenever `condition` has the value `truth`, and that uses none of the scan's
+    /// variables except `var`. `None` stands for the constant true.
+    fn implied_for(&self, var: Var, condition: &Expr, truth: bool) -> Option<Expr> {
+        match &condition.kind {
+            ExprKind::Not(operand) => self.implied_for(var, operand, !truth),
+            ExprKind::And(args) | ExprKind::Or(args) => {
+                let implied = args.iter().map(|arg| self.implied_for(var, arg, truth));
+                if matches!(condition.kind, ExprKind::And(_)) == truth {
+                    return Expr::and(implied.flatten().collect());
+                }
+                Some(Expr::new(ExprKind::Or(implied.collect::<Option<_>>()?), Type::BOOL))
+            }
+            _ => {
+                let uses_others =
+                    Node::Expr(condition).free_vars().iter().any(|it| *it != var && self.own.contains(it));
+                if uses_others || !condition.is_immediate() || is_volatile(condition) {
+                    return None;
+                }
+                let copy = condition.try_clone(self.env).ok()?;
+                Some(if truth { copy } else { copy.negate() })
+            }
+        }
     }
 
     /// Returns the values to which `condition` restricts `key`.
@@ -309,6 +349,14 @@ fn in_scan(mut expr: Expr, scan: &Scan) -> Option<Expr> {
         expr.operands_mut().into_iter().try_for_each(|operand| rewrite(operand, scan))
     }
     rewrite(&mut expr, scan).map(|()| expr)
+}
+
+/// Replaces each use of `var`, which has a string type, by `text`.
+fn replace_var(expr: &mut Expr, var: Var, text: &str) {
+    if matches!(expr.kind, ExprKind::Var(used) if used == var) {
+        expr.kind = ExprKind::Constant(text.into());
+    }
+    expr.operands_mut().into_iter().for_each(|operand| replace_var(operand, var, text));
 }
 
 /// Combines comparisons that limit a key from the same side. Their values may be parameters, so the tightest one is

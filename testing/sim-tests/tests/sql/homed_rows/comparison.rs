@@ -64,6 +64,9 @@ const CONDITIONS: &[&str] = &[
     "(id = <small> OR u = <small>)",
     "region = $R {|AND id = <small>|AND a > 1}",
     "region IN ($R, {$R|'mars'}) {|AND id IN (<small>, <small>)}",
+    "(region {=|<>|<} $R {OR|AND} {region = $R|id = <small>|a IS NULL}) {|AND id = <small>|AND u IN (<small>, 3)}",
+    "NOT (region {=|<>} $R {OR|AND} {a > 1|region LIKE '%u%'|region = NULL})",
+    "(region, id) {|NOT} IN (($R, <small>), ($R, <small>))",
 ];
 
 fn statement(generator: &mut Generator) -> (String, bool) {

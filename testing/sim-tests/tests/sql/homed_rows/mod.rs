@@ -4,6 +4,7 @@ mod bulk;
 mod comparison;
 mod locality;
 mod moves;
+mod outages;
 mod races;
 
 use std::time::Duration;

@@ -30,7 +30,7 @@ pub(super) use self::merge::precedes;
 use self::repeated::Cursor;
 pub(super) use self::repeated::RepeatedScans;
 use super::reader::{Entry, Found, Source, SpanReader, batch_bytes};
-use super::spans::{describe_spans, evaluate_spans, span_bytes};
+use super::spans::{describe_spans, evaluate_regions, evaluate_spans, span_bytes};
 use super::{BATCH_ROWS, Demand, Operator, Runtime};
 use crate::exec::regions::RegionSearch;
 use crate::transaction::{KeyLock, Transaction};
@@ -201,13 +201,38 @@ impl<'p> IndexScan<'p> {
     }
 
     async fn search_regions(&mut self, keys: &[Key], runtime: &mut Runtime<'p>) -> Result<Vec<Option<Entry>>> {
-        let scan = self.scan;
-        let mut search = RegionSearch::new(&scan.table, keys, runtime.env());
-        while let Some(keys) = search.next_keys() {
-            let values = self.get_stored(keys, runtime).await?;
+        let mut search = RegionSearch::new(evaluate_regions(self.scan, runtime).await?, keys, runtime.env());
+        while let Some((keys, set_size)) = search.next_keys() {
+            let values = match set_size {
+                1 => self.get_stored(keys, runtime).await?,
+                _ => Box::pin(self.get_any(keys, set_size, runtime)).await?,
+            };
             search.accept(values);
         }
         Ok(search.finish())
+    }
+
+    /// Like [`Self::get_stored`], for whole sets of `set_size` keys of which at most one exists. A lock is requested
+    /// only where the key has been found, because it would also have to be released in every other region.
+    async fn get_any(
+        &mut self,
+        keys: &[Key],
+        set_size: usize,
+        runtime: &mut Runtime<'p>,
+    ) -> Result<Vec<Option<Bytes>>> {
+        let txn = self.index_txn(runtime);
+        if self.scan.lock_at(txn.isolation()).is_none() {
+            return self.get_batch(&txn, keys, set_size, None, runtime).await.map(values_of);
+        }
+        let mut values =
+            values_of(self.get_batch(&txn.projected(Some(existence())), keys, set_size, None, runtime).await?);
+        let hits: Vec<usize> = (0..values.len()).filter(|at| values[*at].is_some()).collect();
+        if !hits.is_empty() {
+            let locked = self.get_stored(&hits.iter().map(|at| keys[*at].clone()).collect::<Vec<_>>(), runtime).await?;
+            values.truncate(hits.get(locked.len()).map_or(values.len(), |at| at - at % set_size));
+            hits.into_iter().zip(locked).for_each(|(at, value)| values[at] = value);
+        }
+        Ok(values)
     }
 
     /// Like [`Self::get`], for stored keys.
@@ -215,15 +240,17 @@ impl<'p> IndexScan<'p> {
         let txn = self.index_txn(runtime);
         match self.scan.lock_at(txn.isolation()) {
             None => self.read_keys(&txn, keys, runtime).await,
-            lock => Box::pin(self.get_batch(&txn, keys, lock, runtime)).await.map(values_of),
+            lock => Box::pin(self.get_batch(&txn, keys, 1, lock, runtime)).await.map(values_of),
         }
     }
 
     /// Reads, and with `lock` locks, at least the first of `keys` in a batched get. Returns one element for each.
+    /// For a `set_size` above one, see [`Transaction::get_any`].
     async fn get_batch(
         &mut self,
         txn: &Transaction,
         keys: &[Key],
+        set_size: usize,
         lock: Option<Strength>,
         runtime: &mut Runtime<'p>,
     ) -> Result<Vec<Option<Row>>> {
@@ -232,6 +259,10 @@ impl<'p> IndexScan<'p> {
                 runtime.before_effect().await?;
                 let request = txn.lock_some(keys, KeyLock::Present(strength), self.scan.wait);
                 runtime.request(self.plan, &self.scan.table, request).await?
+            } else if set_size > 1 {
+                runtime
+                    .request(self.plan, &self.scan.table, Box::pin(txn.get_any(keys, set_size, self.scan.wait)))
+                    .await?
             } else {
                 let request = pin!(txn.get_some(&keys[..keys.len().min(BATCH_ROWS)], self.scan.wait));
                 runtime.request(self.plan, &self.scan.table, request).await?
@@ -264,7 +295,7 @@ impl<'p> IndexScan<'p> {
                 return Ok(values);
             }
         }
-        Box::pin(self.get_batch(txn, keys, None, runtime)).await.map(values_of)
+        Box::pin(self.get_batch(txn, keys, 1, None, runtime)).await.map(values_of)
     }
 
     /// Reads `keys` in the order of the index. If they do not fit in a batch, lowers `fetch_keys`, and returns only the
@@ -372,7 +403,7 @@ impl<'p> IndexScan<'p> {
                 count
             } else {
                 let txn = self.index_txn(runtime);
-                let rows = self.get_batch(&txn, &keys, lock, runtime).await?;
+                let rows = self.get_batch(&txn, &keys, 1, lock, runtime).await?;
                 let count = rows.len();
                 self.add(keys.into_iter().zip(rows).filter_map(|(key, row)| Some((key, row?.value))))?;
                 count

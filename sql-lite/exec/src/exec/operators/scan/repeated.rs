@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
-use flotilla_sql_planner::plan::{Comparison, Expr, ExprKind, KeyValues, Node, Plan, Scan, Var};
+use flotilla_sql_planner::plan::{Comparison, Expr, ExprKind, Node, Plan, Scan, Var};
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::value::ByteSink;
 use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
@@ -104,10 +104,7 @@ impl<'p> RepeatedScans<'p> {
 fn threshold(plan: &Plan, scan: &Scan, env: &Environment) -> u64 {
     let is_plain_read = scan.lock.is_none() && scan.early_lock.is_none() && scan.wait == Wait::Block;
     // The scan must not come to depend on a region that it would not have read.
-    let has_fixed_regions = match &scan.regions {
-        Some(KeyValues::Equal(value) | KeyValues::AnyOf(value)) => is_fixed(value),
-        _ => !scan.is_local_first(),
-    };
+    let has_fixed_regions = scan.regions.exprs().iter().all(is_fixed) && !scan.is_local_first();
     if !is_plain_read || !has_fixed_regions || scan.is_merged() || !env.settings.enable_optimizer {
         return u64::MAX;
     }
