@@ -91,7 +91,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} ranges have lost their quorum or have diverged."
+          summary: "{{ $value }} ranges have lost their quorum, have diverged or make no progress."
           runbook_url: docs/guides/runbook.md#flotillarangesunavailable
 
       - alert: FlotillaNoPlacementDriver

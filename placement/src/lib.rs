@@ -59,6 +59,6 @@ pub use policy::{
 pub use protocol::{Action, Command, CommandError, Event, Notice, NoticeKind, OperatorId, Reason};
 pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 pub use status::{
-    Blocked, DatacenterStatus, HotRange, OperatorStatus, RangeCounts, Status, StoreStatus, Totals, UnsatisfiablePolicy,
-    VoterProgress,
+    Blocked, DatacenterStatus, HotRange, OperatorStatus, Outage, RangeCounts, Status, StoreStatus, Totals,
+    UnsatisfiablePolicy, VoterProgress,
 };

@@ -356,7 +356,7 @@ impl Cluster {
         let due = store.delayed.partition_point(|(release_at, _)| *release_at <= self.now);
         let ranges = store.delayed.drain(..due).map(|(_, report)| report).collect();
         let cursor = ReportCursor { run: 1, sequence: cursor.sequence + 1 };
-        let changes = RangeChanges { cursor, more: false, ranges, unhealthy };
+        let changes = RangeChanges { cursor, ranges, unhealthy, ..RangeChanges::default() };
         Event::Report(Box::new(StoreReport { store: id, health: store.health, peers, changes }))
     }
 

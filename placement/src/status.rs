@@ -17,6 +17,8 @@ pub struct Status {
     pub settled: bool,
     /// The number of ranges, in total and by problem.
     pub ranges: RangeCounts,
+    /// The unavailable ranges, grouped by cause.
+    pub outages: Vec<Outage>,
     /// The datacenters, ordered by locality.
     pub datacenters: Vec<DatacenterStatus>,
     /// The stores that have not been removed, ordered by id.
@@ -39,7 +41,7 @@ pub struct Status {
 pub struct RangeCounts {
     /// All ranges.
     pub total: u64,
-    /// Ranges whose live voters are not a quorum, or whose replicas have diverged.
+    /// Ranges whose live voters are not a quorum, whose replicas have diverged, or whose requests make no progress.
     pub unavailable: u64,
     /// Ranges with fewer healthy replicas on live stores than their policy requires.
     pub under_replicated: u64,
@@ -117,6 +119,17 @@ pub struct Blocked {
     /// The operator that is needed.
     pub reason: Reason,
     /// What prevents it.
+    pub cause: &'static str,
+    /// The number of ranges.
+    pub ranges: u64,
+    /// The first few of them.
+    pub examples: Vec<RangeId>,
+}
+
+/// Ranges that are unavailable for the same cause.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outage {
+    /// Why they are unavailable.
     pub cause: &'static str,
     /// The number of ranges.
     pub ranges: u64,

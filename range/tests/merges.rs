@@ -14,8 +14,8 @@ use flotilla_storage::state::MergeState;
 use flotilla_types::{
     Admin, ChangesRequest, Command, ConfTarget, FeedMessage, FeedReply, FeedRequest, FeedUpdate, Isolation, Key,
     KeySpan, LockOp, Outcome, Protection, RangeDescriptor, RangeError, RangeId, RangeReply, Read, ReadAt, Reply,
-    RequestId, RestoreOp, RestorePhase, SegmentId, SplitExpiry, StoreId, Strength, SubscriptionId, Timestamp,
-    TxnHeader, TxnMeta, TxnOp, Write, keys,
+    RequestId, RestoreOp, RestorePhase, SegmentId, SplitExpiry, StallCause, StoreId, Strength, SubscriptionId,
+    Timestamp, TxnHeader, TxnMeta, TxnOp, Write, keys,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -251,6 +251,24 @@ fn store_that_does_not_flush_aborts_the_merge() {
     try_merge(&mut world).unwrap();
     assert_merged(&mut world);
     assert_eq!(world.counts["flotilla_range_merges_aborted_total"], 1);
+}
+
+#[test]
+fn range_that_stays_frozen_is_reported_as_stalled() {
+    let mut world = split_in_two(World::new());
+    let causes = |world: &World, range: RangeId| -> Vec<StallCause> {
+        let stalls = world.nodes.values().flat_map(|node| node.raftstore.registry().stalls());
+        stalls.filter(|stall| stall.range == range).map(|stall| stall.cause).collect()
+    };
+    stop_at_barrier(&mut world);
+    assert_eq!(causes(&world, RIGHT), [], "a short freeze is normal");
+    // The left range cannot commit its decision.
+    world.cut_ranges.extend(STORES.into_iter().flat_map(|from| STORES.map(|to| (from, to))));
+    world.run_for(Duration::from_secs(15));
+    assert_eq!([causes(&world, USER), causes(&world, RIGHT)], [[StallCause::Replication], [StallCause::Frozen]]);
+    world.cut_ranges.clear();
+    world.held_flushes.clear();
+    world.run_until("the end of the stalls", |world| causes(world, USER).is_empty() && causes(world, RIGHT).is_empty());
 }
 
 #[test]

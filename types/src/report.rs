@@ -74,6 +74,52 @@ pub struct RangeChanges {
     /// All replicas, on this store or another, that this store knows to be quarantined or diverged. The list is
     /// complete in every report.
     pub unhealthy: Vec<(RangeId, ReplicaId)>,
+    /// The ranges that the store's replicas cannot serve, whether they lead or not. The list replaces that of the
+    /// previous report, and may be cut off if it is very long.
+    pub stalls: Vec<Stall>,
+}
+
+/// A range that has been unable to serve requests for several seconds, as one of its replicas sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stall {
+    /// The range.
+    pub range: RangeId,
+    /// The replica's term.
+    pub term: Term,
+    /// The present cause.
+    pub cause: StallCause,
+}
+
+/// Why a range serves no requests. Only its leader reports a cause other than `NoLeader`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StallCause {
+    /// The replica supports no leader, or leads without the support of a quorum. Other replicas may have a leader.
+    NoLeader,
+    /// The range is frozen for a merge.
+    Frozen,
+    /// The leader has not started its lease, or has ended it.
+    NoLease,
+    /// A proposal has not been applied.
+    Replication,
+    /// All writes are rejected, because the engine of the leader is behind.
+    EngineBacklog,
+    /// All requests expire before they are evaluated.
+    Queue,
+}
+
+impl StallCause {
+    /// Returns the explanation for administrators.
+    #[must_use]
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::NoLeader => "the live voters elect no leader; check their links, disks and clocks",
+            Self::Frozen => "frozen for a merge; check the range to the left",
+            Self::NoLease => "the leader has no usable lease; check its disk and its links to the followers",
+            Self::Replication => "writes do not commit; check the disks of the voters, and their links",
+            Self::EngineBacklog => "writes are rejected until the leader's flushes and compactions catch up",
+            Self::Queue => "requests expire in the leader's queues; check its disk and its load",
+        }
+    }
 }
 
 /// The state of a range, as its leader sees it.

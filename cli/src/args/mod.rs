@@ -109,7 +109,7 @@ pub enum Command {
     /// Reports the same state as /readyz. Needs no credentials other than ca.crt.
     Ready(Ready),
     /// Show a summary of the cluster, as seen by one node.
-    Status(CommonOnly),
+    Status(Status),
 }
 
 /// Connection and output options. They may appear at any position after the command name.
@@ -137,13 +137,6 @@ impl Common {
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
     }
-}
-
-/// The arguments of a command that has only the common options.
-#[derive(Debug, Clone, Args)]
-pub struct CommonOnly {
-    #[command(flatten)]
-    pub common: Common,
 }
 
 /// The encoding of keys and values in arguments and output. The default is plain text.
@@ -553,7 +546,7 @@ impl Command {
             Self::Events(events) => &events.common,
             Self::Init(init) => &init.common,
             Self::Ready(ready) => &ready.common,
-            Self::Status(plain) => &plain.common,
+            Self::Status(status) => &status.common,
         }
     }
 }

@@ -71,6 +71,16 @@ pub enum NodeCommand {
     },
 }
 
+/// The arguments of `flotilla status`.
+#[derive(Debug, Clone, Args)]
+pub struct Status {
+    #[command(flatten)]
+    pub common: Common,
+    /// Exit with status 1 unless the placement driver confirms that all ranges are available. Needs the role monitor.
+    #[arg(long)]
+    pub check: bool,
+}
+
 /// The arguments of `flotilla ready`.
 #[derive(Debug, Clone, Args)]
 pub struct Ready {

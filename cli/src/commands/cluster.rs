@@ -1,6 +1,7 @@
 //! The commands `flotilla status`, `range` and `debug checksum`.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, Error, json};
 use flotilla_proto::v1;
@@ -14,13 +15,43 @@ use crate::args::{Encoding, RangeCommand};
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, counted};
 
-pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+/// How long `status` waits for the placement driver without `--check`. A new driver is elected within this time.
+const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
+const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the number of unavailable ranges if the placement driver knows it, and a description of their state. With
+/// `check`, waits for a driver that has just started.
+async fn availability(client: &Client, status: &v1::StatusResponse, check: bool) -> (Option<u64>, String) {
+    let deadline = Instant::now() + if check { client.timeout() } else { client.timeout().min(DRIVER_TIMEOUT) };
+    let placement = loop {
+        match client.with_timeout(deadline.saturating_duration_since(Instant::now())).placement_status().await {
+            Ok(placement) if placement.ready => break placement,
+            Ok(_) if check && Instant::now() + 2 * DRIVER_POLL_INTERVAL < deadline => {}
+            Ok(_) => return (None, "unknown: the placement driver has not learned all ranges yet".to_owned()),
+            Err(_) if status.nodes_live * 2 <= status.nodes => {
+                return (None, "quorum lost: neither the placement driver nor a majority of the nodes responds".into());
+            }
+            Err(error) => return (None, format!("unknown: {error}")),
+        }
+        tokio::time::sleep(DRIVER_POLL_INTERVAL).await;
+    };
+    let v1::RangeCounts { total, unavailable, .. } = placement.ranges.unwrap_or_default();
+    if unavailable == 0 {
+        return (Some(0), "all available".to_owned());
+    }
+    let causes = placement.unavailable.iter().map(|it| format!("\n          {}: {}", it.ranges, it.cause));
+    (Some(unavailable), format!("{unavailable} of {total} unavailable{}", causes.collect::<String>()))
+}
+
+pub(crate) async fn status(client: &Client, check: bool, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let status = client.status().await?;
     let id = cluster_id(&status.cluster_id)?;
     if status.nodes > 0 && status.nodes_live * 2 <= status.nodes {
         let node = || format!("node {}", status.node_id);
         warn_of_minority_view(&status.gateway_address.as_ref().map_or_else(node, |at| format!("gateway {at}")));
     }
+    let (unavailable, ranges) =
+        if id.is_some() { availability(client, &status, check).await } else { (None, "not initialized".to_owned()) };
     let result = json!({
         "cluster_id": id,
         "version": status.version,
@@ -28,6 +59,8 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
         "gateway_address": status.gateway_address,
         "nodes": status.nodes,
         "nodes_live": status.nodes_live,
+        "ranges_unavailable": unavailable,
+        "availability": ranges.split_whitespace().collect::<Vec<_>>().join(" "),
         "replicas": status.replicas,
         "leaders": status.leaders,
         "timestamp": status.timestamp.map(|t| Timestamp::from(t).to_string()),
@@ -36,11 +69,12 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
         (None, None) => format!("version {}, not initialized: run `flotilla init`", status.version),
         (None, Some(_)) => format!("version {}, a gateway that has not found a cluster yet", status.version),
         (Some(id), Some(address)) => format!(
-            "cluster   {id}\nnodes     {} of {} live\ngateway   {address} (not a node), version {}",
+            "cluster   {id}\nnodes     {} of {} live\nranges    {ranges}\n\
+             gateway   {address} (not a node), version {}",
             status.nodes_live, status.nodes, status.version
         ),
         (Some(id), None) => format!(
-            "cluster   {id}\nnodes     {} of {} live\n\
+            "cluster   {id}\nnodes     {} of {} live\nranges    {ranges}\n\
              gateway   node {}, version {}\nreplicas  {} on this node, {}",
             status.nodes_live,
             status.nodes,
@@ -50,7 +84,7 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
             counted(status.leaders, "leader")
         ),
     })?;
-    Ok(Outcome::Done)
+    Ok(Outcome::of(!check || unavailable == Some(0)))
 }
 
 pub(crate) async fn range(

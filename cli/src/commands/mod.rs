@@ -172,7 +172,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Events(events) => system::events::run(&connect().await?, events, &mut output).await,
         Command::Init(init) => startup::init(&init, &options, &mut output).await,
         Command::Ready(ready) => startup::ready(&ready, &options, &mut output).await,
-        Command::Status(_) => cluster::status(&connect().await?, &mut output).await,
+        Command::Status(status) => cluster::status(&connect().await?, status.check, &mut output).await,
         Command::User(user) => {
             system::users::user(&connect().await?, user.command, new_password_file.as_deref(), &mut output).await
         }

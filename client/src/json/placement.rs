@@ -35,6 +35,8 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
     let blocked = status.blocked.iter().map(|group| {
         json!({ "reason": group.reason, "cause": group.cause, "ranges": group.ranges, "examples": group.examples })
     });
+    let unavailable = status.unavailable.iter();
+    let unavailable = unavailable.map(|it| json!({ "cause": it.cause, "ranges": it.ranges, "examples": it.examples }));
     let round_trips = status.round_trips.iter();
     let round_trips =
         round_trips.map(|pair| json!({ "between": [pair.first, pair.second], "round_trip_ms": pair.round_trip_ms }));
@@ -58,6 +60,7 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
         "datacenters": datacenters.collect::<Value>(),
         "nodes": nodes.collect::<Value>(),
         "operators": operators.collect::<Value>(),
+        "unavailable": unavailable.collect::<Value>(),
         "blocked": blocked.collect::<Value>(),
         "round_trips": round_trips.collect::<Value>(),
         "unsatisfiable": unsatisfiable.collect::<Value>(),

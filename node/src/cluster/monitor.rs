@@ -30,6 +30,8 @@ const PEER_SILENCE: Duration = Duration::from_secs(5);
 const START_TIME: Duration = Duration::from_secs(60);
 /// How long a node may take to learn its leaders after it has connected to all peers, or to reconnect after a stall.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The number of ranges that a log line names. The lowest ids include those of the system's own ranges.
+const LOGGED_RANGES_MAX: usize = 8;
 
 /// Runs the monitor until the task is aborted. A gateway has no `store`, and monitors only its peers.
 pub(super) async fn run(store: Option<StoreHandle>, peers: Arc<Peers>) {
@@ -40,6 +42,7 @@ pub(super) async fn run(store: Option<StoreHandle>, peers: Arc<Peers>) {
         let (progress, absences) = (store.as_ref().map(StoreHandle::progress), peers.absences());
         if let Some(progress) = &progress {
             gauge!("flotilla_log_stall_seconds").set(progress.log_write);
+            gauge!("flotilla_replicas_leaderless").set(progress.leaderless.len() as f64);
         }
         gauge!("flotilla_peers_unreachable").set(absences.len() as f64);
         monitor.observe(progress.as_ref(), &absences, started.elapsed());
@@ -127,7 +130,8 @@ impl Monitor {
     }
 
     fn observe_leaders(&mut self, store: &StoreProgress, mono: Duration) {
-        let (replicas, ranges) = (store.leaderless.count, &store.leaderless.examples);
+        let (replicas, ranges) =
+            (store.leaderless.len(), &store.leaderless[..store.leaderless.len().min(LOGGED_RANGES_MAX)]);
         match self.leaderless.update(replicas > 0 && mono >= self.starting_until, mono) {
             Some(Change::Began) => tracing::warn!(
                 replicas,
@@ -190,7 +194,6 @@ mod tests {
 
     use super::*;
     use crate::fixture::capture_log;
-    use crate::store::Leaderless;
 
     /// Returns the log of a monitor that samples a healthy node for 200 seconds. `fault` may change each sample.
     fn log_of(fault: impl Fn(u64, &mut StoreProgress, &mut Vec<Absence>)) -> Vec<String> {
@@ -223,7 +226,7 @@ mod tests {
                 160..164 => absences.push(absent(2, second - 160, false)),
                 _ => {}
             }
-            store.leaderless.count = usize::from(second < 43);
+            store.leaderless.extend((second < 43).then_some(RangeId(1)));
         });
         assert_log(&log, &[]);
     }
@@ -235,12 +238,12 @@ mod tests {
                 absences.extend([absent(2, second - 18, false), absent(3, second - 20, false)]);
             }
             if (26..31).contains(&second) {
-                store.leaderless = Leaderless { count: 5000, examples: vec![RangeId(1)] };
+                store.leaderless = (1..=5000).map(RangeId).collect();
             }
         });
         let expected = [
             ("WARN peers are unreachable", "peers=[s2, s3]"),
-            ("WARN replicas have no leader", "replicas=5000 first_ranges=[r1]"),
+            ("WARN replicas have no leader", "replicas=5000 first_ranges=[r1, r2, r3, r4, r5, r6, r7, r8]"),
             ("INFO peers are no longer unreachable", "peers=[s2, s3]"),
             ("INFO all replicas have a leader again", "after=5s"),
         ];

@@ -15,7 +15,7 @@ use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_types::{
     CheckId, Command, GcTtls, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
+    RangeRequest, RangeSettings, ReplicaId, ReportCursor, StallCause, StoreHealth, StoreId, Timestamp,
 };
 use futures::FutureExt as _;
 use metrics::Counter;
@@ -25,7 +25,6 @@ use tokio::sync::{Notify, oneshot};
 use super::disk::Space;
 use super::liveness::LivenessMailbox;
 use super::log::WriteTimer;
-use super::raftstore::leaderless::Leaderless;
 use super::raftstore::mailbox::Mailbox;
 use super::raftstore::shard_mailbox::{Query, QueuedRequest};
 use super::raftstore::totals::Totals;
@@ -88,8 +87,8 @@ pub(crate) struct StoreProgress {
     pub(crate) log_write: Duration,
     /// Rises while all raftstore threads keep iterating.
     pub(crate) iterations: u64,
-    /// Updated every second while the raftstore runs.
-    pub(crate) leaderless: Leaderless,
+    /// The ranges whose replica has had no leader for several seconds, ordered by id.
+    pub(crate) leaderless: Vec<RangeId>,
 }
 
 impl StoreHandle {
@@ -304,10 +303,11 @@ impl StoreHandle {
 
     /// Returns the store's progress without waiting for any of its threads.
     pub(crate) fn progress(&self) -> StoreProgress {
+        let stalls = self.shared.mailbox.registry().stalls().into_iter();
         StoreProgress {
             log_write: self.shared.write_timer.elapsed(),
             iterations: self.shared.totals.rounds(),
-            leaderless: self.shared.totals.leaderless(),
+            leaderless: stalls.filter(|stall| stall.cause == StallCause::NoLeader).map(|stall| stall.range).collect(),
         }
     }
 

@@ -35,7 +35,6 @@ pub(crate) struct RaftStoreMetrics {
     pub(crate) replicas: Gauge,
     pub(crate) leaders: Gauge,
     pub(crate) asleep: Gauge,
-    pub(crate) leaderless: Gauge,
     /// Number of remote voters that lag far behind in ranges led by this store.
     pub(crate) lagging_voters: Gauge,
     /// How close the engine is to a write stall, in percent.
@@ -74,7 +73,6 @@ impl RaftStoreMetrics {
             replicas: gauge!("flotilla_replicas"),
             leaders: gauge!("flotilla_leaders"),
             asleep: gauge!("flotilla_replicas_asleep"),
-            leaderless: gauge!("flotilla_replicas_leaderless"),
             lagging_voters: gauge!("flotilla_replicas_behind"),
             backlog: gauge!("flotilla_engine_backlog_percent"),
             gc_versions: counter!("flotilla_gc_versions_collected_total"),

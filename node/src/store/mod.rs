@@ -47,8 +47,6 @@ pub use fatal::{Failure, OnFailure};
 pub use fault_marker::{Fault, FaultError, FaultMarkers};
 pub use handle::StoreHandle;
 pub(crate) use handle::StoreProgress;
-#[cfg(test)]
-pub(crate) use raftstore::leaderless::Leaderless;
 pub use raftstore::service_time::ServiceTime;
 pub use range_memory::RangeMemory;
 pub(crate) use range_memory::ResultOwner;

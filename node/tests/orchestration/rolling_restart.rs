@@ -126,12 +126,16 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     cluster.stop(1).await;
     let (code, text) = flotilla(third, "node ls").await;
     assert!(code == 0 && !text.contains("cut off") && is_ready(third).await, "two nodes are a majority: {text}");
+    eventually("the check to pass", async || (flotilla(third, "status --check").await.0 == 0).then_some(())).await;
 
     cluster.stop(2).await;
     eventually("the minority to leave the load balancer", async || (!is_ready(third).await).then_some(())).await;
-    for (command, status, expected) in
-        [("ready", 1, "cut off"), ("node ls", 0, "node 3 is cut off"), ("status", 0, "node 3 is cut off")]
-    {
+    for (command, status, expected) in [
+        ("ready", 1, "cut off"),
+        ("node ls", 0, "node 3 is cut off"),
+        ("status", 0, "node 3 is cut off"),
+        ("status --check --timeout 2s", 1, "quorum lost"),
+    ] {
         let (code, text) = flotilla(third, command).await;
         assert!(code == status && text.contains(expected), "{command}: {text}");
     }

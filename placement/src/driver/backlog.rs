@@ -5,9 +5,9 @@ use std::ops::Bound;
 
 use crate::plan::{Obstacle, Problems};
 use crate::view::{Slot, View};
-use crate::{Blocked, RangeCounts, Reason};
+use crate::{Blocked, Outage, RangeCounts, Reason};
 
-/// The number of ranges that [`Blocked::examples`] names.
+/// The number of ranges that [`Blocked::examples`] and [`Outage::examples`] name.
 const EXAMPLES: usize = 5;
 
 /// Identifies one queue. Queues are ordered by the priority of their reason.
@@ -97,6 +97,20 @@ impl Backlog {
 
     pub(super) fn counts(&self) -> RangeCounts {
         self.counts
+    }
+
+    pub(super) fn outages(&self, view: &View) -> Vec<Outage> {
+        let mut outages = BTreeMap::new();
+        let unavailable = view.ranges().filter(|(slot, _)| self.problems(*slot).unavailable);
+        for (_, range) in unavailable.take(self.counts.unavailable as usize) {
+            let Some(cause) = view.outage(range) else { continue };
+            let outage = outages.entry(cause).or_insert(Outage { cause, ranges: 0, examples: Vec::new() });
+            outage.ranges += 1;
+            if outage.examples.len() < EXAMPLES {
+                outage.examples.push(range.descriptor.range);
+            }
+        }
+        outages.into_values().collect()
     }
 
     pub(super) fn blocked(&self, view: &View) -> Vec<Blocked> {

@@ -22,7 +22,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_types::{KeySpan, RangeId, ReplicaId, StoreId, StoreReport};
+use flotilla_types::{KeySpan, RangeId, ReplicaId, Stall, StoreId, StoreReport};
 
 use self::polling::Poller;
 use self::scheduler::Scheduler;
@@ -54,6 +54,8 @@ pub struct Driver {
     settings: Option<Settings>,
     /// The unhealthy replicas that each store last reported.
     unhealthy: BTreeMap<StoreId, Vec<(RangeId, ReplicaId)>>,
+    /// The ranges that each store last reported as stalled.
+    stalled: BTreeMap<StoreId, Vec<RangeId>>,
     /// Whether every store has been polled and the addressing records have been read, successfully or not. Operators
     /// that started earlier could exceed the budgets, because a predecessor's snapshots would be unknown.
     is_active: bool,
@@ -83,6 +85,7 @@ impl Driver {
             descriptor_read: DescriptorRead { due: Some(now), was_attempted: false, has_succeeded: false },
             settings: None,
             unhealthy: BTreeMap::new(),
+            stalled: BTreeMap::new(),
             is_active: false,
             is_settled: false,
             last_round: now,
@@ -131,6 +134,7 @@ impl Driver {
             ready: self.is_ready(),
             settled: self.is_settled,
             ranges: RangeCounts { total: self.view.range_count() as u64, ..self.scheduler.backlog.counts() },
+            outages: self.scheduler.backlog.outages(&self.view),
             datacenters: inspect::datacenters(&stores),
             round_trips: inspect::region_round_trips(&stores, self.view.stores.round_trips()),
             stores,
@@ -261,6 +265,25 @@ impl Driver {
         let ranges: BTreeSet<_> = previous.iter().chain(&self.unhealthy[&report.store]).map(|entry| entry.0).collect();
         if !ranges.is_empty() {
             self.mark_unhealthy(&ranges);
+        }
+        self.replace_stalls(report.store, report.changes.stalls);
+    }
+
+    /// Replaces what `store` has reported about stalled ranges.
+    fn replace_stalls(&mut self, store: StoreId, stalls: Vec<Stall>) {
+        let previous = self.stalled.insert(store, stalls.iter().map(|stall| stall.range).collect());
+        let ended = previous.into_iter().flatten().map(|range| (range, None));
+        let changes: BTreeMap<_, _> = ended.chain(stalls.into_iter().map(|it| (it.range, Some((store, it))))).collect();
+        for (id, stall) in changes {
+            let Some(slot) = self.view.slot(id) else { continue };
+            if self.view.range(slot).details().stalls.iter().find(|(other, _)| *other == store) != stall.as_ref() {
+                self.view.update(slot, |range| {
+                    range.edit_details(|details| {
+                        details.stalls.retain(|(other, _)| *other != store);
+                        details.stalls.extend(stall);
+                    });
+                });
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use crate::view::{Range, View};
 /// The conditions of a range that are counted for status output and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Problems {
-    /// The live voters are not a quorum, or the replicas have diverged.
+    /// The live voters are not a quorum, the replicas have diverged, or requests make no progress.
     pub unavailable: bool,
     /// There are fewer healthy replicas on live stores than the policy requires.
     pub under_replicated: bool,
@@ -42,7 +42,7 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     let non_voters_violate =
         rules.may_need_non_voters() && rules.non_voter_fit(&voter_locations, &learner_locations).violations > 0;
     let problems = Problems {
-        unavailable: !view.is_available(range),
+        unavailable: view.outage(range).is_some(),
         under_replicated: working(&voters) < rules.voters() || working(&learners) < non_voters,
         over_replicated: voters.len() > rules.voters(),
         violating: fit.violates_policy() || non_voters_violate || leader::violates_pins(view, range),

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Key, RangeDescriptor, RangeId, RangeLoad, RangeReport, StoreId, Timestamp};
+use flotilla_types::{Key, RangeDescriptor, RangeId, RangeLoad, RangeReport, StallCause, StoreId, Timestamp};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -145,7 +145,31 @@ impl View {
         range.descriptor.is_quorum(|replica| self.is_live(replica.store) && !range.is_unhealthy_on(replica.store))
     }
 
-    /// Returns whether the range can serve requests: it has a quorum, and its replicas have not diverged.
+    /// Returns why the range serves no requests, or `None` if nothing is known to keep it from that.
+    pub(crate) fn outage(&self, range: &Range) -> Option<&'static str> {
+        if !self.has_quorum(range) {
+            let are_live = range.descriptor.is_quorum(|replica| self.is_live(replica.store));
+            return Some(if are_live { "too many voters are quarantined" } else { "the live voters are not a quorum" });
+        }
+        let details = range.details();
+        if details.is_diverged {
+            return Some("the replicas have diverged");
+        }
+        let stalls = || details.stalls.iter().filter(|(store, _)| self.is_live(*store));
+        let mut of_leaders = stalls().filter(|(_, it)| it.cause != StallCause::NoLeader && it.term >= range.term);
+        if let Some((_, stall)) = of_leaders.next() {
+            return Some(stall.cause.describe());
+        }
+        // A follower that is cut off has no leader either.
+        let has_leader = |store: StoreId| {
+            let is_leaderless = stalls().any(|(other, it)| *other == store && it.cause == StallCause::NoLeader);
+            self.is_live(store) && !range.is_unhealthy_on(store) && !is_leaderless
+        };
+        let is_leaderless = !details.stalls.is_empty() && !range.descriptor.is_quorum(|it| has_leader(it.store));
+        is_leaderless.then(|| StallCause::NoLeader.describe())
+    }
+
+    /// Returns whether the range can execute an operator: it has a quorum, and its replicas have not diverged.
     pub(crate) fn is_available(&self, range: &Range) -> bool {
         self.has_quorum(range) && !range.details().is_diverged
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    ConfTarget, RangeDescriptor, RangeLoad, RangeReport, ReplicaId, ReplicaKind, SplitAdvice, StoreId, Term,
+    ConfTarget, RangeDescriptor, RangeLoad, RangeReport, ReplicaId, ReplicaKind, SplitAdvice, Stall, StoreId, Term,
 };
 use smallvec::SmallVec;
 
@@ -64,6 +64,8 @@ pub(crate) struct Details {
     pub(crate) learners_changed_at: Option<Duration>,
     /// The replicas that some store reports as quarantined or diverged.
     pub(crate) unhealthy: Vec<ReplicaId>,
+    /// The stores that report the range as stalled, with their last reports.
+    pub(crate) stalls: Vec<(StoreId, Stall)>,
     /// Whether the replicas differ, and no majority of them agrees.
     pub(crate) is_diverged: bool,
     /// Whether the range is offline for a restore.
@@ -89,6 +91,7 @@ impl Details {
         snapshots_paused: false,
         learners_changed_at: None,
         unhealthy: Vec::new(),
+        stalls: Vec::new(),
         is_diverged: false,
         is_offline: false,
         split: None,

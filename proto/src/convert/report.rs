@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::{
     Key, PeerStatus, RangeChanges, RangeDescriptor, RangeId, RangeLoad, RangeReport, ReplicaId, ReportCursor,
-    SplitAdvice, StoreHealth, StoreId, StoreReport, Term, nanoseconds,
+    SplitAdvice, Stall, StallCause, StoreHealth, StoreId, StoreReport, Term, nanoseconds,
 };
 
 use super::{WireError, required};
@@ -51,6 +51,7 @@ impl From<StoreReport> for wire::StoreReport {
             more: changes.more,
             ranges: changes.ranges.into_iter().map(range_out).collect(),
             unhealthy: changes.unhealthy.into_iter().map(unhealthy).collect(),
+            stalls: changes.stalls.into_iter().map(stall_out).collect(),
         }
     }
 }
@@ -84,9 +85,30 @@ impl TryFrom<wire::StoreReport> for StoreReport {
                 more: report.more,
                 ranges: report.ranges.into_iter().map(range_in).collect::<Result<_, _>>()?,
                 unhealthy: report.unhealthy.into_iter().map(unhealthy).collect(),
+                stalls: report.stalls.into_iter().filter_map(stall_in).collect(),
             },
         })
     }
+}
+
+const STALL_CAUSES: [(StallCause, wire::stall::Cause); 6] = [
+    (StallCause::NoLeader, wire::stall::Cause::NoLeader),
+    (StallCause::Frozen, wire::stall::Cause::Frozen),
+    (StallCause::NoLease, wire::stall::Cause::NoLease),
+    (StallCause::Replication, wire::stall::Cause::Replication),
+    (StallCause::EngineBacklog, wire::stall::Cause::EngineBacklog),
+    (StallCause::Queue, wire::stall::Cause::Queue),
+];
+
+fn stall_out(Stall { range, term, cause }: Stall) -> wire::Stall {
+    let cause = STALL_CAUSES.iter().find(|(known, _)| *known == cause).map_or(0, |(_, code)| *code as i32);
+    wire::Stall { range_id: range.0, term: term.0, cause }
+}
+
+/// Returns `None` for a cause of a later version.
+fn stall_in(stall: wire::Stall) -> Option<Stall> {
+    let (cause, _) = STALL_CAUSES.into_iter().find(|(_, code)| *code == stall.cause())?;
+    Some(Stall { range: RangeId(stall.range_id), term: Term(stall.term), cause })
 }
 
 fn range_out(range: RangeReport) -> wire::RangeReport {
@@ -204,6 +226,7 @@ mod tests {
                 more: true,
                 ranges: vec![range],
                 unhealthy: vec![(RangeId(8), ReplicaId(9))],
+                stalls: STALL_CAUSES.map(|(cause, _)| Stall { range: RangeId(3), term: Term(4), cause }).to_vec(),
             },
         }
     }

@@ -56,16 +56,20 @@ fn adds_to_backlog(command: &Command) -> bool {
         || (is_bulk_work(command) && (!footprint.is_system_only || matches!(command, Command::Resolve(_))))
 }
 
-/// Returns the engine backlog at which the command is rejected, in percent of the level at which the engine stalls
-/// writes. All limits are below 100, because a write stall would block every range of the store.
-fn backlog_max(command: &Command) -> u8 {
-    let priority = match command {
+/// Returns the priority with which the command is admitted. Work of low priority is rejected in normal operation.
+pub(super) fn priority(command: &Command) -> Priority {
+    match command {
         _ if is_bulk_work(command) => Priority::Low,
         Command::Txn { header, .. } => header.meta.priority,
         Command::Restore { .. } => Priority::Low,
         _ => Priority::Normal,
-    };
-    match priority {
+    }
+}
+
+/// Returns the engine backlog at which the command is rejected, in percent of the level at which the engine stalls
+/// writes. All limits are below 100, because a write stall would block every range of the store.
+fn backlog_max(command: &Command) -> u8 {
+    match priority(command) {
         Priority::Low => 50,
         Priority::Normal => 75,
         Priority::High => 95,

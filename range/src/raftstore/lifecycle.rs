@@ -40,6 +40,7 @@ use super::shards::{ChildClaim, NewChild, Registry, Shard};
 use super::sleep::SleepTracker;
 use super::snapshots::Snapshots;
 use super::splits::PendingSplits;
+use super::stalls::StallTracker;
 use super::table::{ReplicaTable, Unstartable};
 use super::truncate::LogTruncator;
 use super::verdicts::Verdicts;
@@ -116,6 +117,7 @@ impl RaftStore {
             truncator: LogTruncator::default(),
             gc: MvccGc::new(gc, Arc::clone(&gc_limiter), mono),
             reporter: Reporter::new(shard.id(), Arc::clone(&registry), measurements.clone(), mono),
+            stalls: StallTracker::default(),
             follower_reads: FollowerReads::default(),
             read_leases: read_leases.clone(),
             blocked_reads: BlockedReads::default(),

@@ -34,6 +34,7 @@
 //! | `mvcc_gc` | garbage collection of old versions |
 //! | `feeds` | the changes and resolved timestamps that gateways poll for their watches |
 //! | `reporter` | the size and load of the leaders, and the reports for the placement driver |
+//! | `stalls` | the ranges that serve no requests, and why |
 
 mod admission;
 mod appends;
@@ -59,6 +60,7 @@ mod sleep;
 mod sleepers;
 mod snapshots;
 mod splits;
+mod stalls;
 mod status;
 mod table;
 mod truncate;
@@ -101,6 +103,7 @@ pub use shards::{Registry, ShardSet};
 use sleep::SleepTracker;
 use snapshots::Snapshots;
 use splits::PendingSplits;
+use stalls::StallTracker;
 pub use status::{AppliedStatus, RangeStatus};
 use table::ReplicaTable;
 use truncate::LogTruncator;
@@ -146,6 +149,7 @@ pub struct RaftStore {
     cache_budget: CacheBudget,
     gc: MvccGc,
     reporter: Reporter,
+    stalls: StallTracker,
     follower_reads: FollowerReads,
     read_leases: ReadLeases,
     blocked_reads: BlockedReads<Dispatched>,
@@ -203,6 +207,7 @@ impl RaftStore {
         }
         self.reporter.update_if_due(&mut self.replicas, ctx.mono);
         self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
+        self.check_stalls(ctx);
         self.health.finish_iteration(ctx.mono);
         self.coordinate_shards(ctx, &mut out);
         self.finish(&mut out, effects);

@@ -241,7 +241,7 @@ impl RaftStore {
         self.verdicts.are_durable()
     }
 
-    fn awake_leaders(&self) -> impl Iterator<Item = &Replica> {
+    pub(super) fn awake_leaders(&self) -> impl Iterator<Item = &Replica> {
         self.sleep.awake().filter(|range| self.replicas.is_leader(*range)).filter_map(|range| self.replicas.get(range))
     }
 }

@@ -62,7 +62,7 @@ impl ChangeLog {
         let mut changed = self.reports.range((from, Bound::Unbounded));
         let ranges = changed.by_ref().take(PAGE_RANGES_MAX).map(|(_, report)| RangeReport::clone(report)).collect();
         let next = changed.next().map(|(sequence, _)| ReportCursor { sequence: sequence - 1, ..self.head });
-        RangeChanges { cursor: next.unwrap_or(self.head), more: next.is_some(), ranges, unhealthy: Vec::new() }
+        RangeChanges { cursor: next.unwrap_or(self.head), more: next.is_some(), ranges, ..RangeChanges::default() }
     }
 }
 

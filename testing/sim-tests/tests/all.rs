@@ -35,6 +35,7 @@ mod seeds;
 mod shared_rounds;
 mod single_faults;
 mod sql;
+mod status;
 mod txn_edge_cases;
 mod write_buffer;
 

@@ -41,15 +41,20 @@ pub(super) async fn run(client: &Client, wait: bool, output: &mut Output<'_>) ->
 
 /// Formats the summary, followed by the tables that have rows.
 fn text(status: &v1::PlacementStatusResponse) -> String {
-    let mut sections = vec![summary(status), datacenters(&status.datacenters), nodes(&status.nodes)];
+    let ids = |ranges: &[u64]| ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let mut sections = vec![summary(status)];
+    if !status.unavailable.is_empty() {
+        let row = |it: &v1::UnavailableRanges| vec![it.ranges.to_string(), ids(&it.examples), it.cause.clone()];
+        sections.push(table_text(&["unavailable", "examples", "cause"], status.unavailable.iter().map(row)));
+    }
+    sections.extend([datacenters(&status.datacenters), nodes(&status.nodes)]);
     sections.extend(round_trips(&status.round_trips));
     if !status.operators.is_empty() {
         sections.push(operators(&status.operators));
     }
     if !status.blocked.is_empty() {
         let row = |group: &v1::BlockedRanges| {
-            let examples: Vec<String> = group.examples.iter().map(ToString::to_string).collect();
-            vec![group.reason.clone(), group.ranges.to_string(), examples.join(","), group.cause.clone()]
+            vec![group.reason.clone(), group.ranges.to_string(), ids(&group.examples), group.cause.clone()]
         };
         sections.push(table_text(&["blocked", "ranges", "examples", "cause"], status.blocked.iter().map(row)));
     }
@@ -165,7 +170,13 @@ mod tests {
             driver_node_id: 2,
             ready: true,
             settled: false,
-            ranges: Some(v1::RangeCounts { total: 12, under_replicated: 3, ..v1::RangeCounts::default() }),
+            ranges: Some(v1::RangeCounts {
+                total: 12,
+                unavailable: 1,
+                under_replicated: 3,
+                ..v1::RangeCounts::default()
+            }),
+            unavailable: vec![v1::UnavailableRanges { cause: "frozen".into(), ranges: 1, examples: vec![6] }],
             datacenters: vec![v1::DatacenterPlacement { datacenter: "dc=a".into(), nodes: 2, nodes_live: 1, totals }],
             nodes: vec![v1::NodePlacement { node_id: 2, state: "up".into(), totals, ..v1::NodePlacement::default() }],
             operators: vec![v1::Operator {
@@ -193,7 +204,10 @@ mod tests {
         };
         let expected = "\
 driver  node 2, not settled, 1 operator running
-ranges  12 total, 0 unavailable, 3 under-replicated, 0 over-replicated, 0 violating a policy
+ranges  12 total, 1 unavailable, 3 under-replicated, 0 over-replicated, 0 violating a policy
+
+unavailable  examples  cause
+          1         6  frozen
 
 datacenter  nodes  live  leaders  replicas     size  requests/s  outgoing/s
 dc=a            2     1        4        12  3.0 MiB         100     2.0 KiB

@@ -34,6 +34,11 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         ranges: blocked.ranges,
         examples: blocked.examples.iter().map(|range| range.0).collect(),
     });
+    let outages = status.outages.into_iter().map(|outage| v1::UnavailableRanges {
+        cause: outage.cause.to_owned(),
+        ranges: outage.ranges,
+        examples: outage.examples.iter().map(|range| range.0).collect(),
+    });
     let round_trips = status.round_trips.into_iter().map(|((first, second), round_trip)| v1::RegionRoundTrip {
         first: first.to_string(),
         second: second.to_string(),
@@ -51,6 +56,7 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         nodes: nodes.collect(),
         operators: operators.collect(),
         blocked: blocked.collect(),
+        unavailable: outages.collect(),
         round_trips: round_trips.collect(),
         follow_load_hints: status.follow_load_hints.into_iter().map(hint).collect(),
         unsatisfiable: unsatisfiable

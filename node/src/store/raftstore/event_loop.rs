@@ -34,7 +34,6 @@ use metrics::{Counter, Histogram};
 use tokio::sync::oneshot;
 
 use super::callers::{Caller, Callers, WriteSample};
-use super::leaderless::LeaderlessTracker;
 use super::mailbox::Mailbox;
 use super::phases::PhaseSpans;
 use super::service_time::ServiceTime;
@@ -62,8 +61,6 @@ const APPENDS_MAX: u64 = 512;
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between updates of the replica, GC and lock gauges.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between searches for replicas without a leader.
-const LEADERLESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reads of the engine's backlog. It is short enough that several memtables cannot fill up unnoticed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// The store counts as CPU-bound if requests wait in the mailbox for longer than this on average.
@@ -118,9 +115,6 @@ struct LoopState {
     /// Cached handles for `Effect::Count` and `Effect::Timing`, which are emitted for every proposal.
     counters: BTreeMap<&'static str, Counter>,
     histograms: BTreeMap<&'static str, Histogram>,
-    leaderless: LeaderlessTracker,
-    /// When `leaderless` was last updated.
-    leaderless_at: Instant,
     /// Callers that wait until all leaderships have been transferred.
     draining: Vec<oneshot::Sender<()>>,
     /// Callers that wait until the verdicts of consistency checks are durable.
@@ -165,8 +159,6 @@ impl RaftStoreLoop {
             replies: Vec::new(),
             counters: BTreeMap::new(),
             histograms: BTreeMap::new(),
-            leaderless: LeaderlessTracker::default(),
-            leaderless_at: now,
             draining: Vec::new(),
             syncing_verdicts: Vec::new(),
             gauges_at: now,
@@ -501,16 +493,9 @@ impl RaftStoreLoop {
 
     /// Runs periodic work: updates gauges and completes drains.
     fn run_periodic(&self, started: Instant, state: &mut LoopState) {
-        if started >= state.leaderless_at + LEADERLESS_INTERVAL {
-            state.leaderless_at = Instant::now();
-            let view = self.view.load_full();
-            let leaderless = state.leaderless.update(self.raftstore.leaderless(view.as_ref()), self.clock.mono());
-            self.totals.set_leaderless(self.shard, leaderless);
-            self.metrics.leaderless.set(self.totals.leaderless().count as f64);
-            state.sample.take_if(|sample| sample.queued_at.elapsed() >= SAMPLE_TIMEOUT);
-        }
         if started >= state.gauges_at + GAUGE_INTERVAL {
             state.gauges_at = Instant::now();
+            state.sample.take_if(|sample| sample.queued_at.elapsed() >= SAMPLE_TIMEOUT);
             let now = (self.clock.peek(), self.clock.mono());
             self.totals.update_gauges(self.shard, &self.raftstore, now, &self.metrics);
             let (versions, bytes) = self.engine.gc().collected();

@@ -3,7 +3,6 @@
 
 pub(super) mod callers;
 pub(super) mod event_loop;
-pub(super) mod leaderless;
 pub(super) mod mailbox;
 mod phases;
 mod queue_limit;

@@ -8,7 +8,6 @@ use flotilla_range::raftstore::{LockStats, RaftStore};
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Timestamp};
 use parking_lot::Mutex;
 
-use super::leaderless::Leaderless;
 use crate::store::metrics::RaftStoreMetrics;
 
 /// The latest figures of every shard.
@@ -19,7 +18,6 @@ pub(crate) struct Totals {
     rounds: AtomicU64,
     /// See [`RaftStore::last_client_request`].
     last_client_request: Mutex<Option<Duration>>,
-    leaderless: Mutex<Vec<Leaderless>>,
     stats: Mutex<Vec<ShardStats>>,
 }
 
@@ -41,7 +39,6 @@ impl Totals {
             all_shards: (1 << shards) - 1,
             rounds: AtomicU64::new(0),
             last_client_request: Mutex::default(),
-            leaderless: Mutex::new(vec![Leaderless::default(); shards]),
             stats: Mutex::new(vec![ShardStats::default(); shards]),
         }
     }
@@ -66,14 +63,6 @@ impl Totals {
 
     pub(crate) fn last_client_request(&self) -> Option<Duration> {
         *self.last_client_request.lock()
-    }
-
-    pub(super) fn set_leaderless(&self, shard: ShardId, leaderless: Leaderless) {
-        self.leaderless.lock()[shard.index()] = leaderless;
-    }
-
-    pub(crate) fn leaderless(&self) -> Leaderless {
-        Leaderless::combine(&self.leaderless.lock())
     }
 
     /// Records the current figures of one shard, and sets the store's gauges.

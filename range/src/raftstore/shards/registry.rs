@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use flotilla_types::{KeySpan, RangeChanges, RangeId, ReplicaId, ReportCursor, Timestamp};
+use flotilla_types::{KeySpan, RangeChanges, RangeId, ReplicaId, ReportCursor, Stall, Timestamp};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::handover::Arrival;
@@ -25,6 +25,9 @@ use crate::event::{Destination, Event, ShardId};
 use crate::message::PeerMessage;
 use crate::stats::changes::ChangeLog;
 use crate::util::hash::RangeMap;
+
+/// Maximum number of stalled ranges in a response to the placement driver.
+const REPORTED_STALLS_MAX: usize = 10_000;
 
 /// The owners of a store's ranges. Any thread may use it to route events. No method does I/O or waits for a shard.
 pub struct Registry {
@@ -39,6 +42,8 @@ pub struct Registry {
     handovers: AtomicU64,
     /// The leaders' reports to the placement driver. All shards share one log, so the driver polls the store once.
     reports: Mutex<ChangeLog>,
+    /// The stalled ranges of each shard, ordered by id.
+    stalls: Mutex<BTreeMap<ShardId, Vec<Stall>>>,
 }
 
 #[derive(Default)]
@@ -109,6 +114,7 @@ impl Registry {
             state: Mutex::default(),
             has_work: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             handovers: AtomicU64::new(0),
+            stalls: Mutex::default(),
             reports: Mutex::new(ChangeLog::new(boot)),
         }
     }
@@ -199,7 +205,21 @@ impl Registry {
     /// that must be replaced, which the caller passes as `unhealthy`.
     #[must_use]
     pub fn range_changes(&self, cursor: ReportCursor, unhealthy: Vec<(RangeId, ReplicaId)>) -> RangeChanges {
-        RangeChanges { unhealthy, ..self.reports.lock().after(cursor) }
+        let mut stalls = self.stalls();
+        stalls.truncate(REPORTED_STALLS_MAX);
+        RangeChanges { unhealthy, stalls, ..self.reports.lock().after(cursor) }
+    }
+
+    /// Returns the ranges that this store's replicas have been unable to serve for several seconds, ordered by id.
+    #[must_use]
+    pub fn stalls(&self) -> Vec<Stall> {
+        let mut stalls: Vec<Stall> = self.stalls.lock().values().flatten().copied().collect();
+        stalls.sort_by_key(|stall| stall.range);
+        stalls
+    }
+
+    pub(crate) fn set_stalls(&self, shard: ShardId, stalls: Vec<Stall>) {
+        self.stalls.lock().insert(shard, stalls);
     }
 
     /// Drops the replicas in transit, which keep the Raft log open. Call it when all shards have stopped.

@@ -46,6 +46,7 @@ mod metered_reader;
 mod offline;
 mod one_phase;
 mod pool_tasks;
+mod progress;
 mod proposals;
 mod read_waits;
 mod refreshing_writers;
@@ -78,6 +79,7 @@ use self::lock_waits::LockWaitOutcome;
 use self::lookups::CachingReader;
 use self::merge::MergeCoordinator;
 use self::pool_tasks::{DetachedRequest, PoolResult};
+use self::progress::Expiries;
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::{Requests, Sequencer};
 use self::write_group::WriteGroup;
@@ -134,6 +136,7 @@ pub(super) struct Leader {
     pub(super) changes: Option<Box<ChangeTracker>>,
     /// The monotonic time since which the lease has been unusable, or `None` while it is usable.
     unusable_since: Option<Duration>,
+    expiries: Expiries,
     /// One bit for each of the latest clean-ups: whether one of its keys had been written shortly before.
     repeated_writes: u8,
 }
@@ -159,6 +162,7 @@ impl Leader {
             stats: LeaderStats::new(mono),
             changes: None,
             unusable_since: Some(mono),
+            expiries: Expiries::default(),
             repeated_writes: u8::MAX,
         }
     }
@@ -408,6 +412,9 @@ impl Leader {
             group.defer(pending);
             return None;
         };
+        if !matches!(result, Ok(Evaluated::NeedsPool(_) | Evaluated::NeedsReadIndex(_)) | Err(EvalError::WouldBlock)) {
+            self.expiries.clear();
+        }
         match result {
             Ok(Evaluated::Propose(command, reply)) => return Some((command, reply, pending)),
             Ok(Evaluated::Respond(reply)) => core.reply(ctx, pending.caller, reply, pending.deadline, effects),
@@ -471,6 +478,7 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) {
         let Some((mut pending, result)) = self.sequencer.pooled.take_finished(caller) else { return };
+        self.expiries.clear();
         let result = match result {
             Ok(PoolResult::Read(result, scanner)) => {
                 if let Some(writes_before) = pending.pool.writes_before {
@@ -710,8 +718,10 @@ impl Leader {
             let reason = "the command was proposed but did not commit before the deadline".to_owned();
             effects.push(Effect::Reply { caller, result: Err(RangeError::Ambiguous { reason }) });
         }
-        let expired = self.sequencer.poll(ctx.mono).into_iter();
-        effects.extend(expired.map(|pending| pending.expire(range)));
+        for pending in self.sequencer.poll(ctx.mono) {
+            self.expiries.record(&pending, ctx.mono);
+            effects.push(pending.expire(range));
+        }
 
         self.poll_blocked_writes(core, ctx, effects);
         self.admin.resume_ending(core, (&mut self.sequencer, &self.caches.txns), ctx, effects);
