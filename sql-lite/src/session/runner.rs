@@ -502,7 +502,7 @@ async fn commit_work(session: &Arc<Shared>, work: &mut Work, request: &mut Reque
     if session.has_used_advisory_locks() {
         work.rely_on_advisory_locks(session).await?;
     }
-    // The commit ignores cancel requests and timeouts. Abandoning it would leave the client with an ambiguous result.
+    // The commit ignores cancel requests, and handles its own timeout, because its outcome may be unknown then.
     let audited = if has_objects { audit_commit(&session.login.auditor, &work.catalog) } else { Vec::new() };
     let result = work.catalog.commit().await;
     for action in audited {

@@ -125,7 +125,10 @@ impl ConditionCache for CatalogConditions {
 async fn commit_in_window(txn: &Transaction, start: Timestamp, state: Option<State>) -> Result<()> {
     let state = match state {
         Some(state) => state,
-        None => State::read(txn.router(), txn.deadline()).await?,
+        None => match State::read(txn.router(), txn.limited_deadline()).await {
+            Ok(state) => state,
+            Err(error) => return Err(txn.convert(error).await),
+        },
     };
     if state.start() != start || state.end() < window::now(txn.router())? {
         return Err(error!(SERIALIZATION_FAILURE, "could not serialize access due to a lost table lock")

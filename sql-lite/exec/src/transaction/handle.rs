@@ -34,6 +34,9 @@ const STREAM_TIME: Duration = Duration::from_secs(300);
 /// A range gives up on a request up to 250 ms before its deadline, so that it can still report that the request had no
 /// effect. This is the time before a deadline in which a failure is taken for that.
 const EARLY_TIMEOUT_MAX: Duration = Duration::from_millis(500);
+/// The least time that `statement_timeout` leaves for a commit, and for looking up its outcome. Without it, a statement
+/// that ends just in time would have an unknown outcome in a healthy cluster.
+const COMMIT_TIME_MIN: Duration = Duration::from_secs(1);
 /// Time for which a rollback waits for the transaction's record. It then continues in the background.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between two reports that other transactions wait for a step. A report lasts for a second.
@@ -973,11 +976,11 @@ impl Transaction {
     }
 
     /// Commits, and returns the timestamp. If the response is lost, looks up the outcome. Only if that fails too is the
-    /// error SQLSTATE 40003. Later calls on any clone fail. The time limits do not apply, and the caller must not drop
-    /// this future because of a cancel request, since either would turn a known outcome into an unknown one.
+    /// error SQLSTATE 40003. Later calls on any clone fail. `statement_timeout` applies, but leaves the commit the time
+    /// that its size needs. The caller must not drop this future, which would turn a known outcome into an unknown one.
     pub(crate) async fn commit(&self) -> Result<Timestamp> {
         let mut state = self.0.state.lock().await;
-        let deadline = self.deadline() + state.txn()?.time_allowance();
+        let deadline = self.commit_step_deadline() + state.txn()?.time_allowance();
         let mut request = state.txn.take().ok_or_else(mismatch)?.commit(deadline);
         let error = match self.counted(Pin::new(&mut request)).await {
             Ok(committed) => return Ok(committed.at),
@@ -986,10 +989,17 @@ impl Transaction {
         Box::pin(self.find_outcome(error)).await
     }
 
+    fn commit_step_deadline(&self) -> Duration {
+        self.limited_deadline().max(self.now() + COMMIT_TIME_MIN)
+    }
+
     /// Returns the result of a commit whose request has failed with `error`.
     async fn find_outcome(&self, error: KvError) -> Result<Timestamp> {
-        let KvError::CommitUnknown { handle, message } = error else { return Err(error.into()) };
-        match self.0.router.outcome(&handle, self.now() + REQUEST_TIMEOUT).await {
+        let KvError::CommitUnknown { handle, message } = error else {
+            let error = SqlError::from(error);
+            return Err(if may_be_timeout(&error) { self.convert(error).await } else { error });
+        };
+        match self.0.router.outcome(&handle, self.commit_step_deadline()).await {
             Ok(Some(Outcome::Committed { at })) => {
                 // The client's next statement must see the writes, so this node's clock has to pass them.
                 let _ = self.0.router.wait_for_token(at, self.now() + REQUEST_TIMEOUT).await;

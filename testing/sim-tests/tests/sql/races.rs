@@ -125,6 +125,33 @@ fn timeouts_have_their_own_codes_and_are_not_early_when_a_request_waits_for_a_la
 }
 
 #[test]
+fn statement_timeout_ends_a_commit() {
+    with_stack(|| {
+        // The stores reject the commit in the first case, and do not respond to it in the second.
+        for (is_stalled, code, rows) in [(false, "57014", &["0"][..]), (true, "40003", &["0", "1"])] {
+            let mut sql = SqlCluster::new(1);
+            let a = sql.connect(1);
+            sql.run(&a, "CREATE TABLE t (v int); SET statement_timeout = '2s'");
+            sql.run(&a, "BEGIN; INSERT INTO t VALUES (1)");
+            if is_stalled {
+                (2..=3).for_each(|store| sql.cluster.stall_disk(store, Duration::from_secs(100)));
+            } else {
+                sql.cluster.set_backlog(90);
+            }
+            let began = sql.cluster.now();
+            let error = sql.error(&a, "COMMIT");
+            let took = sql.cluster.now() - began;
+            assert!(error == code || (is_stalled && error == "57014"), "{error} after {took:?}");
+            assert!(took < Duration::from_millis(if is_stalled { 5100 } else { 2500 }), "{error} after {took:?}");
+            sql.cluster.heal();
+            sql.cluster.set_backlog(0);
+            let count = sql.run(&a, "RESET statement_timeout; SELECT count(*) FROM t").remove(0);
+            assert!(rows.contains(&count.as_str()) && (error == "40003" || count == "0"), "{count} rows after {error}");
+        }
+    });
+}
+
+#[test]
 fn a_statement_timeout_outside_the_transaction_is_reported_as_one() {
     with_stack(|| {
         let mut sql = SqlCluster::new(1);

@@ -77,7 +77,7 @@ fn is_suitable(batch: &Batch, target: &BoundTable, repetition: Repetition, conte
     };
     context.is_restartable
         && context.env.caller.session().is_some_and(|session| session.is_only_statement())
-        // `statement_timeout` would not end a commit's wait for an unavailable range.
+        // If `statement_timeout` ended a commit's wait for an unavailable range, the outcome would be unknown.
         && context.txn().limits().deadline.is_none()
         // Advisory locks limit the timestamp of the commit, so any reader of the table could cause a retry.
         && context.txn().dependents().is_empty()
