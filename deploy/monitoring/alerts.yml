@@ -281,6 +281,15 @@ groups:
           summary: "A write to the Raft log of {{ $labels.instance }} has hung for {{ $value | humanizeDuration }}."
           runbook_url: docs/guides/runbook.md#flotillaraftlogstalled
 
+      - alert: FlotillaStoreUnhealthy
+        expr: flotilla_store_unhealthy{cause!="log_stalled"} == 1
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} is running, but unhealthy: {{ $labels.cause }}."
+          runbook_url: docs/guides/runbook.md#flotillastoreunhealthy
+
       - alert: FlotillaFsyncSlow
         expr: histogram_quantile(0.99, rate(flotilla_log_sync_seconds_bucket[5m])) > 0.1
         for: 10m

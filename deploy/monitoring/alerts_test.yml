@@ -431,6 +431,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaRaftLogStalled", instance="a"}', value: 1}
 
+  - name: FlotillaStoreUnhealthy
+    interval: 1m
+    input_series:
+      - series: flotilla_store_unhealthy{job="flotilla", instance="a", cause="file_hung"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaStoreUnhealthy", instance="a"}', value: 1}
+
   - name: FlotillaFsyncSlow
     interval: 1m
     input_series:

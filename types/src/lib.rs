@@ -85,8 +85,8 @@ pub use protection::{Protection, Protections};
 pub use rate::RateLimiter;
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use report::{
-    PeerStatus, RangeChanges, RangeLoad, RangeReport, ReportCursor, SplitAdvice, Stall, StallCause, StoreHealth,
-    StoreReport,
+    HealthProblem, PeerStatus, RangeChanges, RangeLoad, RangeReport, ReportCursor, SplitAdvice, Stall, StallCause,
+    StoreHealth, StoreReport,
 };
 pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, RangeReply, RangeRequest, Read, ReadAt, ReplicaHash, Reply,

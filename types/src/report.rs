@@ -2,8 +2,9 @@
 //!
 //! A report describes the store itself and the ranges that it leads. Only ranges that changed since the previous poll
 //! are included, so the cost of a poll does not depend on the number of idle ranges, and no range is woken for it.
-//! Stores only measure. All decisions are made by the driver.
+//! A store judges its own health. All other decisions are made by the driver.
 
+use std::fmt;
 use std::time::Duration;
 
 use crate::{Key, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
@@ -38,8 +39,62 @@ pub struct StoreHealth {
     pub disk_full: bool,
     /// The mean duration of recent syncs of the Raft log. Zero if there were none.
     pub log_sync: Duration,
-    /// Whether the store gives up its leaderships by itself, because it is shutting down or distrusts its clock.
+    /// Whether the store gives up its leaderships by itself, because it is shutting down, distrusts its clock or is out
+    /// of service.
     pub declines_leadership: bool,
+    /// Why the store is unhealthy, if it is.
+    pub problem: Option<HealthProblem>,
+    /// Whether the store leaves its work to its peers because of `problem`.
+    pub is_out_of_service: bool,
+}
+
+/// Why a store that is running is unhealthy (docs/design/cluster.md, "Unhealthy stores").
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HealthProblem {
+    /// A write of the Raft log does not complete.
+    LogStalled,
+    /// The Raft log syncs much more slowly than those of other stores. The placement driver finds this.
+    LogSlow,
+    /// A raftstore thread does not finish its iteration.
+    RaftStoreStalled,
+    /// Another file operation does not complete.
+    FileHung,
+    /// The process waits much longer for a CPU than its peers.
+    Starved,
+    /// All peers observe that the store's responses are often late.
+    LateResponses,
+}
+
+impl HealthProblem {
+    /// All problems.
+    pub const ALL: [Self; 6] =
+        [Self::LogStalled, Self::LogSlow, Self::RaftStoreStalled, Self::FileHung, Self::Starved, Self::LateResponses];
+
+    /// Returns the name in metrics and in messages between nodes.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::LogStalled => "log_stalled",
+            Self::LogSlow => "log_slow",
+            Self::RaftStoreStalled => "raftstore_stalled",
+            Self::FileHung => "file_hung",
+            Self::Starved => "starved",
+            Self::LateResponses => "late_responses",
+        }
+    }
+}
+
+impl fmt::Display for HealthProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::LogStalled => "its Raft log is stalled",
+            Self::LogSlow => "its Raft log syncs much more slowly than those of other nodes",
+            Self::RaftStoreStalled => "a raftstore thread is stuck",
+            Self::FileHung => "a file operation hangs",
+            Self::Starved => "its process is starved of CPU",
+            Self::LateResponses => "all its peers get late responses from it",
+        })
+    }
 }
 
 /// A store's connection to one other store.

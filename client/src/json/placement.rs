@@ -20,6 +20,7 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
             "state": node.state,
             "capacity_bytes": node.capacity_bytes,
             "available_bytes": node.available_bytes,
+            "problem": (!node.problem.is_empty()).then_some(&node.problem),
         });
         with_totals(object, node.totals)
     });

@@ -52,8 +52,9 @@ async fn cluster(State(console): ConsoleState, Extension(principal): Extension<P
     let driver = console.sources.driver(Reader::Request).await;
     let (context, members) = (console.context.as_ref(), console.nodes.members());
     let nodes = NodeCounts { total: members.len(), live: members.iter().filter(|node| node.live).count() };
-    let health = match driver.current().and_then(|summary| summary.status.as_ref()?.ranges) {
-        Some(ranges) => Health::from_driver(nodes, ranges),
+    let status = driver.current().and_then(|summary| summary.status.as_ref());
+    let health = match status.and_then(|status| Some((status.ranges?, &status.nodes))) {
+        Some((ranges, reports)) => Health::from_driver(nodes, ranges).with_problems(reports),
         None if members.is_empty() => Health::not_ready(not_serving(context)),
         None => {
             let local = console.sources.local_ranges().await;

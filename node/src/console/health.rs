@@ -1,7 +1,7 @@
 //! The cluster's health in one line.
 
 use flotilla_placement::ListedRange;
-use flotilla_proto::v1::RangeCounts;
+use flotilla_proto::v1::{NodePlacement, RangeCounts};
 use serde::Serialize;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -47,6 +47,17 @@ impl Health {
         Self { level, title, detail }
     }
 
+    /// Adds the causes of the unhealthy ones among `nodes`.
+    pub(super) fn with_problems(mut self, nodes: &[NodePlacement]) -> Self {
+        for node in nodes.iter().filter(|node| !node.problem.is_empty()) {
+            if self.level == Level::Ok {
+                (self.level, self.title) = (Level::Warning, "Degraded");
+            }
+            self.detail += &format!("; node {} is unhealthy: {}", node.node_id, node.problem);
+        }
+        self
+    }
+
     /// Judges by the `local` ranges while the driver is unavailable. A process that has none judges by the nodes.
     pub(super) fn without_driver(NodeCounts { total, live }: NodeCounts, local: &[ListedRange]) -> Self {
         let (level, title, ranges) = match local.iter().filter(|range| range.problems.unavailable).count() {
@@ -69,6 +80,10 @@ mod tests {
         let nodes = |live| NodeCounts { total: 3, live };
         let ranges = RangeCounts { total: 9, over_replicated: 1, ..RangeCounts::default() };
         assert_eq!([3, 2].map(|live| Health::from_driver(nodes(live), ranges).level), [Level::Ok, Level::Warning]);
+        let hung = NodePlacement { node_id: 2, problem: "a file operation hangs".into(), ..NodePlacement::default() };
+        let gray = Health::from_driver(nodes(3), ranges).with_problems(&[NodePlacement::default(), hung]);
+        assert_eq!(gray.level, Level::Warning);
+        assert!(gray.detail.ends_with("fully replicated; node 2 is unhealthy: a file operation hangs"), "{gray:?}");
         let worst = Health::from_driver(nodes(2), RangeCounts { unavailable: 1, under_replicated: 9, ..ranges });
         assert_eq!(
             (worst.level, &*worst.detail),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_proto::convert::{WireError, required};
 use flotilla_proto::internal as wire;
 use flotilla_range::check::{Chunk, ChunkedHash};
-use flotilla_range::liveness::{Heartbeat, HeartbeatResponse, SupportHint};
+use flotilla_range::liveness::{Delays, HealthReport, Heartbeat, HeartbeatResponse, SupportHint};
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{LogIndex, RangeId, ReplicaHash, ReplicaId, StoreId, Term, Timestamp, nanoseconds};
 
@@ -96,6 +96,14 @@ pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::Livenes
         disk_headroom: heartbeat.disk_headroom,
         has_many_requests: heartbeat.has_many_requests,
         is_active: heartbeat.is_active,
+        health: heartbeat.health.as_ref().map(|health| wire::HealthReport {
+            file_delay_ns: nanoseconds(health.delays.file),
+            scheduling_delay_ns: nanoseconds(health.delays.scheduling),
+            response_delay_ns: nanoseconds(health.delays.response),
+            observed_delay_ns: nanoseconds(health.observed_delay),
+            is_ready: health.is_ready,
+            out_of_service_since: health.out_of_service_since.map(Into::into),
+        }),
     }
 }
 
@@ -113,6 +121,18 @@ pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -
         disk_headroom: heartbeat.disk_headroom,
         has_many_requests: heartbeat.has_many_requests,
         is_active: heartbeat.is_active,
+        health: heartbeat.health.map(|health| {
+            Box::new(HealthReport {
+                delays: Delays {
+                    file: Duration::from_nanos(health.file_delay_ns),
+                    scheduling: Duration::from_nanos(health.scheduling_delay_ns),
+                    response: Duration::from_nanos(health.response_delay_ns),
+                },
+                observed_delay: Duration::from_nanos(health.observed_delay_ns),
+                is_ready: health.is_ready,
+                out_of_service_since: health.out_of_service_since.map(Into::into),
+            })
+        }),
     })
 }
 

@@ -269,7 +269,12 @@ impl NodeContext for NodeState {
         if self.clock.now().is_err() {
             return Some(self.clock.unready_reason().to_owned());
         }
-        match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
+        let store = components.store.as_ref()?;
+        let health = store.support().health();
+        if let Some(problem) = health.problem.filter(|_| health.is_out_of_service) {
+            return Some(format!("node is unhealthy: {problem}"));
+        }
+        match components.cluster.lifecycle().membership(store.store()) {
             Membership::Active => components.cluster.catching_up().or_else(|| self.waiting_for_cluster(&components)),
             Membership::Draining => Some("node is draining".to_owned()),
             Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),

@@ -154,12 +154,15 @@ async fn probe_sql(threads: Handle, state: Arc<NodeState>, stop: CancellationTok
 }
 
 /// Makes the process unready while it is cut off, by the rule that also sends its SQL clients elsewhere. That rule may
-/// have to read the catalog, for which a health check must not wait.
+/// have to read the catalog, for which a health check must not wait. Also passes the readiness on to the store.
 async fn probe_majority(state: Arc<NodeState>, stop: CancellationToken) {
     let probe = async {
         let mut ticks = crate::clock::ticks(MAJORITY_PROBE_INTERVAL);
         loop {
             ticks.tick().await;
+            if let Some(store) = state.store() {
+                store.set_ready(state.not_serving().is_none());
+            }
             if let Some(engine) = state.sql_engine() {
                 state.is_cut_off.store(engine.is_cut_off().await, Ordering::Relaxed);
             }

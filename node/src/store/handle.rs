@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use flotilla_kv::SharedSpan;
 use flotilla_range::check::ChunkedHash;
 use flotilla_range::event::Event;
-use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage, SupportView};
+use flotilla_range::liveness::{HealthVerdict, HeartbeatResponse, LivenessMessage, SupportView};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::engine::Engine;
@@ -71,6 +71,8 @@ pub(crate) struct Shared {
     pub(crate) suspended: Arc<AtomicBool>,
     /// Whether the store fails its requests because it is stalled (docs/design/leases.md, 2.14).
     pub(crate) stalled: Arc<AtomicBool>,
+    /// See [`StoreHandle::set_ready`].
+    pub(crate) is_ready: Arc<AtomicBool>,
     /// Whether [`StoreHandle::drain`] has been called.
     pub(crate) draining: AtomicBool,
     /// Admits incoming snapshots. Cleared when the store closes, so that a handle does not keep the engine open.
@@ -276,6 +278,7 @@ impl StoreHandle {
     pub fn health(&self) -> StoreHealth {
         let shared = &self.shared;
         let (space, watermark_bytes) = *shared.space.lock();
+        let HealthVerdict { problem, is_out_of_service } = self.support().health();
         StoreHealth {
             cpus: shared.cpus,
             spare_cpu_percent: super::cpu::spare_percent(shared.cpus),
@@ -284,8 +287,17 @@ impl StoreHandle {
             watermark_bytes,
             disk_full: self.is_disk_full(),
             log_sync: shared.write_timer.recent_mean(Instant::now()),
-            declines_leadership: shared.draining.load(Ordering::Relaxed) || shared.suspended.load(Ordering::Relaxed),
+            declines_leadership: shared.draining.load(Ordering::Relaxed)
+                || shared.suspended.load(Ordering::Relaxed)
+                || is_out_of_service,
+            problem,
+            is_out_of_service,
         }
+    }
+
+    /// Reports whether the node is ready for clients. A peer goes out of service only while some other node is.
+    pub(crate) fn set_ready(&self, is_ready: bool) {
+        self.shared.is_ready.store(is_ready, Ordering::Relaxed);
     }
 
     /// Calls `work` with the engine and the log, unless the store has closed. `work` must change no replica, and

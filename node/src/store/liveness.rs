@@ -9,6 +9,7 @@
 //! entries, although they skip its queue, and support is requested only while the raftstore keeps iterating. If either
 //! stalls, this thread ends the store's requests, which the raftstore can no longer do (docs/design/leases.md, 2.14).
 //! It also monitors the wall clock, and suspends the store if the clock cannot be trusted (docs/design/leases.md, 1.4).
+//! Because it never waits for a disk, it also samples the other threads, and reports the store's health.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +18,12 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use flotilla_range::liveness::{
-    ClockVerdict, ClockWatch, Heartbeat, HeartbeatResponse, Liveness, LivenessEffect, LivenessEvent, LivenessMessage,
-    LivenessNow, LogWriteSeq, SupportView, SuspendReason,
+    ClockVerdict, ClockWatch, HealthVerdict, Heartbeat, HeartbeatResponse, Liveness, LivenessEffect, LivenessEvent,
+    LivenessMessage, LivenessNow, LocalHealth, LogWriteSeq, SupportView, SuspendReason,
 };
 use flotilla_storage::log::LogOp;
 use flotilla_storage::log::writer::{LogWriter, Submission};
-use flotilla_types::{StoreId, Timestamp, nanoseconds};
+use flotilla_types::{HealthProblem, StoreId, Timestamp, nanoseconds};
 use parking_lot::{Condvar, Mutex};
 
 use super::disk::LowSpace;
@@ -30,6 +31,7 @@ use super::fatal::{Failure, OnFailure};
 use super::raftstore::callers::Callers;
 use super::raftstore::mailbox::Mailbox;
 use super::raftstore::totals::Totals;
+use super::workers::thread_watch::ThreadWatch;
 use crate::clock::{NodeClock, Readings};
 use crate::ports::Network;
 
@@ -170,6 +172,37 @@ fn describe(reason: SuspendReason) -> String {
     }
 }
 
+/// Logs and exports a change of the store's health.
+fn report_health(before: HealthVerdict, health: HealthVerdict) {
+    if before == health {
+        return;
+    }
+    export_health(health);
+    // `cluster::monitor` logs a stall that does not take the store out of service.
+    let is_logged_here = |health: HealthVerdict| {
+        let is_stall = matches!(health.problem, Some(HealthProblem::LogStalled | HealthProblem::RaftStoreStalled));
+        health.problem.is_some() && (health.is_out_of_service || !is_stall)
+    };
+    match health.problem {
+        Some(cause) if health.is_out_of_service => {
+            tracing::warn!(%cause, "the store is unhealthy; it gives up its leaders and read leases, and is not ready");
+        }
+        Some(cause) if is_logged_here(health) => {
+            tracing::warn!(%cause, "the store is unhealthy, but stays in service because too few others are healthy");
+        }
+        None if is_logged_here(before) => tracing::info!("the store is healthy again"),
+        _ => {}
+    }
+}
+
+fn export_health(health: HealthVerdict) {
+    for problem in HealthProblem::ALL.into_iter().filter(|problem| *problem != HealthProblem::LogSlow) {
+        let has_problem = health.problem == Some(problem);
+        metrics::gauge!("flotilla_store_unhealthy", "cause" => problem.name()).set(u8::from(has_problem));
+    }
+    metrics::gauge!("flotilla_store_out_of_service").set(u8::from(health.is_out_of_service));
+}
+
 /// The state and dependencies of the liveness thread.
 pub(crate) struct LivenessLoop {
     pub(crate) liveness: Liveness,
@@ -190,6 +223,8 @@ pub(crate) struct LivenessLoop {
     pub(crate) suspended: Arc<AtomicBool>,
     /// The latest result of [`Liveness::is_stalled`].
     pub(crate) stalled: Arc<AtomicBool>,
+    /// Whether the node is ready for clients.
+    pub(crate) is_ready: Arc<AtomicBool>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -198,10 +233,13 @@ impl LivenessLoop {
     pub(crate) fn run(mut self) {
         // Export the gauge from the start, so that an alert on it sees 0 instead of no data.
         metrics::gauge!("flotilla_store_suspended").set(0.0);
+        export_health(HealthVerdict::default());
         if !self.boot_wait() {
             return;
         }
         let (mut iterations, duration) = (0, metrics::gauge!("flotilla_support_duration_seconds"));
+        let (mut threads, scheduling_delay) =
+            (ThreadWatch::new(), metrics::gauge!("flotilla_scheduling_delay_seconds"));
         loop {
             let wake = self.liveness.next_wake(self.now());
             let Some(mut batch) = self.mailbox.take(self.clock.instant_of(wake)) else { return };
@@ -224,6 +262,12 @@ impl LivenessLoop {
             self.liveness.set_has_many_requests(self.has_many_requests.load(Ordering::Relaxed));
             self.liveness.set_last_client_request(self.totals.last_client_request());
             self.liveness.set_failed_gateways(self.network.failed_gateways());
+            self.liveness.set_local_health(LocalHealth {
+                file_delay: threads.file_delay(),
+                run_queue_delay: threads.run_queue_delay(),
+                is_ready: self.is_ready.load(Ordering::Relaxed),
+            });
+            scheduling_delay.set(self.liveness.delays().scheduling);
             duration.set(self.liveness.support_duration(self.clock.mono()).as_secs_f64());
             let mut effects = Vec::new();
             for event in events {
@@ -232,6 +276,7 @@ impl LivenessLoop {
             }
             self.execute(effects);
             self.publish_stalls();
+            threads.sample(self.clock.mono());
         }
     }
 
@@ -361,7 +406,8 @@ impl LivenessLoop {
         if changed || !withdrawn.is_empty() {
             let view = self.liveness.view(self.clock.peek());
             view_differs = !view.is_equivalent(&self.view.load());
-            self.view.store(view);
+            let health = view.health();
+            report_health(self.view.swap(view).health(), health);
         }
         withdrawn.iter().for_each(|(peer, _)| self.network.support_withdrawn(*peer));
         if view_differs || !withdrawn.is_empty() {

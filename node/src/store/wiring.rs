@@ -72,6 +72,8 @@ pub(crate) struct Wiring {
     suspended: Arc<AtomicBool>,
     /// The latest result of [`Liveness::is_stalled`].
     stalled: Arc<AtomicBool>,
+    /// Whether the node is ready for clients. The liveness thread reports it to the peers.
+    is_ready: Arc<AtomicBool>,
 }
 
 /// Recovers the raftstore from the engine and the log. Returns its shards with their initial effects.
@@ -134,6 +136,7 @@ impl Wiring {
             space: Arc::clone(&booted.disk.latest),
             suspended: Arc::default(),
             stalled: Arc::default(),
+            is_ready: Arc::default(),
         };
         Ok((wiring, liveness))
     }
@@ -167,6 +170,7 @@ impl Wiring {
             write_timer: Arc::clone(&self.write_timer),
             suspended: Arc::clone(&self.suspended),
             stalled: Arc::clone(&self.stalled),
+            is_ready: Arc::clone(&self.is_ready),
             totals: Arc::clone(&self.totals),
             draining: AtomicBool::new(false),
             incoming: ArcSwapOption::new(Some(incoming)),
@@ -244,6 +248,7 @@ impl Wiring {
             watch: ClockWatch::new(self.ports.clock.max_offset()),
             suspended: Arc::clone(&self.suspended),
             stalled: Arc::clone(&self.stalled),
+            is_ready: Arc::clone(&self.is_ready),
             on_failure: self.config.on_failure.clone(),
         }
     }

@@ -29,7 +29,7 @@ use self::scheduler::Scheduler;
 use crate::view::View;
 use crate::{
     Action, ClusterSnapshot, Config, Event, HotRange, Notice, NoticeKind, RangeCounts, RangePage, RangeQuery, Settings,
-    Status, VoterProgress,
+    Status, StoreState, VoterProgress,
 };
 
 /// The pause between rounds while there is work to do, and otherwise.
@@ -337,7 +337,8 @@ impl Driver {
         let transitions = self.poller.update_states(&mut self.view.stores, settings.dead_after, now);
         for transition in transitions.iter().filter(|transition| transition.is_state_change && self.is_active) {
             let (store, state) = (transition.store, self.view.stores.get(transition.store).state);
-            let message = format!("{store} is {state}");
+            let problem = self.view.stores.get(store).health.problem.filter(|_| state == StoreState::Slow);
+            let message = format!("{store} is {state}{}", problem.map(|it| format!(": {it}")).unwrap_or_default());
             actions.push(Action::Record(Notice {
                 kind: NoticeKind::StoreState,
                 range: None,

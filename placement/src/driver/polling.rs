@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{ReportCursor, StoreHealth, StoreId, StoreReport};
+use flotilla_types::{HealthProblem, ReportCursor, StoreHealth, StoreId, StoreReport};
 
 use crate::view::{Store, Stores};
 use crate::{Action, Membership, StoreState};
@@ -254,6 +254,7 @@ impl Poller {
                 None => (StoreState::Removed, false),
                 Some(polled) => {
                     polled.update_speed(&store.health, median_sync, now);
+                    store.health.problem = store.health.problem.or(polled.slow.holds.then_some(HealthProblem::LogSlow));
                     polled.update_cpu(&store.health, spare_max, now);
                     store.is_short_of_cpu = polled.short_of_cpu.holds;
                     let is_failing = polled.failing_since.is_some();
@@ -287,6 +288,7 @@ fn live_state(store: &Store, is_slow: bool) -> StoreState {
         Membership::Removed => StoreState::Removed,
         Membership::Decommissioning { .. } => StoreState::Decommissioning,
         Membership::Draining => StoreState::Draining,
+        Membership::Active if store.health.is_out_of_service => StoreState::Slow,
         Membership::Active if store.health.declines_leadership => StoreState::Draining,
         Membership::Active if store.health.disk_full => StoreState::Full,
         Membership::Active if is_slow => StoreState::Slow,

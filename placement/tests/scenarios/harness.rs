@@ -18,6 +18,8 @@ pub(crate) const HEALTH: StoreHealth = StoreHealth {
     disk_full: false,
     log_sync: Duration::from_millis(2),
     declines_leadership: false,
+    problem: None,
+    is_out_of_service: false,
 };
 
 pub(crate) const fn minutes(count: u64) -> Duration {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Key, PeerStatus, RangeChanges, RangeDescriptor, RangeId, RangeLoad, RangeReport, ReplicaId, ReportCursor,
-    SplitAdvice, Stall, StallCause, StoreHealth, StoreId, StoreReport, Term, nanoseconds,
+    HealthProblem, Key, PeerStatus, RangeChanges, RangeDescriptor, RangeId, RangeLoad, RangeReport, ReplicaId,
+    ReportCursor, SplitAdvice, Stall, StallCause, StoreHealth, StoreId, StoreReport, Term, nanoseconds,
 };
 
 use super::{WireError, required};
@@ -45,6 +45,8 @@ impl From<StoreReport> for wire::StoreReport {
                 disk_full: health.disk_full,
                 log_sync_ns: nanoseconds(health.log_sync),
                 declines_leadership: health.declines_leadership,
+                problem: health.problem.map(HealthProblem::name).unwrap_or_default().to_owned(),
+                is_out_of_service: health.is_out_of_service,
             }),
             peers: peers.into_iter().map(peer).collect(),
             cursor: Some(changes.cursor.into()),
@@ -78,6 +80,8 @@ impl TryFrom<wire::StoreReport> for StoreReport {
                 disk_full: health.disk_full,
                 log_sync: Duration::from_nanos(health.log_sync_ns),
                 declines_leadership: health.declines_leadership,
+                problem: HealthProblem::ALL.into_iter().find(|problem| problem.name() == health.problem),
+                is_out_of_service: health.is_out_of_service,
             },
             peers: report.peers.into_iter().map(peer).collect(),
             changes: RangeChanges {
@@ -219,6 +223,8 @@ mod tests {
                 disk_full: true,
                 log_sync: Duration::from_micros(9),
                 declines_leadership: false,
+                problem: Some(HealthProblem::Starved),
+                is_out_of_service: true,
             },
             peers: vec![PeerStatus { store: StoreId(3), unreachable_for: Some(Duration::ZERO), round_trip: None }],
             changes: RangeChanges {

@@ -16,10 +16,12 @@
 //! up to it, a new epoch before it is granted, and a withdrawal before any replica drops its lead support.
 //! A heartbeat itself waits for no write, so support can be much shorter than a tolerated disk stall (`pace`).
 //! [`ClockWatch`] detects when the store's own clock cannot be trusted (docs/design/leases.md, 1.4).
+//! The heartbeats also carry the measurements by which a store compares its health with that of its peers (`health`).
 //!
 //! Not implemented: omitting unchanged hints from a heartbeat.
 
 mod failures;
+mod health;
 mod pace;
 mod records;
 mod state;
@@ -28,6 +30,7 @@ mod tests;
 mod view;
 mod watch;
 
+pub use health::{Delays, FILE_DELAY_MAX, HealthReport, HealthVerdict, LocalHealth};
 pub use pace::LivenessConfig;
 pub use records::{decode_bound, decode_support, encode_bound, encode_support};
 pub use state::{

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_storage::log::{HlcUpperBound, LogOp, MetaKey};
-use flotilla_types::{RecordError, StoreId, Timestamp};
+use flotilla_types::{HealthProblem, RecordError, StoreId, Timestamp};
 use thiserror::Error;
 
 use super::failures::Failures;
+use super::health::{Delays, HealthReport, HealthWatch, LocalHealth};
 use super::pace::{LivenessConfig, Pace};
 use super::records::{decode_bound, decode_support, encode_bound, encode_support};
 use super::view::{SupportHint, SupportView};
@@ -57,6 +58,8 @@ pub struct Heartbeat {
     pub has_many_requests: bool,
     /// Whether the sender has recently served clients, so that the receiver should use the fast pace too.
     pub is_active: bool,
+    /// `None` from a store of release 0.1.
+    pub health: Option<Box<HealthReport>>,
 }
 
 /// The response to a [`Heartbeat`]: the support that the responder gives.
@@ -127,7 +130,7 @@ pub enum LivenessEffect {
     /// This store has durably withdrawn its support for the peer in this epoch. Lead support that depends on the epoch
     /// no longer binds.
     SupportWithdrawn(StoreId, u64),
-    /// An epoch, an end of support or a hint may have changed. Publish a new view.
+    /// An epoch, an end of support, a hint or the store's health may have changed. Publish a new view.
     ViewChanged,
 }
 
@@ -218,6 +221,7 @@ pub struct Liveness {
     /// Whether this store serves many foreground requests, and the peers that last reported the same.
     has_many_requests: bool,
     peers_with_many_requests: BTreeSet<StoreId>,
+    health: HealthWatch,
 }
 
 impl Liveness {
@@ -275,6 +279,7 @@ impl Liveness {
             full_peers: BTreeMap::new(),
             has_many_requests: false,
             peers_with_many_requests: BTreeSet::new(),
+            health: HealthWatch::default(),
         })
     }
 
@@ -290,7 +295,8 @@ impl Liveness {
         self.peers.is_empty()
     }
 
-    /// Returns the monotonic time of the next tick: when a bound or heartbeats are due, or support for a peer expires.
+    /// Returns the monotonic time of the next tick: when a bound, heartbeats or a health check are due, or support for
+    /// a peer expires.
     #[must_use]
     pub fn next_wake(&self, now: LivenessNow) -> Duration {
         // Support that ends above the durable bound cannot be withdrawn until the bound rises, which is a separate
@@ -299,7 +305,7 @@ impl Liveness {
         let ends = ends.filter(|given| given.until <= self.bound);
         let ends = ends.map(|given| (now.mono + given.until.since(now.hlc)).max(self.pace.catching_up_until()));
         let bound_at = self.bound_write.is_none().then_some(self.next_bound_at);
-        ends.chain(bound_at).fold(self.pace.next_round(now.mono), Duration::min)
+        ends.chain(bound_at).fold(self.pace.next_round(now.mono).min(self.health.next_check()), Duration::min)
     }
 
     /// Returns an immutable view for the raftstore, as of the HLC reading `as_of`.
@@ -319,6 +325,8 @@ impl Liveness {
             failures: self.failures.clone(),
             full: self.full_peers.clone(),
             with_many_requests: self.peers_with_many_requests.clone(),
+            health: self.health.verdict(),
+            out_of_service: self.health.peers_out_of_service(),
         })
     }
 
@@ -336,6 +344,17 @@ impl Liveness {
     /// Sets the last result of `RaftStore::has_many_requests`. The next heartbeats report it to the peers.
     pub const fn set_has_many_requests(&mut self, has_many_requests: bool) {
         self.has_many_requests = has_many_requests;
+    }
+
+    /// Sets what the I/O layer has last observed of its process. The next health check uses it.
+    pub const fn set_local_health(&mut self, local: LocalHealth) {
+        self.health.local = local;
+    }
+
+    /// Returns the delays that the last health check has compared with those of the peers.
+    #[must_use]
+    pub const fn delays(&self) -> Delays {
+        self.health.delays()
     }
 
     /// Sets the last result of `RaftStore::last_client_request`, which determines the pace.
@@ -371,8 +390,13 @@ impl Liveness {
     /// support, and other stores are taking over (docs/design/leases.md, 2.14).
     #[must_use]
     pub fn is_stalled(&self, now: LivenessNow) -> bool {
+        !self.is_alone() && self.stall(now).is_some()
+    }
+
+    fn stall(&self, now: LivenessNow) -> Option<HealthProblem> {
         let is_stuck = now.mono > self.raftstore_deadline().max(self.pace.catching_up_until());
-        !self.is_alone() && (is_stuck || self.log_stalled_since(now).is_some())
+        let log_stall = self.log_stalled_since(now).map(|_| HealthProblem::LogStalled);
+        log_stall.or(is_stuck.then_some(HealthProblem::RaftStoreStalled))
     }
 
     /// Returns the monotonic time at which this store's support ends, unless the raftstore makes progress.
@@ -407,6 +431,11 @@ impl Liveness {
         }
         self.withdraw_expired(now, &mut effects);
         self.write_bound(now, &mut effects);
+        if now.mono >= self.health.next_check() {
+            let (before, stall) = (self.health.verdict(), self.stall(now));
+            self.health.check(&self.peers, stall, self.config.bound_lead, (now.hlc, now.mono));
+            effects.extend((self.health.verdict() != before).then_some(LivenessEffect::ViewChanged));
+        }
         if std::mem::take(&mut self.failures_are_stale) {
             self.update_failures(now.hlc);
         }
@@ -558,6 +587,7 @@ impl Liveness {
             is_active: self.pace.is_active(now.mono),
             disk_headroom: self.disk_headroom,
             has_many_requests: self.has_many_requests,
+            health: Some(Box::new(self.health.report_for(peer))),
         };
         Some(LivenessEffect::Send(peer, LivenessMessage::Heartbeat(heartbeat)))
     }
@@ -580,6 +610,7 @@ impl Liveness {
         let hints = known.cloned().unwrap_or_else(|| heartbeat.support_hints.as_slice().into());
         self.hints.insert(from, (now.hlc, hints));
         self.failures_are_stale |= hint_changed;
+        self.health.record_report(from, heartbeat.health.map(|report| *report), now.mono);
         if heartbeat.is_active {
             self.pace.record_active_peer(now.mono);
         }
@@ -653,6 +684,7 @@ impl Liveness {
             if !response.request_sent_at.is_zero() {
                 let sample = now.mono.saturating_sub(response.request_sent_at).min(self.config.bound_lead);
                 receiving.round_trip = sample.max(receiving.round_trip * 7 / 8);
+                self.health.record_round_trip(from, sample, now.mono);
             }
             if response.epoch > receiving.epoch && !receiving.is_left_to_expire {
                 self.pace.record_loss(from, now.hlc.since(receiving.until), self.peers.len(), now.mono);

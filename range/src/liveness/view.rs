@@ -7,6 +7,7 @@ use std::time::Duration;
 use flotilla_types::{GatewayId, StoreId, Timestamp};
 
 use super::failures::Failures;
+use super::health::HealthVerdict;
 use crate::raft::{GivenSupport, Support};
 
 /// Reports whether the sender supports another store. Hints only pace elections and never affect safety
@@ -43,11 +44,21 @@ pub struct SupportView {
     pub(super) full: BTreeMap<StoreId, u64>,
     /// Peers that serve many foreground requests.
     pub(super) with_many_requests: BTreeSet<StoreId>,
+    pub(super) health: HealthVerdict,
+    /// Peers that are out of service.
+    pub(super) out_of_service: BTreeSet<StoreId>,
 }
 
 impl SupportView {
-    /// Returns whether the views agree on all epochs, on which support is in force, and on all hints. Every heartbeat
-    /// extends support, and the raftstore uses this check to avoid revisiting all ranges each time.
+    /// Returns the store's verdict on its own health.
+    #[must_use]
+    pub const fn health(&self) -> HealthVerdict {
+        self.health
+    }
+
+    /// Returns whether the views agree on all epochs, on which support is in force, on all hints, and on whether this
+    /// store is out of service. Every heartbeat extends support, and the raftstore uses this check to avoid revisiting
+    /// all ranges each time.
     #[must_use]
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let given = |view: &Self| -> Vec<_> {
@@ -63,7 +74,10 @@ impl SupportView {
                 .map(|(store, (when, given))| (*store, is_fresh(when), Arc::as_ptr(given).addr()))
                 .collect()
         };
-        given(self) == given(other) && received(self) == received(other) && hints(self) == hints(other)
+        given(self) == given(other)
+            && received(self) == received(other)
+            && hints(self) == hints(other)
+            && self.is_out_of_service() == other.is_out_of_service()
     }
 }
 
@@ -97,6 +111,14 @@ impl Support for SupportView {
 
     fn full_disks(&self) -> &BTreeMap<StoreId, u64> {
         &self.full
+    }
+
+    fn is_out_of_service(&self) -> bool {
+        self.health.is_out_of_service
+    }
+
+    fn is_peer_out_of_service(&self, peer: StoreId) -> bool {
+        self.out_of_service.contains(&peer)
     }
 
     fn has_many_requests(&self, peer: StoreId) -> bool {

@@ -140,11 +140,13 @@ impl Group {
         }
     }
 
-    /// Returns the live voters that precede this replica in the election order, other than `old_leader`.
+    /// Returns the live voters that precede this replica in the election order, other than `old_leader`. The voters on
+    /// stores that are out of service come last.
     fn voters_ahead(&self, ctx: &Ctx<'_>, old_leader: ReplicaId) -> impl Iterator<Item = (ReplicaId, StoreId)> {
         let voters = self.voters();
-        let ahead = self.stores.iter().take_while(|(id, _)| *id != self.me);
-        ahead.filter(move |(id, store)| *id != old_leader && voters.contains(id) && ctx.support.supports(*store))
+        let ahead = self.stores.iter().take_while(|(id, _)| *id != self.me || ctx.support.is_out_of_service());
+        let is_fit = |store| ctx.support.supports(store) && !ctx.support.is_peer_out_of_service(store);
+        ahead.filter(move |(id, store)| ![old_leader, self.me].contains(id) && voters.contains(id) && is_fit(*store))
     }
 
     fn rank(&self, ctx: &Ctx<'_>, old_leader: ReplicaId) -> u32 {

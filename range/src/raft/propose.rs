@@ -140,7 +140,8 @@ impl Group {
     /// transferee's applied index, which it knows from heartbeat responses.
     ///
     /// # Errors
-    /// The lease is not usable, a configuration change is pending, or `to` is not a live, caught-up voter.
+    /// The lease is not usable, a configuration change is pending, or `to` is not a caught-up voter on a live store
+    /// that is in service.
     pub fn can_transfer(&self, ctx: &Ctx<'_>, to: ReplicaId) -> Result<(), ProposeError> {
         self.check_usable()?;
         if self.has_pending_conf() {
@@ -151,8 +152,10 @@ impl Group {
         // change first.
         let may_transfer = conf.voters_outgoing.is_empty() || !conf.voters.contains(&self.me.0);
         let voter = conf.voters.contains(&to.0) && may_transfer && to != self.me;
-        let alive = |store| ctx.support.is_supported_by(store) && ctx.support.supports(store);
-        let eligible = voter && self.is_nearly_caught_up(to) && self.stores.get(to).is_some_and(alive);
+        let support = ctx.support;
+        let is_fit =
+            |store| support.is_supported_by(store) && support.supports(store) && !support.is_peer_out_of_service(store);
+        let eligible = voter && self.is_nearly_caught_up(to) && self.stores.get(to).is_some_and(is_fit);
         if eligible { Ok(()) } else { Err(ProposeError::IneligibleTransferee) }
     }
 

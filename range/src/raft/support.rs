@@ -55,6 +55,15 @@ pub trait Support {
     fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool;
     /// Returns the peers that last reported a nearly full disk, with its headroom in bytes.
     fn full_disks(&self) -> &BTreeMap<StoreId, u64>;
+    /// Returns whether this store is unhealthy, and leaves its work to its peers (docs/design/cluster.md, "Unhealthy
+    /// stores").
+    fn is_out_of_service(&self) -> bool {
+        false
+    }
+    /// Returns whether `peer` last reported that it is out of service.
+    fn is_peer_out_of_service(&self, _peer: StoreId) -> bool {
+        false
+    }
     /// Returns whether `peer` last reported that it serves many foreground requests.
     fn has_many_requests(&self, _peer: StoreId) -> bool {
         false

@@ -17,6 +17,7 @@ const YIELD_TIME: Duration = Duration::from_secs(1);
 pub(super) struct StoreHealth {
     suspension: Option<Suspension>,
     draining: bool,
+    is_out_of_service: bool,
     /// See `Event::DiskHeadroom`.
     disk_headroom: Option<u64>,
     /// The engine's backlog, in percent of the level at which it stalls writes.
@@ -63,6 +64,11 @@ impl StoreHealth {
 
     pub(super) fn start_draining(&mut self) {
         self.draining = true;
+    }
+
+    /// Returns true if the store has only now gone out of service.
+    pub(super) const fn set_out_of_service(&mut self, is_out_of_service: bool) -> bool {
+        !std::mem::replace(&mut self.is_out_of_service, is_out_of_service) && is_out_of_service
     }
 
     pub(super) fn set_disk_headroom(&mut self, headroom: Option<u64>) {
@@ -127,7 +133,9 @@ impl StoreHealth {
 
     /// Returns whether the store's leaders must transfer leadership to other stores.
     pub(super) fn must_transfer_leadership(&self, mono: Duration) -> bool {
-        self.draining || self.suspension.as_ref().is_some_and(|suspension| suspension.transfer_at <= mono)
+        self.draining
+            || self.is_out_of_service
+            || self.suspension.as_ref().is_some_and(|suspension| suspension.transfer_at <= mono)
     }
 
     /// Returns true once per suspension, when it has lasted so long that sleeping leaders must wake for the transfer.

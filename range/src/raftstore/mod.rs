@@ -286,6 +286,10 @@ impl RaftStore {
             Event::SupportChanged => {
                 self.sleep.support_changed();
                 self.notify_awake(|group| group.support_changed(ctx));
+                if self.health.set_out_of_service(ctx.support.is_out_of_service()) {
+                    self.sleep.wake_leaders();
+                    self.scheduler.enqueue_all(self.sleep.awake());
+                }
             }
             Event::Unreachable(store) => self.notify_awake(|group| group.unreachable(ctx, store)),
             Event::SnapshotReceived { header, files } => self.snapshot_received(ctx, header, files, out),

@@ -101,9 +101,10 @@ impl RaftStore {
         // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
         // is being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
+        let may_follow = engine_matches && !ctx.support.is_out_of_service();
         let streamed = request.command.historical_timestamp().map(|_| self.closed.closed_for(replica));
         let attempt =
-            engine_matches.then(|| replica.try_follower_read(ctx, engine, &request, streamed.unwrap_or_default()));
+            may_follow.then(|| replica.try_follower_read(ctx, engine, &request, streamed.unwrap_or_default()));
         let deadline = ctx.mono + request.timeout;
         let (replica, is_leased, blocked_until) = (replica.id(), false, None);
         let dispatched = Dispatched { caller, gateway, request, replica, deadline, is_leased, blocked_until };

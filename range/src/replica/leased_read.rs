@@ -105,6 +105,9 @@ impl Replica {
     ) -> LeasedRead {
         let (command, declined) = (&request.command, LeasedRead::Attempted(FollowerRead::NeedsLeaseholder));
         let Ok(span) = self.core.validate(command) else { return declined };
+        if ctx.support.is_out_of_service() {
+            return declined;
+        }
         let (window, oldest) = window_of(command, self.core.current_window(ctx));
         let state = &self.core.state;
         if !self.is_trusted() || state.offline_job().is_some() || state.check_gc_threshold(oldest).is_err() {

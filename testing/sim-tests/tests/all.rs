@@ -16,6 +16,7 @@ mod false_conflicts;
 mod finalization;
 mod follower_reads;
 mod garbage_collection;
+mod gray_failures;
 mod guards;
 mod historical_reads;
 mod job_owners;

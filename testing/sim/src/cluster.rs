@@ -20,15 +20,15 @@ use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{
-    ClusterId, ClusterVersion, Command, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreId, Timestamp,
-    VersionRange, Write, WriteResult,
+    ClusterId, ClusterVersion, Command, Key, KeySpan, Locality, RangeError, RangeId, RangeRequest, StoreHealth,
+    StoreId, Timestamp, VersionRange, Write, WriteResult,
 };
 use parking_lot::Mutex;
 
 use crate::checks::liveness::{self, Probes};
 use crate::node::LIVENESS;
 use crate::run::final_checks::recovery;
-use crate::runtime::disk::Disk;
+use crate::runtime::disk::{Disk, Hang};
 use crate::runtime::network::Traffic;
 use crate::setup::Setup;
 use crate::sql::new_engine;
@@ -504,6 +504,22 @@ impl Cluster {
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
             host.disk.stalled_until = until;
         }
+    }
+
+    /// Makes file operations of a store hang, until [`Cluster::heal`] is called.
+    pub fn hang_files(&mut self, store: u64, hang: Hang) {
+        self.world.set_hang(StoreId(store), Some(hang));
+    }
+
+    /// Lets a store's process run only for the time `runs` in each `period`, until [`Cluster::heal`] is called.
+    pub fn starve(&mut self, store: u64, runs: Duration, period: Duration) {
+        self.world.set_starvation(StoreId(store), Some((runs, period)));
+    }
+
+    /// Returns the health that a store would report to the placement driver.
+    #[must_use]
+    pub fn health(&self, store: u64) -> StoreHealth {
+        self.world.hosts[&StoreId(store)].health()
     }
 
     /// Freezes a store's process for the given time. Its tasks and the messages to it wait, as after `SIGSTOP`.

@@ -8,6 +8,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
+use crate::runtime::disk::Hang;
 use crate::runtime::network::Disturbance;
 use crate::setup::Sites;
 use crate::world::World;
@@ -33,6 +34,10 @@ pub(crate) enum Fault {
     Pause(StoreId),
     /// No fsync of the Raft log completes.
     Stall(StoreId),
+    /// File operations other than those of the Raft log do not complete.
+    Hang(StoreId, Hang),
+    /// The process runs only for the first time in each period of the second.
+    Starve(StoreId, Duration, Duration),
     /// Fsyncs are slow, and so are the reads of the engine, half of which miss the cache.
     SlowDisk(StoreId),
     /// The wall clock steps by this many milliseconds.
@@ -83,6 +88,15 @@ fn random_store(random: &mut ChaCha8Rng, stores: &[StoreId]) -> StoreId {
     stores[random.random_range(0..stores.len())]
 }
 
+fn draw_hang(random: &mut ChaCha8Rng, target: StoreId) -> Fault {
+    Fault::Hang(target, [Hang::Syncs, Hang::Reads, Hang::WriteStall][random.random_range(0..3)])
+}
+
+fn draw_starvation(random: &mut ChaCha8Rng, target: StoreId) -> Fault {
+    let period = Duration::from_millis(random.random_range(100..700));
+    Fault::Starve(target, period / random.random_range(4..20), period)
+}
+
 /// Chooses a random fault and its duration.
 pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]) -> (Fault, Duration) {
     let duration = Duration::from_millis(random.random_range(100..7000));
@@ -106,9 +120,11 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
             if roll < 37 { Fault::Partition(left) } else { Fault::PartialPartition(left, target) }
         }
         46..55 => Fault::OneWay(target, random_store(random, stores)),
-        55..62 => Fault::Pause(target),
-        62..70 => Fault::Stall(target),
-        70..76 => Fault::SlowDisk(target),
+        55..60 => Fault::Pause(target),
+        60..62 => draw_starvation(random, target),
+        62..68 => Fault::Stall(target),
+        68..71 => draw_hang(random, target),
+        71..76 => Fault::SlowDisk(target),
         76..79 => Fault::FullDisk(target),
         79..85 => {
             let max_step_ms = if profile.excessive_skew { 3000 } else { 100 };
@@ -127,6 +143,8 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
     let may_last = match &fault {
         Fault::Crash(stores) => stores.len() == 1,
         Fault::DatacenterCrash(_) | Fault::SlowDisk(_) | Fault::FullDisk(_) => true,
+        // Most of these last until the store has gone out of service.
+        Fault::Hang(..) | Fault::Starve(..) => return (fault, duration * 3),
         _ => false,
     };
     (fault, if may_last && random.random_bool(0.3) { duration * 4 } else { duration })
@@ -265,6 +283,14 @@ impl World {
                 self.trace.count("stalled disks");
                 self.update_host(*store, |host| host.disk.stalled_until = now + duration);
             }
+            Fault::Hang(store, hang) => {
+                self.trace.count("hung file operations");
+                self.set_hang(*store, Some(*hang));
+            }
+            Fault::Starve(store, runs, period) => {
+                self.trace.count("starved processes");
+                self.set_starvation(*store, Some((*runs, *period)));
+            }
             Fault::SlowDisk(store) => {
                 self.trace.count("slow disks");
                 self.update_host(*store, |host| host.disk.set_slow(true));
@@ -323,6 +349,8 @@ impl World {
             Fault::Partition(_) | Fault::PartialPartition(..) | Fault::OneWay(..) | Fault::BadNetwork => {
                 self.network.heal()
             }
+            Fault::Hang(store, _) => self.set_hang(*store, None),
+            Fault::Starve(store, ..) => self.set_starvation(*store, None),
             Fault::SlowDisk(store) => self.update_host(*store, |host| host.disk.set_slow(false)),
             Fault::Step(store, _) | Fault::Drift(store, _) => {
                 self.update_host(*store, |host| host.wall.lock().reset(now))
@@ -379,6 +407,8 @@ impl World {
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.set_disk_headroom(store, None);
+            self.set_hang(store, None);
+            self.set_starvation(store, None);
             self.end_sync(store);
         }
         let down: Vec<_> = self.hosts.iter().filter(|(_, host)| host.node.is_none()).map(|(store, _)| *store).collect();

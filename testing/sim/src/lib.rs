@@ -55,6 +55,7 @@ pub use checks::history::History;
 pub use cluster::{Cluster, Completion, Pending};
 pub use flotilla_types::SafetyRule;
 pub use run::{EtcdSeeds, Options, Report, SqlSeeds, run};
+pub use runtime::disk::Hang;
 pub use scale_out::MessageCounts;
 pub use scenarios::{ReadLeaseScenario, Scenario};
 pub use setup::REGIONS;

@@ -18,7 +18,7 @@ use flotilla_range::check::hash;
 use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now, ReadClass, Readers, ShardId};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
-    Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
+    Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, LocalHealth, SupportView,
 };
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::{GroupConfig, LogRead};
@@ -217,6 +217,8 @@ pub(crate) struct Node {
     /// The results of measurements that have not been reported to the raftstore yet.
     measured: VecDeque<Event>,
     pub(crate) reads: ReadPool,
+    /// The work that waits for a hung file operation, oldest first, each with the time at which it began.
+    pub(crate) hung: Vec<(Duration, Work)>,
     /// Time of the next scheduled tick of store liveness, and of the next flush.
     liveness_at: Option<Duration>,
     flush_at: Option<Duration>,
@@ -237,6 +239,8 @@ pub(crate) struct Host {
     pub(crate) node: Option<Node>,
     /// The process is paused until this time.
     pub(crate) paused_until: Duration,
+    /// If set, the process runs only for the first time in each period of the second.
+    pub(crate) starvation: Option<(Duration, Duration)>,
     /// If set, the raftstore iterates only at multiples of this time, like that of an overloaded store.
     pub(crate) iteration_time: Option<Duration>,
     /// For how long each request and each change of the engine keeps a shard busy.
@@ -299,6 +303,7 @@ impl Host {
             wall,
             node: None,
             paused_until: Duration::ZERO,
+            starvation: None,
             iteration_time: None,
             service_time: Duration::ZERO,
             disk_headroom: None,
@@ -321,6 +326,7 @@ impl Host {
     }
 
     pub(crate) fn health(&self) -> StoreHealth {
+        let verdict = self.node.as_ref().map(|node| node.view.health()).unwrap_or_default();
         StoreHealth {
             cpus: 4,
             spare_cpu_percent: None,
@@ -329,7 +335,10 @@ impl Host {
             watermark_bytes: CAPACITY_BYTES / 128,
             disk_full: self.disk_headroom.is_some(),
             log_sync: self.disk.sync_mean,
-            declines_leadership: self.node.as_ref().is_some_and(|node| node.clock.is_suspended()),
+            declines_leadership: verdict.is_out_of_service
+                || self.node.as_ref().is_some_and(|node| node.clock.is_suspended()),
+            problem: verdict.problem,
+            is_out_of_service: verdict.is_out_of_service,
         }
     }
 
@@ -424,6 +433,7 @@ impl Host {
             ingesting: BTreeMap::new(),
             measured: VecDeque::new(),
             reads: ReadPool::new(boot_seed, self.has_read_faults),
+            hung: Vec::new(),
             liveness_at: None,
             flush_at: None,
         });
@@ -823,6 +833,11 @@ impl Host {
             let Some(node) = &mut self.node else { return };
             let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
             node.liveness.set_disk_headroom(self.disk_headroom);
+            node.liveness.set_local_health(LocalHealth {
+                file_delay: node.hung.first().map_or(Duration::ZERO, |(since, _)| env.time - *since),
+                run_queue_delay: Duration::ZERO,
+                is_ready: !node.view.health().is_out_of_service,
+            });
             node.liveness.set_has_many_requests(node.raftstore[ShardId(0)].has_many_requests(env.time));
             node.liveness.set_last_client_request(node.raftstore[ShardId(0)].last_client_request());
             for effect in node.liveness.step(event, now) {
@@ -847,6 +862,9 @@ impl Host {
         node.clock.set_stalled_since(node.liveness.log_stalled_since(now));
         if changed {
             let previous = std::mem::replace(&mut node.view, node.liveness.view(now.hlc));
+            if node.view.health().is_out_of_service && !previous.health().is_out_of_service {
+                env.outputs.push(HostOutput::Count("stores out of service", 1));
+            }
             if !node.view.is_equivalent(&previous) {
                 self.send_event(env, Event::SupportChanged);
             }

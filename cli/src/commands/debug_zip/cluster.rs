@@ -95,7 +95,7 @@ fn placement(status: &v1::PlacementStatusResponse, redactor: &Redactor) -> Value
 fn node_placement(node: &v1::NodePlacement) -> Value {
     let totals = node.totals.unwrap_or_default();
     json!({
-        "node": node.node_id, "locality": node.locality, "state": node.state,
+        "node": node.node_id, "locality": node.locality, "state": node.state, "problem": node.problem,
         "capacity_bytes": node.capacity_bytes, "available_bytes": node.available_bytes,
         "replicas": totals.replicas, "leaders": totals.leaders, "bytes": totals.bytes,
         "requests_per_second": totals.requests_per_second,

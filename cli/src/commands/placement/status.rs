@@ -112,7 +112,9 @@ fn nodes(nodes: &[v1::NodePlacement]) -> String {
         [identity, totals_cells(node.totals), vec![free]].concat()
     };
     let header = [&["node", "locality", "state"][..], &TOTALS_COLUMNS, &["disk free"]].concat();
-    table_text(&header, nodes.iter().map(row))
+    let unhealthy = nodes.iter().filter(|node| !node.problem.is_empty());
+    let problems = unhealthy.map(|node| format!("\nnode {} is unhealthy: {}", node.node_id, node.problem));
+    table_text(&header, nodes.iter().map(row)) + &problems.collect::<String>()
 }
 
 /// Formats a matrix with a row and a column per region, or returns `None` if there are fewer than two.

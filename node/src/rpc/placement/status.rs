@@ -20,6 +20,7 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         totals: Some(totals(store.totals)),
         capacity_bytes: store.health.capacity_bytes,
         available_bytes: store.health.available_bytes,
+        problem: store.health.problem.map(|problem| problem.to_string()).unwrap_or_default(),
     });
     let operators = status.operators.into_iter().map(|operator| v1::Operator {
         range_id: operator.range.0,

@@ -23,7 +23,8 @@ impl IngestGate {
         let _turn = self.0.lock();
         let started = Instant::now();
         while is_backlogged() && started.elapsed() < WAIT_MAX {
-            std::thread::sleep(POLL_INTERVAL);
+            // `ThreadWatch` would take a sleep for a hung file operation.
+            std::thread::park_timeout(POLL_INTERVAL);
         }
         ingest()
     }

@@ -27,6 +27,17 @@ pub(crate) enum Submitter {
     Liveness(LogWriteSeq),
 }
 
+/// File operations that never complete, while the Raft log keeps working.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hang {
+    /// Flushes, compactions and ingestions, as when the syncs of SSTs hang.
+    Syncs,
+    /// The reads of the read pool, and measurements.
+    Reads,
+    /// Like `Syncs`, once the memtables are full and block the raftstore.
+    WriteStall,
+}
+
 #[derive(Debug, Default)]
 struct Batch {
     ops: Vec<LogOp>,
@@ -41,6 +52,7 @@ pub(crate) struct Disk {
     writing: Option<Batch>,
     /// No fsync completes before this time.
     pub(crate) stalled_until: Duration,
+    pub(crate) hang: Option<Hang>,
     /// Upper bound on the latency of an fsync.
     pub(crate) sync_max: Duration,
     /// Whether many engine reads miss the cache and take long.
@@ -69,6 +81,7 @@ impl Disk {
             waiting: Batch::default(),
             writing: None,
             stalled_until: Duration::ZERO,
+            hang: None,
             sync_max: Self::SYNC_MAX,
             has_slow_reads: false,
             sync_mean: Duration::ZERO,

@@ -12,6 +12,7 @@
 mod control;
 pub(crate) mod crash_trigger;
 mod etcd;
+mod gray;
 mod invariants;
 mod pause;
 mod process;
@@ -89,6 +90,8 @@ enum SimEvent {
         message: Message,
     },
     Start(StoreId),
+    /// A starved process stops or continues.
+    Starvation(StoreId),
     /// The first store learns that the second is unreachable.
     Unreachable(StoreId, StoreId),
     /// The first store learns that some node has withdrawn its support from the second.
@@ -319,6 +322,7 @@ impl World {
             }
             SimEvent::Control { from, to, message } => self.receive_control(from, to, message),
             SimEvent::Start(store) => self.start(store),
+            SimEvent::Starvation(store) => self.continue_starvation(store),
             SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
             SimEvent::WithdrawalNotice(store, peer) => self.receive_withdrawal_notice(store, peer),
             SimEvent::SnapshotSent(id, delivered) => self.send_event(id.from, Event::SnapshotSent { id, delivered }),
@@ -363,6 +367,9 @@ impl World {
         if host.paused_until > self.now() {
             let until = host.paused_until;
             return self.schedule_at(until, SimEvent::Work(store, boot, work));
+        }
+        if self.block_if_hung(store, work) {
+            return;
         }
         if let Some(Err(message)) = self.with(store, |host, env| host.work(env, work)) {
             self.fail(format!("{store}: {message}"));

@@ -1,0 +1,139 @@
+//! A store whose files hang, or whose process is starved, goes out of service and returns (docs/design/cluster.md,
+//! "Unhealthy stores").
+
+use std::time::Duration;
+
+use flotilla_placement::{Member, Policy, StoreState};
+use flotilla_sim::{Cluster, Hang};
+use flotilla_system::events::EventLog;
+use flotilla_system::policies;
+use flotilla_types::{HealthProblem, Key, NodeId, keys};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MS: Duration = Duration::from_millis(1);
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Hang(Hang),
+    /// The process runs for the first number of milliseconds in each period of the second.
+    Starve(u32, u32),
+}
+
+impl Fault {
+    fn inject(self, cluster: &mut Cluster, store: u64) {
+        match self {
+            Self::Hang(hang) => cluster.hang_files(store, hang),
+            Self::Starve(runs, period) => cluster.starve(store, MS * runs, MS * period),
+        }
+    }
+
+    /// Returns the reported problem, and the time in which service must be back to normal.
+    const fn expected(self) -> (HealthProblem, Duration) {
+        match self {
+            Self::Hang(_) => (HealthProblem::FileHung, Duration::from_secs(10)),
+            Self::Starve(..) => (HealthProblem::Starved, Duration::from_secs(20)),
+        }
+    }
+}
+
+fn key() -> Key {
+    keys::user(b"k")
+}
+
+/// Writes and reads through `gateway` for `time`, and returns the longest time that one pair of requests took.
+fn load(cluster: &mut Cluster, gateway: u64, time: Duration) -> Duration {
+    let (end, mut longest) = (cluster.now() + time, Duration::ZERO);
+    while cluster.now() < end {
+        let began = cluster.now();
+        let is_served = cluster.put(gateway, &key(), "v", SECOND).is_some_and(|put| put.result.is_ok())
+            & cluster.get(gateway, &key(), SECOND).is_some_and(|get| get.result.is_ok());
+        longest = longest.max(if is_served { cluster.now() - began } else { Duration::MAX });
+        cluster.run_for(200 * MS);
+    }
+    longest
+}
+
+fn out_of_service(cluster: &Cluster, stores: u64) -> Vec<u64> {
+    (1..=stores).filter(|store| cluster.health(*store).is_out_of_service).collect()
+}
+
+/// Returns a cluster whose store 1 leads the user keys and the system range, and so also runs the placement driver.
+fn led_by_store_1() -> Cluster {
+    let mut cluster = Cluster::over_regions(0, 3, MS, &[("placement.balance_leaders", "false")]);
+    assert!(cluster.transfer(&key(), 1) && cluster.transfer(&keys::SYSTEM, 1));
+    cluster
+}
+
+#[test]
+fn unhealthy_store_gives_up_its_leaders_and_returns() {
+    let hangs = [Hang::Syncs, Hang::Reads, Hang::WriteStall].map(Fault::Hang);
+    for fault in hangs.into_iter().chain([Fault::Starve(20, 300), Fault::Starve(10, 100)]) {
+        let (mut cluster, (problem, within)) = (led_by_store_1(), fault.expected());
+        fault.inject(&mut cluster, 1);
+        load(&mut cluster, 2, within);
+        // The store has no work now, and must not seem to have recovered.
+        for _ in 0..3 {
+            assert!(cluster.leaders().values().all(|leader| *leader != 1), "{fault:?}: {:?}", cluster.leaders());
+            assert_eq!((out_of_service(&cluster, 3), cluster.health(1).problem), (vec![1], Some(problem)), "{fault:?}");
+            let longest = load(&mut cluster, 2, 5 * SECOND);
+            assert!(longest < 30 * MS, "{fault:?}: requests took {longest:?}");
+        }
+        let reported = cluster.placement().unwrap().0.stores.remove(0);
+        if !matches!(fault, Fault::Hang(Hang::WriteStall)) {
+            assert_eq!((reported.state, reported.health.problem), (StoreState::Slow, Some(problem)), "{fault:?}");
+        }
+        assert!(!cluster.transfer(&key(), 1), "{fault:?}: a store that is out of service became a leader");
+        cluster.heal();
+        cluster.run_for(16 * SECOND);
+        assert_eq!(cluster.health(1).problem, None, "{fault:?}");
+        assert!(cluster.transfer(&key(), 1), "{fault:?}");
+        assert_eq!(cluster.failures(), [""; 0], "{fault:?}");
+    }
+}
+
+#[test]
+fn starved_holder_loses_its_read_lease() {
+    let mut cluster = led_by_store_1();
+    let stores = cluster.placement().unwrap().0.stores.into_iter();
+    let members: Vec<_> =
+        stores.map(|it| Member { store: it.store, locality: it.locality, membership: it.membership }).collect();
+    let set = cluster.call(1, 10 * SECOND, move |router, deadline| async move {
+        let (events, _) = EventLog::new(router.clone(), NodeId(1));
+        let change = |policy: &mut Policy| policy.read_leases = vec!["region=asia".parse().unwrap()];
+        Ok(policies::set(&router, &events, &members, Some(&keys::user_span()), change, deadline).await.is_ok())
+    });
+    assert_eq!(set.unwrap().result, Ok(true));
+    load(&mut cluster, 2, 10 * SECOND);
+    cluster.starve(3, 20 * MS, 300 * MS);
+    assert!(load(&mut cluster, 2, 3 * SECOND) > 100 * MS, "writes do not wait for the holder");
+    load(&mut cluster, 2, 17 * SECOND);
+    let longest = load(&mut cluster, 2, 5 * SECOND);
+    assert!(longest < 30 * MS, "requests took {longest:?}");
+    assert_eq!(cluster.failures(), [""; 0]);
+}
+
+#[test]
+fn fault_of_all_stores_moves_nothing() {
+    for fault in [Fault::Hang(Hang::Syncs), Fault::Starve(50, 150)] {
+        let mut cluster = led_by_store_1();
+        let leaders = cluster.leaders();
+        (1..=3).for_each(|store| fault.inject(&mut cluster, store));
+        for _ in 0..30 {
+            load(&mut cluster, 2, SECOND);
+            assert_eq!((out_of_service(&cluster, 3), cluster.leaders()), (vec![], leaders.clone()), "{fault:?}");
+        }
+    }
+}
+
+#[test]
+fn unhealthy_store_returns_to_service_while_a_majority_needs_it() {
+    let mut cluster = led_by_store_1();
+    cluster.starve(1, 20 * MS, 300 * MS);
+    load(&mut cluster, 2, 20 * SECOND);
+    assert_eq!(out_of_service(&cluster, 3), [1]);
+    cluster.crash(3, 60 * SECOND);
+    cluster.run_for(6 * SECOND);
+    assert_eq!((out_of_service(&cluster, 3), cluster.health(1).problem), (vec![], Some(HealthProblem::Starved)));
+    assert_eq!(cluster.put(2, &key(), "v", 10 * SECOND).unwrap().result, Ok(()));
+    assert_eq!(cluster.failures(), [""; 0]);
+}
