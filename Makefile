@@ -39,7 +39,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
-.PHONY: explore soak e2e-follow-load e2e-upgrade
+.PHONY: explore soak e2e-follow-load e2e-gray e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
 define HELP
@@ -99,6 +99,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      and slow-downs, and write charts into soak-results/.  MINUTES=120  ARGS="--help"
   e2e-upgrade        Upgrade three nodes from an older build, roll back and upgrade again, under the load of soak.
                      OLD=folder with the program flotilla, or a git revision to build  ARGS="--help"
+  e2e-gray           Test hung files, starved processes, damaged files, overload and partial partitions on real
+                     processes. Default: all of testing/e2e/gray.  SCENARIO=unhealthy ARGS="--help"
   e2e-recover        Destroy a majority of the nodes under load, and test flotilla recover.  ARGS="--help"
   e2e-backup         Test backups and restores under load while nodes are killed, with a directory and with S3
                      (SeaweedFS).  ARGS="--help"
@@ -295,6 +297,9 @@ soak: build
 e2e-upgrade: $(if $(OLD),build)
 	$(if $(OLD),,$(error name the older build: OLD=folder with the program flotilla, or OLD=git revision))
 	@testing/e2e/run upgrade/rolling $(OLD) $(ARGS)
+
+e2e-gray: build
+	@testing/e2e/run gray/$(or $(SCENARIO),all) $(ARGS)
 
 e2e-recover: build
 	@testing/e2e/run recover $(ARGS)

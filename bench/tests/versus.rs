@@ -341,7 +341,7 @@ fn adversity_loses_nothing_and_reports_the_gap_of_each_failover() {
     let (lines, report) = run_scenario("adversity", &[quick, small].concat());
     assert!(field(&lines[0], "acknowledged") > 0.0 && field(&lines[0], "lost") == 0.0, "{lines:#?}");
     let (phases, page) = (report["phases"].as_array().unwrap(), std::fs::read_to_string(page).unwrap());
-    assert_eq!((phases.len(), page.matches("<svg").count()), (6, 3));
+    assert_eq!((phases.len(), page.matches("<svg").count()), (8, 3));
     for name in ["disk-stall", "partition", "datacenter-loss"] {
         let phase = phases.iter().find(|phase| phase["phase"] == name).unwrap();
         assert!(phase["longest_gap_ms"].as_u64() >= Some(500), "a lease must expire before the failover: {phase}");

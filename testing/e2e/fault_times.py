@@ -18,7 +18,7 @@ class FaultTimes:
 
     @contextlib.contextmanager
     def fault(self):
-        """Records that a node is down, paused or cut off for the duration of a `with` block."""
+        """Records that a node is down, paused, unhealthy or cut off for the duration of a `with` block."""
         self._end = math.inf
         yield
         self._end = time.monotonic()

@@ -51,6 +51,10 @@ pub(crate) enum Phase {
     BackupIndex,
     /// Block every fsync of the node in dc-1. The process keeps running.
     DiskStall,
+    /// Block the syncs of the SSTs of the node in dc-2. Its Raft log keeps working.
+    FileHang,
+    /// Let the process in dc-3 run for only 20 ms of every 300.
+    Starvation,
     /// Cut the links between dc-2 and the other datacenters. Clients still reach all nodes.
     Partition,
     /// Stop each node with SIGTERM, start it again, and wait until it is ready.
@@ -65,6 +69,8 @@ impl Phase {
             Self::Baseline => "baseline",
             Self::BackupIndex => "backup-index",
             Self::DiskStall => "disk-stall",
+            Self::FileHang => "file-hang",
+            Self::Starvation => "starvation",
             Self::Partition => "partition",
             Self::RollingRestart => "rolling-restart",
             Self::DatacenterLoss => "datacenter-loss",

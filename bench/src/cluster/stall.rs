@@ -32,9 +32,19 @@ impl DiskStall {
         vec![("LD_PRELOAD", self.dir.join(LIBRARY)), ("STALL_DIR", self.dir.clone())]
     }
 
-    /// Blocks all syncs of the process `pid`, or unblocks them if `stalled` is false.
-    pub(crate) async fn set(&self, pid: u32, stalled: bool) -> std::io::Result<()> {
-        let file = self.dir.join(format!("stall-{pid}"));
-        if stalled { tokio::fs::write(file, "").await } else { tokio::fs::remove_file(file).await }
+    /// Blocks the syncs of the process `pid` for the files whose path contains `part`.
+    pub(crate) async fn block(&self, pid: u32, part: &str) -> std::io::Result<()> {
+        // The process must not see the file while it is still empty.
+        let new = self.dir.join("stall-new");
+        tokio::fs::write(&new, format!("sync {part}")).await?;
+        tokio::fs::rename(new, self.control_file(pid)).await
+    }
+
+    pub(crate) async fn unblock(&self, pid: u32) -> std::io::Result<()> {
+        tokio::fs::remove_file(self.control_file(pid)).await
+    }
+
+    fn control_file(&self, pid: u32) -> PathBuf {
+        self.dir.join(format!("stall-{pid}"))
     }
 }

@@ -23,15 +23,13 @@ from concurrent.futures import ThreadPoolExecutor
 import etcd_port
 from cluster import BENCH, ROOT, Cluster, Failed, reserve_address, run_script, wait_for
 from engine import run
+from gray_faults import allow_hangs, hang
 
 MONITORING = ROOT / "deploy" / "monitoring"
 SCRAPE_INTERVAL = 2
 DASHBOARD_VARIABLES = {"$cluster": ".*", "$instance": ".*", "$__rate_interval": f"{10 * SCRAPE_INTERVAL}s"}
 # Whether these alerts are pending depends on the speed of the machine.
 LOAD_DEPENDENT = {"FlotillaCommitLatencyHigh", "FlotillaFsyncSlow", "FlotillaRoundTripHigh", "FlotillaDiskSpaceLow"}
-
-# A library for LD_PRELOAD that makes every sync of a process hang while the file $STALL_DIR/stall-PID exists.
-STALL_SOURCE = ROOT / "bench" / "src" / "cluster" / "stall.c"
 
 
 class Deployment(contextlib.ExitStack):
@@ -50,9 +48,7 @@ class Deployment(contextlib.ExitStack):
         self.callback(child.kill)
 
     def start_cluster(self):
-        library = self.directory / "stall.so"
-        run(["cc", "-shared", "-fPIC", "-o", library, STALL_SOURCE])
-        self.nodes[2].settings.update(LD_PRELOAD=str(library), STALL_DIR=str(self.directory))
+        allow_hangs(self.directory, self.nodes[2:])
         self.enter_context(self.cluster)
         self.gateway = self.cluster.add_gateway(self.nodes[0].locality)
         self.cluster.cli("node", "can-stop", "1", "--wait=2m")
@@ -165,10 +161,8 @@ def check_healthy(deployment):
 def check_stall(deployment):
     """Makes the syncs of node 3 hang until the alert fires, and checks that its log reports this once."""
     node = deployment.nodes[2]
-    stall_file = deployment.directory / f"stall-{node.child.pid}"
-    stall_file.touch()
-    fired = deployment.expect_alerts("FlotillaRaftLogStalled", seconds=60)
-    stall_file.unlink()
+    with hang(node):
+        fired = deployment.expect_alerts("FlotillaRaftLogStalled", seconds=60)
     wait_for("the end of the stall", lambda: "INFO the Raft log is no longer stalled" in node.log.read_text())
     if (count := node.log.read_text().count("WARN the Raft log is stalled")) != 1:
         raise Failed(f"node 3 logged {count} warnings about one stall")

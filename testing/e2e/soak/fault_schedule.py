@@ -6,11 +6,16 @@ import random
 import signal
 import time
 
-from cluster import require
+from cluster import require, wait_for
+from gray_faults import hang, starve
 from load_kv import WINDOW
 
 # The shortest and the longest duration of a fault.
 DURATION_SECONDS = (2, 15)
+# A gray failure lasts this much longer, so that the node usually goes out of service.
+DETECTION_SECONDS = 10
+# Under load, a store flushes at least every two minutes.
+FLUSH_SECONDS_MAX = 150
 # The number of leases that the fault `transfer_leases` moves.
 TRANSFERS = 10
 
@@ -28,6 +33,7 @@ class FaultSchedule:
         self.cluster, self.journal, self.counts = cluster, journal, collections.Counter()
         self._rng, self._round, self._restartable = random.Random(seed), [], cluster.nodes[1:]
         self._failures = [self.kill, self.kill_majority, self.restart, self.pause, self.isolate, self.cut_link]
+        self._failures += [self.hang_files, self.starve]
         # Clients must not notice these two.
         self._kinds = [*self._failures, self.transfer_leases, self.split_and_merge]
 
@@ -77,6 +83,19 @@ class FaultSchedule:
             time.sleep(seconds)
         finally:
             node.child.send_signal(signal.SIGCONT)
+
+    def hang_files(self, rng, seconds):
+        node, operations = rng.choice(self.cluster.nodes), rng.choice(["sync .sst", "sync MANIFEST", "read .sst"])
+        self._say(f"make `{operations}` hang on {node.name} for {seconds + DETECTION_SECONDS} s")
+        with hang(node, operations) as has_hit:
+            wait_for(f"`{operations}` on {node.name}", has_hit, FLUSH_SECONDS_MAX)
+            time.sleep(seconds + DETECTION_SECONDS)
+
+    def starve(self, rng, seconds):
+        node = rng.choice(self.cluster.nodes)
+        self._say(f"starve {node.name} for {seconds + DETECTION_SECONDS} s")
+        with starve(node):
+            time.sleep(seconds + DETECTION_SECONDS)
 
     def _cut(self, node, others, seconds):
         self._say(f"cut {node.name} off from {' and '.join(other.name for other in others)} for {seconds} s")

@@ -22,6 +22,7 @@ import samples
 import trends
 from cluster import ROOT, Failed, in_background, require
 from fault_schedule import FaultSchedule
+from gray_faults import allow_hangs
 from harness import report
 from soak_cluster import Journal, ProxiedCluster
 from window import Lost
@@ -43,6 +44,7 @@ class Soak:
 
     def run(self):
         cluster = ProxiedCluster(self.out / "stores", self.arguments.timeout, cluster_settings=mix.SETTINGS)
+        allow_hangs(cluster.stores, cluster.nodes)
         try:
             with cluster, mix.Mix(cluster, self.arguments, self.journal) as load:
                 self.journal.say("all workloads are running")

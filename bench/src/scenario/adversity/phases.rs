@@ -9,13 +9,15 @@
 //! workload's ranges beforehand. The fault ends only after the nodes' own metrics have shown it and these ranges have
 //! new leaders, and the scenario fails if that does not happen.
 
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use flotilla_client::{Client, Options, Readiness, readiness};
-use flotilla_types::keys;
+use flotilla_types::{KeySpan, keys};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, sleep_until};
 
 use crate::args::{Adversity as Args, ClusterArgs, Phase};
@@ -32,9 +34,14 @@ const LEAD_IN: Duration = Duration::from_secs(1);
 /// Number of rows per `INSERT` statement.
 const INSERT_ROWS: u64 = 5_000;
 const STALLED_NODE: usize = 0;
+const HUNG_NODE: usize = 1;
+const STARVED_NODE: usize = 2;
 const PARTITIONED_NODE: usize = 1;
 const KILLED_NODE: usize = 2;
 const PEERS_UNREACHABLE: &str = "flotilla_peers_unreachable";
+const OUT_OF_SERVICE: &str = "flotilla_store_out_of_service";
+/// For how long a starved process runs and is stopped in turn.
+const STARVATION: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(280)];
 
 /// A phase that has run.
 pub(super) struct FinishedPhase {
@@ -100,6 +107,8 @@ impl<'a> TestCluster<'a> {
             Phase::Baseline => Ok("no fault".to_owned()),
             Phase::BackupIndex => self.back_up_and_build_indexes(duration).await,
             Phase::DiskStall => self.stall_disk(STALLED_NODE, duration).await,
+            Phase::FileHang => self.hang_flushes(HUNG_NODE, duration).await,
+            Phase::Starvation => self.starve(STARVED_NODE, duration).await,
             Phase::Partition => self.partition(PARTITIONED_NODE, duration).await,
             Phase::RollingRestart => self.restart_all().await,
             Phase::DatacenterLoss => self.kill(KILLED_NODE, duration).await,
@@ -134,14 +143,46 @@ impl<'a> TestCluster<'a> {
 
     async fn stall_disk(&mut self, node: usize, duration: Duration) -> Result<String, BenchError> {
         let (pid, leaders) = (self.servers.args().server_pids[node], self.wait_for_leaders(node).await?);
-        self.stall.set(pid, true).await?;
+        self.stall.block(pid, "").await?;
         sleep(duration).await;
         // The response also shows that the process is running.
         let (metric, minimum) = ("flotilla_log_stall_seconds", duration.as_secs_f64() / 2.0);
         let seconds = self.wait_for_metric("the node reports its stalled disk", node, metric, minimum).await?;
         self.wait_for_failover(node).await?;
-        self.stall.set(pid, false).await?;
+        self.stall.unblock(pid).await?;
         Ok(format!("dc-{} reported a sync pending for {seconds:.0} s; its leaders fell from {leaders} to 0", node + 1))
+    }
+
+    async fn hang_flushes(&mut self, node: usize, duration: Duration) -> Result<String, BenchError> {
+        let (pid, leaders) = (self.servers.args().server_pids[node], self.wait_for_leaders(node).await?);
+        // The workload would take minutes to fill a memtable, but a merge makes each replica's store flush at once.
+        let client = Client::open(&self.nodes).await?;
+        let unused = KeySpan { start: keys::user(b"\xff1"), end: keys::user(b"\xff2") };
+        client.split(&unused.start).await?;
+        client.split(&unused.end).await?;
+        let left = client.ranges(&unused, 1).await?.pop().and_then(|range| range.descriptor).unwrap_or_default();
+        self.stall.block(pid, ".sst").await?;
+        // The merge waits for the hung flush, and so its result does not matter.
+        let (_, ()) = tokio::join!(tokio::time::timeout(duration, client.merge(left.range_id)), sleep(duration));
+        self.wait_for_metric("the node with hung flushes is out of service", node, OUT_OF_SERVICE, 1.0).await?;
+        self.wait_for_failover(node).await?;
+        self.stall.unblock(pid).await?;
+        Ok(format!("dc-{} went out of service with a hung flush; its leaders fell from {leaders} to 0", node + 1))
+    }
+
+    async fn starve(&mut self, node: usize, duration: Duration) -> Result<String, BenchError> {
+        let (pid, leaders) = (self.servers.args().server_pids[node], self.wait_for_leaders(node).await?);
+        let observed = async {
+            sleep(duration).await;
+            self.wait_for_metric("the starved node is out of service", node, OUT_OF_SERVICE, 1.0).await?;
+            self.wait_for_failover(node).await
+        };
+        tokio::select! {
+            result = observed => result?,
+            error = stop_periodically(pid) => return Err(error.into()),
+        }
+        self.servers.pause(node, false)?;
+        Ok(format!("dc-{} went out of service as starved; its leaders fell from {leaders} to 0", node + 1))
     }
 
     async fn partition(&mut self, node: usize, duration: Duration) -> Result<String, BenchError> {
@@ -218,6 +259,19 @@ impl<'a> TestCluster<'a> {
         let value =
             || async { MetricsSnapshot::take(&one).await.ok()?.total(metric).filter(|value| *value >= minimum) };
         Ok(self.servers.wait_for(description, value).await?)
+    }
+}
+
+/// Starves the process `pid` until a signal fails. Dropping the future may leave the process stopped.
+async fn stop_periodically(pid: u32) -> std::io::Error {
+    let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return ErrorKind::InvalidInput.into() };
+    loop {
+        for (signal, time) in [Signal::CONT, Signal::STOP].into_iter().zip(STARVATION) {
+            if let Err(error) = kill_process(pid, signal) {
+                return error.into();
+            }
+            sleep(time).await;
+        }
     }
 }
 

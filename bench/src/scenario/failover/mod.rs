@@ -250,9 +250,9 @@ impl<'a> TestCluster<'a> {
             Fault::Transfer => self.transfer_from(node).await?,
             Fault::Stall => {
                 let pid = self.servers.args().server_pids[node];
-                self.stall.set(pid, true).await?;
+                self.stall.block(pid, "").await?;
                 sleep(STALL_TIME).await;
-                self.stall.set(pid, false).await?;
+                self.stall.unblock(pid).await?;
             }
             Fault::Cpu => {
                 let count = std::thread::available_parallelism()?.get() * BUSY_PROCESSES_PER_CORE;
