@@ -83,6 +83,7 @@ fn unhealthy_store_gives_up_its_leaders_and_returns() {
             assert_eq!((reported.state, reported.health.problem), (StoreState::Slow, Some(problem)), "{fault:?}");
         }
         assert!(!cluster.transfer(&key(), 1), "{fault:?}: a store that is out of service became a leader");
+        assert!(cluster.check_liveness(&[1]) > 0, "{fault:?}");
         cluster.heal();
         cluster.run_for(16 * SECOND);
         assert_eq!(cluster.health(1).problem, None, "{fault:?}");

@@ -196,6 +196,7 @@ pub(crate) fn draw_lasting(world: &mut World, [target, other]: [StoreId; 2]) -> 
     let mut side: Vec<_> = rest.iter().copied().filter(|_| random.random_bool(0.3)).collect();
     side.push(target);
     let bridge = rest.choose(random).copied().unwrap_or(other);
+    let (hang, starvation) = (draw_hang(random, target), draw_starvation(random, target));
     let cut = |a, b| [Fault::OneWay(a, b), Fault::OneWay(b, a)];
     let pairs = up.iter().flat_map(|a| up.iter().filter(move |b| a < *b).map(move |b| (*a, *b)));
     let some_links = pairs.filter(|_| random.random_bool(0.25)).flat_map(|(a, b)| cut(a, b)).chain(cut(target, other));
@@ -206,6 +207,8 @@ pub(crate) fn draw_lasting(world: &mut World, [target, other]: [StoreId; 2]) -> 
         (2, vec![Fault::Pause(target)], vec![target]),
         (1, site.iter().map(|store| Fault::Pause(*store)).collect(), site.clone()),
         (2, vec![Fault::Stall(target)], vec![target]),
+        (3, vec![hang], vec![target]),
+        (2, vec![starvation], vec![target]),
         (2, vec![Fault::Partition(side.clone())], vec![]),
         (4, vec![Fault::PartialPartition(side, bridge)], vec![]),
         (4, cut(target, other).into(), vec![]),
