@@ -28,8 +28,8 @@ use crate::keys::PhysicalSpan;
 /// The size at which a data block of an SST ends, in bytes before compression.
 pub const SST_BLOCK_BYTES: usize = 8 << 10;
 
-/// A failure of the KV engine. Except after [`EngineError::WouldBlock`], callers do not retry: they quarantine the
-/// replica or stop the store.
+/// A failure of the KV engine. Except after [`EngineError::WouldBlock`], callers do not retry: they mark the
+/// replica as damaged or stop the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EngineError {
     /// The disk reported an I/O error, or the engine rejects writes after an earlier one.
@@ -48,6 +48,10 @@ pub enum EngineError {
         /// A description of the corruption.
         cause: String,
     },
+    /// A compaction has met a damaged SST, after which the engine rejects all writes. The damage is recorded, so the
+    /// engine works without compactions once it is opened again. Holds the error of the compaction.
+    #[error("a compaction has found a damaged file: {0}")]
+    NeedsReopen(String),
     /// The disk is full.
     #[error("the disk is full")]
     DiskFull,

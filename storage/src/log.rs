@@ -318,6 +318,14 @@ pub trait LogStore: Send + Sync + 'static {
     fn purge_early(&self) -> Result<(), LogFatal> {
         Ok(())
     }
+    /// Reads what the next start would read of the log's files, which is everything but the contents of entries. `pace`
+    /// gets the size of each file before it is read, and returns whether to go on.
+    ///
+    /// # Errors
+    /// Describes the first damage. A concurrent write or purge can look like damage, but not twice in the same way.
+    fn verify_files(&self, _pace: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
+        Ok(())
+    }
     /// Returns the log's size on disk in bytes.
     fn used_bytes(&self) -> u64;
 }

@@ -20,6 +20,20 @@ use crate::keys::{self, PhysicalSpan};
 
 type Image = RedBlackTreeMapSync<Vec<u8>, Bytes>;
 
+/// The value of a key that cannot be read. It is recognized by its address, so no written value is mistaken for it.
+static UNREADABLE: [u8; 1] = [0];
+
+fn is_unreadable(value: &Bytes) -> bool {
+    std::ptr::eq(value.as_ptr(), UNREADABLE.as_ptr())
+}
+
+fn read(value: &Bytes) -> Result<Bytes, EngineError> {
+    if is_unreadable(value) {
+        return Err(EngineError::Corrupt { action: "read a key", cause: "injected checksum mismatch".to_owned() });
+    }
+    Ok(value.clone())
+}
+
 #[derive(Debug, Default)]
 struct Inner {
     live: Image,
@@ -49,6 +63,27 @@ impl MemoryEngine {
         self.gc.crash();
     }
 
+    /// Simulates a damaged block: makes up to `count` flushed keys of `span` unreadable, after skipping `skip` of them
+    /// modulo their number. They stay so until they are overwritten or deleted. Returns the number of damaged keys.
+    pub fn damage(&self, (start, end): &PhysicalSpan, skip: usize, count: usize) -> usize {
+        let mut inner = self.lock();
+        let Inner { live, flushed, .. } = &mut *inner;
+        let stored = flushed.range(start.clone()..end.clone()).filter(|(key, value)| live.get(*key) == Some(value));
+        let keys: Vec<_> = stored.map(|(key, _)| key.clone()).collect();
+        let damaged = keys.iter().skip(skip % keys.len().max(1)).take(count);
+        for key in damaged.clone() {
+            live.insert_mut(key.clone(), Bytes::from_static(&UNREADABLE));
+            flushed.insert_mut(key.clone(), Bytes::from_static(&UNREADABLE));
+        }
+        damaged.count()
+    }
+
+    /// Returns whether a key is unreadable, or would be after a crash.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.lock().flushed.values().any(is_unreadable)
+    }
+
     /// Simulates a full compaction of all flushed data.
     pub fn compact_all(&self) {
         self.compact(true, &mut |_| true);
@@ -62,7 +97,8 @@ impl MemoryEngine {
     fn compact(&self, full: bool, includes: &mut dyn FnMut(&[u8]) -> bool) {
         let mut collector = self.gc.collector(full);
         let mut inner = self.lock();
-        let is_garbage = |(key, value): &(&Vec<u8>, &Bytes)| includes(key) && collector.drops(key, value);
+        let is_garbage =
+            |(key, value): &(&Vec<u8>, &Bytes)| includes(key) && !is_unreadable(value) && collector.drops(key, value);
         let removed: Vec<_> = inner.flushed.iter().filter(is_garbage).map(|(key, _)| key.clone()).collect();
         let Inner { live, flushed, .. } = &mut *inner;
         for image in [live, flushed] {
@@ -87,7 +123,7 @@ struct MemoryView(Image);
 
 impl Reader for MemoryView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.0.get(key).cloned())
+        self.0.get(key).map(read).transpose()
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
@@ -98,7 +134,7 @@ impl Reader for MemoryView {
         // Like RocksDB's prefix seek, do not return a key with a different prefix.
         let found =
             first(&self.0, seek, upper).filter(|(key, _)| keys::filter_prefix(key) == keys::filter_prefix(seek));
-        Ok(found.map(|(key, value)| (Bytes::copy_from_slice(key), value.clone())))
+        found.map(|(key, value)| Ok((Bytes::copy_from_slice(key), read(value)?))).transpose()
     }
 }
 
@@ -292,9 +328,9 @@ impl MemoryCursor {
         Self { image, lower: lower.to_vec(), upper: upper.to_vec(), current: None }
     }
 
-    fn move_to(&mut self, at: Option<(Vec<u8>, Bytes)>) -> bool {
-        self.current = at;
-        self.current.is_some()
+    fn move_to(&mut self, at: Option<(Vec<u8>, Bytes)>) -> Result<bool, EngineError> {
+        self.current = at.map(|(key, value)| read(&value).map(|value| (key, value))).transpose()?;
+        Ok(self.current.is_some())
     }
 }
 
@@ -305,12 +341,12 @@ fn owned((key, value): (&Vec<u8>, &Bytes)) -> (Vec<u8>, Bytes) {
 impl Cursor for MemoryCursor {
     fn seek(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let found = first(&self.image, key.max(&self.lower), &self.upper).map(owned);
-        Ok(self.move_to(found))
+        self.move_to(found)
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let found = last(&self.image, &self.lower, key.min(&self.upper)).map(owned);
-        Ok(self.move_to(found))
+        self.move_to(found)
     }
 
     fn next(&mut self) -> Result<bool, EngineError> {

@@ -41,6 +41,8 @@ use crate::log::{
     ReadLogError, SplitOrigin,
 };
 
+/// raft-engine's error for the zeros that follow the last batch of a file that is being written.
+const UNWRITTEN_SPACE: &str = "offset is smaller than log batch header length";
 const STORE_GROUP: u64 = 0;
 const SEQ: &[u8] = b"seq";
 /// The first group id that holds heads. Range ids are always lower.
@@ -246,13 +248,20 @@ impl EngineLog {
     /// Fails if a log file was deleted by another process. raft-engine would keep using it through its descriptor, and
     /// lose its entries at the next start. The caller holds `purge_lock`, so raft-engine deletes no file meanwhile.
     fn check_files(&self) -> Result<(), LogFatal> {
-        for (queue, extension) in [(LogQueue::Append, "raftlog"), (LogQueue::Rewrite, "rewrite")] {
-            let (first, last) = self.engine.file_span(queue);
-            for path in (first..=last).map(|number| self.dir.join(format!("{number:016}.{extension}"))) {
-                path.metadata().map_err(|error| LogFatal::Io(format!("check {}: {error}", path.display())))?;
-            }
+        for (path, _) in self.files() {
+            path.metadata().map_err(|error| LogFatal::Io(format!("check {}: {error}", path.display())))?;
         }
         Ok(())
+    }
+
+    /// Returns the path of each log file, and whether it is still being written.
+    fn files(&self) -> impl Iterator<Item = (PathBuf, bool)> {
+        [(LogQueue::Append, "raftlog"), (LogQueue::Rewrite, "rewrite")].into_iter().flat_map(
+            move |(queue, extension)| {
+                let (first, last) = self.engine.file_span(queue);
+                (first..=last).map(move |number| (self.dir.join(format!("{number:016}.{extension}")), number == last))
+            },
+        )
     }
 
     fn fetch(&self, range: RangeId, from: LogIndex, to: LogIndex, bytes_max: usize) -> Result<Vec<LogEntry>, String> {
@@ -435,6 +444,25 @@ impl LogStore for EngineLog {
         // Pinning ranges are not reported. They would truncate entries that a follower still needs, and a follower with
         // a full disk cannot receive a snapshot instead.
         self.purge_above(self.sizes.file).map(drop)
+    }
+
+    fn verify_files(&self, pace: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
+        for (path, is_active) in self.files() {
+            // A purge may have deleted the file. Otherwise `check_files` reports it.
+            let Ok(metadata) = path.metadata() else { continue };
+            if !pace(metadata.len() as usize) {
+                break;
+            }
+            let mut intact = 0;
+            let read = || raft_engine::Engine::dump(&path)?.try_for_each(|item| item.map(|_| intact += 1));
+            match catch_fatal("verify a file", read).map_err(|error| error.to_string()) {
+                Err(error) if path.exists() && !(is_active && error.contains(UNWRITTEN_SPACE)) => {
+                    return Err(format!("{}, after {intact} records: {error}", path.display()));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     fn used_bytes(&self) -> u64 {

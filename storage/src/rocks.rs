@@ -5,10 +5,12 @@
 //! it. For the same reason, `unordered_write`, `pipelined_write` and `delete_file_in_range` are never used. No WAL is
 //! needed because unflushed writes are replayed from the Raft log.
 
+mod damage;
 mod health;
 mod lock_index;
 mod point_reader;
 mod skipped;
+mod verifier;
 
 use std::cell::RefCell;
 use std::ffi::CStr;
@@ -37,11 +39,13 @@ use crate::keys;
 use crate::keys::PhysicalSpan;
 use crate::os::open_files;
 
+use damage::Damage;
 use lock_index::{LockIndex, LockKeys};
 pub use point_reader::PointReader;
 use point_reader::SnapshotLookups;
 use skipped::SkipCounter;
 pub use skipped::Skipped;
+pub use verifier::Verifier;
 
 const MIB: usize = 1 << 20;
 /// Number of L0 files at which RocksDB starts to stall writes.
@@ -136,6 +140,7 @@ pub struct RocksEngine {
     /// Since when the write load has been low while L0 had enough files for an early compaction.
     early_due_since: Mutex<Option<Instant>>,
     config: RocksOptions,
+    damage: Damage,
 }
 
 impl RocksEngine {
@@ -150,7 +155,7 @@ impl RocksEngine {
         let files = dir.join("snap");
         std::fs::create_dir_all(&files)
             .map_err(|error| EngineError::Io { action: "create the SST directory", cause: error.to_string() })?;
-        let db = DB::open(&options, dir).map_err(|error| engine_error("open the engine", &error))?;
+        let (db, damage) = damage::open(&options, dir)?;
         // Ingested SSTs can be large. Partition their filters, which RocksDB would otherwise load whole.
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
@@ -163,6 +168,7 @@ impl RocksEngine {
             compacts_early: AtomicBool::new(false),
             early_due_since: Mutex::new(None),
             config,
+            damage,
         })
     }
 
@@ -186,6 +192,12 @@ impl RocksEngine {
     fn l0_compaction_time(&self) -> Duration {
         let bytes = self.property("rocksdb.live-sst-files-size").min(2 * self.config.base_level_bytes());
         Duration::from_secs_f64(bytes as f64 / COMPACTION_BYTES_PER_SECOND)
+    }
+
+    fn compact(&self, start: &[u8], end: &[u8], options: &CompactOptions) {
+        if !self.has_damaged_file() {
+            self.db.compact_range_opt(Some(start), Some(end), options);
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -376,13 +388,13 @@ impl Engine for RocksEngine {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         let written = self.locks.write(batch, || self.db.write_opt(changes, &options));
-        written.map_err(|error| engine_error("write a batch", &error))
+        written.map_err(|error| self.write_error("write a batch", &error))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_opt(&options).map_err(|error| engine_error("flush the memtables", &error))
+        self.db.flush_opt(&options).map_err(|error| self.write_error("flush the memtables", &error))
     }
 
     fn get_flushed(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
@@ -397,7 +409,7 @@ impl Engine for RocksEngine {
         // Run alongside automatic compactions, and push the deletions down to the level that holds the deleted data.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Skip);
-        self.db.compact_range_opt(Some(start), Some(end), &options);
+        self.compact(start, end, &options);
     }
 
     fn gc(&self) -> &Arc<GcThresholds> {
@@ -409,7 +421,7 @@ impl Engine for RocksEngine {
         options.set_exclusive_manual_compaction(false);
         // Include the bottommost level, which holds most of the garbage, but skip files that this compaction wrote.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_opt(Some(start), Some(end), &options);
+        self.compact(start, end, &options);
     }
 
     fn approximate_bytes(&self, spans: &[PhysicalSpan]) -> Vec<u64> {
@@ -435,7 +447,7 @@ impl Engine for RocksEngine {
         options.set_allow_blocking_flush(true);
         let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect();
         let ingested = self.locks.ingest(&self.db, names, || self.db.ingest_external_file_opts(&options, paths));
-        ingested.map_err(|error| engine_error("ingest SSTs", &error))
+        ingested.map_err(|error| self.write_error("ingest SSTs", &error))
     }
 
     fn discard_ssts(&self, prefix: &str) -> Result<(), EngineError> {
@@ -457,7 +469,9 @@ impl Engine for RocksEngine {
             percent(self.property("rocksdb.num-immutable-mem-table"), u64::from(self.config.memtables()) - 1);
         let bytes =
             percent(self.property("rocksdb.estimate-pending-compaction-bytes"), PENDING_COMPACTION_SLOWDOWN_BYTES);
-        u8::try_from(files.max(memtables).max(bytes)).unwrap_or(u8::MAX)
+        // Without compactions, RocksDB stalls writes only for flushes.
+        let compactions = if self.has_damaged_file() { 0 } else { files.max(bytes) };
+        u8::try_from(memtables.max(compactions)).unwrap_or(u8::MAX)
     }
 
     fn set_low_write_load(&self, low: bool) -> Result<(), EngineError> {

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
 mod changes;
+mod damage;
 mod deleted_entries;
 mod engines;
 mod gc;

@@ -88,6 +88,23 @@ fn lost_synced_tail_is_detected() {
 }
 
 #[test]
+fn open_log_finds_damage_in_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let ends = written(dir.path(), 5);
+    let log = open(dir.path());
+    log.write(&batch(vec![create(2)])).unwrap();
+    assert_eq!(log.verify_files(&mut |_| true), Ok(()), "the zeros after the last batch are no damage");
+    let file = newest_file(dir.path());
+    let intact = fs::read(&file).unwrap();
+    for at in [1, ends[2] - 2, ends[2] + 5] {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1;
+        fs::write(&file, bytes).unwrap();
+        assert!(log.verify_files(&mut |_| true).is_err_and(|error| error.contains(".raftlog")), "at {at}");
+    }
+}
+
+#[test]
 fn torn_write_is_discarded_whichever_sector_is_missing() {
     const SECTOR: usize = 512;
     let dir = tempfile::tempdir().unwrap();

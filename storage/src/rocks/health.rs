@@ -11,6 +11,7 @@ const ACTION: &str = "check the engine's files";
 pub(super) fn check(engine: &RocksEngine) -> Result<(), EngineError> {
     // A failed flush or compaction makes RocksDB reject all writes. Only a write returns its error.
     engine.write(&WriteBatch::default())?;
+    engine.check_damage()?;
     // RocksDB keeps reading and writing a deleted file through its descriptor, but could not be opened again.
     for path in needed_files(engine)? {
         match std::fs::metadata(&path) {

@@ -296,7 +296,7 @@ impl LockIndex {
 
     /// Adds the live keys in [start, end). If one is not indexed or a read fails, returns the key from which the span
     /// is incomplete. A read error is not reported here. That part of the span stays unindexed, so a later read of it
-    /// gets the same error, and can quarantine the affected replica.
+    /// gets the same error, and reports the affected replica.
     fn insert_from(&self, db: &DB, start: &[u8], end: &[u8]) -> Result<(), Vec<u8>> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end);
