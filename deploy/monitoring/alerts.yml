@@ -162,11 +162,20 @@ groups:
       - alert: FlotillaReplicaDamaged
         expr: |
           increase(flotilla_replicas_quarantined_total[1h]) > 0 or increase(flotilla_replicas_diverged_total[1h]) > 0
+            or increase(flotilla_replicas_damaged_total[1h]) > 0
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has found a damaged replica."
           runbook_url: docs/guides/runbook.md#flotillareplicadamaged
+
+      - alert: FlotillaStoreDamaged
+        expr: flotilla_store_damaged > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has a damaged file, and must be replaced."
+          runbook_url: docs/guides/runbook.md#flotillastoredamaged
 
       - alert: FlotillaRangeDiverged
         expr: increase(flotilla_range_checks_total{result="no_majority"}[1h]) > 0
@@ -181,7 +190,7 @@ groups:
       - alert: FlotillaRequestErrors
         expr: |
           sum by (cluster, reason) (rate(flotilla_request_errors_total{
-            reason=~"RANGE_UNAVAILABLE|OVERLOADED|DEADLINE_EXCEEDED|AMBIGUOUS|DISK_FULL|DIVERGED|INTERNAL"
+            reason=~"RANGE_UNAVAILABLE|OVERLOADED|DEADLINE_EXCEEDED|AMBIGUOUS|DISK_FULL|DIVERGED|DATA_LOSS|INTERNAL"
           }[5m]))
             > on (cluster) group_left () 0.01 * sum by (cluster) (rate(flotilla_request_seconds_count[5m]))
         for: 5m

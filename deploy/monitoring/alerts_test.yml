@@ -264,6 +264,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaReplicaDamaged", instance="a"}', value: 1}
 
+  - name: FlotillaStoreDamaged
+    interval: 1m
+    input_series:
+      - series: flotilla_store_damaged{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaStoreDamaged", instance="a"}', value: 1}
+
   - name: FlotillaRangeDiverged
     interval: 1m
     input_series:

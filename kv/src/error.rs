@@ -161,6 +161,16 @@ pub enum KvError {
         /// The affected range.
         range: RangeId,
     },
+    /// The request needs data that no replica can read. A retry will fail in the same way.
+    #[error("{range} has no intact copy of the data: on {store}, {cause}; restore the data from a backup")]
+    DataLoss {
+        /// The damaged range.
+        range: RangeId,
+        /// The store of its leader.
+        store: StoreId,
+        /// The read error.
+        cause: String,
+    },
     /// A restore job has taken the range offline. Retry when the job has ended.
     #[error("{range} is offline for restore job {job}: try again when the job has ended; see `flotilla jobs ls`")]
     Offline {

@@ -20,7 +20,6 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::num::NonZeroUsize;
-use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -36,9 +35,9 @@ use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::http;
 use flotilla_node::observability::logs::{self, LogFormat};
 use flotilla_node::rpc::plan_topology;
-use flotilla_node::run::{Gateway, Node, NodeError, ProcessMemory, Progress, single_node};
+use flotilla_node::run::{Gateway, Node, NodeError, ProcessMemory, Progress, replacement, single_node};
 use flotilla_node::stderr;
-use flotilla_node::store::StoreCommand;
+use flotilla_node::store::{OnFailure, StoreCommand, restart_process};
 use flotilla_storage::os::scheduling;
 use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -246,6 +245,10 @@ fn start(
         Ok(config) => config,
         Err(error) => return fail(&error.to_string(), 2),
     };
+    let for_remedy = config.clone();
+    let on_failure =
+        OnFailure::exit_with_markers(config.fault_markers(), move || replacement::instructions(&for_remedy));
+    let config = NodeConfig { on_failure, ..config };
     let metrics = match set_up_process(process, &config.gateway.memory) {
         Ok(metrics) => metrics,
         Err(message) => return fail(&message, 1),
@@ -280,7 +283,13 @@ fn start(
         }
         node.stop().await
     });
-    if matches!(result, Err(NodeError::Restart)) { restart() } else { exit_code(result) }
+    match result {
+        Err(NodeError::Restart) => restart(),
+        Err(error) if error.is_damage() => {
+            fail(&format!("{error}{}", replacement::instructions(&config)), error.exit_code())
+        }
+        result => exit_code(result),
+    }
 }
 
 /// Prints how to connect to a single node.
@@ -291,14 +300,9 @@ fn print_instructions(node: &Node, config: &NodeConfig) {
     tokio::task::spawn_blocking(move || print(text.as_bytes()));
 }
 
-/// Runs this program again with the same arguments. The process keeps its id, so this works under any supervisor and
-/// without one. Returns only on failure.
+/// Returns only on failure.
 fn restart() -> ExitCode {
-    stderr::flush(stderr::EXIT_TIMEOUT);
-    let error = match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
-        Err(error) => error,
-    };
+    let error = restart_process();
     fail(&format!("cannot restart: {error}; start the process again to complete the recovery"), 1)
 }
 

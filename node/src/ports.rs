@@ -72,6 +72,8 @@ pub trait RangeTasks: Send + Sync + 'static {
     fn push(&self, push: Push);
     /// Reports that this store's replica of `range` is quarantined and must be replaced.
     fn quarantined(&self, range: RangeId, reason: &str);
+    /// Reports that data on this store cannot be read: that of the replica of `range`, or with `None` a file.
+    fn damaged(&self, range: Option<RangeId>, reason: &str);
 }
 
 /// A request to push a conflicting transaction; the payload of `Effect::Push`.

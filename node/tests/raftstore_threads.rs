@@ -37,6 +37,10 @@ impl RangeTasks for BlockingTasks {
     fn lookup_descriptor(&self, _: RangeId, _: Key) {}
     fn push(&self, _: Push) {}
 
+    fn damaged(&self, range: Option<RangeId>, reason: &str) {
+        Isolated.damaged(range, reason);
+    }
+
     fn quarantined(&self, range: RangeId, reason: &str) {
         Isolated.quarantined(range, reason);
     }

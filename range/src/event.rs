@@ -132,10 +132,10 @@ pub enum Event {
         range: RangeId,
         /// The job's number.
         number: u64,
-        /// The result, or why there is none. A replica that could not be read is quarantined.
+        /// The result, or why there is none. A replica that could not be read is damaged.
         result: Result<Measurement, MeasureError>,
     },
-    /// A replica's data could not be read while it was being hashed or sent as a snapshot. The replica is quarantined.
+    /// A replica's data could not be read while it was being hashed, verified or sent as a snapshot.
     Damaged {
         /// The range.
         range: RangeId,
@@ -348,6 +348,15 @@ pub enum Effect {
     },
     /// The set of stores that share a range with this one changed. Pass the new set to store liveness.
     Peers(std::collections::BTreeSet<StoreId>),
+    /// A replica cannot read some of its data. Report this to the operator, and keep compactions off the file.
+    Damaged {
+        /// The range.
+        range: RangeId,
+        /// The damaged replica.
+        replica: ReplicaId,
+        /// A description of the read error.
+        reason: String,
+    },
     /// A replica was quarantined and must be replaced. Report this to the operator.
     Quarantined {
         /// The range.

@@ -71,6 +71,8 @@ pub struct RaftHeartbeatResponse {
     pub lead_epoch: u64,
     /// Whether the follower is now asleep.
     pub asleep: bool,
+    /// Whether the follower cannot read some of its data (docs/design/durability.md, "Damaged data").
+    pub damaged: bool,
 }
 
 /// A message from the replicas of one store to those of another.

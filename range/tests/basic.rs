@@ -203,12 +203,16 @@ fn quarantined_replica_fails_all_pending_requests() {
     world.tick();
     world.unreadable = Some(leader);
     let fails = world.submit(leader, get("k"));
-    for _ in 0..3 {
-        world.tick();
-    }
+    world.tick();
+    assert!(matches!(world.responses.get(&fails), Some(Err(RangeError::RangeUnavailable { .. }))));
+    assert_eq!((&world.damaged[..], &world.quarantined[..]), (&[USER][..], &[][..]), "a failed read is only damage");
+    (world.unreadable, world.may_quarantine) = (None, Some(leader));
+    let replica = world.descriptor().unwrap().on_store(leader).unwrap().replica;
+    let verdict = Event::Inconsistent { range: USER, replica, reason: "injected".to_owned() };
+    world.nodes.get_mut(&leader).unwrap().push(verdict);
+    world.run_until("the quarantine", |world| !world.quarantined.is_empty());
     assert!(matches!(world.responses.get(&in_the_log), Some(Err(RangeError::Ambiguous { .. }))));
     assert!(matches!(world.responses.get(&behind_it), Some(Err(RangeError::NotLeaseholder { .. }))));
-    assert!(matches!(world.responses.get(&fails), Some(Err(RangeError::NotLeaseholder { .. }))));
     assert_eq!(world.quarantined, [USER], "the quarantine is reported once");
     let raftstore = &world.nodes[&leader].raftstore;
     let replica = raftstore.status_of(USER).unwrap().descriptor.on_store(leader).unwrap().replica;

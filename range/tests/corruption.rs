@@ -1,5 +1,5 @@
-//! A background reader that hits a corrupt block quarantines the replica, although no request reads that block
-//! (docs/design/durability.md, "Storage errors").
+//! A background reader that hits a corrupt block has the replica replaced, although no request reads that block
+//! (docs/design/durability.md, "Damaged data").
 
 use std::time::Duration;
 
@@ -20,16 +20,22 @@ const SHORT_GC: GcConfig = GcConfig {
 /// Corrupts the block of `store` that holds the key `z` in one region of the engine.
 fn corrupt(world: &mut World, store: StoreId, region: fn(&KeySpan) -> PhysicalSpan) {
     world.corrupt_at = Some((store, region(&KeySpan::point(user("z"))).0));
-    world.may_quarantine = Some(store);
+    world.may_damage = Some(store);
 }
 
 fn transfer_to(world: &mut World, to: StoreId) {
     assert!(world.call(&Command::Admin(Admin::TransferLeader { to })).is_ok());
 }
 
-fn expect_quarantine(world: &mut World) {
-    world.run_until("the quarantine", |world| !world.quarantined.is_empty());
-    assert_eq!(world.quarantined, [USER]);
+fn expect_damage(world: &mut World) {
+    world.run_until("the report", |world| !world.damaged.is_empty());
+    let store = world.may_damage.unwrap();
+    let unhealthy = [(USER, world.descriptor().unwrap().on_store(store).unwrap().replica)];
+    world.run_until("an intact leader lists the replica for replacement", |world| {
+        world.nodes.iter().any(|(other, node)| *other != store && node.raftstore.unhealthy_replicas() == unhealthy)
+    });
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.damaged, [USER]);
     world.write(99, put("served by the others", "1")).unwrap();
 }
 
@@ -42,41 +48,41 @@ fn without_measurements(gc: GcConfig) -> World {
 }
 
 #[test]
-fn measurement_quarantines() {
+fn measurement_finds_damage() {
     let mut world = World::with_gc(GcConfig::default());
     world.write(1, put("k", "1")).unwrap();
     let next = world.follower();
     corrupt(&mut world, next, physical::version_span);
     transfer_to(&mut world, next);
-    expect_quarantine(&mut world);
+    expect_damage(&mut world);
 }
 
 #[test]
-fn gc_scan_quarantines() {
+fn gc_scan_finds_damage() {
     let mut world = without_measurements(SHORT_GC);
     world.write(2, Write::Delete { key: user("k") }).unwrap();
     let follower = world.follower();
     corrupt(&mut world, follower, physical::version_span);
-    expect_quarantine(&mut world);
+    expect_damage(&mut world);
 }
 
 #[test]
-fn scan_of_dedup_records_quarantines() {
+fn scan_of_dedup_records_finds_damage() {
     let mut world = without_measurements(GcConfig::default());
     world.write(2, Write::DeleteRange { span: KeySpan::point(user("k")), keys_max: 1 }).unwrap();
     let leader = world.leader(USER).unwrap();
     corrupt(&mut world, leader, physical::dedup_record_span);
     world.run_busy_for(Duration::from_secs(40));
-    expect_quarantine(&mut world);
+    expect_damage(&mut world);
 }
 
 #[test]
-fn scan_of_locks_quarantines() {
+fn scan_of_locks_finds_damage() {
     let mut world = without_measurements(GcConfig::default());
     let lock = txn(&meta(&world, 2, "a"), now(&world), 1, write("a", "1"));
     exec(&mut world, lock);
     let leader = world.leader(USER).unwrap();
     corrupt(&mut world, leader, physical::lock_span);
     // The lock keeps the range awake. A write would read the locks itself.
-    expect_quarantine(&mut world);
+    expect_damage(&mut world);
 }

@@ -382,7 +382,7 @@ fn removed_replica_is_destroyed_and_can_return_with_new_id() {
 
 /// A hash or an outgoing snapshot may still be reading the data of a destroyed replica.
 #[test]
-fn damage_in_removed_replica_does_not_quarantine_its_successor() {
+fn damage_in_removed_replica_does_not_affect_its_successor() {
     let mut world = World::new();
     write_some(&mut world, 0, 5);
     let store = world.follower();
@@ -393,11 +393,11 @@ fn damage_in_removed_replica_does_not_quarantine_its_successor() {
     world.move_to(&[1, 2, 3]);
     world.run_until("the store has a new replica", |world| holders(world) == [1, 2, 3]);
     let next = replica(&world);
-    world.may_quarantine = Some(store);
-    for (replica, quarantined) in [(former, vec![]), (next, vec![USER])] {
+    world.may_damage = Some(store);
+    for (replica, damaged) in [(former, vec![]), (next, vec![USER])] {
         world.nodes.get_mut(&store).unwrap().push(Event::Damaged { range: USER, replica, reason: "rot".to_owned() });
         world.tick();
-        assert_eq!(world.quarantined, quarantined);
+        assert_eq!(world.damaged, damaged);
     }
 }
 

@@ -458,13 +458,17 @@ fn frozen_replica_is_destroyed_after_its_store_has_lost_the_left_range() {
 }
 
 #[test]
-fn damaged_right_replica_quarantines_the_left_one() {
+fn inconsistent_right_replica_quarantines_the_left_one() {
     let mut world = split_in_two(World::new());
     let (_, caller) = stop_at_barrier(&mut world);
     let store = world.follower();
     world.may_quarantine = Some(store);
     let replica = status(&world, store, RIGHT).unwrap().descriptor.on_store(store).unwrap().replica;
-    world.nodes.get_mut(&store).unwrap().push(Event::Damaged { range: RIGHT, replica, reason: "injected".to_owned() });
+    world.nodes.get_mut(&store).unwrap().push(Event::Inconsistent {
+        range: RIGHT,
+        replica,
+        reason: "injected".to_owned(),
+    });
     world.held_flushes.clear();
     response(&mut world, caller).unwrap();
     world.run_until("both quarantines", |world| world.quarantined == [RIGHT, USER]);

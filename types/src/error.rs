@@ -152,6 +152,16 @@ pub enum RangeError {
         /// The diverged range.
         range: RangeId,
     },
+    /// The request needs data that the leader cannot read, and no other voter is intact. A retry will fail too.
+    #[error("{range} has no intact copy of the data: on {store}, {cause}")]
+    DataLoss {
+        /// The damaged range.
+        range: RangeId,
+        /// The store that received the request.
+        store: StoreId,
+        /// The read error, for display.
+        cause: String,
+    },
     /// The range is offline, because a restore job is loading or clearing it.
     #[error("{range} is offline for restore job {job}")]
     Offline {

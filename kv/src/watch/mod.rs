@@ -134,7 +134,8 @@ impl Watch {
     ///
     /// # Errors
     /// Returns `BelowGcThreshold` if changes after the cursor may have been garbage-collected, `HistoryReset` if a
-    /// restore or a recovery has replaced keys since the cursor, and `Diverged` if a range's replicas differ.
+    /// restore or a recovery has replaced keys since the cursor, `Diverged` if a range's replicas differ, and
+    /// `DataLoss` if the stored changes cannot be read.
     pub async fn next(&mut self) -> Result<WatchBatch, KvError> {
         let mut backoff = RETRY_BACKOFF;
         loop {
@@ -150,8 +151,10 @@ impl Watch {
                 }
                 Ok(None) => {}
                 Err(
-                    error
-                    @ (KvError::BelowGcThreshold { .. } | KvError::HistoryReset { .. } | KvError::Diverged { .. }),
+                    error @ (KvError::BelowGcThreshold { .. }
+                    | KvError::HistoryReset { .. }
+                    | KvError::Diverged { .. }
+                    | KvError::DataLoss { .. }),
                 ) => return Err(error),
                 Err(error) => {
                     tracing::debug!(span = %self.span, %error, "a watch cannot read from storage; retrying");

@@ -196,7 +196,7 @@ impl SegmentTask {
                     self.update(|subscription| changes.iter().for_each(|change| subscription.insert(change)));
                 }
                 // Each watcher that needs these changes then gets the error from its own read.
-                Err(KvError::BelowGcThreshold { .. }) => {
+                Err(KvError::BelowGcThreshold { .. } | KvError::DataLoss { .. }) => {
                     self.update(|subscription| subscription.discard_through(up_to));
                 }
                 Err(_) => self.router.back_off(&mut backoff).await,

@@ -10,7 +10,8 @@
 //!   restarted;
 //! - otherwise once per `consistency_check.interval`.
 //!
-//! In addition, every node rechecks the ranges that its own store knows to have diverged.
+//! In addition, every node rechecks the ranges that its own store knows to have diverged, and has its store verify
+//! all its files once per interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -169,6 +170,7 @@ impl ConsistencyChecker {
     pub(super) async fn run(mut self) {
         // An alert on the increase of a counter would miss the first event of a series that did not exist before.
         metrics::counter!("flotilla_range_checks_total", "result" => label(&CheckOutcome::NoMajority)).increment(0);
+        metrics::counter!("flotilla_replicas_damaged_total").increment(0);
         let mut schedule = Schedule::default();
         loop {
             let current = self.interval;
@@ -176,6 +178,7 @@ impl ConsistencyChecker {
             let settings = tokio::select! {
                 settings = changed => settings,
                 () = self.run_checks(&mut schedule), if !current.is_zero() => return,
+                () = self.run_file_checks(), if !current.is_zero() => return,
             };
             self.interval = settings.consistency_check_interval;
             if !self.interval.is_zero() {
@@ -224,6 +227,15 @@ impl ConsistencyChecker {
             // A range that was split off during a failed check is due as soon as it is known.
             pause = if schedule.mismatches.is_empty() { wait.unwrap_or(poll_interval) } else { gap };
             pause = pause.clamp(gap, poll_interval);
+        }
+    }
+
+    /// Has the store verify its files at the current interval. Never returns.
+    async fn run_file_checks(&self) {
+        tokio::time::sleep(PRIORITY_DELAY.min(self.interval / 10)).await;
+        loop {
+            self.store.check_files();
+            tokio::time::sleep(self.interval).await;
         }
     }
 

@@ -55,8 +55,8 @@ pub struct RangeWorker {
 struct Pending {
     /// Descriptors to write to their addressing records.
     descriptors: BTreeMap<RangeId, RangeDescriptor>,
-    /// Why replicas were quarantined. The store can report this at startup, before there is an event log.
-    quarantined: BTreeMap<RangeId, String>,
+    /// The messages of events, by kind and range. The store can report these at startup, before there is an event log.
+    events: BTreeMap<(&'static str, Option<RangeId>), String>,
 }
 
 impl RangeWorker {
@@ -102,11 +102,11 @@ impl RangeWorker {
         loop {
             self.work_added.notified().await;
             loop {
-                let Pending { descriptors, quarantined } = std::mem::take(&mut *self.pending.lock());
-                for (range, reason) in quarantined {
-                    let message = format!("the replica on node {} is quarantined: {reason}", store.store().0);
-                    events
-                        .record(Event::new("replica.quarantined", message).with_range(range).with_store(store.store()));
+                let Pending { descriptors, events: reported } = std::mem::take(&mut *self.pending.lock());
+                for ((kind, range), message) in reported {
+                    let subject = if range.is_some() { "the replica" } else { "a file" };
+                    let event = Event::new(kind, format!("{subject} on node {} {message}", store.store().0));
+                    events.record(range.into_iter().fold(event.with_store(store.store()), Event::with_range));
                 }
                 if descriptors.is_empty() {
                     break;
@@ -189,7 +189,20 @@ impl RangeTasks for RangeWorker {
     fn quarantined(&self, range: RangeId, reason: &str) {
         tracing::error!(%range, reason, "replica is quarantined until it is replaced");
         metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
-        self.pending.lock().quarantined.insert(range, reason.to_owned());
+        self.pending.lock().events.insert(("replica.quarantined", Some(range)), format!("is quarantined: {reason}"));
+        self.work_added.notify_one();
+    }
+
+    fn damaged(&self, range: Option<RangeId>, reason: &str) {
+        let kind = if let Some(range) = range {
+            tracing::error!(%range, reason, "replica is damaged; it is replaced if the range has an intact one");
+            metrics::counter!("flotilla_replicas_damaged_total").increment(1);
+            "replica.damaged"
+        } else {
+            tracing::error!(reason, "a file of the store is damaged; replace this node (docs/guides/operations.md)");
+            "node.damaged"
+        };
+        self.pending.lock().events.insert((kind, range), format!("is damaged: {reason}"));
         self.work_added.notify_one();
     }
 }

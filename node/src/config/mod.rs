@@ -378,7 +378,6 @@ impl TryFrom<StartArgs> for NodeConfig {
         };
         let gateway = gateway.into_config(|memory| memory.node_budget(args.cache))?;
         let pool = ReadPoolConfig::default();
-        let markers = FaultMarkers::new(args.store.clone(), args.fault.fault_marker_dir.clone());
         let config = Self {
             store: args.store,
             peer_listen: args.peer_listen,
@@ -387,7 +386,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             single_node: false,
             rollback_timeout: ROLLBACK_TIMEOUT,
             fault: args.fault,
-            on_failure: OnFailure::exit_with_markers(markers),
+            on_failure: OnFailure::default(),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
             liveness: LivenessConfig::with_fast_pace(args.support_duration, args.heartbeat_interval),
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },

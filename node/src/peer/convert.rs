@@ -62,9 +62,10 @@ pub(super) fn raft_heartbeat_response_to_wire(reply: RaftHeartbeatResponse) -> w
         term: reply.term.0,
         commit: reply.commit.0,
         applied: reply.applied.0,
-        checksum: reply.checksum,
+        checksum: if reply.damaged { !reply.checksum } else { reply.checksum },
         lead_epoch: reply.lead_epoch,
         asleep: reply.asleep,
+        damaged: reply.damaged,
     }
 }
 
@@ -76,9 +77,10 @@ pub(super) fn raft_heartbeat_response_from_wire(reply: wire::RaftHeartbeatRespon
         term: Term(reply.term),
         commit: LogIndex(reply.commit),
         applied: LogIndex(reply.applied),
-        checksum: reply.checksum,
+        checksum: if reply.damaged { !reply.checksum } else { reply.checksum },
         lead_epoch: reply.lead_epoch,
         asleep: reply.asleep,
+        damaged: reply.damaged,
     }
 }
 

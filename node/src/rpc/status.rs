@@ -153,6 +153,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::HistoryReset { .. } => Reason::HistoryReset,
         KvError::GenerationMismatch { .. } => Reason::RangeChanged,
         KvError::Diverged { .. } => Reason::Diverged,
+        KvError::DataLoss { .. } => Reason::DataLoss,
         KvError::Offline { .. } => Reason::RangeOffline,
         KvError::TooManyProtections { .. } => Reason::TooManyProtections,
         KvError::NoSuchProtection { .. } => Reason::ProtectionNotFound,

@@ -15,6 +15,7 @@ mod adoptions;
 mod context;
 mod gateway;
 mod member;
+pub mod replacement;
 mod routing;
 mod servers;
 pub mod single_node;
@@ -144,6 +145,16 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Returns whether the store's files are damaged, so that [`replacement::instructions`] apply.
+    #[must_use]
+    pub const fn is_damage(&self) -> bool {
+        match self {
+            Self::Dir(error) => error.is_damage(),
+            Self::Store(error) => error.is_damage(),
+            _ => false,
+        }
+    }
+
     /// Returns the process exit code for this error.
     #[must_use]
     pub fn exit_code(&self) -> u8 {

@@ -93,9 +93,9 @@ fn connectable(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// Quotes `path` for a POSIX shell, if that is necessary.
-fn quote(path: &Path) -> String {
+pub(super) fn quote(path: &Path) -> String {
     let path = path.to_string_lossy();
-    if path.chars().all(|character| character.is_alphanumeric() || "/._-".contains(character)) {
+    if path.chars().all(|character| character.is_alphanumeric() || "/._-:,=".contains(character)) {
         return path.into_owned();
     }
     format!("'{}'", path.replace('\'', r"'\''"))

@@ -2,6 +2,7 @@
 //! (docs/design/durability.md).
 
 use std::fmt;
+use std::os::unix::process::CommandExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Once};
 
@@ -25,6 +26,13 @@ pub enum Failure {
     /// The store directory is gone, was replaced, or is on a file system that has failed. Exit code 4.
     #[error("the store directory can no longer be used: {0}; check the disk before restarting this node")]
     Directory(String),
+    /// A file is damaged, and the store cannot go on with it. Exit code 3. Nothing that was written is in doubt, so a
+    /// restart is as safe as after a crash.
+    #[error("{0}")]
+    Damaged(String),
+    /// A compaction has met a damaged file. The process restarts itself, and then runs without compactions.
+    #[error("a compaction has found a damaged file ({0}); restarting without compactions")]
+    NeedsRestart(String),
     /// The disk is full. Exit code 5.
     #[error("the disk is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull,
@@ -45,14 +53,15 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Returns the failed disk operation, if the failure is a disk fault. Corrupt data counts as one. A full disk does
-    /// not, because it loses nothing, and the next start checks the free space.
+    /// Returns the failed disk operation, if the failure is a disk fault. A full disk is none, because it loses
+    /// nothing, and the next start checks the free space.
     fn disk_fault(&self) -> Option<String> {
         match self {
             Self::Log(error) => Some(error.to_string()),
             Self::Engine(error) => Some(error.to_string()),
             Self::Directory(cause) => Some(cause.clone()),
             Self::DiskFull | Self::OpenFiles(_) | Self::Clock(_) | Self::Panic { .. } => None,
+            Self::Damaged(_) | Self::NeedsRestart(_) => None,
         }
     }
 
@@ -61,7 +70,8 @@ impl Failure {
     pub const fn exit_code(&self) -> i32 {
         match self {
             Self::Log(_) | Self::Engine(_) | Self::Directory(_) => 4,
-            Self::Panic { .. } | Self::OpenFiles(_) => 1,
+            Self::Panic { .. } | Self::OpenFiles(_) | Self::NeedsRestart(_) => 1,
+            Self::Damaged(_) => 3,
             Self::DiskFull => 5,
             Self::Clock(_) => 6,
         }
@@ -72,7 +82,9 @@ impl From<EngineError> for Failure {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::DiskFull => Self::DiskFull,
+            EngineError::NeedsReopen(cause) => Self::NeedsRestart(cause),
             error if open_files::is_exhausted(&error.to_string()) => Self::OpenFiles(error.to_string()),
+            error @ EngineError::Corrupt { .. } => Self::Damaged(error.to_string()),
             error => Self::Engine(error),
         }
     }
@@ -83,6 +95,7 @@ impl From<LogFatal> for Failure {
         match error {
             LogFatal::DiskFull => Self::DiskFull,
             error if open_files::is_exhausted(&error.to_string()) => Self::OpenFiles(error.to_string()),
+            error @ LogFatal::Damaged(_) => Self::Damaged(error.to_string()),
             error => Self::Log(error),
         }
     }
@@ -99,10 +112,11 @@ impl OnFailure {
         Self(Arc::new(handler))
     }
 
-    /// Returns a handler that exits the process, after recording a disk fault in `markers`.
+    /// Returns a handler that exits the process, after recording a disk fault in `markers`. After damage, it prints the
+    /// result of `remedy`.
     #[must_use]
-    pub fn exit_with_markers(markers: FaultMarkers) -> Self {
-        Self::new(move |failure| exit_process(&failure, Some(&markers)))
+    pub fn exit_with_markers(markers: FaultMarkers, remedy: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self::new(move |failure| exit_process(&failure, Some(&markers), &remedy))
     }
 
     /// Returns a handler that only prints the failure, for a process that runs many stores and removes their
@@ -119,12 +133,12 @@ impl OnFailure {
 
 impl Default for OnFailure {
     fn default() -> Self {
-        Self::new(|failure| exit_process(&failure, None))
+        Self::new(|failure| exit_process(&failure, None, &String::new))
     }
 }
 
 /// Ends the process. Only the first failure counts, and later callers block: they report consequences of the first.
-fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>) {
+fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>, remedy: &dyn Fn() -> String) {
     static FIRST: Once = Once::new();
     FIRST.call_once(|| {
         let code = failure.exit_code();
@@ -141,11 +155,26 @@ fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>) {
                 markers.record(&cause);
             }
             tracing::error!(%failure, "fatal store failure");
-            stderr::print_error(&format!("fatal store failure: {failure}"));
+            let remedy = if matches!(failure, Failure::Damaged(_)) { remedy() } else { String::new() };
+            stderr::print_error(&format!("fatal store failure: {failure}{remedy}"));
+            if matches!(failure, Failure::NeedsRestart(_)) {
+                stderr::print_error(&format!("cannot restart: {}", restart_process()));
+            }
             stderr::flush(stderr::EXIT_TIMEOUT);
         }));
         exit::immediately(code)
     });
+}
+
+/// Runs this program again with the same arguments. The process keeps its id, so this works under any supervisor and
+/// without one. Returns only on failure.
+#[must_use]
+pub fn restart_process() -> std::io::Error {
+    stderr::flush(stderr::EXIT_TIMEOUT);
+    match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    }
 }
 
 impl fmt::Debug for OnFailure {

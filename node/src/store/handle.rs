@@ -59,6 +59,8 @@ pub(crate) struct Shared {
     /// Weak, so that a handle does not keep the engine and the log open.
     pub(crate) engines: (Weak<dyn Engine>, Weak<dyn LogStore>),
     pub(crate) hashes: Arc<HashResults>,
+    /// Requests a pass of the scrubber.
+    pub(crate) file_checks: crossbeam::channel::Sender<()>,
     pub(crate) rates: Arc<Rates>,
     pub(crate) protections_wanted: Arc<Notify>,
     /// The number of CPU cores available to the process.
@@ -94,6 +96,11 @@ pub(crate) struct StoreProgress {
 }
 
 impl StoreHandle {
+    /// Starts to verify all of the store's files in the background, unless such a check is waiting to start.
+    pub fn check_files(&self) {
+        let _ = self.shared.file_checks.try_send(());
+    }
+
     /// Returns the store's id.
     #[must_use]
     pub fn store(&self) -> StoreId {

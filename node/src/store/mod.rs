@@ -43,7 +43,7 @@ pub use command::StoreCommand;
 pub use config::StoreConfig;
 pub(crate) use disk::watermark;
 pub use disk::{RealSpace, Space, SpaceProbe, default_reserve};
-pub use fatal::{Failure, OnFailure};
+pub use fatal::{Failure, OnFailure, restart_process};
 pub use fault_marker::{Fault, FaultError, FaultMarkers};
 pub use handle::StoreHandle;
 pub(crate) use handle::StoreProgress;
@@ -52,8 +52,8 @@ pub use range_memory::RangeMemory;
 pub(crate) use range_memory::ResultOwner;
 pub use snapshot::receive::{IncomingSnapshot, IncomingSnapshotError};
 pub use startup::boot::StartError;
-pub(crate) use startup::dir::save_version;
 pub use startup::dir::{DirError, Opened, StoreDir};
+pub(crate) use startup::dir::{read_description, save_version};
 pub use startup::fresh::FreshDir;
 pub use startup::identity::Identity;
 pub use workers::read_pool::ReadPoolConfig;
@@ -68,6 +68,7 @@ use workers::hasher::Hasher;
 use workers::measurer::Measurer;
 use workers::read_pool::ReadPool;
 use workers::reclaim::{Reclaim, Reclaimer};
+use workers::scrubber::{DamageResponse, Scrubber};
 use workers::threads::{self, Workers};
 use workers::{flusher, io};
 
@@ -116,7 +117,9 @@ impl Store {
         let (io, io_jobs) = io::queue();
         let (network, mailbox) = (Arc::clone(&wiring.ports.network), Arc::clone(&wiring.mailbox));
         let outgoing = Arc::new(SendManager::new(network, mailbox, wiring.rates.for_snapshots(), on_failure.clone()));
-        let shared = wiring.handle(io.clone());
+        let (file_checks, passes) = crossbeam::channel::bounded(1);
+        let shared = wiring.handle(io.clone(), file_checks.clone());
+        let path = dir.path().to_owned();
         let mut store = Self {
             shared: Arc::clone(&shared),
             outgoing: Arc::clone(&outgoing),
@@ -135,7 +138,19 @@ impl Store {
             let (jobs, stop) = (io_jobs.clone(), workers.stop_signal());
             workers.spawn(name, move || io::run(&jobs, &stop))?;
         }
-        let limiter = wiring.rates.for_checks();
+        let limiter = Arc::new(wiring.rates.for_checks());
+        let scrubber = Scrubber {
+            dir: path,
+            engine: Arc::clone(&booted.rocks),
+            log: Arc::clone(&wiring.log),
+            limiter: Arc::clone(&limiter),
+            mailbox: Arc::clone(&wiring.mailbox),
+            range_tasks: Arc::clone(&wiring.ports.range_tasks),
+            passes,
+            stop: workers.stop_signal(),
+        };
+        let failure = on_failure.clone();
+        workers.spawn("scrubber", move || scrubber.run().unwrap_or_else(|error| failure.report(error)))?;
         let (hashes, hasher) =
             Hasher::new(limiter, Arc::clone(&wiring.hashes), Arc::clone(&wiring.mailbox), workers.stop_signal());
         workers.spawn("hasher", move || hasher.run())?;
@@ -163,6 +178,7 @@ impl Store {
             outgoing,
             reclaim,
             hashes,
+            damage: Arc::new(DamageResponse::new(booted.rocks, file_checks)),
             measurements,
             reads,
             protections_wanted: Arc::clone(&wiring.protections_wanted),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use crossbeam::channel::Receiver;
+use crossbeam::channel::{Receiver, Sender};
 use flotilla_range::event::{Effect, ShardId};
 use flotilla_range::liveness::{ClockWatch, Liveness, LivenessNow, SupportView};
 use flotilla_range::raft::{GroupConfig, LogRead};
@@ -141,7 +141,7 @@ impl Wiring {
         Ok((wiring, liveness))
     }
 
-    pub(crate) fn handle(&self, io: IoQueue) -> Arc<Shared> {
+    pub(crate) fn handle(&self, io: IoQueue, file_checks: Sender<()>) -> Arc<Shared> {
         let incoming = Arc::new(ReceiveManager {
             store: self.identity.store,
             engine: Arc::clone(&self.engine),
@@ -163,6 +163,7 @@ impl Wiring {
             view: Arc::clone(&self.view),
             engines: (Arc::downgrade(&self.engine), Arc::downgrade(&self.log)),
             hashes: Arc::clone(&self.hashes),
+            file_checks,
             rates: Arc::clone(&self.rates),
             protections_wanted: Arc::clone(&self.protections_wanted),
             cpus: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),

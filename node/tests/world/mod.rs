@@ -68,6 +68,10 @@ impl RangeTasks for Isolated {
     fn lookup_descriptor(&self, _: RangeId, _: Key) {}
     fn push(&self, _: Push) {}
 
+    fn damaged(&self, range: Option<RangeId>, reason: &str) {
+        panic!("{range:?} is damaged: {reason}");
+    }
+
     fn quarantined(&self, range: RangeId, reason: &str) {
         panic!("{range} was quarantined: {reason}");
     }

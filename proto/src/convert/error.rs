@@ -71,6 +71,9 @@ impl From<RangeError> for wire::RangeError {
                 Self { range_id: range.0, timestamp: Some(floor.into()), ..of(Kind::TooOld) }
             }
             RangeError::Diverged { range } => Self { range_id: range.0, ..of(Kind::Diverged) },
+            RangeError::DataLoss { range, store, cause } => {
+                Self { range_id: range.0, store_id: store.0, text: cause, ..of(Kind::Diverged) }
+            }
             RangeError::Offline { range, job } => Self { range_id: range.0, job_id: job, ..of(Kind::Offline) },
             RangeError::Txn(rejection) => txn::rejection_out(rejection),
             RangeError::Invalid { message } => Self { text: message, ..of(Kind::Invalid) },
@@ -126,7 +129,8 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::DeadlineExceeded => Self::DeadlineExceeded { range },
             Kind::Ambiguous => Self::Ambiguous { reason: error.text },
             Kind::TooOld => Self::TooOld { range, floor: timestamp()? },
-            Kind::Diverged => Self::Diverged { range },
+            Kind::Diverged if store.0 == 0 => Self::Diverged { range },
+            Kind::Diverged => Self::DataLoss { range, store, cause: error.text },
             Kind::Offline => Self::Offline { range, job: error.job_id },
             Kind::Invalid => Self::Invalid { message: error.text },
             Kind::Unspecified => return Err(WireError::new("an error has no kind")),

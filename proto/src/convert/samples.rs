@@ -198,6 +198,7 @@ pub(super) fn errors() -> impl Iterator<Item = RangeError> {
         RangeError::Ambiguous { reason: reason.clone() },
         RangeError::TooOld { range, floor: at(1) },
         RangeError::Diverged { range },
+        RangeError::DataLoss { range, store, cause: "a checksum does not match".to_owned() },
         RangeError::NoReadLease { range, leader: Some(StoreId(2)), term: Term(7), holders: vec![StoreId(3)] },
         RangeError::NotReady { range, reason: "a merge is in progress".into() },
         RangeError::Offline { range, job: 7 },

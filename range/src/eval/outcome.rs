@@ -67,7 +67,7 @@ pub(crate) enum EvalError {
     TooOld(Timestamp),
     /// A read failed because it would have blocked. The request has had no effect, and needs the read pool.
     WouldBlock,
-    /// The engine failed or returned a corrupt record. The replica must be quarantined.
+    /// The engine failed or returned a corrupt record. The replica is damaged.
     Engine(String),
 }
 

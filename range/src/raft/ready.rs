@@ -366,6 +366,15 @@ impl Group {
         }
     }
 
+    /// Returns a heartbeat response for a leader that has sent no heartbeat, if this replica follows one.
+    #[must_use]
+    pub fn unsolicited_response(&self) -> Option<(StoreId, RaftHeartbeatResponse)> {
+        let role = self.role();
+        let leader = role.leader.filter(|leader| *leader != self.me)?;
+        let (to, term, commit) = (leader.0, role.term.0, self.applied().index.0);
+        Some((self.stores.get(leader)?, self.heartbeat_response(&Message { to, term, commit, ..Message::default() })))
+    }
+
     fn heartbeat_response(&self, message: &Message) -> RaftHeartbeatResponse {
         RaftHeartbeatResponse {
             range: self.range,
@@ -377,6 +386,7 @@ impl Group {
             checksum: 0,
             lead_epoch: self.lead_epoch_for(ReplicaId(message.to), message.term),
             asleep: false,
+            damaged: false,
         }
     }
 }

@@ -145,7 +145,7 @@ pub enum QuarantineReason {
         /// The last index of the local log.
         last: LogIndex,
     },
-    /// The replica's data cannot be read or is inconsistent.
+    /// The replica's state is inconsistent, or an entry cannot be applied.
     #[error("the replica's data is damaged: {0}")]
     Damaged(String),
     /// The replica was removed from the range.

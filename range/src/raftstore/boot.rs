@@ -165,6 +165,16 @@ pub(crate) fn ranges(engine: &dyn Reader) -> Result<Vec<RangeId>, BootError> {
     Ok(ranges)
 }
 
+/// Returns the descriptor and the id of each replica in the engine. Those whose records cannot be read are left out.
+#[must_use]
+pub fn replicas(engine: &dyn Reader) -> Vec<(RangeDescriptor, ReplicaId)> {
+    let replica = |range| {
+        let descriptor = RangeDescriptor::decode(&record(engine, range, RangeRecord::Descriptor).ok()?).ok()?;
+        Some((descriptor, decode_replica_id(&record(engine, range, RangeRecord::ReplicaId).ok()?).ok()?))
+    };
+    ranges(engine).unwrap_or_default().into_iter().filter_map(replica).collect()
+}
+
 fn load(engine: &dyn Reader, log: &dyn LogRead, range: RangeId, head: Option<&LogHead>) -> Result<Found, BootError> {
     let state = load_state(engine, range)?;
     let me = decode_replica_id(&record(engine, range, RangeRecord::ReplicaId)?);

@@ -67,20 +67,11 @@ impl Destroyer {
     }
 
     /// Deletes a replica's data and writes a tombstone for all replica ids below `next`, in one batch.
-    ///
-    /// The span of a `damaged` replica is not compacted afterwards. A compaction that reads a corrupt block makes
-    /// RocksDB reject all further writes, which would take down the store's other replicas.
-    pub(super) fn destroy_data(
-        &mut self,
-        descriptor: &RangeDescriptor,
-        next: ReplicaId,
-        damaged: bool,
-        out: &mut IterationOutput,
-    ) {
+    pub(super) fn destroy_data(&mut self, descriptor: &RangeDescriptor, next: ReplicaId, out: &mut IterationOutput) {
         let range = descriptor.range;
         delete_spans(descriptor, out);
         out.effects.push(Effect::WithdrawGc { span: descriptor.span.clone() });
-        self.write_tombstone(range, next, (!damaged).then(|| descriptor.span.clone()), out);
+        self.write_tombstone(range, next, Some(descriptor.span.clone()), out);
         tracing::info!(%range, %next, "destroyed a replica that was removed from its range");
     }
 

@@ -346,6 +346,7 @@ impl RaftStore {
             checksum: applied.checksum,
             lead_epoch: 0,
             asleep: false,
+            damaged: false,
         });
     }
 
@@ -542,8 +543,7 @@ impl RaftStore {
         if self.replicas.get(range).is_some_and(|replica| replica.id() < next) {
             self.destroy_initialized(ctx, range, next, out);
         } else if let Some(replica) = self.replicas.remove_unstartable(range, next) {
-            let damaged = true;
-            self.destroyer.destroy_data(&replica.descriptor, next, damaged, out);
+            self.destroyer.destroy_data(&replica.descriptor, next, out);
             self.verdicts.remove(range, out);
         } else if self.replicas.uninit_id(range).is_some_and(|id| id < next) && !self.snapshots.is_receiving(range) {
             if self.claim(range, next) {
@@ -565,9 +565,9 @@ impl RaftStore {
             return;
         }
         let Some(replica) = self.replicas.get(range) else { return };
-        let (descriptor, damaged) = (replica.descriptor().clone(), replica.is_damaged());
+        let descriptor = replica.descriptor().clone();
         self.remove_initialized(ctx, range, out);
-        self.destroyer.destroy_data(&descriptor, next, damaged, out);
+        self.destroyer.destroy_data(&descriptor, next, out);
     }
 
     /// Removes an initialized replica from memory and fails its pending requests. The caller must write its tombstone.

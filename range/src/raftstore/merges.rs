@@ -113,7 +113,7 @@ impl RaftStore {
         let Some(state) = self.replicas.get(left).map(Replica::state) else { return false };
         let Some(right) = state.merge_partner().and_then(|right| self.replicas.get(right)) else { return false };
         state.has_frozen(right.state())
-            && !right.is_damaged()
+            && !right.is_quarantined()
             && self.verdicts.get(right.descriptor().range).inconsistency.is_none()
     }
 

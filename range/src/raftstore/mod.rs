@@ -303,11 +303,11 @@ impl RaftStore {
             }
             Event::Measured { range, number, result } => {
                 if let Err(MeasureError::Unreadable { replica, error }) = &result {
-                    self.quarantine_damaged(ctx, range, *replica, error.to_string());
+                    self.mark_damaged(ctx, range, *replica, error.to_string());
                 }
                 self.reporter.on_measured(self.replicas.get_mut(range), number, result.ok(), ctx.mono, out);
             }
-            Event::Damaged { range, replica, reason } => self.quarantine_damaged(ctx, range, replica, reason),
+            Event::Damaged { range, replica, reason } => self.mark_damaged(ctx, range, replica, reason),
             Event::Inconsistent { range, replica: id, reason } => {
                 self.wake(ctx, range);
                 if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
@@ -447,7 +447,15 @@ impl RaftStore {
         if role.role != Role::Leader || role.term != response.term {
             return;
         }
-        if replica.on_follower_applied(response) {
+        let has_diverged = replica.on_follower_applied(response);
+        if replica.is_damaged() {
+            // The follower may be the intact replica that this leader waits for.
+            self.scheduler.enqueue(response.range);
+        }
+        if response.damaged {
+            self.replicas.mark_suspect(response.range);
+        }
+        if has_diverged {
             tracing::error!(
                 range = %response.range, replica = %response.from, index = %response.applied,
                 "a follower's apply checksum differs from the leader's; the follower must be replaced"
@@ -502,7 +510,7 @@ impl RaftStore {
                     }
                 }
                 PostFlushAction::PublishGc { range, threshold } => {
-                    // A quarantined replica is skipped, because compacting a corrupt SST would stop the whole engine.
+                    // A quarantined replica is skipped, because its versions may not be the keys' true history.
                     // Keys that a merge has added since have a flushed threshold that is at least as high.
                     let descriptor = self.replicas.get_healthy(range).map(Replica::descriptor);
                     out.effects.extend(descriptor.and_then(|it| mvcc_gc::publish(it, threshold)));
@@ -579,6 +587,7 @@ impl RaftStore {
         }
         replica.leave_joint(ctx);
         replica.quarantine_if_inconsistent(ctx);
+        replica.transfer_if_damaged(ctx);
         // A suspended store serves nothing, so it returns at once a leadership that it was given as a successor.
         let is_unwanted = !ctx.may_campaign && replica.group().was_elected_while_declining();
         if is_unwanted || self.health.must_transfer_leadership(ctx.mono) {
@@ -713,6 +722,7 @@ impl RaftStore {
             let applied = replica.as_ref().map(|replica| replica.state().applied).unwrap_or_default();
             for (_, response) in &mut outbox.heartbeat_responses {
                 (response.applied, response.checksum) = (applied.pos.index, applied.checksum);
+                response.damaged = replica.as_ref().is_some_and(|replica| replica.is_damaged());
             }
             if let Some(replica) = replica {
                 self.sleep.fill_heartbeats(ctx, replica, &mut outbox);
@@ -748,6 +758,16 @@ impl RaftStore {
         self.gc.observe(ctx, replica);
         self.cache_budget.record(range, replica.group().cached_bytes());
         out.awaits_log |= replica.group().awaits_log();
+        if let Some(reason) = replica.take_new_damage() {
+            out.effects.push(Effect::Damaged { range, replica: replica.id(), reason });
+            // A sleeping leader sends no heartbeats. If this message is lost, the next check of the files repeats it.
+            if let Some((to, response)) = replica.group().unsolicited_response() {
+                let (checksum, damaged) = (replica.state().applied.checksum, true);
+                let response =
+                    RaftHeartbeatResponse { applied: replica.state().applied.pos.index, checksum, damaged, ..response };
+                out.heartbeat_responses.entry(to).or_default().push(response);
+            }
+        }
         if let Some(reason) = replica.take_new_quarantine() {
             out.effects.push(Effect::Quarantined { range, reason });
             replica.role_changed(ctx, replica.group().role(), &mut out.effects);
@@ -807,10 +827,12 @@ impl RaftStore {
         Some(group)
     }
 
-    /// Quarantines a replica that another thread could not read, unless the store now holds a different one.
-    fn quarantine_damaged(&mut self, ctx: &Ctx<'_>, range: RangeId, replica: ReplicaId, reason: String) {
-        if let Some(group) = self.schedule_group(range).filter(|group| group.me() == replica) {
-            group.quarantine(ctx, QuarantineReason::Damaged(reason));
+    /// Marks a replica that another thread could not read, unless the store now holds a different one.
+    fn mark_damaged(&mut self, ctx: &Ctx<'_>, range: RangeId, id: ReplicaId, reason: String) {
+        if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
+            replica.mark_damaged(reason);
+            self.sleep.wake(ctx, replica, &mut self.scheduler);
+            self.scheduler.enqueue(range);
         }
     }
 

@@ -195,7 +195,7 @@ impl MvccGc {
         // Deletes are foreground requests too. A scan that yielded to them after it has fallen behind would never catch
         // up, and its work is at most a few times theirs.
         let yields = !replica.is_gc_scan_behind() && !self.is_disk_full;
-        match replica.poll_gc_page(ctx, out) {
+        match replica.poll_gc_page(out) {
             Some(PageStatus::Reading) => {
                 self.next_page_at = ctx.mono + PAGE_POLL_INTERVAL;
                 return None;

@@ -156,7 +156,9 @@ impl Reporter {
         out: &mut IterationOutput,
     ) {
         while let Some(range) = self.to_measure.pop_front() {
-            let Some(replica) = replicas.get_mut(range).filter(|replica| replica.group().usable()) else { continue };
+            let Some(replica) = replicas.get_mut(range).filter(|it| it.group().usable() && !it.is_damaged()) else {
+                continue;
+            };
             let (limits, span) = (self.limits(replica), replica.descriptor().span.clone());
             let (gc_threshold, gc) = (replica.state().thresholds.gc, &replica.state().gc);
             // The garbage below the threshold still takes disk space. Its amount is unknown until a GC scan ends.

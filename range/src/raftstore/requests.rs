@@ -79,7 +79,14 @@ impl RaftStore {
             self.health.count_foreground_request();
         }
         let Some(replica) = self.replicas.get_mut(range) else {
-            return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
+            // A replica that has data but does not run was quarantined at startup.
+            let error = match self.replicas.with_data(range) {
+                Some((me, descriptor)) if descriptor.is_quorum(|voter| voter.replica == me) => {
+                    RangeError::DataLoss { range, store, cause: "the only replica is quarantined".to_owned() }
+                }
+                _ => RangeError::RangeNotFound { range, store },
+            };
+            return out.effects.push(Effect::Reply { caller, result: Err(error) });
         };
         if request.origin.account != Account::CLUSTER || replica.is_user_range() {
             self.health.record_client_request();
@@ -202,7 +209,7 @@ impl RaftStore {
             (_, None) => Err(RangeError::RangeNotFound { range, store }),
             (Err(failure), Some(replica)) => {
                 self.scheduler.enqueue(range);
-                Err(replica.handle_failure(ctx, failure))
+                Err(replica.handle_failure(failure))
             }
             (Ok(None), Some(replica)) => {
                 if is_leased {

@@ -211,7 +211,7 @@ impl RaftStore {
     }
 
     /// Returns the replicas that must be replaced although their stores are live: quarantined replicas on this store,
-    /// and followers whose apply checksum differs from that of a leader on this store.
+    /// and followers of its leaders that are damaged or whose apply checksum differs.
     #[must_use]
     pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
         let unstartable = self.replicas.unstartable().map(|replica| (replica.descriptor.range, replica.id));
@@ -220,7 +220,8 @@ impl RaftStore {
             let range = replica.descriptor().range;
             unhealthy.extend(replica.group().quarantine_reason().map(|_| (range, replica.id())));
             if replica.group().usable() {
-                unhealthy.extend(replica.diverged_followers().into_iter().map(|follower| (range, follower)));
+                let followers = replica.diverged_followers().into_iter().chain(replica.damaged_follower());
+                unhealthy.extend(followers.map(|follower| (range, follower)));
             }
         }
         unhealthy.extend(self.pending_splits.orphans(&self.replicas).map(|(range, head)| (range, head.replica)));

@@ -42,7 +42,7 @@ pub(super) struct ReplicaTable {
     unstartable: BTreeMap<RangeId, Unstartable>,
     /// The replicas that were Raft leaders when they were last processed.
     leaders: RangeSet,
-    /// The replicas that were quarantined, or that found a follower to have diverged.
+    /// The replicas that were quarantined, or that found a follower to be damaged or to have diverged.
     suspects: BTreeSet<RangeId>,
     peers: Peers,
     /// The ranges whose replica has changed in a way that concerns the other shards.
@@ -256,7 +256,7 @@ impl ReplicaTable {
         self.leaders.iter().copied()
     }
 
-    /// Records that a replica was quarantined, or found a follower to have diverged.
+    /// Records that a replica was quarantined, or found a follower to be damaged or to have diverged.
     pub(super) fn mark_suspect(&mut self, range: RangeId) {
         self.suspects.insert(range);
     }

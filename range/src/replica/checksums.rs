@@ -84,6 +84,7 @@ mod tests {
             checksum: sum,
             lead_epoch: 0,
             asleep: false,
+            damaged: false,
         };
         let now = at(40);
         assert!(!checksums.differs(&now, &response(40, 280)));

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::ReadWindow;
+use flotilla_storage::os::open_files;
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply,
     ReplicaId, RequestId, StoreId, Timestamp,
@@ -143,7 +144,13 @@ impl ReplicaCore {
     }
 
     /// Returns a `NotLeaseholder` error that names `transferee` if there is one, and the Raft leader otherwise.
+    /// Returns `DataLoss` if the range's only voter is quarantined, because there will never be a leader.
     pub(super) fn redirect_to(&self, transferee: Option<StoreId>) -> RangeError {
+        if let Some(reason) = self.group.quarantine_reason().filter(|it| !matches!(it, QuarantineReason::Removed))
+            && self.state.descriptor.is_quorum(|voter| voter.replica == self.group.me())
+        {
+            return RangeError::DataLoss { range: self.range(), store: self.group.store(), cause: reason.to_string() };
+        }
         let leader = transferee.or_else(|| self.leader_store());
         RangeError::NotLeaseholder { range: self.range(), leader, term: self.group.term() }
     }
@@ -185,22 +192,31 @@ impl ReplicaCore {
         Ok(())
     }
 
-    /// Converts an evaluation failure into the error for the caller. An engine error also quarantines the replica.
-    pub(super) fn handle_failure(&mut self, ctx: &Ctx<'_>, failure: EvalError) -> RangeError {
+    /// Converts an evaluation failure into the error for the caller. An engine error marks the replica as damaged.
+    pub(super) fn handle_failure(&mut self, failure: EvalError) -> RangeError {
         match failure {
             EvalError::Rejected(error) => error,
             EvalError::TooOld(floor) => RangeError::TooOld { range: self.range(), floor },
             EvalError::WouldBlock => unreachable!("{} did not pass a read to the read pool", self.range()),
-            EvalError::Engine(reason) => {
-                self.group.quarantine(ctx, QuarantineReason::Damaged(reason));
-                self.not_leaseholder()
+            EvalError::Engine(cause) if open_files::is_exhausted(&cause) => overloaded("the node's open files"),
+            EvalError::Engine(cause) => {
+                self.health.mark_damaged(cause.clone());
+                let (range, store) = (self.range(), self.group.store());
+                if !self.group.usable() {
+                    self.not_leaseholder()
+                } else if self.has_intact_peer() {
+                    let reason = format!("no intact replica has taken over from the damaged one on {store}: {cause}");
+                    RangeError::RangeUnavailable { range, reason }
+                } else {
+                    RangeError::DataLoss { range, store, cause }
+                }
             }
         }
     }
 
-    /// Quarantines the replica because background work could not read its data.
-    pub(super) fn quarantine_unreadable(&mut self, ctx: &Ctx<'_>, error: &EngineError) {
-        self.group.quarantine(ctx, QuarantineReason::Damaged(error.to_string()));
+    /// Returns whether the range has another voter that has not reported damage.
+    fn has_intact_peer(&self) -> bool {
+        self.health.intact_voters(&self.state.descriptor, self.group.me()).next().is_some()
     }
 
     /// Returns the timestamp and uncertainty limit of a read at the current time.
@@ -359,6 +375,7 @@ impl ReplicaCore {
         }
         if !applied.cleared.is_empty() {
             self.size.on_cleared();
+            self.health.forget_damage();
         }
         if applied.merge_advanced {
             self.flush_barrier = FlushBarrier::default();
@@ -371,6 +388,7 @@ impl ReplicaCore {
         }
         if let Some(child) = &applied.split {
             self.size.on_resized();
+            self.health.forget_damage();
             self.split_off = Some(Box::new(child.state.descriptor.clone()));
             self.group.set_eager_commit_broadcast(false);
         }
@@ -381,6 +399,7 @@ impl ReplicaCore {
     pub(super) fn restore(&mut self, state: RangeState) {
         self.locks = LockProbe::default();
         self.size = LazyBox::default();
+        self.health.forget_damage();
         self.flush_barrier = FlushBarrier::default();
         self.retention.reset(state.applied.pos.index);
         self.state = state;

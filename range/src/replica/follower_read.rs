@@ -51,7 +51,8 @@ pub(super) fn serve(
     let command = &request.command;
     let Some(oldest) = command.historical_timestamp() else { return FollowerRead::NeedsLeaseholder };
     let Ok(span) = core.validate(command) else { return FollowerRead::NeedsLeaseholder };
-    if core.group.quarantine_reason().is_some() || core.health.is_inconsistent() || core.state.offline_job().is_some() {
+    let is_unhealthy = core.health.is_inconsistent() || core.health.is_damaged();
+    if core.group.quarantine_reason().is_some() || is_unhealthy || core.state.offline_job().is_some() {
         return FollowerRead::NeedsLeaseholder;
     }
     let oldest = match command {

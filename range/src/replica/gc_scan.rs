@@ -15,7 +15,6 @@ use crate::flush::PostFlushAction;
 use crate::gc::scan::{Page, ScanProgress};
 use crate::gc::{COMPACT_DELETED_MIN, COMPACT_GARBAGE_MIN, is_dense};
 use crate::iteration::IterationOutput;
-use crate::raft::Ctx;
 
 /// A page in the read pool, with the generation of the descriptor whose span it reads.
 pub(super) type PendingPage = ReadHandle<Result<(Generation, Page), EngineError>>;
@@ -34,7 +33,7 @@ pub(crate) enum PageStatus {
 impl Replica {
     /// Returns whether the replica has a GC scan to run.
     pub(crate) fn needs_gc_scan(&self) -> bool {
-        self.core.state.gc.scan().is_some() && self.group().quarantine_reason().is_none()
+        self.core.state.gc.scan().is_some() && self.group().quarantine_reason().is_none() && !self.is_damaged()
     }
 
     /// Returns whether the next GC scan was requested before the running one has finished.
@@ -66,14 +65,14 @@ impl Replica {
     }
 
     /// Adds the changes of the started page to the iteration's batch if it has been read. Returns `None` if no page was
-    /// started. A read error quarantines the replica.
-    pub(crate) fn poll_gc_page(&mut self, ctx: &Ctx<'_>, out: &mut IterationOutput) -> Option<PageStatus> {
+    /// started. A read error marks the replica as damaged.
+    pub(crate) fn poll_gc_page(&mut self, out: &mut IterationOutput) -> Option<PageStatus> {
         self.gc_page.as_ref()?;
         let mut page = match ReadHandle::take_from(&mut self.gc_page) {
             None => return Some(PageStatus::Reading),
             Some(Ok(Ok((generation, page)))) if generation == self.descriptor().generation => page,
             Some(Ok(Err(error))) => {
-                self.core.quarantine_unreadable(ctx, &error);
+                self.core.health.mark_damaged(error.to_string());
                 return Some(PageStatus::Failed);
             }
             // The pool was full, or a split may have given some of the keys to another range.

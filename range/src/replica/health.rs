@@ -1,6 +1,9 @@
-//! What consistency checks have found about a replica (docs/design/durability.md, "Consistency checks").
+//! What consistency checks and failed reads have found about a replica (docs/design/durability.md, "Consistency
+//! checks" and "Damaged data").
 
 use std::time::Duration;
+
+use flotilla_types::{RangeDescriptor, ReplicaDescriptor, ReplicaId, ReplicaKind};
 
 /// How long an inconsistent leader tries to transfer leadership before it is quarantined regardless.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);
@@ -11,6 +14,18 @@ struct Inconsistency {
     found_at: Duration,
 }
 
+/// The replicas of a range that cannot read some of their data, as far as one replica knows.
+#[derive(Debug, Default)]
+struct Damage {
+    /// The first read error of this replica.
+    own: Option<String>,
+    is_reported: bool,
+    /// Whether the leader's scans of locks or dedup records have failed.
+    stops_maintenance: bool,
+    /// The other replicas whose latest heartbeat response reported damage.
+    peers: Vec<ReplicaId>,
+}
+
 /// The outcome of consistency checks for one replica. The default is healthy.
 #[derive(Debug, Default)]
 pub(super) struct Health {
@@ -19,12 +34,13 @@ pub(super) struct Health {
     /// The range's replicas differ and no majority agrees, so none of them can be trusted.
     diverged: bool,
     quarantine_reported: bool,
+    damage: Option<Box<Damage>>,
 }
 
 impl Health {
-    /// Returns the health of a replica that was split off from this one.
+    /// Returns the health of a replica that was split off from this one. If it has the damage, it finds that itself.
     pub(super) fn inherit(&self) -> Self {
-        Self { inconsistency: self.inconsistency.clone(), diverged: self.diverged, quarantine_reported: false }
+        Self { inconsistency: self.inconsistency.clone(), diverged: self.diverged, ..Self::default() }
     }
 
     pub(super) const fn is_inconsistent(&self) -> bool {
@@ -52,6 +68,73 @@ impl Health {
     /// Returns and clears the description of the inconsistency. The caller quarantines the replica.
     pub(super) fn take_inconsistency(&mut self) -> Option<String> {
         self.inconsistency.take().map(|found| found.reason)
+    }
+
+    /// Returns whether a read of this replica's data has failed.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damage.as_ref().is_some_and(|damage| damage.own.is_some())
+    }
+
+    pub(super) fn mark_damaged(&mut self, cause: String) {
+        self.damage.get_or_insert_default().own.get_or_insert(cause);
+    }
+
+    /// Like `mark_damaged`, for a periodic scan of the leader, which must not be repeated.
+    pub(super) fn fail_maintenance(&mut self, cause: String) {
+        self.mark_damaged(cause);
+        self.damage.get_or_insert_default().stops_maintenance = true;
+    }
+
+    pub(super) fn allows_maintenance(&self) -> bool {
+        !self.damage.as_ref().is_some_and(|damage| damage.stops_maintenance)
+    }
+
+    /// Forgets this replica's damage, because the data may have left it. Damage that remains is found again.
+    pub(super) fn forget_damage(&mut self) {
+        if let Some(damage) = &mut self.damage {
+            **damage = Damage { peers: std::mem::take(&mut damage.peers), ..Damage::default() };
+        }
+    }
+
+    pub(super) fn report_damage_again(&mut self) {
+        self.damage.get_or_insert_default().is_reported = false;
+    }
+
+    /// Returns the cause of this replica's damage, once.
+    pub(super) fn take_new_damage(&mut self) -> Option<String> {
+        let damage = self.damage.as_mut().filter(|damage| damage.own.is_some() && !damage.is_reported)?;
+        damage.is_reported = true;
+        damage.own.clone()
+    }
+
+    pub(super) fn is_peer_damaged(&self, peer: ReplicaId) -> bool {
+        self.damage.as_ref().is_some_and(|damage| damage.peers.contains(&peer))
+    }
+
+    pub(super) fn set_peer_damaged(&mut self, peer: ReplicaId, is_damaged: bool, descriptor: &RangeDescriptor) {
+        if is_damaged != self.is_peer_damaged(peer) {
+            let peers = &mut self.damage.get_or_insert_default().peers;
+            peers.retain(|other| *other != peer && descriptor.replica(*other).is_some());
+            peers.extend(is_damaged.then_some(peer));
+        }
+    }
+
+    /// Returns the voters other than `me` that have not reported damage.
+    pub(super) fn intact_voters(&self, descriptor: &RangeDescriptor, me: ReplicaId) -> impl Iterator<Item = ReplicaId> {
+        let voters = descriptor.replicas.iter().filter(|replica| replica.kind != ReplicaKind::Learner);
+        voters.map(|voter| voter.replica).filter(move |voter| *voter != me && !self.is_peer_damaged(*voter))
+    }
+
+    /// Returns the damaged follower that this leader wants replaced next.
+    ///
+    /// There is none if the leader is damaged too, because it could not send a snapshot. The placement driver does not
+    /// count a reported replica towards the quorum, so the others must form one.
+    pub(super) fn peer_to_replace(&self, descriptor: &RangeDescriptor) -> Option<ReplicaId> {
+        let damage = self.damage.as_ref().filter(|damage| damage.own.is_none())?;
+        let is_spare = |peer: &&ReplicaDescriptor| descriptor.is_quorum(|voter| voter.replica != peer.replica);
+        let mut damaged = descriptor.replicas.iter().filter(|replica| damage.peers.contains(&replica.replica));
+        // With two voters, the driver first adds a third.
+        damaged.find(is_spare).map(|peer| peer.replica)
     }
 
     /// Marks the replica's quarantine as reported. Returns `true` on the first call only.

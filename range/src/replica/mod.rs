@@ -284,9 +284,9 @@ impl Replica {
         leader.close_if_idle(core, ctx, at)
     }
 
-    /// Converts the failure of a follower read into the error for the caller. An engine error quarantines the replica.
-    pub(crate) fn handle_failure(&mut self, ctx: &Ctx<'_>, failure: EvalError) -> RangeError {
-        self.core.handle_failure(ctx, failure)
+    /// Converts the failure of a follower read into the error for the caller. An engine error is damage.
+    pub(crate) fn handle_failure(&mut self, failure: EvalError) -> RangeError {
+        self.core.handle_failure(failure)
     }
 
     /// Continues the read of `caller` if the read pool has finished it. `engine` must not block.
@@ -616,12 +616,13 @@ impl Replica {
 
     // Health.
 
-    /// Records a follower's applied index and compares its checksum with the leader's. Returns `true` the first time
-    /// that the follower is found to differ. The caller has checked that the response is for the current term.
+    /// Records a follower's applied index and damage, and compares its checksum with the leader's. Returns `true` the
+    /// first time that the follower is found to differ. The caller has checked that the response is for this term.
     pub(crate) fn on_follower_applied(&mut self, response: &RaftHeartbeatResponse) -> bool {
         if let Some(leader) = &mut self.leader {
             leader.record_follower_applied(response.from, response.applied);
         }
+        self.core.health.set_peer_damaged(response.from, response.damaged, &self.core.state.descriptor);
         self.checksums.differs(&self.core.state.applied, response) && self.checksums.mark_diverged(response.from)
     }
 
@@ -633,6 +634,35 @@ impl Replica {
     /// Returns whether this leader's follower `replica` is close to the end of the log.
     pub(crate) fn has_caught_up(&self, replica: ReplicaId) -> bool {
         self.core.has_caught_up(replica)
+    }
+
+    /// Returns whether a read of this replica's data has failed. The replica still votes and applies entries, which
+    /// needs no reads.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.core.health.is_damaged()
+    }
+
+    /// Records that a check could not read the replica. That is reported even if the damage is known.
+    pub(crate) fn mark_damaged(&mut self, cause: String) {
+        self.core.health.mark_damaged(cause);
+        self.core.health.report_damage_again();
+    }
+
+    /// Returns the cause of the replica's damage, once.
+    pub(crate) fn take_new_damage(&mut self) -> Option<String> {
+        self.core.health.take_new_damage()
+    }
+
+    /// Returns the damaged follower that this leader wants replaced next.
+    pub(crate) fn damaged_follower(&self) -> Option<ReplicaId> {
+        self.core.health.peer_to_replace(self.descriptor())
+    }
+
+    /// Transfers the leadership of a damaged replica to an intact one, if there is one that is ready for it.
+    pub(crate) fn transfer_if_damaged(&mut self, ctx: &Ctx<'_>) {
+        if let Some((leader, core)) = self.leading().filter(|(_, core)| core.health.is_damaged()) {
+            leader.transfer_to_intact(core, ctx);
+        }
     }
 
     /// Records that a consistency check found this replica to differ from the majority.

@@ -182,8 +182,12 @@ pub struct World {
     pub unreadable: Option<StoreId>,
     /// A store, and the engine key at which its scans fail.
     pub corrupt_at: Option<(StoreId, Vec<u8>)>,
-    /// A store that is allowed to quarantine replicas. A quarantine on any other readable store fails the test.
+    /// A store that is allowed to quarantine replicas. A quarantine on any other store fails the test.
     pub may_quarantine: Option<StoreId>,
+    /// A store that is allowed to report damaged replicas.
+    pub may_damage: Option<StoreId>,
+    /// The ranges whose replicas were reported as damaged, in order.
+    pub damaged: Vec<RangeId>,
     /// The ranges that were quarantined, in order.
     pub quarantined: Vec<RangeId>,
     /// The reason for the latest quarantine on a running store.
@@ -285,6 +289,8 @@ impl World {
             unreadable: None,
             corrupt_at: None,
             may_quarantine: None,
+            may_damage: None,
+            damaged: Vec::new(),
             quarantined: Vec::new(),
             quarantine_reason: None,
             crash_at: None,
@@ -542,9 +548,12 @@ impl World {
                         let hash = hash(engine.snapshot().as_ref(), &descriptor, replica, applied).unwrap();
                         self.hashes.insert((store, descriptor.range, check), hash);
                     }
-                    Effect::Quarantined { range, reason }
-                        if self.unreadable == Some(store) || self.may_quarantine == Some(store) =>
-                    {
+                    Effect::Damaged { range, reason, .. } => {
+                        let is_injected = self.unreadable == Some(store) || self.may_damage == Some(store);
+                        assert!(is_injected, "{range} is damaged on {store}: {reason}");
+                        self.damaged.push(range);
+                    }
+                    Effect::Quarantined { range, reason } if self.may_quarantine == Some(store) => {
                         self.quarantine_reason = Some(reason);
                         self.quarantined.push(range);
                     }

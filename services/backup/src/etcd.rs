@@ -102,7 +102,7 @@ pub(crate) async fn reset_restored(env: &Environment, destinations: &[KeySpan]) 
 /// Does one step of the repair after `loss`. The position is the start of a keyspace, or else where to search for one.
 pub(crate) async fn repair_step(env: &Environment, loss: &Loss, position: Key) -> Result<Step<Key>> {
     let Some(name) = KeyspaceName::of_row(&position) else {
-        let names = flotilla_etcd::keyspaces(&env.router, env.deadline()).await.map_err(|error| transient(&error))?;
+        let names = flotilla_etcd::keyspaces(&env.router, env.deadline()).await.map_err(|error| job_error(&error))?;
         let next = names.iter().map(KeyspaceName::span).find(|span| span.start >= position && loss.affects(span));
         return Ok(Step { next: next.map(|span| span.start), findings: Vec::new() });
     };
@@ -125,11 +125,14 @@ async fn reset_step(env: &Environment, name: &KeyspaceName) -> Result<std::resul
         Err(error) if error.code() == Code::DataLoss => {
             Ok(Err(format!("etcd keyspace {name} is unavailable: {error}")))
         }
-        Err(error) => Err(transient(&error)),
+        Err(error) => Err(job_error(&error)),
     }
 }
 
-fn transient(error: &EtcdError) -> SystemError {
+fn job_error(error: &EtcdError) -> SystemError {
+    if error.code() == Code::DataLoss {
+        return SystemError::Rejected(error.to_string());
+    }
     KvError::Unavailable { range: None, message: error.to_string() }.into()
 }
 

@@ -91,6 +91,14 @@ impl EtcdError {
         Self::Unavailable(reason.to_owned())
     }
 
+    /// Converts the failure of a read at a recent timestamp, for which the GC threshold is no sign of a compaction.
+    pub(crate) fn of_current_read(error: &KvError) -> Self {
+        match error {
+            KvError::DataLoss { .. } => Self::rejected(Code::DataLoss, error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
+    }
+
     pub(crate) fn corrupt(what: impl std::fmt::Display) -> Self {
         Self::rejected(Code::DataLoss, format!("the etcd keyspace is damaged: {what}; restore it from a backup"))
     }
@@ -103,13 +111,16 @@ impl From<KvError> for EtcdError {
         match error {
             KvError::BelowGcThreshold { .. } => Self::COMPACTED,
             KvError::DiskFull { .. } => Self::NO_SPACE,
-            other => Self::Unavailable(other.to_string()),
+            other => Self::of_current_read(&other),
         }
     }
 }
 
 impl From<SystemError> for EtcdError {
     fn from(error: SystemError) -> Self {
-        Self::Unavailable(error.to_string())
+        match error {
+            SystemError::Kv(error) => Self::of_current_read(&error),
+            error => Self::Unavailable(error.to_string()),
+        }
     }
 }

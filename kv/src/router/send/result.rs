@@ -205,6 +205,7 @@ impl Router {
                 attempts.reject(KvError::BelowGcThreshold { timestamp, threshold })
             }
             RangeError::Diverged { range } => attempts.reject(KvError::Diverged { range }),
+            RangeError::DataLoss { range, store, cause } => attempts.reject(KvError::DataLoss { range, store, cause }),
             RangeError::Offline { range, job } => attempts.reject(KvError::Offline { range, job }),
             RangeError::Invalid { message } => attempts.reject(KvError::Invalid { message }),
         }

@@ -366,6 +366,7 @@ impl Router {
                             }
                         }
                         Ok((_, end)) => rest.start = end,
+                        Err(error @ KvError::DataLoss { .. }) => return Err(error),
                         Err(error) if clock.mono() + RETRY_DELAY >= until => return Err(error),
                         Err(_) => {
                             clock.sleep(RETRY_DELAY).await;

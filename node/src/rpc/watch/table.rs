@@ -116,7 +116,8 @@ fn watch_status(error: TableWatchError) -> Status {
         SqlState::INSUFFICIENT_RESOURCES => Reason::Overloaded,
         // A read of the catalog has failed, or has timed out behind a schema change. The client can resume.
         SqlState::SYSTEM_ERROR | SqlState::LOCK_NOT_AVAILABLE => Reason::RangeUnavailable,
-        SqlState::INTERNAL_ERROR | SqlState::DATA_CORRUPTED => return internal(&text),
+        SqlState::DATA_CORRUPTED => Reason::DataLoss,
+        SqlState::INTERNAL_ERROR => return internal(&text),
         _ => Reason::Invalid,
     };
     error_status(reason, &text)

@@ -393,10 +393,10 @@ impl RaftStoreLoop {
                 Effect::Quarantined { range, reason } => {
                     tracing::error!(%range, reason, "replica quarantined; it does not vote and must be replaced");
                     self.range_tasks.quarantined(range, &reason);
-                    // Compacting a corrupt SST would stop the whole engine.
-                    if let Some(status) = self.raftstore.status_of(range) {
-                        self.background.reclaim.forget_garbage(&status.descriptor.span);
-                    }
+                }
+                Effect::Damaged { range, replica, reason } => {
+                    self.range_tasks.damaged(Some(range), &reason);
+                    self.background.damaged(range, replica, reason);
                 }
                 Effect::Forward(event) => self.mailbox.push_event(*event),
                 Effect::Notify(shard) => self.mailbox.shard(shard).notify(),

@@ -84,12 +84,22 @@ impl StartError {
         }
     }
 
+    /// Returns whether the store's files are damaged, so that the node must be replaced.
+    pub(crate) const fn is_damage(&self) -> bool {
+        match self {
+            Self::Dir(error) => error.is_damage(),
+            Self::Recovery(_) => false,
+            _ => self.exit_code() == 3,
+        }
+    }
+
     /// Returns the process exit code for this error.
     #[must_use]
     pub const fn exit_code(&self) -> i32 {
         match self {
             Self::Dir(_) | Self::Fenced { .. } | Self::Inconsistent(_) | Self::Liveness(_) | Self::Record(_) => 3,
-            Self::Log(LogFatal::Damaged(_)) | Self::Engine(EngineError::Corrupt { .. }) | Self::Recovery(_) => 3,
+            Self::Log(LogFatal::Damaged(_)) | Self::Recovery(_) => 3,
+            Self::Engine(EngineError::Corrupt { .. } | EngineError::NeedsReopen(_)) => 3,
             Self::Log(_) | Self::Engine(_) => 4,
             Self::DiskFull(_) => 5,
             Self::System { .. } => 1,
@@ -109,6 +119,8 @@ fn or_open_files<E: ToString>(error: E, disk_fault: fn(E) -> StartError) -> Star
 /// The opened and validated engines of a store.
 pub(crate) struct Booted {
     pub(crate) engine: Arc<dyn Engine>,
+    /// The same engine, for the work on its files.
+    pub(crate) rocks: Arc<RocksEngine>,
     /// An engine reader for each raftstore thread.
     pub(crate) point_readers: Vec<PointReader>,
     pub(crate) log: Arc<dyn LogStore>,
@@ -156,7 +168,7 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     })?;
     let engine = Arc::new(engine);
     let point_readers = (0..config.raftstore_threads).map(|_| engine.point_reader()).collect();
-    Ok(Booted { point_readers, engine, log: Arc::new(log), boot, recovered, disk, watch })
+    Ok(Booted { point_readers, rocks: Arc::clone(&engine), engine, log: Arc::new(log), boot, recovered, disk, watch })
 }
 
 fn disk_monitor(dir: &StoreDir, config: &StoreConfig) -> Result<DiskMonitor, StartError> {

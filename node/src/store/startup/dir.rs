@@ -125,6 +125,20 @@ pub enum DirError {
     Log(#[from] LogFatal),
 }
 
+impl DirError {
+    /// Returns whether a file of the store is damaged or missing.
+    pub(crate) const fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing { .. }
+                | Self::Format { .. }
+                | Self::Identity { .. }
+                | Self::Engine(EngineError::Corrupt { .. })
+                | Self::Log(LogFatal::Damaged(_))
+        )
+    }
+}
+
 /// The result of opening a store directory.
 #[derive(Debug)]
 pub enum Opened {
@@ -196,14 +210,7 @@ impl StoreDir {
         if !names(&dir.join("log"))?.iter().any(|name| name.ends_with(".raftlog")) {
             return Err(DirError::Missing { dir: dir.clone(), part: "log/*.raftlog" });
         }
-        let format = fs::read(dir.join("FORMAT")).map_err(failed("read", &dir.join("FORMAT")))?;
-        let Some(version) = parse_format(&format).filter(|version| *version >= ClusterVersion::INITIAL) else {
-            let found = String::from_utf8_lossy(&format[..format.len().min(80)]).trim().to_owned();
-            return Err(DirError::Format { dir: dir.clone(), found });
-        };
-        let ident = fs::read(dir.join("IDENT")).map_err(failed("read", &dir.join("IDENT")))?;
-        let invalid = |reason: String| DirError::Identity { dir: dir.clone(), part: "IDENT", reason };
-        let identity = Identity::decode(&ident).map_err(|error| invalid(error.to_string()))?;
+        let (identity, version) = read_description(dir)?;
         // `NEW` remains if the process crashed right after writing `IDENT`.
         remove_file(&dir.join("NEW"))?;
         Ok(Self { locked, identity, version })
@@ -252,6 +259,19 @@ impl StoreDir {
         }
         Err(DirError::Version { dir: self.path().to_owned(), found: self.version, supported })
     }
+}
+
+/// Reads the files `IDENT` and `FORMAT`. Blocks on disk I/O.
+pub(crate) fn read_description(dir: &Path) -> Result<(Identity, ClusterVersion), DirError> {
+    let format = fs::read(dir.join("FORMAT")).map_err(failed("read", &dir.join("FORMAT")))?;
+    let Some(version) = parse_format(&format).filter(|version| *version >= ClusterVersion::INITIAL) else {
+        let found = String::from_utf8_lossy(&format[..format.len().min(80)]).trim().to_owned();
+        return Err(DirError::Format { dir: dir.to_owned(), found });
+    };
+    let ident = fs::read(dir.join("IDENT")).map_err(failed("read", &dir.join("IDENT")))?;
+    let invalid = |reason: String| DirError::Identity { dir: dir.to_owned(), part: "IDENT", reason };
+    let identity = Identity::decode(&ident).map_err(|error| invalid(error.to_string()))?;
+    Ok((identity, version))
 }
 
 /// Durably records that the store in `dir` needs a binary that supports `version`. Blocks on disk I/O.

@@ -11,7 +11,7 @@ use flotilla_range::snapshot::receiver::install;
 use flotilla_range::stats::measure::{MeasureError, MeasureJob};
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
-use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
+use flotilla_types::{CheckId, LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId};
 use tokio::sync::Notify;
 
 use super::flush_marks::FlushMarks;
@@ -22,6 +22,7 @@ use super::is_backlogged;
 use super::measurer::QueuedJob;
 use super::read_pool::ReadPool;
 use super::reclaim::Reclaim;
+use super::scrubber::DamageResponse;
 use crate::store::fatal::OnFailure;
 use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::snapshot::receive::discard;
@@ -37,6 +38,7 @@ pub(crate) struct Background {
     pub(crate) outgoing: Arc<SendManager>,
     pub(crate) reclaim: Arc<Reclaim>,
     pub(crate) hashes: HashQueue,
+    pub(crate) damage: Arc<DamageResponse>,
     pub(crate) measurements: Sender<QueuedJob>,
     pub(crate) reads: ReadPool,
     /// Wakes the task that reads the protected timestamps.
@@ -72,6 +74,14 @@ impl Background {
                 action: "ingest a snapshot",
                 cause: "the I/O threads have exited".to_owned(),
             });
+        }
+    }
+
+    pub(crate) fn damaged(&self, range: RangeId, replica: ReplicaId, cause: String) {
+        let (damage, on_failure) = (Arc::clone(&self.damage), self.on_failure.clone());
+        let job = move || damage.on_damaged(range, replica, cause).unwrap_or_else(|error| on_failure.report(error));
+        if self.io.run(job).is_err() {
+            tracing::debug!("the I/O queue is full; the scrubber or a compaction will find the damaged file");
         }
     }
 

@@ -51,7 +51,7 @@ impl HashQueue {
 /// The state and dependencies of the hasher thread.
 pub(crate) struct Hasher {
     jobs: Receiver<HashJob>,
-    limiter: Throttle,
+    limiter: Arc<Throttle>,
     hashes: Arc<HashResults>,
     mailbox: Arc<Mailbox>,
     /// Disconnects when the store stops.
@@ -60,7 +60,7 @@ pub(crate) struct Hasher {
 
 impl Hasher {
     pub(crate) fn new(
-        limiter: Throttle,
+        limiter: Arc<Throttle>,
         hashes: Arc<HashResults>,
         mailbox: Arc<Mailbox>,
         stop: Receiver<()>,
@@ -119,7 +119,7 @@ mod tests {
     fn hash_without_a_waiter_is_abandoned() {
         let (hashes, mailbox, (_stop, stopped)) =
             (Arc::default(), Arc::new(Mailbox::new(StoreId(1), 160 << 20)), bounded(0));
-        let (queue, hasher) = Hasher::new(Rates::idle().for_checks(), Arc::clone(&hashes), mailbox, stopped);
+        let (queue, hasher) = Hasher::new(Rates::idle().for_checks().into(), Arc::clone(&hashes), mailbox, stopped);
         let mut awaited = hashes.get(RangeId(7), CheckId(2));
         for check in [1, 2] {
             queue.add(HashJob {

@@ -11,6 +11,7 @@ pub(super) mod io;
 pub(super) mod measurer;
 pub(super) mod read_pool;
 pub(super) mod reclaim;
+pub(super) mod scrubber;
 pub(super) mod thread_watch;
 pub(super) mod threads;
 pub(super) mod throttle;

@@ -5,8 +5,7 @@
 //! are therefore compacted together. Compactions for garbage, and for deleted entries that slow down scans, keep within
 //! `gc.max_rate`, and pause while the store is busy.
 //!
-//! The pending spans are stored in the engine, because nothing else would compact them after a restart. A span gets
-//! one such retry: a compaction that meets a corrupt block stops the store, and must not do so after every start.
+//! The pending spans are stored in the engine, because nothing else would compact them after a restart.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -62,8 +61,6 @@ pub(crate) struct Reclaim {
 #[derive(Debug, Default)]
 struct Pending {
     destroyed: VecDeque<KeySpan>,
-    /// How many spans at the front of `destroyed` were loaded at startup.
-    destroyed_retries: usize,
     /// Spans with many deleted entries. They are not stored, because the next scan finds them again.
     deleted: VecDeque<PhysicalSpan>,
     garbage: GarbageSpans,
@@ -94,8 +91,7 @@ impl Pending {
             garbage.add(span(&mut record)?, record.timestamp()?, record.u64()?);
         }
         record.end()?;
-        garbage.0.values_mut().for_each(|garbage| garbage.is_retry = true);
-        Ok(Self { destroyed_retries: destroyed.len(), destroyed, garbage, ..Self::default() })
+        Ok(Self { destroyed, garbage, ..Self::default() })
     }
 }
 
@@ -107,8 +103,6 @@ struct RangeGarbage {
     threshold: Timestamp,
     /// The size before compression.
     bytes: u64,
-    /// Whether the entry was loaded at startup.
-    is_retry: bool,
 }
 
 /// The garbage that GC scans have found, by the start key of its range.
@@ -118,7 +112,7 @@ struct GarbageSpans(BTreeMap<Key, RangeGarbage>);
 impl GarbageSpans {
     fn add(&mut self, span: KeySpan, threshold: Timestamp, bytes: u64) {
         let bytes = bytes.saturating_add(self.0.get(&span.start).map_or(0, |before| before.bytes));
-        self.0.insert(span.start.clone(), RangeGarbage { end: span.end, threshold, bytes, is_retry: false });
+        self.0.insert(span.start.clone(), RangeGarbage { end: span.end, threshold, bytes });
         if self.0.len() > PENDING_MAX {
             let neighbours = self.0.range(span.start..).chain(&self.0).take(NEIGHBOURS);
             let least = neighbours.min_by_key(|(_, garbage)| garbage.bytes).map(|(start, _)| start.clone());
@@ -236,7 +230,7 @@ impl Reclaim {
         overlapping.fold(0, |sum: u64, (_, it)| sum.saturating_add(it.bytes))
     }
 
-    /// Forgets the garbage of a replica that was destroyed or quarantined.
+    /// Forgets the garbage of a replica that was destroyed.
     pub(crate) fn forget_garbage(&self, span: &KeySpan) {
         let mut pending = self.pending();
         let forgotten = pending.garbage.within(span);
@@ -303,16 +297,11 @@ impl Reclaimer {
         if let Some(span) = destroyed {
             let span = keys::version_span(&span);
             let least = if self.low_space.is_low() { LOW_SPACE_DESTROYED_BYTES_MIN } else { COMPACT_GARBAGE_MIN };
-            let is_retry = self.spans.pending().destroyed_retries > 0;
-            let remove = |pending: &mut Pending| {
-                pending.destroyed.pop_front();
-                pending.destroyed_retries = pending.destroyed_retries.saturating_sub(1);
-            };
             if self.size(&span) >= least {
-                self.compact_and_remove(is_retry, |this| this.engine.reclaim(&span), remove)?;
-            } else {
-                self.spans.update(remove);
+                self.flush_pending()?;
+                self.engine.reclaim(&span);
             }
+            self.spans.update(|pending| drop(pending.destroyed.pop_front()));
         } else if Instant::now() < self.paused_until {
             return Ok(false);
         } else if let Some(span) = deleted {
@@ -361,32 +350,18 @@ impl Reclaimer {
         };
         let (done, span) = (before.within(&span), keys::version_span(&span));
         metrics::counter!("flotilla_gc_compactions_total").increment(1);
-        self.compact_and_remove(
-            done.0.values().any(|garbage| garbage.is_retry),
-            |this| this.compact_and_pause(&span, |engine, span| engine.collect(span)),
-            |pending| pending.garbage.subtract(&done),
-        )
+        self.flush_pending()?;
+        self.compact_and_pause(&span, |engine, span| engine.collect(span));
+        self.spans.update(|pending| pending.garbage.subtract(&done));
+        Ok(())
     }
 
-    /// Runs a compaction, and `remove`s its spans: durably before it if it is a retry, and otherwise after it.
-    fn compact_and_remove(
-        &mut self,
-        is_retry: bool,
-        compact: impl FnOnce(&mut Self),
-        remove: impl Fn(&mut Pending),
-    ) -> Result<(), EngineError> {
-        if is_retry {
-            self.spans.update(&remove);
-        }
-        // The flusher saves the record, but does not flush for it.
-        if is_retry || self.flushed_at.elapsed() >= FLUSH_INTERVAL {
+    /// Makes the record durable before a compaction, unless it was flushed recently. The flusher only saves it.
+    fn flush_pending(&mut self) -> Result<(), EngineError> {
+        if self.flushed_at.elapsed() >= FLUSH_INTERVAL {
             self.spans.save(self.engine.as_ref())?;
             self.engine.flush()?;
             self.flushed_at = Instant::now();
-        }
-        compact(self);
-        if !is_retry {
-            self.spans.update(&remove);
         }
         Ok(())
     }
@@ -519,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_spans_survive_a_restart_for_one_retry() {
+    fn pending_spans_survive_a_restart() {
         let mut reclaimer = reclaimer(0);
         reclaimer.engine.gc().publish(&KeySpan::ALL, THRESHOLD);
         reclaimer.spans.add_destroyed(span(7, 9));
@@ -528,12 +503,7 @@ mod tests {
         let saved = reclaimer.spans.pending().encode();
         reclaimer.spans = Arc::new(Reclaim::load(reclaimer.engine.as_ref()));
         assert_eq!(reclaimer.spans.pending().encode(), saved);
-        // The jobs save the record only before a retry.
         assert!(remaining(&mut reclaimer).is_empty());
-        assert_eq!(
-            reclaimer.engine.get_flushed(&keys::store_local(RECORD)).unwrap().unwrap(),
-            Pending::default().encode()
-        );
     }
 
     #[test]

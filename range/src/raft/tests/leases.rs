@@ -59,6 +59,7 @@ fn lead_support_from_an_older_term_does_not_count() {
         checksum: 0,
         lead_epoch: 1 << 32,
         asleep: false,
+        damaged: false,
     };
     net.end(1, AfterEnd::SelfTransfer).unwrap();
     net.partitioned = [2, 3].into();

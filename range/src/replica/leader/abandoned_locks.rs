@@ -88,7 +88,7 @@ impl AbandonedLocks {
     pub(super) fn run(&mut self, core: &mut ReplicaCore, txns: &TxnState, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         match ReadHandle::take_from(&mut self.page) {
             Some(Ok(Ok(page))) => self.finish_page(core, page, ctx.mono, effects),
-            Some(Ok(Err(error))) => return core.quarantine_unreadable(ctx, &error),
+            Some(Ok(Err(error))) => return core.health.fail_maintenance(error.to_string()),
             // A page that the pool has rejected is repeated after the interval.
             Some(Err(_)) | None => {}
         }

@@ -316,6 +316,16 @@ impl RangeAdmin {
         }
     }
 
+    /// Starts a transfer to a voter that has reported no damage in this term. Two damaged replicas that did not wait
+    /// for the reports would pass the leadership back and forth.
+    pub(super) fn transfer_to_intact(&mut self, core: &mut ReplicaCore, handover: Handover<'_>, ctx: &Ctx<'_>) {
+        if core.group.usable() {
+            let intact = core.health.intact_voters(&core.state.descriptor, core.group.me());
+            let candidates: Vec<_> = intact.filter(|voter| self.follower_applied.get(*voter).is_some()).collect();
+            self.transfer_to_any(core, handover, ctx, &candidates);
+        }
+    }
+
     /// Starts a transfer to the listed successor that should have won the failover that elected this leader, once it
     /// has caught up. Raft cannot elect it if its log is even one entry shorter (docs/design/leases.md, 8.5).
     pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, handover: Handover<'_>, ctx: &Ctx<'_>) {
@@ -361,10 +371,12 @@ impl RangeAdmin {
     }
 
     /// Returns whether `replica` could serve immediately as leader, without first receiving or applying many entries. A
-    /// replica that has not reported its applied index in this term is assumed to be current.
+    /// replica that has not reported its applied index in this term is assumed to be current. A damaged replica takes
+    /// over only from another one.
     fn is_ready_to_lead(&self, core: &ReplicaCore, replica: ReplicaId) -> bool {
         let last = core.group.last().index.0;
         core.has_caught_up(replica)
+            && (core.health.is_damaged() || !core.health.is_peer_damaged(replica))
             && self.follower_applied.get(replica).is_none_or(|applied| last.saturating_sub(applied.0) <= CAUGHT_UP_LAG)
     }
 

@@ -153,7 +153,7 @@ impl DedupGc {
             self.run_at = ctx.mono + PASS_INTERVAL;
             match scanned {
                 Ok(Ok(page)) => self.finish_page(core, ctx, page, effects),
-                Ok(Err(error)) => return core.quarantine_unreadable(ctx, &error),
+                Ok(Err(error)) => return core.health.fail_maintenance(error.to_string()),
                 Err(_) => {}
             }
         }

@@ -151,7 +151,7 @@ impl GarbageTracker {
 
     /// Returns when `run` is due, if a merge or the clearing of a span is waiting for it.
     pub(in crate::replica) fn next_requested_run(&self, core: &ReplicaCore) -> Option<Duration> {
-        ((self.requested.is_some() || self.exact.is_some()) && super::is_active(core)).then_some(self.run_at)
+        ((self.requested.is_some() || self.exact.is_some()) && super::may_run_maintenance(core)).then_some(self.run_at)
     }
 
     /// Acknowledges a protected timestamp at `timestamp`, whose protection record was written at `recorded`
@@ -240,7 +240,7 @@ impl GarbageTracker {
                     self.propose(core, ctx, rules, threshold, effects);
                 }
             }
-            Some(Ok((_, Err(error)))) => return core.quarantine_unreadable(ctx, &error),
+            Some(Ok((_, Err(error)))) => return core.health.fail_maintenance(error.to_string()),
             Some(Err(_)) | None => {}
         }
         // The interval is lowered to free a full disk, which must not wait for its old value.

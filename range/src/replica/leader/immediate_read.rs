@@ -49,7 +49,7 @@ impl Replica {
     }
 
     /// Evaluates a get for which [`Self::can_read_now`] holds. Returns whether it has succeeded. Otherwise the range
-    /// must be processed, which sets the timers of a wait and reports a quarantine.
+    /// must be processed, which sets the timers of a wait and reports damage.
     pub(crate) fn read_now(
         &mut self,
         ctx: &Ctx<'_>,

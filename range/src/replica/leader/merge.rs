@@ -213,6 +213,9 @@ impl Leader {
         if core.health.is_inconsistent() || core.health.is_diverged() {
             return Err(not_ready(core, "it has failed a consistency check"));
         }
+        if core.health.is_damaged() {
+            return Err(not_ready(core, "its data is damaged"));
+        }
         // A joint configuration and another merge were ruled out above.
         if !core.state.can_join_merge() {
             return Err(not_ready(core, "it is offline for a restore"));

@@ -442,7 +442,7 @@ impl Leader {
                 {
                     grants.retain(txn, block, ctx.mono);
                 }
-                effects.push(pending.reject(core.handle_failure(ctx, failure)));
+                effects.push(pending.reject(core.handle_failure(failure)));
             }
         }
         None
@@ -513,7 +513,7 @@ impl Leader {
                     pending.pool.uncertain = Some(uncertain);
                     self.submit(core, ctx, pending, effects);
                 }
-                None => effects.push(pending.reject(core.handle_failure(ctx, failure))),
+                None => effects.push(pending.reject(core.handle_failure(failure))),
             },
         }
     }
@@ -844,6 +844,10 @@ impl Leader {
         self.admin.transfer_away(core, (&mut self.sequencer, &self.caches.txns), ctx);
     }
 
+    pub(super) fn transfer_to_intact(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.admin.transfer_to_intact(core, (&mut self.sequencer, &self.caches.txns), ctx);
+    }
+
     pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
         self.admin.transfer_to_successor(core, (&mut self.sequencer, &self.caches.txns), ctx);
     }
@@ -866,7 +870,7 @@ impl Leader {
     pub(super) fn next_maintenance(&self, core: &ReplicaCore) -> Option<Duration> {
         let locks = self.abandoned_locks.next_wake(core, &self.caches.txns);
         let next = [self.dedup.next_wake(), self.garbage.next_wake(core), locks].into_iter().flatten().min();
-        next.filter(|_| is_active(core))
+        next.filter(|_| may_run_maintenance(core))
     }
 
     pub(super) fn run_maintenance(
@@ -876,7 +880,7 @@ impl Leader {
         gc: &GcRules<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        if is_active(core) {
+        if may_run_maintenance(core) {
             self.dedup.run(core, ctx, effects);
             self.abandoned_locks.run(core, &self.caches.txns, ctx, effects);
             self.garbage.run(core, ctx, gc, effects);
@@ -964,6 +968,10 @@ impl Leader {
         // The store has closed timestamps up to this one while the range slept (docs/design/leases.md, 7.6).
         self.closed.close(ctx.now.minus(CLOSED_TIMESTAMP_LAG), ctx.mono);
     }
+}
+
+fn may_run_maintenance(core: &ReplicaCore) -> bool {
+    is_active(core) && core.health.allows_maintenance()
 }
 
 /// Returns whether the leader may do background work: it is awake and its lease is usable.

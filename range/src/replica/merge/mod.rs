@@ -37,10 +37,13 @@ impl Replica {
         self.state().merge_partner()
     }
 
-    /// Returns whether the replica is not quarantined, and no consistency check has cast doubt on its data.
+    /// Returns whether the replica is neither quarantined nor damaged, and has failed no consistency check.
     pub(crate) fn is_trusted(&self) -> bool {
         let health = &self.core.health;
-        self.group().quarantine_reason().is_none() && !health.is_inconsistent() && !health.is_diverged()
+        self.group().quarantine_reason().is_none()
+            && !health.is_inconsistent()
+            && !health.is_diverged()
+            && !health.is_damaged()
     }
 
     /// Returns the barrier of this frozen replica. It is reset whenever the merge state may have changed.
@@ -134,7 +137,7 @@ impl Replica {
     }
 
     /// Returns whether the replica is quarantined for another reason than [`Self::stop_merged`].
-    pub(crate) fn is_damaged(&self) -> bool {
+    pub(crate) fn is_quarantined(&self) -> bool {
         self.group().quarantine_reason().is_some_and(|reason| !matches!(reason, QuarantineReason::Removed))
     }
 }

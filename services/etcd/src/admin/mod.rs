@@ -32,7 +32,7 @@ pub use self::import::{ImportBatch, ImportSource};
 pub use self::list::{KeyspaceStatus, keyspaces, list, log_tails};
 use crate::log::StoredLog;
 use crate::records::{Applied, Head, encode};
-use crate::{EtcdError, KeyspaceName};
+use crate::{Code, EtcdError, KeyspaceName};
 
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
@@ -113,6 +113,9 @@ fn decode_head(row: Option<Row>) -> Result<Option<Head>> {
 
 /// Converts the failure of a request to the store.
 fn etcd_failure(error: &EtcdError) -> SystemError {
+    if error.code() == Code::DataLoss {
+        return SystemError::Rejected(error.to_string());
+    }
     let message = if let EtcdError::Unavailable(reason) = error { reason.clone() } else { error.to_string() };
     SystemError::Kv(KvError::Unavailable { range: None, message })
 }

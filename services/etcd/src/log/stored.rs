@@ -77,7 +77,8 @@ impl StoredLog {
                 Err(error) => error,
             };
             may_have_committed |= matches!(error, KvError::Ambiguous { .. });
-            let is_lasting = matches!(error, KvError::DiskFull { .. } | KvError::Offline { .. });
+            let is_lasting =
+                matches!(error, KvError::DiskFull { .. } | KvError::Offline { .. } | KvError::DataLoss { .. });
             if is_lasting || self.router.clock().mono() >= deadline {
                 return Err(if may_have_committed { EtcdError::Ambiguous } else { error.into() });
             }
@@ -131,9 +132,8 @@ impl StoredLog {
     /// Returns the first chunk of a scan that has any rows.
     pub(crate) async fn first_rows(&self, mut request: ScanRequest, deadline: Duration) -> Result<Vec<Row>> {
         while request.span.start < request.span.end {
-            // The log is read at a recent timestamp, so the GC threshold is no sign of a compaction.
             let chunk = self.router.scan(request.clone(), deadline).await;
-            let chunk = chunk.map_err(|error| EtcdError::Unavailable(error.to_string()))?;
+            let chunk = chunk.map_err(|error| EtcdError::of_current_read(&error))?;
             match chunk.resume.filter(|_| chunk.rows.is_empty()) {
                 Some(resume) if request.reverse => request.span.end = resume,
                 Some(resume) => request.span.start = resume,

@@ -51,7 +51,7 @@ use crate::command::Outcome;
 use crate::eval::{EvalError, ReadAhead};
 use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
 use crate::records::{Checkpoint, Entry, Head};
-use crate::{EtcdError, Result};
+use crate::{Code, EtcdError, Result};
 
 /// The interval at which leases are checked. It must be well below `leases::TICK_GAP_MAX`, or ticks count as
 /// stalls and delay expiries.
@@ -416,6 +416,7 @@ impl<'a> Sequencer<'a> {
             Ok(()) => None,
             Err(EtcdError::Ambiguous) => Some(EtcdError::Ambiguous),
             Err(EtcdError::Unavailable(reason)) => Some(EtcdError::unavailable(reason)),
+            Err(error) if error.code() == Code::DataLoss => Some(error.clone()),
             Err(error) => Some(EtcdError::Unavailable(error.to_string())),
         };
         for (pending, outcome) in evaluated {

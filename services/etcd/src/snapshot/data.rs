@@ -206,7 +206,7 @@ impl CheckpointData {
 
     fn failed(&self, error: KvError) -> EtcdError {
         // The newest checkpoint falls below the GC threshold only while no sequencer runs, and the next one renews it.
-        if self.cache.is_some() { EtcdError::Unavailable(error.to_string()) } else { error.into() }
+        if self.cache.is_some() { EtcdError::of_current_read(&error) } else { error.into() }
     }
 
     /// Reads the first keys of `selection`: at most `rows_max` unless that is 0 or they are cached, and possibly none.

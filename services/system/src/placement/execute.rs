@@ -115,7 +115,7 @@ impl Executor {
 fn command_error(error: KvError) -> CommandError {
     match error {
         KvError::GenerationMismatch { current } => CommandError::Stale(current),
-        KvError::Invalid { .. } | KvError::Diverged { .. } | KvError::NoSuchRange { .. } => {
+        KvError::Invalid { .. } | KvError::Diverged { .. } | KvError::DataLoss { .. } | KvError::NoSuchRange { .. } => {
             CommandError::Rejected(error.to_string())
         }
         KvError::NotReady { reason, .. } if reason == RangeError::THRESHOLDS_DIFFER => {

@@ -139,7 +139,8 @@ impl SpillFile {
         let block = &self.blocks[index];
         let data = self.workspace.account.read(block.offset, block.bytes).await?;
         if data.len() != block.bytes || xxh3_64(&data) != block.checksum {
-            return Err(io_failed("read from", &io::Error::other("a block has a wrong checksum")));
+            let cause = io::Error::new(io::ErrorKind::InvalidData, "a block has a wrong checksum");
+            return Err(io_failed("read from", &cause));
         }
         self.workspace.work.add(data.len());
         Ok(data)

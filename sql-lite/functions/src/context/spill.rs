@@ -191,6 +191,10 @@ pub fn io_failed(action: &str, cause: &io::Error) -> SqlError {
             .with_hint("Free disk space on this node, or set --spill-dir to a directory on another disk.");
     }
     count_failure("io");
+    if cause.kind() == io::ErrorKind::InvalidData {
+        return error!(DATA_CORRUPTED, "could not {action} temporary file: {cause}")
+            .with_hint("Check the disk that holds --spill-dir of this node.");
+    }
     error!(IO_ERROR, "could not {action} temporary file: {cause}")
         .with_hint("Check that --spill-dir of this node is a writable directory on a healthy disk.")
 }

@@ -11,7 +11,7 @@ use flotilla_kv::{ScanRequest, TxnOptions};
 use flotilla_sql_exec::catalog::{Catalog, Claim, ClaimOutcome, TableChanges};
 use flotilla_sql_exec::transaction::Transaction;
 use flotilla_sql_types::codec::storage_span;
-use flotilla_sql_types::error::Result;
+use flotilla_sql_types::error::{Result, SqlState};
 use flotilla_sql_types::schema::{Oid, Origin, Table, TableStatistics};
 use flotilla_types::WorkClass;
 use futures::future::BoxFuture;
@@ -99,9 +99,11 @@ impl Analyzer {
             let Some(changes) = changed_rows.begin_check(table) else { continue };
             let began = self.now();
             if let Err(error) = Box::pin(self.check(table, changes)).await {
-                changed_rows.retry_after(table, RETRY_DELAY + self.now().saturating_sub(began) * 4);
+                if error.state != SqlState::DATA_CORRUPTED {
+                    changed_rows.retry_after(table, RETRY_DELAY + self.now().saturating_sub(began) * 4);
+                }
                 metrics::counter!("flotilla_sql_auto_analyze_errors_total").increment(1);
-                tracing::info!(table = table.0, error = %error.without_values(), "cannot analyze a table; retrying");
+                tracing::info!(table = table.0, error = %error.without_values(), "cannot analyze a table");
             }
         }
         self.busy.lock().remove(&owner);

@@ -24,7 +24,7 @@ use flotilla_kv::{KeyWrite, KvError, Router, TxnOptions};
 use flotilla_sql_exec::catalog::{Catalog, DeleteTemporaryStorage, IdUse};
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_types::codec::relation_span;
-use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::error::{Result, SqlError, SqlState};
 use flotilla_sql_types::schema::{Oid, StorageId};
 use flotilla_system::jobs::{Job, JobContext, JobId, JobRunner, JobUpdate, NewJob};
 use flotilla_system::{SystemError, records};
@@ -87,8 +87,11 @@ fn deadline(router: &Router) -> Duration {
     router.clock().mono() + REQUEST_TIMEOUT
 }
 
-/// Converts an error of the catalog into one after which the job runner resumes the job.
+/// Converts an error of the catalog into one after which the job runner resumes the job, unless data is damaged.
 fn unavailable(error: SqlError) -> SystemError {
+    if error.state == SqlState::DATA_CORRUPTED {
+        return SystemError::Rejected(error.to_string());
+    }
     KvError::Unavailable { range: None, message: error.to_string() }.into()
 }
 

@@ -395,7 +395,7 @@ impl From<KvError> for SqlError {
             KvError::HistoryReset { .. } | KvError::TxnTooOld { .. } => SqlState::SNAPSHOT_TOO_OLD,
             KvError::TxnTooLarge { .. } | KvError::ResultTooLarge { .. } => SqlState::PROGRAM_LIMIT_EXCEEDED,
             KvError::TxnFailed => SqlState::IN_FAILED_SQL_TRANSACTION,
-            KvError::Diverged { .. } => SqlState::DATA_CORRUPTED,
+            KvError::Diverged { .. } | KvError::DataLoss { .. } => SqlState::DATA_CORRUPTED,
             KvError::Offline { .. } => SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
             KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. } | KvError::Clock(_) => {
                 SqlState::SYSTEM_ERROR

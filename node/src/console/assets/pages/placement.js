@@ -11,7 +11,7 @@ const DECISIONS_MAX = 25;
 const REASONS = {
   "finish-change": "A replica change was interrupted",
   "quorum-at-risk": "One more failure would cost the quorum",
-  "unhealthy-replica": "A replica is quarantined or inconsistent",
+  "unhealthy-replica": "A replica is damaged, quarantined or inconsistent",
   "dead-store": "A replica is on a dead or removed node",
   decommission: "A node is being decommissioned",
   "under-replicated": "Too few replicas",
