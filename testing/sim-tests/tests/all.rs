@@ -10,6 +10,7 @@ mod clock_polls;
 mod commit_age;
 mod commit_faults;
 mod coordination;
+mod damage;
 mod etcd;
 mod failover;
 mod false_conflicts;

@@ -13,7 +13,7 @@ use flotilla_range::liveness::LivenessConfig;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_range::recovery::{self as quorum_recovery, NodeSurvey, Plan};
 use flotilla_sql_lite::Engine;
-use flotilla_storage::engine::Reader;
+use flotilla_storage::engine::{Engine as _, Reader};
 use flotilla_storage::locks;
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs, RunnerConfig};
@@ -700,6 +700,22 @@ impl Cluster {
         }
         self.world.restart(StoreId(store), Duration::from_secs(1));
         hit.is_some()
+    }
+
+    /// Flushes a store's engine, and makes its versions of `key` unreadable.
+    ///
+    /// # Panics
+    /// Panics if the store has no version of the key.
+    pub fn damage(&mut self, store: u64, key: &Key) {
+        let (store, span) = (StoreId(store), flotilla_storage::keys::version_span(&KeySpan::point(key.clone())));
+        self.world.hosts[&store].disk.engine.flush().expect("a flush in memory");
+        assert!(self.world.damage_block(store, &span, 0, usize::MAX) > 0, "{store} has no version of {key}");
+    }
+
+    /// Returns the stores that have unreadable data.
+    #[must_use]
+    pub fn damaged_stores(&self) -> Vec<u64> {
+        self.world.hosts.iter().filter(|(_, host)| host.disk.engine.is_damaged()).map(|(store, _)| store.0).collect()
     }
 
     /// Returns the reason that a store is permanently barred from starting, or `None` if it is not.

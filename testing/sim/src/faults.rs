@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use flotilla_range::event::Event;
-use flotilla_types::{Locality, StoreId};
+use flotilla_storage::keys::{self, PhysicalSpan};
+use flotilla_types::{KeySpan, Locality, RangeId, StoreId};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
@@ -54,6 +55,8 @@ pub(crate) enum Fault {
     LostTail(StoreId),
     /// The store crashes and one entry of its Raft log is corrupted.
     DamagedEntry(StoreId),
+    /// Some adjacent keys of the store's engine become unreadable, as in a damaged block.
+    DamagedBlock(StoreId),
     /// A node crashes at a specific step of a transaction.
     CrashTrigger(CrashTrigger),
     /// One kind of message to the store is lost, repeated or late.
@@ -175,7 +178,11 @@ pub(crate) fn draw_for_read_lease(random: &mut ChaCha8Rng, leader: StoreId, hold
 /// could hold the only copies of a committed entry.
 pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault, Duration) {
     let target = random_store(random, stores);
-    let fault = if random.random_bool(0.5) { Fault::LostTail(target) } else { Fault::DamagedEntry(target) };
+    let fault = match random.random::<f64>() {
+        roll if roll < 0.3 => Fault::LostTail(target),
+        roll if roll < 0.6 => Fault::DamagedEntry(target),
+        _ => Fault::DamagedBlock(target),
+    };
     (fault, Duration::from_millis(random.random_range(500..4000)))
 }
 
@@ -334,6 +341,13 @@ impl World {
                 }
                 self.restart(*store, duration);
             }
+            Fault::DamagedBlock(store) => {
+                // Versions are hit most often. A store cannot start without the records of its ranges.
+                let [_, records, locks, versions] = keys::spans(RangeId(0), &KeySpan::ALL);
+                let span = [&versions, &versions, &locks, &records][self.random.random_range(0..4)];
+                let (skip, count) = (self.random.random_range(0..1 << 20), self.random.random_range(1..50));
+                self.damage_block(*store, span, skip, count);
+            }
             Fault::BadNetwork => {
                 self.trace.count("unreliable networks");
                 self.network.loss = self.random.random_range(0.0..0.2);
@@ -369,7 +383,31 @@ impl World {
             Fault::CrashTrigger(_) => self.crash_trigger = None,
             Fault::Disturb(store, disturbance) => self.network.disturbances.retain(|it| *it != (*store, *disturbance)),
             Fault::Pause(store) => self.resume(*store),
-            Fault::Crash(_) | Fault::DatacenterCrash(_) | Fault::Stall(_) | Fault::DamagedEntry(_) => {}
+            Fault::Crash(_)
+            | Fault::DatacenterCrash(_)
+            | Fault::Stall(_)
+            | Fault::DamagedEntry(_)
+            | Fault::DamagedBlock(_) => {}
+        }
+    }
+
+    /// Makes keys of a store unreadable (see `MemoryEngine::damage`), and returns their number.
+    pub(crate) fn damage_block(&mut self, store: StoreId, span: &PhysicalSpan, skip: usize, count: usize) -> usize {
+        let damaged = self.hosts.get(&store).map_or(0, |host| host.disk.engine.damage(span, skip, count));
+        if damaged > 0 {
+            self.trace.count("damaged blocks");
+            self.unreadable.insert(store);
+            self.with(store, |host, env| host.schedule_scrub(env));
+        }
+        damaged
+    }
+
+    /// Records a damaged replica. The run fails unless the store's data was made unreadable on purpose.
+    pub(crate) fn replica_damaged(&mut self, store: StoreId, range: RangeId, message: &str) {
+        self.trace.count("reports of damaged replicas");
+        self.note(&format!("{range} is damaged on {store}: {message}"));
+        if !self.unreadable.contains(&store) {
+            self.fail(format!("{range} is damaged on {store} without an injected corruption: {message}"));
         }
     }
 

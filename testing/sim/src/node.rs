@@ -22,7 +22,7 @@ use flotilla_range::liveness::{
 };
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::{GroupConfig, LogRead};
-use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet};
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet, boot};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
@@ -49,6 +49,9 @@ use crate::runtime::read_pool::{Progress, ReadPool};
 use crate::runtime::time::{NodeClock, Time, WallClock};
 use crate::runtime::transport::{Outbox, SimTransport};
 use crate::services::{EtcdNode, Services};
+
+/// The time between two passes of the scrubber. Requests and snapshots often meet the damage first.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Store liveness timing. The bound is shorter than in production, so that more leases expire in a run.
 pub(crate) const LIVENESS: LivenessConfig = LivenessConfig {
@@ -96,6 +99,10 @@ pub(crate) enum HostOutput {
         range: RangeId,
         reason: String,
     },
+    Damaged {
+        range: RangeId,
+        reason: String,
+    },
     /// Tells the transports that the store has withdrawn its support from this peer.
     SupportWithdrawn(StoreId),
     /// Adds a version that the store has written to the true history.
@@ -117,6 +124,8 @@ pub(crate) enum Work {
     Synced,
     Flush,
     Compact,
+    /// Reports the replicas that cannot be read.
+    Scrub,
     Ingest(SnapshotId),
     /// Reports the oldest finished measurement of a range.
     Measured,
@@ -360,6 +369,7 @@ impl Host {
     ) -> Result<(), String> {
         self.disk.boot += 1;
         let boot = self.disk.boot;
+        self.schedule_scrub(env);
         let (engine, log) = (&self.disk.engine, &self.disk.log);
         engine.discard_ssts("").map_err(|error| error.to_string())?;
         for (range, _) in log.heads().iter().filter(|(_, head)| head.split_origin.is_some()) {
@@ -515,6 +525,7 @@ impl Host {
                 None => {}
             },
             Work::Compact => self.compact(env),
+            Work::Scrub => self.scrub(env),
             Work::Synced => return self.synced(env),
             Work::Ingest(id) => return self.ingest(env, id),
             Work::Iteration(_) | Work::Liveness | Work::Flush => {}
@@ -629,6 +640,7 @@ impl Host {
                     env.outputs.push(HostOutput::Push { range, push_id, keys, push });
                 }
                 Effect::Quarantined { range, reason } => env.outputs.push(HostOutput::Quarantined { range, reason }),
+                Effect::Damaged { range, reason, .. } => env.outputs.push(HostOutput::Damaged { range, reason }),
                 Effect::Count(name, by) => env.outputs.push(HostOutput::Count(name, by)),
                 // The protections are polled every few seconds.
                 Effect::ReadProtections => {}
@@ -673,7 +685,14 @@ impl Host {
                 let snapshot = engine.snapshot();
                 let spans = keys::spans(header.descriptor.range, &header.descriptor.span);
                 let mut writer = FrameWriter::new(snapshot.as_ref(), header.id, spans);
-                let frames = std::iter::from_fn(|| writer.next_frame().ok().flatten()).collect();
+                let mut frames = Vec::new();
+                let read = std::iter::from_fn(|| writer.next_frame().transpose())
+                    .try_for_each(|frame| frame.map(|frame| frames.push(frame)));
+                if let Err(error) = read {
+                    let (range, replica) = (header.descriptor.range, header.envelope.from);
+                    self.send_event(env, Event::Damaged { range, replica, reason: error.to_string() });
+                    return self.send_event(env, Event::SnapshotSent { id: header.id, delivered: false });
+                }
                 env.outputs.push(HostOutput::Count("snapshots sent", 1));
                 env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Snapshot(*header, frames) });
             }
@@ -702,12 +721,30 @@ impl Host {
                 env.schedule_at(at, Work::Measured);
             }
             Effect::Hash { descriptor, replica, check, applied } => {
-                if let Ok(hash) = hash(engine.snapshot().as_ref(), &descriptor, replica, applied) {
-                    node.hashes.insert((descriptor.range, check), hash);
+                let range = descriptor.range;
+                match hash(engine.snapshot().as_ref(), &descriptor, replica, applied) {
+                    Ok(hash) => drop(node.hashes.insert((range, check), hash)),
+                    Err(error) => self.send_event(env, Event::Damaged { range, replica, reason: error.to_string() }),
                 }
             }
             _ => {}
         }
+    }
+
+    /// Schedules a pass of the scrubber. It runs only while the engine has damage, because it would find nothing else.
+    pub(crate) fn schedule_scrub(&self, env: &mut Env<'_>) {
+        if self.disk.engine.is_damaged() {
+            env.schedule_at(env.time + SCRUB_INTERVAL, Work::Scrub);
+        }
+    }
+
+    fn scrub(&mut self, env: &mut Env<'_>) {
+        for (descriptor, replica) in boot::replicas(&self.disk.engine) {
+            if let Err(error) = hash(&self.disk.engine, &descriptor, replica, LogIndex(0)) {
+                self.send_event(env, Event::Damaged { range: descriptor.range, replica, reason: error.to_string() });
+            }
+        }
+        self.schedule_scrub(env);
     }
 
     /// Flushes the engine and ingests a snapshot's files, as the node's I/O thread does.

@@ -142,6 +142,8 @@ pub(crate) struct World {
     holder_reads: Option<HolderReads>,
     tracked_reads: BTreeMap<CallerId, TrackedRead>,
     omitted_rule: Option<SafetyRule>,
+    /// Stores on which data was made unreadable on purpose.
+    pub(crate) unreadable: BTreeSet<StoreId>,
     /// Stores on which a log entry was corrupted on purpose. Any of their replicas may be quarantined, because
     /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
@@ -201,6 +203,7 @@ impl World {
             holder_reads: setup.checks_holder_reads.then(HolderReads::default),
             tracked_reads: BTreeMap::new(),
             omitted_rule: setup.omitted_rule,
+            unreadable: BTreeSet::new(),
             damaged: BTreeSet::new(),
             changes: Arc::default(),
             failures: Vec::new(),
@@ -408,6 +411,7 @@ impl World {
             HostOutput::Push { range, push_id, keys, push } => self.push(store, range, push_id, keys, *push),
             HostOutput::PublishDescriptor(descriptor) => self.publish_descriptor(store, descriptor),
             HostOutput::Quarantined { range, reason } => self.replica_quarantined(store, range, &reason),
+            HostOutput::Damaged { range, reason } => self.replica_damaged(store, range, &reason),
             HostOutput::SupportWithdrawn(peer) => self.support_withdrawn(store, peer),
             HostOutput::Version(change) => self.record_version(store, change),
             HostOutput::Count(name, by) => {

@@ -1,0 +1,154 @@
+//! Data that cannot be read costs no more than the requests that need it, and only while no intact copy exists
+//! (docs/design/durability.md, "Damaged data").
+
+use std::time::Duration;
+
+use flotilla_kv::{KvError, WatchCursor, WatchRequest};
+use flotilla_sim::Cluster;
+use flotilla_types::{Key, KeySpan, Timestamp, keys};
+
+const LONG: Duration = Duration::from_secs(20);
+
+fn bad() -> Key {
+    keys::user(b"bad")
+}
+
+fn good() -> Key {
+    keys::user(b"good")
+}
+
+/// Writes two keys of one range, and waits until the followers have applied them.
+fn loaded(mut cluster: Cluster) -> Cluster {
+    for key in [bad(), good()] {
+        assert_eq!(cluster.put(1, &key, "value", LONG).unwrap().result, Ok(()));
+    }
+    cluster.run_for(Duration::from_secs(2));
+    cluster
+}
+
+fn with_driver(seed: u64) -> Cluster {
+    loaded(Cluster::with_driver(seed, 3, Duration::ZERO, &[]))
+}
+
+/// Returns the three stores, the leader first.
+fn stores(cluster: &Cluster) -> [u64; 3] {
+    let leader = cluster.leader(&bad()).unwrap();
+    [0, 1, 2].map(|step| (leader + step - 1) % 3 + 1)
+}
+
+/// Reads `key`, and checks that the response takes at most `limit`.
+fn read(cluster: &mut Cluster, key: &Key, limit: Duration) -> Result<Option<String>, KvError> {
+    let began = cluster.now();
+    let read = cluster.get(1, key, LONG).expect("a response");
+    assert!(read.at - began <= limit, "the read took {:?}: {:?}", read.at - began, read.result);
+    read.result
+}
+
+fn assert_readable(cluster: &mut Cluster, key: &Key) {
+    assert_eq!(read(cluster, key, Duration::from_secs(3)), Ok(Some("value".to_owned())));
+}
+
+fn assert_lost(cluster: &mut Cluster, limit: Duration) {
+    let result = read(cluster, &bad(), limit);
+    assert!(matches!(result, Err(KvError::DataLoss { .. })), "{result:?}");
+}
+
+fn assert_repaired(cluster: &mut Cluster) {
+    let is_repaired = |cluster: &Cluster| {
+        let replicas = cluster.replicas(&bad());
+        let is_complete = replicas.len() == 3 && replicas.iter().all(|it| it.descriptor.voters_incoming().count() == 3);
+        is_complete && cluster.damaged_stores().is_empty()
+    };
+    let deadline = cluster.now() + Duration::from_secs(120);
+    while !is_repaired(cluster) {
+        assert!(cluster.now() < deadline, "{:?}: {:#?}", cluster.damaged_stores(), cluster.replicas(&bad()));
+        cluster.run_for(Duration::from_secs(1));
+    }
+    assert_readable(cluster, &bad());
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
+fn damaged_leader_is_replaced_without_a_spare_store() {
+    let mut cluster = with_driver(1);
+    cluster.damage(stores(&cluster)[0], &bad());
+    assert_readable(&mut cluster, &bad());
+    assert_repaired(&mut cluster);
+}
+
+#[test]
+fn damaged_follower_of_a_sleeping_range_is_replaced() {
+    let mut cluster = with_driver(2);
+    cluster.run_for(Duration::from_secs(10));
+    assert!(cluster.replicas(&bad()).iter().all(|replica| replica.asleep));
+    cluster.damage(stores(&cluster)[1], &bad());
+    assert_repaired(&mut cluster);
+}
+
+#[test]
+fn one_intact_replica_repairs_two_damaged_ones() {
+    for intact in [1, 2] {
+        let mut cluster = with_driver(3);
+        let stores = stores(&cluster);
+        stores.into_iter().filter(|store| *store != stores[intact]).for_each(|store| cluster.damage(store, &bad()));
+        assert_readable(&mut cluster, &bad());
+        assert_repaired(&mut cluster);
+    }
+}
+
+#[test]
+fn range_without_an_intact_copy_serves_its_other_keys() {
+    let mut cluster = with_driver(4);
+    (1..=3).for_each(|store| cluster.damage(store, &bad()));
+    assert_lost(&mut cluster, Duration::from_secs(3));
+    let before = cluster.replicas(&bad()).remove(0);
+    cluster.run_for(Duration::from_secs(30));
+    assert_lost(&mut cluster, Duration::from_millis(100));
+    assert_readable(&mut cluster, &good());
+    assert_eq!(cluster.put(2, &good(), "later", LONG).unwrap().result, Ok(()));
+    let after = cluster.replicas(&bad()).remove(0);
+    assert_eq!((after.descriptor, after.term), (before.descriptor, before.term), "no replica or leader has moved");
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
+fn only_copy_fails_at_once_before_and_after_a_restart() {
+    let mut cluster = loaded(Cluster::new(5, 1));
+    cluster.damage(1, &bad());
+    for _ in 0..2 {
+        assert_lost(&mut cluster, Duration::from_millis(100));
+        assert_readable(&mut cluster, &good());
+        cluster.crash(1, Duration::from_secs(1));
+        cluster.run_for(Duration::from_secs(10));
+    }
+    let watched = cluster.call(1, LONG, |router, deadline| async move {
+        let (span, after) = (KeySpan::point(bad()), Some(WatchCursor::after(Timestamp::from_wall(1))));
+        router.watch(WatchRequest { span, after, previous_values: false }, deadline).await?.next().await.map(drop)
+    });
+    let watched = watched.expect("a response").result;
+    assert!(matches!(watched, Err(KvError::DataLoss { .. })), "{watched:?}");
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
+fn only_copy_with_a_damaged_log_fails_at_once() {
+    let mut cluster = loaded(Cluster::new(6, 1));
+    assert_eq!(cluster.put(1, &bad(), "unflushed", LONG).unwrap().result, Ok(()));
+    assert!(cluster.corrupt_entry(1, &bad()));
+    cluster.run_for(Duration::from_secs(10));
+    assert_lost(&mut cluster, Duration::from_millis(100));
+}
+
+#[test]
+fn data_is_not_reported_as_lost_while_an_intact_copy_is_down() {
+    let mut cluster = loaded(Cluster::new(7, 3));
+    let [leader, other, intact] = stores(&cluster);
+    cluster.crash(intact, Duration::from_secs(15));
+    [leader, other].into_iter().for_each(|store| cluster.damage(store, &bad()));
+    let result = cluster.get(leader, &bad(), Duration::from_secs(5)).unwrap().result;
+    assert!(matches!(result, Err(KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. })), "{result:?}");
+    assert_eq!(cluster.put(leader, &good(), "later", LONG).unwrap().result, Ok(()));
+    cluster.run_for(Duration::from_secs(20));
+    assert_readable(&mut cluster, &bad());
+    assert_eq!(cluster.failures(), Vec::<String>::new());
+}
