@@ -16,8 +16,8 @@ use flotilla_range::liveness::FILE_DELAY_MAX;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The beginnings of the names of the storage threads. Store liveness tracks the log writer and the raftstore itself.
-const STORAGE_THREADS: [&str; 9] =
-    ["rocksdb:", "flusher", "io-", "read-", "snapshot-out", "hasher", "measurer", "reclaimer", "disk"];
+const STORAGE_THREADS: [&str; 10] =
+    ["rocksdb:", "flusher", "io-", "read-", "snapshot-out", "hasher", "scrubber", "measurer", "reclaimer", "disk"];
 /// A thread that has read or written this much has made progress.
 const PROGRESS_BYTES: u64 = 16 << 10;
 
