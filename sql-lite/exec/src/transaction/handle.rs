@@ -147,6 +147,7 @@ impl Step<'_> {
     fn first_access(&self) -> Option<(&Key, bool)> {
         Some(match self {
             Self::Get(keys, lock, _) => (keys.first()?, lock.is_some()),
+            Self::GetAny(keys, _) => (keys.first()?, false),
             Self::FindLocked(keys, _) => (keys.first()?, true),
             Self::Scan(request, _) => (&request.span.start, false),
             Self::NextChunk(scan, ..) => (scan.next_start()?, false),
