@@ -6,13 +6,15 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Command, Key, Origin, RangeId, RangeRequest, Read, ReadAt, StoreId, Timestamp, keys,
+    CLOSED_TIMESTAMP_LAG, Command, Key, Origin, RangeDescriptor, RangeId, RangeRequest, Read, ReadAt, StoreId,
+    Timestamp, keys,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
+use futures::future::{OptionFuture, join};
 
 use super::Shared;
-use crate::state::admission::{Adjusted, Entry, Permit, TARGET_DELAY};
+use crate::state::admission::{Adjusted, Entry, Flow, Permit, QueueId, TARGET_DELAY};
 use crate::{AttemptProgress, KvError, Router, SendError, trace};
 
 /// Work leaves its admission queue when this much time is left until its deadline, or half of its time if that is less.
@@ -50,11 +52,28 @@ impl Router {
         access: FirstAccess,
         deadline: Duration,
     ) -> Result<(Permit, bool), KvError> {
-        let (store, range) = self.destination(key, access, None);
-        match self.enter(store, range) {
+        let now = self.shared.clock.mono();
+        let (queue, flow) = self.select_queue(key, access, None, now);
+        match self.enter(queue, flow, now) {
             Entry::Admitted(permit) => Ok((permit, false)),
             // Boxed, so that the wait does not enlarge the future of every request.
-            Entry::Queued(granted) => Ok((Box::pin(self.wait(key, access, (store, granted), deadline)).await?, true)),
+            Entry::Queued(granted) => Ok((Box::pin(self.wait(key, access, (queue, granted), deadline)).await?, true)),
+        }
+    }
+
+    /// Returns a handle for the requests of the work that holds `permit`. Use it if they may go to several stores.
+    #[must_use]
+    pub fn admitted_with(&self, permit: &Permit) -> Self {
+        Self { admitted: Some(permit.source()), ..self.clone() }
+    }
+
+    /// Records that `store` has served a request for `range` in `latency`. Lookups and reads of the catalog do not
+    /// count, because all work makes some.
+    pub(super) fn record_served(&self, store: StoreId, range: &RangeDescriptor, latency: Duration) {
+        if let Some(source) = self.admitted.filter(|(first, _)| *first != store)
+            && range.span.start >= keys::SQL_TABLES
+        {
+            self.shared.admission.record_other_store(source, (store, range.range), latency, self.shared.clock.mono());
         }
     }
 
@@ -62,7 +81,7 @@ impl Router {
         &self,
         key: &Key,
         access: FirstAccess,
-        (mut store, mut granted): (StoreId, oneshot::Receiver<Permit>),
+        (mut queue, mut granted): (QueueId, oneshot::Receiver<Permit>),
         deadline: Duration,
     ) -> Result<Permit, KvError> {
         let clock = &self.shared.clock;
@@ -70,17 +89,20 @@ impl Router {
         let give_up_at = deadline - (deadline.saturating_sub(began) / 2).min(ADMISSION_MARGIN);
         let admitted = loop {
             let permit = self.before(give_up_at.min(clock.mono() + REROUTE_INTERVAL), &mut granted).await;
-            let (current, range) = self.destination(key, access, Some(store));
+            let now = clock.mono();
+            let (mut current, flow) = self.select_queue(key, access, Some(queue.store), now);
+            // A flow's use of other stores pauses while all of its work waits.
+            current.is_multi_store |= queue.is_multi_store;
             match permit {
-                Some(Ok(permit)) if current == store => break Ok(permit),
-                _ if clock.mono() >= give_up_at => {
-                    let queue = format!("the admission queue of {store}").into();
+                Some(Ok(permit)) if current == queue => break Ok(permit),
+                _ if now >= give_up_at => {
+                    let queue = format!("the admission queue of {}", queue.store).into();
                     break Err(KvError::Overloaded { queue, retry_after: RETRY_AFTER });
                 }
-                None if current == store => {}
-                _ => match self.enter(current, range) {
+                None if current == queue => {}
+                _ => match self.enter(current, flow, now) {
                     Entry::Admitted(permit) => break Ok(permit),
-                    Entry::Queued(next) => (store, granted) = (current, next),
+                    Entry::Queued(next) => (queue, granted) = (current, next),
                 },
             }
         };
@@ -88,6 +110,12 @@ impl Router {
         trace::record_backoff(waited);
         metrics::histogram!("flotilla_admission_wait_seconds").record(waited.as_secs_f64());
         admitted
+    }
+
+    fn select_queue(&self, key: &Key, access: FirstAccess, current: Option<StoreId>, now: Duration) -> (QueueId, Flow) {
+        let (store, range) = self.destination(key, access, current);
+        let flow = (self.origin.account, range);
+        (self.shared.admission.select(store, flow, now), flow)
     }
 
     /// Returns the store that is expected to serve `key`, and its range. While the leader is unknown, work stays in the
@@ -106,24 +134,26 @@ impl Router {
         (or_local(store.or_else(|| stores.min_by_key(|store| transport.distance(*store)))), descriptor.range)
     }
 
-    fn enter(&self, store: StoreId, range: RangeId) -> Entry {
-        let Shared { admission, clock, tasks, .. } = &*self.shared;
-        let flow = (self.origin.account, range);
-        let (entry, needs_probes) = admission.enter(store, flow, clock.mono(), || self.network_time(store));
+    fn enter(&self, queue: QueueId, flow @ (_, range): Flow, now: Duration) -> Entry {
+        let Shared { admission, tasks, .. } = &*self.shared;
+        let (entry, needs_probes) = admission.enter(queue, flow, now, |store| self.network_time(store));
         if needs_probes {
-            tasks.spawn_detached(self.clone().probe_while_work_waits(store, range).boxed());
+            tasks.spawn_detached(self.clone().probe_while_work_waits(queue, range).boxed());
         }
         entry
     }
 
-    async fn probe_while_work_waits(self, store: StoreId, mut range: RangeId) {
+    async fn probe_while_work_waits(self, queue: QueueId, mut range: RangeId) {
         let Shared { admission, clock, .. } = &*self.shared;
+        let labels = [("peer", queue.store.0.to_string()), ("multi_store", queue.is_multi_store.to_string())];
         loop {
-            clock.sleep_until(admission.next_probe(store, clock.mono())).await;
-            let delay = self.measure_delay(store, range).await;
-            let Adjusted { limit, waiting, longest } = admission.adjust(store, delay, clock.mono());
-            metrics::gauge!("flotilla_admission_limit", "peer" => store.0.to_string()).set(limit as f64);
-            metrics::gauge!("flotilla_admission_queued", "peer" => store.0.to_string()).set(waiting as f64);
+            clock.sleep_until(admission.next_probe(queue, clock.mono())).await;
+            let other = admission.other_store(queue).map(|(store, range)| self.measure_delay(store, range));
+            let (own, other) = join(self.measure_delay(queue.store, range), OptionFuture::from(other)).await;
+            let delay = own.max(other.unwrap_or_default());
+            let Adjusted { limit, waiting, longest } = admission.adjust(queue, delay, clock.mono());
+            metrics::gauge!("flotilla_admission_limit", &labels).set(limit as f64);
+            metrics::gauge!("flotilla_admission_queued", &labels).set(waiting as f64);
             let Some(longest) = longest else { return };
             range = longest;
         }

@@ -34,7 +34,7 @@ use self::misses::Misses;
 use self::relay::Routes;
 use self::replicas::Replicas;
 use crate::backoff::{Backoff, JitterRng};
-use crate::state::admission::AdmissionQueues;
+use crate::state::admission::{AdmissionQueues, Flow};
 use crate::state::txn::clock_polls::ClockPolls;
 use crate::state::txn::collect::CollectQueue;
 use crate::state::txn::heartbeat::Heartbeat;
@@ -61,6 +61,8 @@ pub struct Router {
     pub(crate) txn: Option<Arc<Heartbeat>>,
     /// See [`Router::failing_when_cut_off`].
     fails_when_cut_off: bool,
+    /// See [`Router::admitted_with`].
+    pub(crate) admitted: Option<(StoreId, Flow)>,
 }
 
 /// The state shared by all clones of a router.
@@ -158,6 +160,7 @@ impl Router {
             waits_for_storage: false,
             txn: None,
             fails_when_cut_off: false,
+            admitted: None,
         }
     }
 

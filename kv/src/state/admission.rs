@@ -4,23 +4,27 @@
 //! not ended, and follows the store's queueing delay, which `router::admission` measures with probes. The latency of
 //! the work itself would be no measure, because it includes lock waits, idle clients and unavailable ranges.
 //!
+//! Work that begins on one store may go on to another, which would get no protection from that. A flow that has just
+//! done so uses a second queue of its first store, which also follows the other store that has been slowest.
+//!
 //! A [`Permit`] counts against the limit only in the period in which it was granted, and in the next. Work that lasts
 //! longer is waiting for something else than the store, possibly for work in the queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_types::{Account, RangeId, StoreId};
+use flotilla_types::{Account, RangeId, StoreId, nanoseconds};
 use futures::channel::oneshot;
 use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
 
 /// The queueing delay that the limit aims at. A transaction meets it several times, and should end before its first
 /// heartbeat is due.
-pub(crate) const TARGET_DELAY: Duration = Duration::from_millis(100);
+pub(crate) const TARGET_DELAY: Duration = Duration::from_millis(50);
 const LIMIT_MIN: usize = 4;
 /// The limit for a near store without recent probes. A distant one gets one more for each [`ROUND_TRIP_PER_PERMIT`].
 const LIMIT_INITIAL: usize = 8;
@@ -28,28 +32,54 @@ const ROUND_TRIP_PER_PERMIT: Duration = Duration::from_millis(2);
 /// The time without a probe after which the limit returns to its initial value.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 /// The pause between two probes while work waits, as a multiple of the delay. It lets the last change take effect.
-const PROBE_PAUSE_FACTOR: u32 = 4;
+const PROBE_PAUSE_FACTOR: u32 = 6;
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(1);
 /// The length of a period, and the interval between probes while no work waits.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The length of a period while the store is slow, and may itself be the reason that work lasts long.
 const SLOW_PERIOD: Duration = Duration::from_secs(5);
+/// For how long a flow counts as using several stores, and the maximum number of such flows. A full map is cleared.
+const MULTI_STORE_TTL: Duration = Duration::from_secs(2);
+const MULTI_STORE_FLOWS_MAX: usize = 100_000;
 
-/// Flows take turns, so that neither a user nor a range waits behind the backlog of another.
+/// The work of one user that begins in one range. Flows take turns, so that none waits behind the backlog of another.
 pub(crate) type Flow = (Account, RangeId);
 
 type Waiter = oneshot::Sender<Permit>;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct QueueId {
+    /// The store on which the work begins.
+    pub(crate) store: StoreId,
+    pub(crate) is_multi_store: bool,
+}
+
 /// The queues of one gateway. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct AdmissionQueues(Arc<DashMap<StoreId, Queue, FxBuildHasher>>);
+pub(crate) struct AdmissionQueues(Arc<Queues>);
+
+#[derive(Default)]
+struct Queues {
+    by_id: DashMap<QueueId, Queue, FxBuildHasher>,
+    /// The monotonic time until which each flow counts as using several stores.
+    multi_store: DashMap<Flow, Duration, FxBuildHasher>,
+    /// The latest of those times, in nanoseconds. Lets the hot path skip the map lookup.
+    multi_store_until: AtomicU64,
+}
 
 /// The admission of one request or transaction. Drop it when that has ended.
 pub struct Permit {
     queues: AdmissionQueues,
-    store: StoreId,
-    account: Account,
+    queue: QueueId,
+    flow: Flow,
     period: u64,
+}
+
+impl Permit {
+    /// Returns the first store and the flow of the work.
+    pub(crate) const fn source(&self) -> (StoreId, Flow) {
+        (self.queue.store, self.flow)
+    }
 }
 
 /// The result of [`AdmissionQueues::enter`].
@@ -87,27 +117,63 @@ struct Queue {
     /// Has no empty lists.
     waiting: BTreeMap<Flow, VecDeque<Waiter>>,
     last_served: Option<Flow>,
+    /// The store and the range of the slowest request to another store since the last probe, or else before it.
+    other: Option<(StoreId, RangeId)>,
+    other_latency: Duration,
 }
 
 impl AdmissionQueues {
-    /// Admits or queues work for `store` at the monotonic time `now`. Also returns whether the caller must start to
+    /// Returns the queue for work of `flow` that begins on `store` at the monotonic time `now`.
+    pub(crate) fn select(&self, store: StoreId, flow: Flow, now: Duration) -> QueueId {
+        let is_multi_store = nanoseconds(now) < self.0.multi_store_until.load(Ordering::Relaxed)
+            && self.0.multi_store.get(&flow).is_some_and(|until| now < *until);
+        QueueId { store, is_multi_store }
+    }
+
+    /// Records that work with the given [`Permit::source`] has sent a request to `other`, which is not its first store.
+    pub(crate) fn record_other_store(
+        &self,
+        (store, flow): (StoreId, Flow),
+        other: (StoreId, RangeId),
+        latency: Duration,
+        now: Duration,
+    ) {
+        let Queues { by_id, multi_store, multi_store_until } = &*self.0;
+        if multi_store.insert(flow, now + MULTI_STORE_TTL).is_none() && multi_store.len() > MULTI_STORE_FLOWS_MAX {
+            multi_store.clear();
+        }
+        multi_store_until.fetch_max(nanoseconds(now + MULTI_STORE_TTL), Ordering::Relaxed);
+        let mut queue = by_id.entry(QueueId { store, is_multi_store: true }).or_default();
+        if latency >= queue.other_latency {
+            (queue.other, queue.other_latency) = (Some(other), latency);
+        }
+    }
+
+    /// Returns the store and the range that a probe for the queue must measure in addition to its own, if any.
+    pub(crate) fn other_store(&self, id: QueueId) -> Option<(StoreId, RangeId)> {
+        self.0.by_id.get(&id)?.other
+    }
+
+    /// Admits or queues work at the monotonic time `now`. Also returns whether the caller must start to
     /// probe the store, and call [`Self::adjust`] after each probe until that reports no waiting work.
     pub(crate) fn enter(
         &self,
-        store: StoreId,
+        id: QueueId,
         flow @ (account, _): Flow,
         now: Duration,
-        round_trip: impl FnOnce() -> Duration,
+        round_trip: impl Fn(StoreId) -> Duration,
     ) -> (Entry, bool) {
-        let mut queue = self.0.entry(store).or_default();
+        let mut queue = self.0.by_id.entry(id).or_default();
         let age = queue.adjusted_at.map_or(Duration::MAX, |at| now.saturating_sub(at));
         if age >= LIMIT_TTL && !queue.is_probing {
-            queue.initial_limit = LIMIT_INITIAL + round_trip().div_duration_f64(ROUND_TRIP_PER_PERMIT) as usize;
+            let longest = round_trip(id.store).max(queue.other.map_or(Duration::ZERO, |(other, _)| round_trip(other)));
+            queue.initial_limit = LIMIT_INITIAL + longest.div_duration_f64(ROUND_TRIP_PER_PERMIT) as usize;
             (queue.limit, queue.delay, queue.adjusted_at) = (queue.initial_limit, Duration::ZERO, Some(now));
+            queue.other_latency = Duration::ZERO;
         }
         let (entry, needs_probe) = if (queue.waiting.is_empty() && queue.has_capacity()) || queue.is_exempt(account) {
             queue.count(account);
-            let permit = Permit { queues: self.clone(), store, account, period: queue.period };
+            let permit = Permit { queues: self.clone(), queue: id, flow, period: queue.period };
             (Entry::Admitted(permit), age >= PERIOD && queue.limit != queue.initial_limit)
         } else {
             let (waiter, granted) = oneshot::channel();
@@ -117,27 +183,27 @@ impl AdmissionQueues {
         (entry, needs_probe && !std::mem::replace(&mut queue.is_probing, true))
     }
 
-    /// Returns the monotonic time of the next probe of `store`. It follows the requests of the work just admitted.
-    pub(crate) fn next_probe(&self, store: StoreId, now: Duration) -> Duration {
-        let due = self.0.get(&store).and_then(|queue| Some(queue.adjusted_at? + queue.delay * PROBE_PAUSE_FACTOR));
+    /// Returns the monotonic time of the next probe for a queue. It follows the requests of the work just admitted.
+    pub(crate) fn next_probe(&self, id: QueueId, now: Duration) -> Duration {
+        let due = self.0.by_id.get(&id).and_then(|queue| Some(queue.adjusted_at? + queue.delay * PROBE_PAUSE_FACTOR));
         due.unwrap_or_default().max(now + PROBE_PAUSE_MIN)
     }
 
-    /// Adapts the limit of `store` to the queueing `delay` that a probe has found.
-    pub(crate) fn adjust(&self, store: StoreId, delay: Duration, now: Duration) -> Adjusted {
-        self.update(store, None, |queue| queue.adjust(delay, now))
+    /// Adapts the limit of a queue to the queueing `delay` that a probe has found.
+    pub(crate) fn adjust(&self, id: QueueId, delay: Duration, now: Duration) -> Adjusted {
+        self.update(id, None, |queue| queue.adjust(delay, now))
     }
 
     /// Applies `change`, and admits the work that then fits. `released` is the account that has returned a permit.
-    fn update<T>(&self, store: StoreId, released: Option<Account>, change: impl FnOnce(&mut Queue) -> T) -> T {
-        let mut queue = self.0.entry(store).or_default();
+    fn update<T>(&self, id: QueueId, released: Option<Account>, change: impl FnOnce(&mut Queue) -> T) -> T {
+        let mut queue = self.0.by_id.entry(id).or_default();
         let result = change(&mut queue);
         let admitted: SmallVec<[_; 2]> = std::iter::from_fn(|| queue.admit_next(released)).collect();
         let period = queue.period;
         // A permit whose waiter has just left is dropped here, which locks the queue.
         drop(queue);
-        for (account, waiter) in admitted {
-            drop(waiter.send(Permit { queues: self.clone(), store, account, period }));
+        for (flow, waiter) in admitted {
+            drop(waiter.send(Permit { queues: self.clone(), queue: id, flow, period }));
         }
         result
     }
@@ -145,7 +211,8 @@ impl AdmissionQueues {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.queues.update(self.store, Some(self.account), |queue| queue.release(self.account, self.period));
+        let (account, _) = self.flow;
+        self.queues.update(self.queue, Some(account), |queue| queue.release(account, self.period));
     }
 }
 
@@ -184,7 +251,7 @@ impl Queue {
     }
 
     /// Counts a permit for the next waiter, if one may start, and returns that waiter.
-    fn admit_next(&mut self, released: Option<Account>) -> Option<(Account, Waiter)> {
+    fn admit_next(&mut self, released: Option<Account>) -> Option<(Flow, Waiter)> {
         while !self.waiting.is_empty() {
             let (&flow, _) = if self.has_capacity() {
                 let later = self.last_served.and_then(|last| self.waiting.range((Excluded(last), Unbounded)).next());
@@ -202,7 +269,7 @@ impl Queue {
             }
             if let Some(waiter) = waiter {
                 self.count(flow.0);
-                return Some((flow.0, waiter));
+                return Some((flow, waiter));
             }
         }
         None
@@ -211,21 +278,20 @@ impl Queue {
     fn adjust(&mut self, delay: Duration, now: Duration) -> Adjusted {
         let is_slow = delay > TARGET_DELAY;
         self.delay = delay.min(TARGET_DELAY).max(self.delay * 3 / 4);
-        // The delay is proportional to the work in progress. The limit changes by at most a factor of two.
-        let scale = |limit: usize, delay: Duration| {
-            (limit as f64 * TARGET_DELAY.div_duration_f64(delay).clamp(0.5, 2.0)) as usize
-        };
         let limit = if is_slow {
-            scale(self.limit.min(self.peak), delay)
+            // The delay is proportional to the work in progress.
+            (self.limit.min(self.peak) as f64 * TARGET_DELAY.div_duration_f64(delay).max(0.5)) as usize
         } else {
+            // Growth in proportion would overshoot, because a transaction's first request is usually its cheapest.
+            let grown = self.limit as f64 * TARGET_DELAY.div_duration_f64(self.delay).sqrt().sqrt().min(2.0);
             // A limit that is far from being used would let a burst through.
-            (scale(self.limit, self.delay) + 1).min(self.initial_limit.max(2 * self.peak))
+            (grown as usize + 1).min(self.initial_limit.max(2 * self.peak))
         };
         (self.limit, self.adjusted_at) = (limit.max(LIMIT_MIN), Some(now));
         if now >= self.period_began + if is_slow { SLOW_PERIOD } else { PERIOD } {
             (self.period, self.period_began, self.counted) = (self.period + 1, now, [0, self.counted[0]]);
         }
-        self.peak = self.running();
+        (self.peak, self.other_latency) = (self.running(), Duration::ZERO);
         self.waiting.retain(|_, waiters| {
             waiters.retain(|waiter| !waiter.is_canceled());
             !waiters.is_empty()
@@ -241,7 +307,7 @@ impl Queue {
 mod tests {
     use super::*;
 
-    const STORE: StoreId = StoreId(1);
+    const QUEUE: QueueId = QueueId { store: StoreId(1), is_multi_store: false };
     const SLOW: Duration = Duration::from_secs(1);
 
     /// Work that has entered a queue, and keeps its permits.
@@ -258,7 +324,7 @@ mod tests {
         fn enter(&mut self, count: usize, account: u64, range: u64) {
             let flow = (Account(account), RangeId(range));
             for _ in 0..count {
-                match self.queues.enter(STORE, flow, self.now, || self.round_trip).0 {
+                match self.queues.enter(QUEUE, flow, self.now, |_| self.round_trip).0 {
                     Entry::Admitted(permit) => self.running.push_back((flow, permit)),
                     Entry::Queued(granted) => self.waiting.push((flow, granted)),
                 }
@@ -275,8 +341,8 @@ mod tests {
         }
 
         fn probe(&mut self, delay: Duration) -> usize {
-            self.now = self.queues.next_probe(STORE, self.now);
-            let limit = self.queues.adjust(STORE, delay, self.now).limit;
+            self.now = self.queues.next_probe(QUEUE, self.now);
+            let limit = self.queues.adjust(QUEUE, delay, self.now).limit;
             self.admitted();
             limit
         }
@@ -288,7 +354,7 @@ mod tests {
         clients.enter(100, 1, 1);
         assert_eq!([Duration::ZERO; 3].map(|delay| clients.probe(delay)), [16, 32, 64]);
         assert_eq!([SLOW; 5].map(|delay| clients.probe(delay)), [32, 16, 8, 4, 4]);
-        assert_eq!([Duration::ZERO; 2].map(|delay| clients.probe(delay)), [6, 11], "a slow probe is remembered");
+        assert_eq!([Duration::ZERO; 2].map(|delay| clients.probe(delay)), [5, 6], "a slow probe is remembered");
         clients.waiting.clear();
         clients.running.clear();
         clients.probe(Duration::ZERO);

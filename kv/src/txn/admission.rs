@@ -37,7 +37,7 @@ impl Txn {
         };
         let admitted = self.router.admit_and_report(key, access, deadline).await;
         let (permit, has_waited) = admitted.inspect_err(|error| self.fail(error))?;
-        self.permit = Some(permit);
+        (self.router.admitted, self.permit) = (Some(permit.source()), Some(permit));
         let may_move = self.options.as_of.is_none() && !self.timestamps.has_fixed_snapshot() && self.reads.is_empty();
         if has_waited && may_move && self.timestamps.get().is_some() {
             let now = self.read_clock()?;

@@ -610,6 +610,9 @@ impl Router {
         if may_be_late && duration >= shared.config.attempt_timeout && attempt.command.operation != Operation::Admin {
             self.record_slow_attempt(store, &response, (attempt.timeout, duration));
         }
+        if response.is_ok() {
+            self.record_served(store, descriptor, duration);
+        }
         let span = attempt.span.take();
         trace::record_attempt(Attempt { range: descriptor.range, store, duration }, span, response.as_ref().err());
         response.iter().for_each(|reply| trace::record_reply(&reply.reply));

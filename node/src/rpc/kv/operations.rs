@@ -153,14 +153,14 @@ pub(super) async fn transact(
     let txn = ConditionalTxn { compares, success, failure };
     let access = if txn.is_read_only() { FirstAccess::Read(None) } else { FirstAccess::Write };
     let first = txn.keys().next().cloned().unwrap_or_default();
-    let _permit = admitted.admit(&first, access).await?;
+    let permit = admitted.admit(&first, access).await?;
     let id = admitted.request_id(request_id.as_ref())?;
     let done = if let Some(conditions) = write_conditions(&fences, session.as_ref())? {
         let coordinator = admission.coordinator(admitted)?;
         let done = Box::pin(coordinator.transact_if(id, &txn, &conditions, admitted.deadline)).await;
         done.map_err(|error| coordination_status(&admitted.principal, error))?
     } else {
-        let done = admitted.router.transact(id, &txn, admitted.deadline).await;
+        let done = admitted.router.admitted_with(&permit).transact(id, &txn, admitted.deadline).await;
         done.map_err(|error| kv_status(&redact(&admitted.principal, error)))?
     };
     let mut results: Vec<_> =
@@ -222,7 +222,7 @@ async fn write(
         Write::Batch { ops } if !ops.is_empty() => ops[0].key(),
         _ => return Err(internal("unexpected kind of write")),
     };
-    let _permit = admitted.admit(first, FirstAccess::Write).await?;
+    let permit = admitted.admit(first, FirstAccess::Write).await?;
     let id = admitted.request_id(id)?;
     let (result, timestamp) = if let Some(conditions) = conditions {
         let coordinator = admission.coordinator(admitted)?;
@@ -230,7 +230,9 @@ async fn write(
         let written = Box::pin(coordinator.write_if(id, write, &conditions, admitted.deadline)).await;
         written.map_err(|error| coordination_status(&admitted.principal, error))?
     } else {
-        admitted.router.write(id, write, admitted.deadline).await.map_err(|error| kv_status(&error))?
+        let of_batch = matches!(write, Write::Batch { .. }).then(|| admitted.router.admitted_with(&permit));
+        let router = of_batch.as_ref().unwrap_or(&admitted.router);
+        router.write(id, write, admitted.deadline).await.map_err(|error| kv_status(&error))?
     };
     Ok((result, Some(timestamp.into())))
 }
