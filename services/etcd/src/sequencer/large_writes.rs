@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::Pending;
 use super::batch::Work;
 use super::queue::WorkQueue;
-use crate::command::Operation;
 
 /// Maximum number of one user's large writes that wait.
 const QUEUE_MAX: usize = 16;
@@ -72,14 +71,7 @@ impl LargeWrites {
     /// Removes the work that may change keys from `batch`, if writes are being held back.
     pub(super) fn hold_back(&mut self, batch: &mut VecDeque<Pending>) {
         if self.is_holding() {
-            let changes_no_keys = |pending: &Pending| match &pending.work {
-                Work::Command(command) => !matches!(
-                    command.operation,
-                    Some(Operation::Put(_) | Operation::Delete(_) | Operation::Txn(_) | Operation::Revoke(_))
-                ),
-                Work::Expire(_) => false,
-            };
-            let (kept, held): (VecDeque<_>, VecDeque<_>) = batch.drain(..).partition(changes_no_keys);
+            let (held, kept): (VecDeque<_>, VecDeque<_>) = batch.drain(..).partition(Pending::may_change_keys);
             *batch = kept;
             self.held.extend(held);
         }

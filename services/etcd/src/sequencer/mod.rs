@@ -22,6 +22,7 @@ mod large_writes;
 mod lease_access;
 pub(crate) mod leases;
 mod maintenance;
+mod pace;
 mod queue;
 pub mod reset;
 pub(crate) mod takeover;
@@ -46,8 +47,9 @@ pub(crate) use self::host::Host;
 use self::large_writes::LargeWrites;
 use self::leases::Leases;
 use self::maintenance::Maintenance;
+use self::pace::Pace;
 use self::queue::{WorkQueue, estimated_cost};
-use crate::command::Outcome;
+use crate::command::{Operation, Outcome};
 use crate::eval::{EvalError, ReadAhead};
 use crate::log::{Current, Log, StoredHead, StoredLog, age, check_serving, fenced};
 use crate::records::{Checkpoint, Entry, Head};
@@ -118,6 +120,16 @@ impl Pending {
         matches!(&self.work, Work::Command(command) if command.is_large)
     }
 
+    const fn may_change_keys(&self) -> bool {
+        match &self.work {
+            Work::Command(command) => matches!(
+                command.operation,
+                Some(Operation::Put(_) | Operation::Delete(_) | Operation::Txn(_) | Operation::Revoke(_))
+            ),
+            Work::Expire(_) => true,
+        }
+    }
+
     fn respond(self, outcome: Outcome) {
         if let Some(span) = self.span {
             span.finish(match outcome {
@@ -171,6 +183,7 @@ struct Sequencer<'a> {
     /// The leases whose expiry has failed, with the monotonic time of the next attempt.
     failed_expiries: BTreeMap<i64, Duration>,
     checkpoints: Checkpoints,
+    pace: Pace,
     maintenance: Maintenance,
     running_maintenance: Option<RemoteHandle<Maintenance>>,
     next_maintenance_at: Duration,
@@ -196,7 +209,8 @@ impl<'a> Sequencer<'a> {
         host.set_serving(false);
         tracing::info!(%keyspace, epoch, reason = %error, "this node is no longer the sequencer of an etcd keyspace");
         sequencer.report_gauges(0, 0);
-        for pending in sequencer.waiting.into_work().chain(sequencer.large_writes.into_work()) {
+        let held = sequencer.large_writes.into_work().chain(sequencer.pace.into_work());
+        for pending in sequencer.waiting.into_work().chain(held) {
             pending.respond(EtcdError::unavailable("its sequencer has stopped").into());
         }
         error
@@ -224,6 +238,7 @@ impl<'a> Sequencer<'a> {
                 is_own: false,
                 not_before: Duration::ZERO,
             },
+            pace: Pace::new(),
             maintenance: Maintenance::default(),
             running_maintenance: None,
             next_maintenance_at: Duration::ZERO,
@@ -244,12 +259,14 @@ impl<'a> Sequencer<'a> {
                 if self.is_turn_of_large { VecDeque::new() } else { self.waiting.take_ordinary(COMMANDS_MAX) };
             batch.append(&mut self.waiting.take_large(LARGE_COMMANDS_MAX, self.log.mono()));
             self.large_writes.hold_back(&mut batch);
+            self.pace.hold_back(&mut batch, self.log.mono());
             self.run_batch(batch, false).await?;
             self.advance_large_writes().await?;
             if self.has_more_expiries {
                 self.queue_expiries();
             }
             self.start_checkpoint_if_due()?;
+            self.pace.release(&mut self.waiting, self.log.mono());
         }
     }
 
@@ -459,6 +476,7 @@ impl<'a> Sequencer<'a> {
         self.head = head;
         // Decoding makes the view's entry share one buffer. The original would keep every request's buffer in memory.
         let entry = entry.map(|entry| Arc::new(Entry::decode(entry).expect("the entry was just encoded")));
+        self.pace.record_append(entry.as_ref().map_or(0, |entry| entry.changes().count()));
         self.log.apply(StoredHead { head, timestamp }, entry.as_slice());
         self.log.confirm(began);
         lease_changes.into_iter().for_each(|(id, lease)| self.leases.set(id, lease));
@@ -493,7 +511,10 @@ impl<'a> Sequencer<'a> {
         // An idle keyspace needs checkpoints too, because their timestamps must stay above the GC threshold.
         let is_old = || self.maintenance.gc_ttl.is_some_and(|ttl| age(self.log.router(), newest.timestamp()) > ttl / 8);
         // `is_own` is false after a failure, so even a large backlog waits for `not_before` before the retry.
-        if (is_large && is_own) || (has_waited && (newest.revision < self.head.revision || is_old())) {
+        if (is_large && is_own)
+            || self.pace.needs_checkpoint()
+            || (has_waited && (newest.revision < self.head.revision || is_old()))
+        {
             self.start_checkpoint();
         }
         Ok(())
@@ -501,6 +522,7 @@ impl<'a> Sequencer<'a> {
 
     fn start_checkpoint(&mut self) {
         if self.checkpoints.running.is_none() {
+            self.pace.begin_checkpoint(self.log.mono());
             let previous = Some(self.checkpoints.newest).filter(|_| self.checkpoints.is_own);
             self.checkpoints.running = Some(self.spawn(checkpoint::advance(self.log.clone(), previous)));
         }
@@ -516,6 +538,7 @@ impl<'a> Sequencer<'a> {
         if result.is_ok() {
             self.large_writes.record_checkpoint(self.log.mono());
         }
+        self.pace.end_checkpoint(result.is_ok(), self.log.mono());
         let (is_own, newest) = (result.is_ok(), result.unwrap_or(self.checkpoints.newest));
         self.checkpoints = Checkpoints { running: None, newest, is_own, not_before };
     }

@@ -212,7 +212,7 @@ fn a_full_backlog_of_one_user_does_not_delay_the_puts_of_others() {
     cluster.run_for(3 * SECOND);
     let mallory = log_in(&mut cluster, 2, ("mallory", 1), "m");
     let flood = start(&mut cluster, 2, |_, deadline| async move {
-        join_all((0..3000).map(|_| mallory.put(put_request("m", 0), deadline))).await
+        join_all((0..6000).map(|_| mallory.put(put_request("m", 0), deadline))).await
     });
     for _ in 0..5 {
         cluster.run_for(SECOND / 5);
