@@ -30,7 +30,7 @@ impl World {
         let (Some(hang), Some(node)) = (host.disk.hang, &mut host.node) else { return false };
         let is_blocked = match work {
             Work::Flush | Work::Compact | Work::Ingest(_) => hang != Hang::Reads,
-            Work::Read(_) | Work::Measured => hang == Hang::Reads,
+            Work::Read(_) | Work::Measured | Work::Scrub => hang == Hang::Reads,
             Work::Iteration(_) => hang == Hang::WriteStall,
             Work::Liveness | Work::Synced => false,
         };
