@@ -147,7 +147,7 @@ impl LeaderTerm {
     }
 }
 
-/// The obligations that outlast a leadership which ended without an applied `EndLease`.
+/// The obligations that outlast a leadership.
 #[derive(Debug)]
 pub(super) struct FormerLeader {
     /// The former term and its `lead_support_until`. Until then the replica neither votes nor campaigns

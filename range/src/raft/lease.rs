@@ -311,9 +311,10 @@ impl Group {
         if !ended && leader.lead_support_until > Timestamp::ZERO {
             self.former.hold = Some((leader.term, leader.lead_support_until));
         }
-        if !ended && term == leader.term.0 {
-            self.former.release = Some((leader.term, leader.lead_support_until, ctx.mono));
-        }
+        // After a transfer or a vote request, an election is running, which a release would disturb. But it may fail.
+        let is_electing = ended || term > leader.term.0;
+        let check_at = ctx.mono + if is_electing { self.config.heartbeat_interval } else { Duration::ZERO };
+        self.former.release = Some((leader.term, leader.lead_support_until, check_at));
         self.elections.schedule_after_timeout(ctx.mono, self.config.election_timeout);
     }
 

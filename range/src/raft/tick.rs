@@ -13,6 +13,8 @@ use super::support::Ctx;
 
 /// Minimum time between two step-downs of a leader that cannot commit (docs/design/leases.md, 5.8).
 const STUCK_PAUSE: Duration = Duration::from_secs(60);
+/// The number of campaigns that a former leader may lose before it releases its followers.
+const TRIES_BEFORE_RELEASE: u32 = 1;
 
 impl Group {
     /// Schedules the first election after startup. A single voter campaigns immediately, and other voters wait as if
@@ -242,15 +244,11 @@ impl Group {
         });
     }
 
-    /// Releases the followers of a former leader that cannot campaign itself. `Release` is sent every heartbeat
-    /// interval, from the end of the lease until a higher term is known (docs/design/leases.md, 5.2).
+    /// Releases the followers of a former leader that cannot win an election itself. `Release` is sent every heartbeat
+    /// interval, from the end of the lease until the leader of a later term is known (docs/design/leases.md, 5.2).
     fn release_if_due(&mut self, ctx: &Ctx<'_>) {
         let Some((term, until, at)) = self.former.release else { return };
-        let superseded = self.quarantined.is_none() && self.term_now() > term;
-        // The followers' lead support lasts as long as this store is live, even while it is suspended and may not
-        // campaign.
-        let campaigns = self.promotable() && ctx.may_campaign;
-        if superseded || (campaigns && ctx.now >= until && self.former.hold.is_none()) {
+        if self.quarantined.is_none() && self.term_leader.0 > term.0 {
             self.former.release = None;
             return;
         }
@@ -258,7 +256,13 @@ impl Group {
             return;
         }
         self.former.release = Some((term, until, ctx.mono + self.config.heartbeat_interval));
-        if ctx.now >= until && !campaigns {
+        // A follower's lead support lasts as long as it reaches this store, even if the store may not campaign, or has
+        // lost its quorum in a partial partition. The other voters may need that follower's vote.
+        let may_win = self.promotable()
+            && ctx.may_campaign
+            && self.elections.tries <= TRIES_BEFORE_RELEASE
+            && self.is_supported(ctx);
+        if ctx.now >= until && !may_win {
             self.release_followers(term);
         }
         if ctx.now >= until && self.quarantined.is_none() && self.node.raft.state != StateRole::Leader {
