@@ -12,7 +12,8 @@ x-container: &container
 x-server: &server
   <<: *container
   restart: unless-stopped
-  # On SIGTERM a node transfers its leaderships and finishes its requests.
+  # On SIGTERM a node transfers its leaderships and finishes its requests. If you set FLOTILLA_DRAIN_CONNECTION_WAIT,
+  # add it to this period.
   stop_grace_period: 60s
   depends_on:
     certs: { condition: service_completed_successfully }

@@ -12,9 +12,12 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
-use crate::test_node::{TestNode, enable_sql, soon, start_initialized};
+use crate::test_node::{TestNode, enable_sql, eventually, soon, start_initialized};
 
 const STARTUP: &[u8] = b"\0\0\0\x25\0\x03\0\0user\0root\0database\0flotilla\0\0";
+
+/// An invalid message, which ends the connection. Unlike `Terminate`, it lets earlier messages take any time.
+const END: (u8, &str) = (b'?', "");
 
 fn push_message(input: &mut Vec<u8>, tag: u8, body: &[u8]) {
     input.push(tag);
@@ -103,7 +106,7 @@ async fn drivers_can_move_a_new_portal_and_recognize_a_stale_statement() {
         (b'B', "p\0s\0\0\0\0\0\0\0"),
         (b'S', ""),
         (b'Q', "MOVE 2 p; FETCH ALL p; CLOSE p; ALTER TABLE t ADD z int; EXECUTE s\0"),
-        (b'X', ""),
+        END,
     ];
     let output = exchange(&server, STARTUP, &messages).await;
     assert!(output.contains("row 3") && !output.contains("row 2"), "{output:?}");
@@ -157,7 +160,7 @@ async fn assert_a_denied_query_sends_only_its_error(server: &TestNode, root: &Cl
     root.batch_execute("CREATE TABLE t (secret_column int)").await.unwrap();
     let startup = b"\0\0\0\x24\0\x03\0\0user\0ann\0database\0flotilla\0\0";
     for query in ["SELECT * FROM t\0", "BEGIN; DECLARE c CURSOR FOR SELECT * FROM t\0"] {
-        let output = exchange(server, startup, &[(b'Q', query), (b'X', "")]).await;
+        let output = exchange(server, startup, &[(b'Q', query), END]).await;
         assert!(output.contains("C42501") && !output.contains("secret_column"), "{output:?}");
     }
 }
@@ -191,13 +194,9 @@ async fn malformed_messages_and_deep_nesting_fail_only_their_statement() {
     assert!(output.contains("still usable") && !output.contains("XX000"));
 }
 
-/// Sends `messages` and `Terminate` on a new connection, and returns all output.
+/// Sends `messages` and [`END`] on a new connection, and returns all output.
 async fn converse(server: &TestNode, messages: &[u8]) -> String {
-    let mut stream = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap();
-    stream.write_all(&[STARTUP, messages, b"X\0\0\0\x04"].concat()).await.unwrap();
-    let mut output = Vec::new();
-    soon("the end of the connection", stream.read_to_end(&mut output)).await.unwrap();
-    String::from_utf8_lossy(&output).into_owned()
+    exchange(server, &[STARTUP, messages].concat(), &[END]).await
 }
 
 /// Returns the messages that execute `statements` with a single `Sync` at the end.
@@ -245,11 +244,67 @@ async fn schema_changes_in_a_pipeline_commit_as_in_postgresql() {
 async fn terminate_during_copy_ends_the_session() {
     let server = start_initialized(enable_sql).await;
     let mut input = Vec::new();
-    push_message(&mut input, b'Q', b"CREATE TABLE t (k int)\0");
+    connect(&server).await.batch_execute("CREATE TABLE t (k int)").await.unwrap();
     push_message(&mut input, b'Q', b"COPY t FROM STDIN\0");
     push_message(&mut input, b'd', b"1\n");
-    converse(&server, &input).await;
+    exchange(&server, &[STARTUP, &input].concat(), &[(b'X', "")]).await;
     assert!(connect(&server).await.query("SELECT FROM t", &[]).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn messages_before_terminate_run_unless_they_wait_or_are_slow() {
+    let server = start_initialized(enable_sql).await;
+    let (client, holder) = (connect(&server).await, connect(&server).await);
+    client.batch_execute("CREATE TABLE t (k int PRIMARY KEY); INSERT INTO t VALUES (0)").await.unwrap();
+    holder.batch_execute("BEGIN; DELETE FROM t WHERE k = 0").await.unwrap();
+    let later = (b'Q', "SELECT 'is_' || 'later'\0");
+    for stuck in ["DELETE FROM t WHERE k = 0\0", "LOCK TABLE t\0", "SELECT pg_sleep(3600)\0"] {
+        let messages = [(b'Q', "SELECT 'is_' || 'early'; BEGIN\0"), (b'Q', stuck), (b'Q', "END\0"), later, (b'X', "")];
+        let output = exchange(&server, STARTUP, &messages).await;
+        let has_ended = output.contains("the client has left") && !output.contains("is_later");
+        assert!(output.contains("is_early") && has_ended, "{stuck}: {output:?}");
+    }
+
+    // The server has stopped reading when this client closes its socket.
+    let mut stream = TcpStream::connect(server.node.sql_address().unwrap()).await.unwrap();
+    let mut input = STARTUP.to_vec();
+    (0..1000).for_each(|_| push_message(&mut input, b'Q', format!("SELECT pg_sleep(3600) -- {:60}\0", "").as_bytes()));
+    stream.write_all(&input).await.unwrap();
+    let sleepers = "SELECT FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%'";
+    let has = async |count| (client.query(sleepers, &[]).await.unwrap().len() == count).then_some(());
+    eventually("the statement to start", async || has(1).await).await;
+    drop(stream);
+    eventually("the session to end", async || has(0).await).await;
+}
+
+#[tokio::test]
+async fn a_stopping_node_rejects_new_sessions_and_serves_the_others_until_they_close() {
+    let server = start_initialized(|config| {
+        enable_sql(config);
+        config.gateway.drain_connection_wait = Duration::from_secs(3600);
+    });
+    let server = server.await;
+    let client = connect(&server).await;
+    let url = format!("postgresql://root@{}/flotilla", server.node.sql_address().unwrap());
+    let use_and_close = async {
+        let error = eventually("a rejection", async || tokio_postgres::connect(&url, NoTls).await.err()).await;
+        assert_eq!(error.code(), Some(&SqlState::CANNOT_CONNECT_NOW));
+        client.batch_execute("CREATE TABLE t (k int)").await.unwrap();
+        let cancel = async {
+            loop {
+                client.cancel_token().cancel_query(NoTls).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            result = client.batch_execute("SELECT pg_sleep(3600)") => {
+                assert_eq!(result.unwrap_err().code(), Some(&SqlState::QUERY_CANCELED));
+            }
+            () = cancel => {}
+        }
+        drop(client);
+    };
+    soon("the node to stop", async { futures::join!(server.node.stop(), use_and_close) }).await.0.unwrap();
 }
 
 /// Valid messages, which refer to each other's statements and portals.

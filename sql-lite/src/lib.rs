@@ -52,7 +52,7 @@ pub use flotilla_sql_types::codec::data_span;
 pub use flotilla_sql_types::error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use notify::Notification;
 pub use session::{
-    BlockId, BusySession, CancelHandle, Client, Column, ConnectOptions, Description, Engine, EngineConfig,
+    BlockId, BusySession, CancelHandle, Client, Column, ConnectOptions, Departure, Description, Engine, EngineConfig,
     EngineServices, Format, Output, PlanCacheTotals, RemoteSessions, Roles, ScanProcessor, Session, Signal,
     SignalOutcome, SqlConsumer, StatementRef, StatementTotals, TransactionStatus,
 };

@@ -66,6 +66,10 @@ nodes:
   # For the headless Service, which gives each node its DNS name.
   serviceAnnotations: {}
 
+# How long a stopping node or gateway serves its SQL sessions while it rejects new ones. Set it above the maximum
+# lifetime of a connection in the clients' pools. It is added to the grace period of the pods.
+drainConnectionWaitSeconds: 0
+
 etcd:
   # The keyspaces that nodes and gateways serve with etcd's API, and the port of each. `default: null` closes that port.
   keyspaces:

@@ -103,6 +103,8 @@ pub struct GatewayConfig {
     pub spill: SpillArgs,
     /// How long the process keeps serving at shutdown, after it has become not ready.
     pub drain_wait: Duration,
+    /// How long the process then serves its SQL sessions while it rejects new ones.
+    pub drain_connection_wait: Duration,
     /// How long open SQL transactions may continue at shutdown, or when a node is drained.
     pub sql_drain_timeout: Duration,
     /// Maximum clock offset of the cluster.
@@ -140,6 +142,7 @@ impl GatewayArgs {
             memory,
             spill: self.spill,
             drain_wait: self.shutdown.drain_wait,
+            drain_connection_wait: self.shutdown.drain_connection_wait,
             sql_drain_timeout: self.shutdown.sql_drain_timeout,
             max_offset: self.max_offset,
             txn: self.requests.txn(&memory),
@@ -180,6 +183,7 @@ impl GatewayConfig {
             memory: MemoryBudget::for_gateway(4 << 30),
             spill: SpillArgs::default(),
             drain_wait: Duration::ZERO,
+            drain_connection_wait: Duration::ZERO,
             sql_drain_timeout: Duration::from_secs(10),
             max_offset: Duration::from_millis(250),
             txn: TxnConfig::default(),

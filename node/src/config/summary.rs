@@ -23,6 +23,6 @@ impl NodeConfig {
 impl GatewayConfig {
     pub(crate) fn summary(&self) -> ConfigSummary {
         summary!(self: certs_dir connections listen advertise http sql_listen profiling join locality memory drain_wait
-            sql_drain_timeout max_offset txn admission http_allow_hosts spill etcd)
+            drain_connection_wait sql_drain_timeout max_offset txn admission http_allow_hosts spill etcd)
     }
 }

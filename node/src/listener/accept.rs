@@ -325,7 +325,8 @@ async fn listen(address: &str) -> io::Result<TcpListener> {
     bound
 }
 
-fn is_disconnect(error: &io::Error) -> bool {
+/// Returns whether `error` means that the other end has closed or reset the connection.
+pub(crate) fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
 }

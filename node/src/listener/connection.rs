@@ -100,7 +100,7 @@ pub struct Control {
     pub info: Arc<ConnectionInfo>,
     /// Cancelled when the listener stops. The server should finish the requests in flight and return.
     pub closing: CancellationToken,
-    pub(super) handshake_timeout: Duration,
+    pub(crate) handshake_timeout: Duration,
     pub(super) handshake_done: Arc<AtomicBool>,
     pub(super) rejections: Arc<Rejections>,
     /// The number of requests on all connections of the port whose handlers have not run yet.

@@ -44,6 +44,7 @@ use flotilla_security::tls::{NodeTls, TlsError};
 use thiserror::Error;
 
 pub use self::accept::Listener;
+pub(crate) use self::accept::is_disconnect;
 pub use self::budget::{FileBudget, TooFewFiles, open_file_limit};
 pub use self::certificates::CertificateStatus;
 pub use self::connection::{Connection, ConnectionInfo, Control};

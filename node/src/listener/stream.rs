@@ -1,7 +1,7 @@
 //! The byte stream of an accepted or dialled connection, with or without TLS.
 
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -59,11 +59,19 @@ impl Stream {
 
     /// Makes the kernel detect that the other end has vanished, for a protocol that has no pings.
     pub(super) fn set_keepalive(&self, keepalive: &TcpKeepalive) -> io::Result<()> {
-        let socket = match &self.transport {
+        SockRef::from(self.socket()).set_tcp_keepalive(keepalive)
+    }
+
+    /// Returns the descriptor of the socket, which is valid until the stream is dropped or moved to another runtime.
+    pub(crate) fn descriptor(&self) -> RawFd {
+        self.socket().as_raw_fd()
+    }
+
+    fn socket(&self) -> &TcpStream {
+        match &self.transport {
             Either::Left(socket) => socket,
             Either::Right(tls) => tls.get_ref().0.get_ref(),
-        };
-        SockRef::from(socket).set_tcp_keepalive(keepalive)
+        }
     }
 
     /// Returns the version of TLS and the cipher suite, such as `TLSv1.3` and `TLS_AES_256_GCM_SHA384`, or `None` if

@@ -6,7 +6,7 @@ use pgwire::messages::data::{DataRow, NoData};
 use pgwire::messages::{Message, copy, extendedquery, response};
 use tokio::io::{AsyncWriteExt, WriteHalf};
 
-use crate::listener::Stream;
+use crate::listener::{Stream, is_disconnect};
 use crate::rpc::{ClientMemory, Reservation};
 
 /// Size of the buffered messages from which they are written without waiting for a flush, in bytes.
@@ -153,16 +153,22 @@ impl Writer {
         if self.is_full() { self.flush().await } else { Ok(()) }
     }
 
-    /// Writes the buffered messages. If the future is dropped, the unwritten bytes stay in the buffer.
+    /// Writes the buffered messages. If the future is dropped, the unwritten bytes stay in the buffer. They are
+    /// discarded if the client has left, because the messages that it has sent before `Terminate` must still run.
     pub(super) async fn flush(&mut self) -> Result<(), SqlError> {
         let is_counted = self.memory.as_ref().is_some_and(|memory| memory.bytes() > 0);
         let was_large = is_counted || self.buffer.len() > 2 * BUFFER_BYTES;
-        self.stream.write_all_buf(&mut self.buffer).await.map_err(connection_lost)?;
+        let result = match self.stream.write_all_buf(&mut self.buffer).await {
+            Ok(()) => self.stream.flush().await,
+            Err(error) => Err(error),
+        };
+        result.or_else(|error| if is_disconnect(&error) { Ok(()) } else { Err(connection_lost(error)) })?;
+        self.buffer.clear();
         if was_large {
             self.buffer = BytesMut::new();
             self.memory.iter_mut().for_each(|memory| memory.resize(0));
         }
-        self.stream.flush().await.map_err(connection_lost)
+        Ok(())
     }
 }
 

@@ -3,12 +3,13 @@
 //! Two futures run in the connection's task. [`Input::run`] reads the socket and splits its bytes into *frames*, which
 //! are messages that have not been decoded yet. [`Connection::serve`] handles them in order. The socket is thus read
 //! while a statement runs, so that a disconnect cancels the statement. Reading stops after `Terminate`, and pauses
-//! while the frames of two earlier reads are waiting. A disconnect is not noticed during that time.
+//! while the frames of two earlier reads are waiting. departures.rs notices a disconnect during that time.
 //!
 //! Output is buffered, so that a pipeline of requests is answered with few writes. The buffer is sent with
 //! `ReadyForQuery`, at `Flush`, after an error or a notification, before a wait for `COPY` data, and when it is full.
 
 use std::future::poll_fn;
+use std::os::fd::RawFd;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -49,6 +50,7 @@ pub(super) async fn run(
     principal: Principal,
     input: Input<ReadHalf<Stream>>,
     writer: Writer,
+    socket: RawFd,
     closing: &CancellationToken,
 ) {
     let (cancel, (sender, batches)) = (session.cancel_handle(), mpsc::channel(1));
@@ -101,6 +103,7 @@ pub(super) async fn run(
         std::future::pending().await
     };
     let result = {
+        let _watched = server.departures.watch(socket, connection.session.departure());
         let serve = pin!(connection.serve(&is_closing));
         // `Transport::next` and `Connection::serve` rely on this order.
         tokio::select! {
@@ -235,9 +238,11 @@ impl Connection<'_> {
     /// Handles messages until the client sends `Terminate`. The caller sends a returned error as `FATAL`.
     async fn serve(&mut self, is_closing: &AtomicBool) -> Result<(), SqlError> {
         let (cancel, mut previous) = (self.session.cancel_handle(), tag::SYNC);
+        let departure = self.session.departure();
         self.send_ready().await?;
         loop {
             let poll_start = self.timer.started();
+            departure.set_message(None);
             let frame = self.receive(&cancel, is_closing).await?;
             let has_waited = self.timer.started() != poll_start;
             if !continues(std::mem::replace(&mut previous, frame.tag), frame.tag) || has_waited {
@@ -246,6 +251,7 @@ impl Connection<'_> {
                 // A pipeline of statements that need no I/O would otherwise never yield.
                 self.session.wait_for_turn(self.timer.take_was_slow(self.now)).await;
             }
+            departure.set_message(Some(self.now));
             match frame.tag {
                 tag::TERMINATE => return Ok(()),
                 tag::SYNC => {

@@ -3,9 +3,11 @@
 //! A large message is counted as it arrives, and until it has been handled. If there is no memory for it, the rest of
 //! it is discarded, and only that message fails with SQLSTATE 53200.
 
+use std::sync::Arc;
+
 use bytes::{Buf as _, Bytes, BytesMut};
 use flotilla_client::progress::PIECE_BYTES;
-use flotilla_sql_lite::{SqlError, SqlState};
+use flotilla_sql_lite::{Departure, SqlError, SqlState};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -89,6 +91,7 @@ pub(super) struct Input<R> {
     pub(super) buffers: Buffers,
     /// Its current roles decide from which share a large message is taken.
     pub(super) principal: Principal,
+    pub(super) departure: Arc<Departure>,
 }
 
 impl<R: AsyncRead + Unpin> Input<R> {
@@ -111,7 +114,8 @@ impl<R: AsyncRead + Unpin> Input<R> {
             end += bytes;
         }
         if end > 0 {
-            send(batches, Batch { first: None, rest: self.buffer.split_to(end).freeze() }, has_terminate).await;
+            let batch = Batch { first: None, rest: self.buffer.split_to(end).freeze() };
+            send(batches, batch, has_terminate.then_some(&self.departure)).await;
             return Ok(());
         }
         match frame_bytes(&self.buffer, true, MESSAGE_BYTES_MAX)? {
@@ -133,7 +137,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
                 let start = body.into_iter().chain(self.buffer[..count].iter().copied()).take(KEPT_BYTES).collect();
                 memory.resize(0);
                 let batch = Batch::of(Received { tag, body: Err(start), memory: None });
-                send(batches, batch, tag == tag::TERMINATE).await;
+                send(batches, batch, (tag == tag::TERMINATE).then_some(&self.departure)).await;
                 waiting.0 = Instant::now();
             }
             self.buffer.advance(count);
@@ -153,7 +157,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
         if let Some(body) = body {
             let batch = Batch::of(Received { tag, body: Ok(body.into()), memory: Some(Box::new(memory)) });
-            send(batches, batch, tag == tag::TERMINATE).await;
+            send(batches, batch, (tag == tag::TERMINATE).then_some(&self.departure)).await;
         }
         Ok(())
     }
@@ -170,10 +174,13 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 }
 
-/// Sends a batch. Never completes if it has `Terminate`: the end of file that follows would terminate the session, and
-/// the requests before `Terminate` must still run.
-async fn send(batches: &mpsc::Sender<Batch>, batch: Batch, has_terminate: bool) {
-    if batches.send(batch).await.is_err() || has_terminate {
+/// Sends a batch. `departure` is set if that has `Terminate`. This then never completes: the end of file that follows
+/// would terminate the session, and the requests before `Terminate` must still run.
+async fn send(batches: &mpsc::Sender<Batch>, batch: Batch, departure: Option<&Arc<Departure>>) {
+    if let Some(departure) = departure {
+        departure.enforce();
+    }
+    if batches.send(batch).await.is_err() || departure.is_some() {
         std::future::pending::<()>().await;
     }
 }

@@ -4,18 +4,21 @@
 //!  listener ─► startup.rs ─► connection.rs ─► flotilla_sql_lite::Session
 //!  TLS         SCRAM         the message loop
 //!                 ├── input.rs reads, frontend.rs decodes, backend.rs encodes
+//!                 ├── departures.rs notices clients that leave
 //!                 └── cancel.rs ─► the session's node or gateway
 //! ```
 //!
 //! Every node and gateway has one [`Server`] and one SQL engine, because a node runs the jobs of schema changes even if
 //! it has no SQL port. Sessions run on [`SqlThreads`].
 //!
-//! A shutdown and a drain both end the sessions with SQLSTATE 57P01: idle ones at once, and the others when their
-//! transaction has ended or [`SqlConfig::drain_timeout`] has passed.
+//! A shutdown and a drain both reject new sessions with SQLSTATE 57P03, and give clients
+//! [`SqlConfig::connection_wait`] to close theirs. They then end the remaining sessions with 57P01: idle ones at once,
+//! and the others when their transaction has ended or [`SqlConfig::drain_timeout`] has passed.
 
 mod backend;
 mod cancel;
 mod connection;
+mod departures;
 mod frontend;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -27,7 +30,7 @@ mod startup;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -42,6 +45,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use self::cancel::CancelLimiter;
+use self::departures::Departures;
 pub(crate) use self::spill::SpillFile;
 use crate::clock::NodeClock;
 use crate::cluster::Cluster;
@@ -69,6 +73,8 @@ pub(crate) struct SqlConfig {
     pub(crate) memory: MemoryBudget,
     /// The file for what does not fit in that memory.
     pub(crate) spill: Arc<SpillFile>,
+    /// How long a drain or a shutdown waits for clients to close their sessions, while it rejects new ones.
+    pub(crate) connection_wait: Duration,
     /// How long open transactions may continue once the sessions have been signalled to close.
     pub(crate) drain_timeout: Duration,
     /// The directory of the store, and the size of its block cache in bytes. `None` on a gateway.
@@ -104,6 +110,11 @@ pub(crate) struct Server {
     /// with the same instance number, is unlikely to use the same ids.
     next_sequence: AtomicU32,
     cancel_limiter: CancelLimiter,
+    departures: Departures,
+    /// Has a receiver for each session.
+    sessions: watch::Sender<()>,
+    /// The number of running calls of [`Server::drain`]. A node can be drained and shut down at the same time.
+    drains: AtomicUsize,
     /// Cancelled at shutdown.
     stop: CancellationToken,
     /// A child of `stop` that closes the sessions. A drain cancels it too, and the end of a drain replaces it.
@@ -121,6 +132,9 @@ impl Server {
             engine: OnceLock::new(),
             next_sequence: AtomicU32::new(rand::random()),
             cancel_limiter: CancelLimiter::new(),
+            departures: Departures::default(),
+            sessions: watch::Sender::new(()),
+            drains: AtomicUsize::new(0),
             closing: Mutex::new(stop.child_token()),
             stop,
         })
@@ -180,7 +194,13 @@ impl Server {
         self.settings.get_or_init(|| self.config.server_settings(&listener));
         let (server, stop) = (Arc::clone(self), self.stop.clone().cancelled_owned());
         let run = move |connection| startup::run(server, buffers, connection);
-        let serving = threads.handle().spawn(listener.serve(run, stop));
+        let server = Arc::clone(self);
+        let serving = threads.handle().spawn(async move {
+            tokio::select! {
+                () = listener.serve(run, stop) => {}
+                never = server.departures.run() => match never {},
+            }
+        });
         Ok(OpenPort { server: Arc::clone(self), serving, threads })
     }
 
@@ -190,7 +210,7 @@ impl Server {
         while is_draining.wait_for(|is_draining| *is_draining).await.is_ok() {
             let close = async {
                 tokio::time::sleep(wait).await;
-                self.closing.lock().cancel();
+                self.drain().await;
                 std::future::pending::<()>().await;
             };
             tokio::select! {
@@ -202,6 +222,28 @@ impl Server {
                 *closing = self.stop.child_token();
             }
         }
+    }
+
+    /// Rejects new sessions, and waits for clients to close theirs. Then signals the remaining ones to close. The port
+    /// stays open, because cancel requests need new connections.
+    async fn drain(&self) {
+        struct Draining<'a>(&'a AtomicUsize);
+        impl Drop for Draining<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::SeqCst);
+            }
+        }
+        self.drains.fetch_add(1, Ordering::SeqCst);
+        let (_draining, wait) = (Draining(&self.drains), self.config.connection_wait);
+        if !wait.is_zero() {
+            let sessions = self.sessions.receiver_count();
+            tracing::info!(sessions, ?wait, "rejecting new SQL connections, and waiting for clients to close theirs");
+            if tokio::time::timeout(wait, self.sessions.closed()).await.is_err() {
+                let sessions = self.sessions.receiver_count();
+                tracing::warn!(sessions, "closing the SQL sessions that have outlasted --drain-connection-wait");
+            }
+        }
+        self.closing.lock().cancel();
     }
 
     /// Returns a process id that no session of `engine` has.
@@ -263,6 +305,11 @@ impl OpenPort {
     /// Returns the runtime of the sessions.
     pub(crate) fn runtime(&self) -> &Handle {
         self.threads.handle()
+    }
+
+    /// Runs [`Server::drain`]. Call [`Self::close`] next.
+    pub(crate) async fn drain(&self) {
+        self.server.drain().await;
     }
 
     /// Closes the port, and waits until the sessions have ended. Call this at most once.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime};
 
 use base64::Engine as _;
@@ -16,6 +17,8 @@ use flotilla_system::auth::NAME_BYTES_MAX;
 use pgwire::messages::startup::{Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey};
 use ring::digest;
 use tokio::io::{AsyncReadExt, ReadHalf};
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::backend::{Writer, connection_lost};
@@ -27,19 +30,22 @@ use crate::auth::{Principal, Source, audit};
 use crate::listener::{Connection, Control, Stream};
 use crate::rpc::Buffers;
 
+/// An authentication may take this many handshake timeouts, by default a minute as in PostgreSQL. Clients compute for
+/// SCRAM, which takes long if hundreds log in from one machine.
+const LOGIN_TIMEOUT_FACTOR: u32 = 6;
+
 /// Serves one connection until it closes.
 pub(super) async fn run(server: Arc<Server>, buffers: Buffers, Connection { stream, control, .. }: Connection) {
-    let tls = stream.tls_parameters();
+    let (tls, socket) = (stream.tls_parameters(), stream.descriptor());
     let (reader, writer) = tokio::io::split(stream);
     let mut handshake =
         Handshake { server: &server, control: &control, reader, input: BytesMut::new(), writer: Writer::new(writer) };
     let closing = server.closing.lock().child_token();
     match handshake.run(tls, &closing).await {
-        Ok(Some((session, principal))) => {
-            control.set_handshake_done();
+        Ok(Some((session, principal, _counted))) => {
             let Handshake { reader, input: buffer, writer, .. } = handshake;
-            let input = Input { reader, buffer, buffers, principal: principal.clone() };
-            connection::run(&server, session, principal, input, writer, &closing).await;
+            let input = Input { reader, buffer, buffers, principal: principal.clone(), departure: session.departure() };
+            connection::run(&server, session, principal, input, writer, socket, &closing).await;
         }
         // libpq reports a cancel request as failed if its TLS connection ends abruptly.
         Ok(None) => handshake.writer.shut_down().await,
@@ -65,12 +71,12 @@ fn not_ready(reason: &str) -> SqlError {
 }
 
 impl Handshake<'_> {
-    /// Returns the new session, or `None` for a cancel request.
+    /// Returns the new session, or `None` for a cancel request. A drain waits until the receiver is dropped.
     async fn run(
         &mut self,
         tls: Option<(String, String)>,
         closing: &CancellationToken,
-    ) -> Result<Option<(Session, Principal)>, SqlError> {
+    ) -> Result<Option<(Session, Principal, watch::Receiver<()>)>, SqlError> {
         let server = self.server;
         let mut parameters = match self.read(false).await?.into_startup()? {
             // libpq before version 17 sends these without TLS. The secret key is their only credential.
@@ -90,14 +96,24 @@ impl Handshake<'_> {
         }
         let user = parameters.remove("user").filter(|user| (1..=NAME_BYTES_MAX).contains(&user.len()));
         let user = user.ok_or_else(|| rejected("the startup message has no valid user name"))?;
-        let engine = server.engine.get().filter(|_| server.context.router().is_some() && !closing.is_cancelled());
+        // The session is counted first, so that a drain either rejects it or waits for it.
+        let counted = server.sessions.subscribe();
+        let is_open = server.drains.load(Ordering::SeqCst) == 0 && !server.closing.lock().is_cancelled();
+        let engine = server.engine.get().filter(|_| server.context.router().is_some() && is_open);
         let (engine, instance) = engine.ok_or_else(|| not_ready(&server.context.not_serving().unwrap_or_default()))?;
         server.context.cut_off().map_or(Ok(()), |reason| Err(not_ready(&reason)))?;
         // libpq tries the next host only if the rejection comes before the authentication has succeeded.
         if engine.is_cut_off().await {
             return Err(not_ready(CUT_OFF));
         }
-        let principal = self.authenticate(&user).await?;
+        // The connection can still be evicted until it has authenticated.
+        self.control.set_handshake_done();
+        let limit = self.control.handshake_timeout.saturating_mul(LOGIN_TIMEOUT_FACTOR);
+        let principal = match closing.run_until_cancelled(timeout(limit, self.authenticate(&user))).await {
+            Some(Ok(result)) => result?,
+            Some(Err(_)) => return Err(rejected(format!("the authentication was not complete after {limit:?}"))),
+            None => return Err(not_ready("it is draining or shutting down")),
+        };
         self.control.info.set_authenticated();
         self.control.info.charge_to(&principal.consumer()).map_err(|cause| {
             SqlError::new(SqlState::TOO_MANY_CONNECTIONS, format!("too many connections for role \"{user}\": {cause}"))
@@ -140,7 +156,7 @@ impl Handshake<'_> {
             self.writer.push_output(warning)?;
         }
         self.writer.push(&BackendKeyData::new(process_id, SecretKey::I32(cancel_secret)))?;
-        Ok(Some((session, principal)))
+        Ok(Some((session, principal, counted)))
     }
 
     /// Declines newer minor versions and protocol extensions, and returns the other parameters.

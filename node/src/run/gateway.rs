@@ -92,8 +92,8 @@ impl Gateway {
         );
         start_traces(config.traces.clone(), &contact, &context, &peers).await?;
         let spill = SpillFile::start(&config.spill, None).map_err(NodeError::SqlThreads)?;
-        let sql_config =
-            SqlConfig { memory: config.memory, spill, drain_timeout: config.sql_drain_timeout, store: None };
+        let (connection_wait, drain_timeout) = (config.drain_connection_wait, config.sql_drain_timeout);
+        let sql_config = SqlConfig { memory: config.memory, spill, connection_wait, drain_timeout, store: None };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, _) = listeners.serve(Arc::clone(&context), &config, peers.memory(), &sql_server, metrics).await?;
         peers.start_heartbeat_thread().await.map_err(thread_error)?;
@@ -156,14 +156,15 @@ impl Gateway {
     }
 
     /// Shuts down gracefully: reports that the gateway is not ready, keeps serving for [`GatewayConfig::drain_wait`],
-    /// ends the SQL sessions, finishes the requests in flight, and rolls back the open transactions.
+    /// lets SQL clients leave, ends the remaining sessions, finishes the requests in flight, and rolls back the open
+    /// transactions.
     ///
     /// # Errors
     /// Returns the error that stopped the gateway, if it had already failed.
     pub async fn stop(mut self) -> Result<(), NodeError> {
         self.context.set_stopping();
         if self.context.identity().is_some() && !self.failed.is_cancelled() {
-            tokio::time::sleep(self.drain_wait).await;
+            self.servers.drain(self.drain_wait).await;
         }
         self.servers.close_sql().await;
         self.servers.stop().await;

@@ -264,8 +264,8 @@ impl Node {
         let spill = SpillFile::start(&config.gateway.spill, Some((config.store.as_path(), config.reserve_bytes)));
         let spill = spill.map_err(NodeError::SqlThreads)?;
         let store = Some((config.store.clone(), config.gateway.memory.block_cache));
-        let drain_timeout = config.gateway.sql_drain_timeout;
-        let sql_config = SqlConfig { memory: config.gateway.memory, spill, drain_timeout, store };
+        let (connection_wait, drain_timeout) = (config.gateway.drain_connection_wait, config.gateway.sql_drain_timeout);
+        let sql_config = SqlConfig { memory: config.gateway.memory, spill, connection_wait, drain_timeout, store };
         let sql_server = pg::Server::new(Arc::clone(&context) as _, Arc::clone(&clock), sql_config);
         let (servers, forwarded) =
             listeners.serve(Arc::clone(&context), &config.gateway, peers.memory(), &sql_server, metrics).await?;
@@ -398,9 +398,9 @@ impl Node {
         let _ = self.progress.wait_for(has_ended).await;
     }
 
-    /// Shuts down gracefully: reports that the node is not ready, keeps serving for the configured `drain_wait`,
-    /// transfers leaderships while the SQL sessions end, finishes the requests in flight, then flushes and closes the
-    /// store.
+    /// Shuts down gracefully: reports that the node is not ready, keeps serving for the configured `drain_wait`, lets
+    /// SQL clients leave, transfers leaderships while the remaining sessions end, finishes the requests in flight, then
+    /// flushes and closes the store.
     ///
     /// # Errors
     /// Returns the error that stopped the node, if it had already failed.
@@ -409,7 +409,7 @@ impl Node {
         // A node that has no store never had clients, and one that has failed must not continue to serve them.
         let is_member = matches!(*self.progress.borrow(), Progress::Member(_));
         if is_member && !self.lifecycle.is_finished() {
-            tokio::time::sleep(self.drain_wait).await;
+            self.servers.drain(self.drain_wait).await;
         }
         self.peers.announce_shutdown();
         // The SQL sessions end before the event log closes, because their schema changes record events.

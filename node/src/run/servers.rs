@@ -203,6 +203,13 @@ pub(super) struct Servers {
 }
 
 impl Servers {
+    /// Keeps serving for `wait`, so that load balancers notice that the process is not ready. Then rejects new SQL
+    /// sessions, and waits for clients to close theirs.
+    pub(super) async fn drain(&self, wait: Duration) {
+        tokio::time::sleep(wait).await;
+        OptionFuture::from(self.sql.as_ref().map(pg::OpenPort::drain)).await;
+    }
+
     /// Closes the SQL port, and waits until its sessions have ended. Call this once, before [`Servers::stop`].
     pub(super) async fn close_sql(&mut self) {
         if let Some(sql) = &mut self.sql {

@@ -78,7 +78,8 @@ pub(super) async fn parameter_types(
 /// Waits for the schema changes on the relations of a statement that has failed to bind with `error`. Returns the error
 /// unless one of those relations has changed.
 async fn wait_for_changes(error: SqlError, session: &Shared, runner: &mut Runner) -> Result<()> {
-    let limits = TimeLimits { deadline: None, lock_timeout: session.current_settings().lock_timeout };
+    let lock_timeout = session.departure.lock_timeout(session.current_settings().lock_timeout);
+    let limits = TimeLimits { deadline: None, lock_timeout };
     let open = runner.txn.as_ref().and_then(|txn| txn.work.as_ref()).map(|work| work.catalog.clone());
     let catalog = match open {
         Some(catalog) => catalog,

@@ -24,6 +24,7 @@ mod command;
 mod consumers;
 mod copy;
 mod cursor;
+mod departure;
 mod describe;
 mod effects;
 mod engine;
@@ -71,6 +72,7 @@ pub use self::block_end::{BlockId, StatementRef};
 use self::calls::{Calls, before_parsing, check_script, simple_call};
 use self::command::Call;
 pub use self::consumers::SqlConsumer;
+pub use self::departure::Departure;
 pub use self::engine::{ConnectOptions, Engine, EngineConfig, EngineServices, Roles};
 pub use self::interrupt::CancelHandle;
 use self::interrupt::catch_panic;
@@ -279,6 +281,12 @@ impl Session {
         self.shared.cancel.clone()
     }
 
+    /// Returns the means to report that the client has left.
+    #[must_use]
+    pub fn departure(&self) -> Arc<Departure> {
+        Arc::clone(&self.shared.departure)
+    }
+
     async fn run_query_string(&mut self, sql: &str, request: &mut Request<'_>) -> Result<()> {
         self.close_statement("");
         self.close_portal("");
@@ -426,6 +434,7 @@ impl Session {
                 self.shared.counters.count_deadlock();
             }
             self.shared.audit_denial(&error);
+            self.shared.departure.note_failure(&error);
             self.runner.fail().await;
             self.show_idle(None);
             match error.conflict_key.as_ref().and_then(|key| self.shared.node.catalog.describe_key(key)) {

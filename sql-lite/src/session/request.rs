@@ -162,7 +162,7 @@ impl<'a> Request<'a> {
         let settings = self.session.settings.lock();
         let settings = settings.current();
         let deadline = settings.statement_timeout.map(|timeout| self.started + timeout);
-        self.limits = TimeLimits { deadline, lock_timeout: settings.lock_timeout };
+        self.limits = TimeLimits { deadline, lock_timeout: self.session.departure.lock_timeout(settings.lock_timeout) };
     }
 
     pub(super) const fn limits(&self) -> TimeLimits {

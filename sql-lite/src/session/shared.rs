@@ -35,7 +35,7 @@ use super::progress::Report;
 use super::query::Summary;
 use super::settings::SessionSettings;
 use super::temporaries::Temporaries;
-use super::{CancelHandle, ConnectOptions};
+use super::{CancelHandle, ConnectOptions, Departure};
 use crate::notify::Notifications;
 
 /// Maximum memory of a session's syntax trees, plans, parameters, settings, savepoints and schema changes, in bytes.
@@ -59,6 +59,7 @@ pub(super) struct Shared {
     pub(super) txn_roles: Mutex<TxnRoles>,
     pub(super) database: Oid,
     pub(super) cancel: CancelHandle,
+    pub(super) departure: Arc<Departure>,
     /// Everything that the session holds: `memory`, and the budgets of its statements.
     pub(super) total_memory: MemoryBudget,
     /// Whether `total_memory` is charged to an administrator.
@@ -169,6 +170,7 @@ impl Shared {
             login: options.login,
             txn_roles: Mutex::default(),
             database,
+            departure: Arc::new(Departure::new(router.clone(), cancel.clone(), locks.clone())),
             cancel,
             memory,
             temporaries: Temporaries::new(Arc::clone(&node), total_memory.clone()),

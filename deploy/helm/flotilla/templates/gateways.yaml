@@ -38,7 +38,7 @@ spec:
           labelSelector:
             matchLabels:
               {{- $selector | nindent 14 }}
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ add 60 $.Values.drainConnectionWaitSeconds }}
       containers:
         - name: flotilla
           {{- include "flotilla.container" . | nindent 10 }}
@@ -59,6 +59,7 @@ spec:
             - {name: FLOTILLA_HTTP, value: "0.0.0.0:26280"}
             # Keeps serving until the Service has stopped sending new connections.
             - {name: FLOTILLA_DRAIN_WAIT, value: 5s}
+            - {name: FLOTILLA_DRAIN_CONNECTION_WAIT, value: "{{ int $.Values.drainConnectionWaitSeconds }}s"}
             {{- include "flotilla.tracesEnv" . | indent 12 }}
             {{- range .Values.gateways.env }}
             - {{ toJson . }}

@@ -53,7 +53,7 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
           {{- end }}
       # After SIGTERM, a node transfers its leaders and finishes its requests, which takes at most about 35 seconds.
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ add 60 $.Values.drainConnectionWaitSeconds }}
       containers:
         - name: flotilla
           {{- include "flotilla.container" $ | nindent 10 }}
@@ -80,6 +80,7 @@ spec:
             - {name: FLOTILLA_HTTP_ADVERTISE, value: "{{ $host }}:26280"}
             # Keeps serving until the Service has stopped sending new connections.
             - {name: FLOTILLA_DRAIN_WAIT, value: 5s}
+            - {name: FLOTILLA_DRAIN_CONNECTION_WAIT, value: "{{ int $.Values.drainConnectionWaitSeconds }}s"}
             # Kubernetes restarts a node that stopped for a disk fault. A marker rejects that start, and this copy of it
             # does not depend on the failed disk.
             - {name: FLOTILLA_FAULT_MARKER_DIR, value: /run/flotilla}

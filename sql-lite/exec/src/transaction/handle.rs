@@ -87,11 +87,29 @@ struct Shared {
     /// Whether a step has found a lock lost, which only giving up that lock can repair.
     has_lost_lock: AtomicBool,
     has_streamed: AtomicBool,
+    /// The physical time at which the running step began, if that may wait for a lock. Otherwise zero.
+    locking_since: AtomicU64,
     /// The budget for large responses while they are received, if the transaction belongs to a session.
     memory: OnceLock<MemoryBudget>,
     /// The number of keys to read in one step, for the indexes in which [`BATCH_KEYS`] rows have been too large.
     key_limits: Mutex<Vec<(IndexOfKey, usize)>>,
     state: AsyncMutex<State>,
+}
+
+/// Sets [`Shared::locking_since`] until it is dropped.
+struct Locking<'a>(&'a AtomicU64);
+
+impl<'a> Locking<'a> {
+    fn begin(shared: &'a Shared) -> Self {
+        shared.locking_since.store(shared.router.clock().physical().wall, Ordering::Relaxed);
+        Self(&shared.locking_since)
+    }
+}
+
+impl Drop for Locking<'_> {
+    fn drop(&mut self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
 }
 
 /// The table and the storage of a key, or `None` outside the SQL keyspace.
@@ -240,6 +258,7 @@ impl Transaction {
             traffic: Mutex::default(),
             has_lost_lock: AtomicBool::new(false),
             has_streamed: AtomicBool::new(false),
+            locking_since: AtomicU64::new(0),
             memory: OnceLock::new(),
             key_limits: Mutex::default(),
             state: AsyncMutex::new(State { txn: Some(txn), is_repeating: false, guards: None }),
@@ -323,6 +342,11 @@ impl Transaction {
     pub(crate) fn waiter(&self) -> Option<WaitHandle> {
         let is_busy = self.0.state.try_lock().is_none();
         if is_busy { Some(self.wait_handle()) } else { self.0.delegate.lock().clone() }
+    }
+
+    /// Returns the physical time at which the running step began, if that may wait for a lock.
+    pub(crate) fn locking_since(&self) -> Option<Timestamp> {
+        Some(self.0.locking_since.load(Ordering::Relaxed)).filter(|wall| *wall > 0).map(Timestamp::from_wall)
     }
 
     /// Declares that the running statement waits in another transaction, or with `None` that it no longer does.
@@ -839,6 +863,7 @@ impl Transaction {
         let (mut policy, mut lock_deadline) = (if lock_timeout.is_some() { Wait::Error } else { wait }, Duration::MAX);
         let mut state = self.0.state.lock().await;
         self.admit(&mut state, step.first_access()).await?;
+        let _locking = (wait == Wait::Block && !is_plain_read).then(|| Locking::begin(&self.0));
         loop {
             let mut txn = state.txn()?.projected(self.1.clone());
             let extra = if matches!(step, Step::Stream(_) | Step::FinishStream) { STREAM_TIME } else { Duration::ZERO };
@@ -1045,7 +1070,7 @@ fn may_be_timeout(error: &SqlError) -> bool {
 }
 
 /// Returns the error for a wait that has exceeded `lock_timeout`.
-pub(crate) fn lock_timed_out() -> SqlError {
+pub fn lock_timed_out() -> SqlError {
     error!(LOCK_NOT_AVAILABLE, "canceling statement due to lock timeout")
 }
 

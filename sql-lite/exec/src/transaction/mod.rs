@@ -5,7 +5,6 @@ mod locks;
 pub(crate) mod owners;
 mod task;
 
-pub(crate) use self::handle::lock_timed_out;
-pub use self::handle::{TimeLimits, Transaction, statement_timeout};
+pub use self::handle::{TimeLimits, Transaction, lock_timed_out, statement_timeout};
 pub(crate) use self::locks::{InOrder, KeyLock};
 pub use self::task::OwnTask;

@@ -68,6 +68,12 @@ impl SessionLocks {
         self.0.lock().awaited
     }
 
+    /// Returns when the session has sent its pending request for a lock of any kind, including one on rows.
+    pub fn requested_since(&self) -> Option<Timestamp> {
+        let tables = self.0.lock().tables.upgrade();
+        self.awaited().and_then(|lock| lock.waits_since).or_else(|| tables?.txn.locking_since())
+    }
+
     pub(super) fn show_tables(&self, tables: Weak<Locks>) {
         self.0.lock().tables = tables;
     }

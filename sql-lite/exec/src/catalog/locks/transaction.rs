@@ -53,7 +53,7 @@ pub(in crate::catalog) struct TxnLocks(Arc<Locks>);
 /// The contents of [`TxnLocks`], to which the node and the background task have weak references.
 pub(super) struct Locks {
     catalog: Catalog,
-    txn: Transaction,
+    pub(super) txn: Transaction,
     /// Never lock the node's registry while holding this.
     state: Mutex<State>,
 }

@@ -227,7 +227,7 @@ pub(in crate::ddl) async fn start(
     for index in &after.indexes {
         if index.state == IndexState::DeleteOnly && before.index(index.id).is_none() {
             let description = format!("build index {} of table {}", index.name, after.header.name);
-            let (lock_timeout, dependents) = (context.txn().limits().lock_timeout, context.txn().dependents());
+            let (lock_timeout, dependents) = (context.env.settings.lock_timeout, context.txn().dependents());
             let work = Work {
                 table: after.header.id,
                 index: index.id,
