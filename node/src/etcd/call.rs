@@ -1,5 +1,8 @@
-//! The steps that the handlers of single requests share: decoding, admission, the deadline, and the second attempt
-//! after a denial.
+//! The steps that the handlers of single requests share: decoding, admission, the deadline, the memory for the
+//! response, and the second attempt after a denial.
+//!
+//! etcd's clients do not retry after `too many requests`, so a request waits for its slot and for its memory. The waits
+//! count against the client's deadline. Without one, they may take [`QUEUE_TIMEOUT`] in addition to etcd's timeout.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,9 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_etcd::protocol::alarm_request::AlarmAction;
 use flotilla_etcd::protocol::{AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse};
-use flotilla_etcd::{Endpoint, EtcdError, REQUEST_TIMEOUT, Session};
+use flotilla_etcd::{Endpoint, EtcdError, REQUEST_TIMEOUT, SMALL_RESULT_BYTES_MAX, Session};
 use flotilla_proto::v1::LoginRequest;
 use flotilla_proto::v1::auth_server::Auth as _;
+use flotilla_types::budget::Reservation;
 use hyper::Response;
 use prost::Message;
 use tonic::body::Body;
@@ -21,7 +25,7 @@ use super::EtcdPort;
 use super::status::{etcd_status, not_admitted, not_received, unavailable, unimplemented};
 use crate::auth::{EtcdCaller, EtcdStream, Principal};
 use crate::listener::ConnectionInfo;
-use crate::rpc::{Admitted, Method, RequestBody, client_timeout, single_response};
+use crate::rpc::{Admitted, Method, QUEUE_TIMEOUT, RequestBody, Rpc, SMALL_BYTES, client_timeout, single_response};
 
 /// The longest time for which a request may keep its admission slot, whatever its client allows.
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -35,12 +39,16 @@ pub(super) struct Call {
     pub(super) port: Arc<EtcdPort>,
     pub(super) head: Request<()>,
     body: RequestBody,
+    rpc: Arc<Rpc>,
+    /// See [`RequestBody::wait_for_upload`].
+    upload: Option<Reservation>,
 }
 
 impl Call {
-    pub(super) fn new(port: Arc<EtcdPort>, request: hyper::Request<RequestBody>) -> Self {
+    pub(super) fn new(port: Arc<EtcdPort>, request: hyper::Request<RequestBody>, rpc: Arc<Rpc>) -> Self {
         let (head, body) = request.into_parts();
-        Self { port, head: Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ()), body }
+        let head = Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ());
+        Self { port, head, body, rpc, upload: None }
     }
 
     pub(super) fn is_secure(&self) -> bool {
@@ -58,6 +66,7 @@ impl Call {
 
     /// Receives the only message of the request.
     pub(super) async fn receive(&mut self) -> Result<Bytes, Status> {
+        self.upload = self.body.wait_for_upload(QUEUE_TIMEOUT).await.map_err(not_received)?;
         let message = self.body.single_message().await.map_err(not_received)?;
         if message.len() > MESSAGE_BYTES_MAX {
             let text = format!("grpc: received message larger than max ({} vs. {MESSAGE_BYTES_MAX})", message.len());
@@ -66,21 +75,28 @@ impl Call {
         Ok(message)
     }
 
-    /// Runs a request that has a deadline, in a slot for requests in flight.
+    /// Runs a request that has a deadline, in a slot for requests in flight. `is_read` says whether it may be repeated.
     pub(super) async fn unary<M: Message + Default, R: Message, F: Future<Output = Result<R, EtcdError>>>(
         mut self,
         method: Method,
+        is_read: fn(&M) -> bool,
         handle: impl Fn(Session, M, Duration) -> F,
     ) -> CallResult {
         let message = self.receive().await?;
         let (admission, endpoint) = (&self.port.admission, self.endpoint()?);
-        let slot = admission.admit_kv(method, &self.head).map_err(not_admitted)?;
         let given = client_timeout(self.head.metadata());
-        let timeout = given.map_or(REQUEST_TIMEOUT, |_| admission.effective_timeout(given).min(TIMEOUT_MAX));
-        let deadline = endpoint.mono() + timeout;
-        let attempt = |session, request| handle(session, request, deadline);
-        let work = pin!(self.run(endpoint, slot.principal(), message, attempt));
-        slot.traced(method.name()).run_unlogged(work).await
+        let timeout = given.map_or(QUEUE_TIMEOUT, |_| admission.effective_timeout(given).min(TIMEOUT_MAX));
+        let until = endpoint.mono() + timeout;
+        let slot = admission.admit_queued(method, &self.head, &self.rpc, timeout).await.map_err(not_admitted)?;
+        let attempt = |session: Session, request| {
+            let deadline = if given.is_some() { until } else { endpoint.mono() + REQUEST_TIMEOUT };
+            handle(session.queued(Arc::<Rpc>::clone(&self.rpc), until), request, deadline)
+        };
+        let work = pin!(self.run(endpoint, slot.principal(), message, (is_read, until), attempt));
+        let result = slot.traced(method.name()).run_unlogged(work).await;
+        // The RPC lasts until its client has read the response.
+        self.rpc.release_response_memory();
+        result
     }
 
     /// Runs a request that waits for other clients without a time limit, in a slot for watchers.
@@ -90,34 +106,59 @@ impl Call {
     ) -> CallResult {
         let message = self.receive().await?;
         let (endpoint, admitted) = (self.endpoint()?, self.admit_waiting().await?);
-        let work = pin!(self.run(endpoint, &admitted.principal, message, handle));
+        let work = pin!(self.run(endpoint, &admitted.principal, message, (|_| false, Duration::ZERO), handle));
         let work = admitted.traced(Method::EtcdOther.name()).run_unlogged(work);
         self.port.admission.wait(&admitted, &EtcdStream, work).await?
     }
 
     pub(super) async fn admit_waiting(&self) -> Result<Admitted, Status> {
-        self.port.admission.admit_stream(&self.head).map_err(unavailable)?.into_authorized(&EtcdStream).await
+        let admitted = self.port.admission.admit_queued_stream(&self.head, &self.rpc).await;
+        admitted.map_err(unavailable)?.into_authorized(&EtcdStream).await
     }
 
     /// Runs `attempt`. A denied request has had no effect, and is repeated once the catalog has been read again, so
-    /// that a new grant works on all nodes at once.
+    /// that a new grant works on all nodes at once. A read whose response does not fit waits for memory until `until`
+    /// without its result, and is repeated.
     async fn run<M: Message + Default, R: Message, F: Future<Output = Result<R, EtcdError>>>(
         &self,
         endpoint: &Endpoint,
         principal: &Principal,
         message: Bytes,
+        (is_read, until): (fn(&M) -> bool, Duration),
         attempt: impl Fn(Session, M) -> F,
     ) -> CallResult {
         let mut is_last = false;
         loop {
             let caller = EtcdCaller { principal: principal.clone(), consumer: principal.consumer(), audits: is_last };
             let request = decode(message.clone())?;
-            match attempt(endpoint.session(Arc::new(caller)), request).await {
-                Ok(response) => return single_response(&response),
+            let may_repeat = is_read(&request);
+            let response = match attempt(endpoint.session(Arc::new(caller)), request).await {
+                Ok(response) => response,
                 Err(error) if is_last || error != EtcdError::PERMISSION_DENIED => return Err(etcd_status(error)),
-                Err(_) => is_last = true,
+                Err(_) => {
+                    is_last = true;
+                    Box::pin(self.port.admission.context.catalog().refresh()).await;
+                    continue;
+                }
+            };
+            let bytes = response.encoded_len();
+            if bytes <= SMALL_BYTES {
+                return single_response(&response, None);
             }
-            Box::pin(self.port.admission.context.catalog().refresh()).await;
+            let mut memory = self.rpc.take_response_memory();
+            if !may_repeat {
+                // The write has taken effect. It has reserved memory beforehand, unless its result is small.
+                let fits = bytes <= SMALL_RESULT_BYTES_MAX.max(memory.bytes());
+                return single_response(&response, fits.then_some(memory));
+            }
+            if memory.try_hold_bulk(bytes) {
+                return single_response(&response, Some(memory));
+            }
+            drop((response, memory));
+            let reserved = Box::pin(self.rpc.reserve_response(bytes));
+            if tokio::time::timeout(until.saturating_sub(endpoint.mono()), reserved).await != Ok(true) {
+                return Err(etcd_status(EtcdError::TOO_MANY_REQUESTS));
+            }
         }
     }
 
@@ -128,7 +169,7 @@ impl Call {
         respond: impl FnOnce(&Endpoint, M) -> Result<R, Status>,
     ) -> CallResult {
         let message = self.receive().await?;
-        single_response(&respond(self.endpoint()?, decode(message)?)?)
+        single_response(&respond(self.endpoint()?, decode(message)?)?, None)
     }
 
     pub(super) fn alarm(self) -> impl Future<Output = CallResult> {
@@ -157,7 +198,7 @@ impl Call {
             }
             _ => status,
         })?;
-        single_response(&AuthenticateResponse { header, token: login.into_inner().token })
+        single_response(&AuthenticateResponse { header, token: login.into_inner().token }, None)
     }
 }
 

@@ -123,7 +123,9 @@ impl EtcdPort {
     async fn wait_for_startup(&self) {
         let context = &self.admission.context;
         let expects_cluster = context.identity().is_some() || context.gateway_address().is_some();
-        while expects_cluster && (context.not_serving().is_some() || self.endpoint.get().is_none()) {
+        // A client that syncs its endpoints with the member list would otherwise forget the other ports.
+        let knows_members = || self.endpoint.get().is_some_and(|(endpoint, _)| endpoint.knows_members());
+        while expects_cluster && (context.not_serving().is_some() || !knows_members()) {
             tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
         }
     }
@@ -189,12 +191,15 @@ impl EtcdPorts {
             EtcdConfig::for_memory(memory.etcd_keyspace(), memory.etcd_keyspaces()),
         );
         let etcd = Etcd::new(router.clone(), Arc::new(peers), self.budget.clone(), config);
+        let (service, mut endpoints) = (etcd.clone(), Vec::new());
         for port in &self.ports {
             let name = store.map_or_else(|| "gateway".to_owned(), |store| NodeId::from(store).to_string());
             let start = || (etcd.endpoint(&port.keyspace, name, port.client_url.clone()), router.clock().mono());
             let endpoint = port.endpoint.get_or_init(start).0.clone();
+            endpoints.push(endpoint.clone());
             tasks.spawn(async move { match endpoint.run().await {} });
         }
+        tasks.spawn(async move { service.follow_members(&endpoints).await });
         etcd
     }
 

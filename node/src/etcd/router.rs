@@ -21,7 +21,7 @@ use super::call::{Call, CallResult};
 use super::status::{etcd_status, unavailable, unimplemented};
 use super::{EtcdPort, streams};
 use crate::auth::Denial;
-use crate::rpc::{HealthService, Method, RequestBody, begin_rpc};
+use crate::rpc::{HealthService, Method, RequestBody, Rpc, begin_rpc};
 
 impl EtcdPort {
     /// Authenticates a request and runs its handler.
@@ -38,7 +38,7 @@ impl EtcdPort {
                 denial => etcd_status(denial.for_etcd()),
             })?;
             let rpc = begin_rpc(&mut request, port.admission.context.catalog()).map_err(unavailable)?;
-            let mut response = route(port, uri.path(), RequestBody::wrap(request, Arc::clone(&rpc))).await?;
+            let mut response = route(port, uri.path(), RequestBody::wrap(request, Arc::clone(&rpc)), &rpc).await?;
             response.extensions_mut().insert(rpc);
             CallResult::Ok(response)
         };
@@ -47,15 +47,23 @@ impl EtcdPort {
 }
 
 /// Starts the handler of `path`. Each is boxed, so that a small request does not pay for the size of the largest.
-fn route(port: Arc<EtcdPort>, path: &str, request: Request<RequestBody>) -> BoxFuture<'static, CallResult> {
+fn route(
+    port: Arc<EtcdPort>,
+    path: &str,
+    request: Request<RequestBody>,
+    rpc: &Arc<Rpc>,
+) -> BoxFuture<'static, CallResult> {
     if path.starts_with("/grpc.health.") {
         let health = HealthService { context: Arc::clone(&port.admission.context), stop: port.admission.stop.clone() };
         return HealthServer::new(health).call(request).map(|Ok(response)| Ok(response)).boxed();
     }
-    let call = Call::new(port, request);
+    let call = Call::new(port, request, Arc::clone(rpc));
     macro_rules! unary {
         ($method:ident, $handler:ident($request:ty)) => {
-            call.unary(Method::$method, |session, request: $request, deadline| async move {
+            unary!($method, $handler($request), |_| false)
+        };
+        ($method:ident, $handler:ident($request:ty), $is_read:expr) => {
+            call.unary(Method::$method, $is_read, |session, request: $request, deadline| async move {
                 session.$handler(request, deadline).await
             })
             .boxed()
@@ -63,13 +71,15 @@ fn route(port: Arc<EtcdPort>, path: &str, request: Request<RequestBody>) -> BoxF
     }
     match path {
         "/etcdserverpb.KV/Range" => call
-            .unary(Method::EtcdRange, |session, request: RangeRequest, deadline| async move {
-                session.range(&request, deadline).await
-            })
+            .unary(
+                Method::EtcdRange,
+                |_| true,
+                |session, request: RangeRequest, deadline| async move { session.range(&request, deadline).await },
+            )
             .boxed(),
         "/etcdserverpb.KV/Put" => unary!(EtcdPut, put(PutRequest)),
         "/etcdserverpb.KV/DeleteRange" => unary!(EtcdDelete, delete_range(DeleteRangeRequest)),
-        "/etcdserverpb.KV/Txn" => unary!(EtcdTxn, txn(TxnRequest)),
+        "/etcdserverpb.KV/Txn" => unary!(EtcdTxn, txn(TxnRequest), TxnRequest::is_read_only),
         "/etcdserverpb.KV/Compact" => unary!(EtcdOther, compact(CompactionRequest)),
 
         "/etcdserverpb.Watch/Watch" => streams::watch(call).boxed(),
@@ -79,9 +89,11 @@ fn route(port: Arc<EtcdPort>, path: &str, request: Request<RequestBody>) -> BoxF
         "/etcdserverpb.Lease/LeaseKeepAlive" => streams::keep_alive(call).boxed(),
         "/etcdserverpb.Lease/LeaseTimeToLive" => unary!(EtcdOther, lease_time_to_live(LeaseTimeToLiveRequest)),
         "/etcdserverpb.Lease/LeaseLeases" => call
-            .unary(Method::EtcdOther, |session, _: LeaseLeasesRequest, deadline| async move {
-                session.lease_leases(deadline).await
-            })
+            .unary(
+                Method::EtcdOther,
+                |_| false,
+                |session, _: LeaseLeasesRequest, deadline| async move { session.lease_leases(deadline).await },
+            )
             .boxed(),
 
         "/v3lockpb.Lock/Lock" => {
@@ -93,7 +105,7 @@ fn route(port: Arc<EtcdPort>, path: &str, request: Request<RequestBody>) -> BoxF
             call.waiting(|session, request: CampaignRequest| async move { session.campaign(request).await }).boxed()
         }
         "/v3electionpb.Election/Proclaim" => unary!(EtcdOther, proclaim(ProclaimRequest)),
-        "/v3electionpb.Election/Leader" => unary!(EtcdOther, leader(LeaderRequest)),
+        "/v3electionpb.Election/Leader" => unary!(EtcdOther, leader(LeaderRequest), |_| true),
         "/v3electionpb.Election/Observe" => streams::observe(call).boxed(),
         "/v3electionpb.Election/Resign" => unary!(EtcdOther, resign(ResignRequest)),
 

@@ -61,12 +61,12 @@ use tonic::service::interceptor::InterceptedService;
 use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
-pub(crate) use admission::{Admission, Admitted, Method, client_timeout};
+pub(crate) use admission::{Admission, Admitted, Method, QUEUE_TIMEOUT, client_timeout};
 pub use buffers::{Buffers, RpcResponse};
 pub(crate) use buffers::{
     ClientMemory, Decoded, Messages, RequestBody, Reservation, into_http_response, single_response,
 };
-pub(crate) use buffers::{ConnectionMemory, Encoded, Rpc, SharedTranscoder, Transcoder, WholeFrames};
+pub(crate) use buffers::{ConnectionMemory, Encoded, Rpc, SMALL_BYTES, SharedTranscoder, Transcoder, WholeFrames};
 pub use context::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 pub(crate) use driver::locate as locate_driver;
 pub(crate) use health::HealthService;

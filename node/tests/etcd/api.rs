@@ -1,8 +1,8 @@
 //! The services of the etcd port, through nodes and a gateway.
 
 use etcd_client::{
-    AlarmAction, AlarmType, Client, Compare, CompareOp, LockOptions, ProclaimOptions, PutOptions, ResignOptions, Txn,
-    TxnOp, WatchOptions,
+    AlarmAction, AlarmType, Client, Compare, CompareOp, GetOptions, LockOptions, ProclaimOptions, PutOptions,
+    ResignOptions, Txn, TxnOp, WatchOptions,
 };
 use flotilla_node::config::GatewayConfig;
 use flotilla_proto::v1::kv_client::KvClient;
@@ -13,7 +13,7 @@ use crate::test_node::{Cluster, TIMEOUT, eventually, get, ready_gateway, soon, s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_and_a_gateway_serve_one_keyspace() {
-    let cluster = Cluster::of_three_with(|config| config.gateway.etcd = vec![port("default")]).await;
+    let mut cluster = Cluster::of_three_with(|config| config.gateway.etcd = vec![port("default")]).await;
     let join = vec![cluster.running[&1].peer_address().to_string()];
     let gateway = ready_gateway(GatewayConfig { etcd: vec![port("default")], ..GatewayConfig::local(join) }).await;
     let mut clients = vec![connect(gateway.etcd_addresses()[0].1).await];
@@ -42,10 +42,48 @@ async fn nodes_and_a_gateway_serve_one_keyspace() {
 
     let mut idle = clients[0].watch("idle", None).await.unwrap();
     assert!(next_response(&mut idle).await.created());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    cluster.stop(3).await;
     gateway.stop().await.unwrap();
     assert_fails(soon("the watch to end", idle.message()).await, Code::Unavailable, "shutting down");
+    let without_gateway = async || {
+        let listed = clients[1].clone().member_list().await.ok()?;
+        listed.members().iter().all(|member| member.name() != "gateway").then(|| listed.members().len())
+    };
+    assert_eq!(eventually("the gateway to leave", without_gateway).await, 3, "a stopped node stays a member");
     drop(clients);
     cluster.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_wait_for_slots_and_memory() {
+    let server = start_initialized(|config| {
+        config.gateway.etcd = vec![port("default")];
+        // One user gets 24 slots, and 18 MiB of each pool.
+        (config.gateway.admission.in_flight_max, config.gateway.admission.in_flight_bytes_max) = (32, 1);
+    });
+    let server = server.await;
+    let mut client = connect(server.node.etcd_addresses()[0].1).await;
+    for key in ["k/1", "k/2", "k/3"] {
+        client.put(key, vec![7; 1 << 20], None).await.unwrap();
+    }
+    let list = || Some(GetOptions::new().with_prefix());
+    let request = |index: usize| {
+        let mut client = client.clone();
+        async move {
+            let read = TxnOp::get("k/", list());
+            match index % 8 {
+                0 => assert_eq!(client.get("k/", list()).await.unwrap().kvs().len(), 3),
+                1 => drop(client.txn(Txn::new().and_then([read])).await.unwrap()),
+                2 => drop(client.txn(Txn::new().and_then([read, TxnOp::put("count", "", None)])).await.unwrap()),
+                3 => assert!(next_response(&mut client.watch("idle", None).await.unwrap()).await.created()),
+                4 => drop(client.lease_grant(600, None).await.unwrap()),
+                _ => drop(client.put("count", "", None).await.unwrap()),
+            }
+        }
+    };
+    futures::future::join_all((0..80).map(request)).await;
+    assert_eq!(client.get("count", None).await.unwrap().kvs()[0].version(), 40, "a write must not be repeated");
 }
 
 async fn leases_locks_and_elections_work(mut one: Client, mut other: Client) {

@@ -14,7 +14,7 @@ use crate::protocol::{
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, PutRequest,
     PutResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use crate::{Code, EtcdError, KeyRange};
+use crate::{Code, EtcdError, KeyRange, PEER_MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// A request that its endpoint has validated and authorized.
 #[derive(Clone, PartialEq, Message)]
@@ -112,6 +112,33 @@ impl Operation {
             Self::Delete(_) | Self::Compact(_) | Self::Grant(_) | Self::Leases(_) => {}
         }
         leases
+    }
+
+    /// Returns an upper bound on the size of the keys, values and ids in the result, in bytes.
+    pub(crate) fn result_bytes_max(&self) -> usize {
+        let size = |is_read: bool, range_end: &[u8]| match (is_read, range_end) {
+            (false, _) => 0,
+            (true, []) => REQUEST_BYTES_MAX,
+            (true, _) => PEER_MESSAGE_BYTES_MAX,
+        };
+        let mut bytes = 0;
+        match self {
+            Self::Put(put) => bytes = size(put.prev_kv, &[]),
+            Self::Delete(delete) => bytes = size(delete.prev_kv, &delete.range_end),
+            Self::Txn(request) => visit_txns(request, &mut |txn| {
+                for operation in operations(txn) {
+                    bytes += match operation {
+                        Request::RequestRange(range) => size(!range.count_only, &range.range_end),
+                        Request::RequestPut(put) => size(put.prev_kv, &[]),
+                        Request::RequestDeleteRange(delete) => size(delete.prev_kv, &delete.range_end),
+                        Request::RequestTxn(_) => 0,
+                    };
+                }
+            }),
+            Self::TimeToLive(LeaseTimeToLiveRequest { keys: true, .. }) | Self::Leases(_) => bytes = usize::MAX,
+            Self::TimeToLive(_) | Self::Compact(_) | Self::Grant(_) | Self::Revoke(_) | Self::KeepAlive(_) => {}
+        }
+        bytes.min(PEER_MESSAGE_BYTES_MAX)
     }
 
     /// Returns whether the operation may be sent again although it may have taken effect.

@@ -61,5 +61,7 @@ pub use config::{EtcdConfig, KEY_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT};
 pub use endpoint::{Endpoint, Etcd, Session, VERSION};
 pub use error::{Code, EtcdError, Result};
 pub use layout::{KeyRange, KeyspaceName};
-pub use ports::{Access, Caller, EtcdPeers, FullAccess, PEER_MESSAGE_BYTES_MAX};
+pub use ports::{
+    Access, Caller, EtcdPeers, FullAccess, PEER_MESSAGE_BYTES_MAX, ResponseMemory, SMALL_RESULT_BYTES_MAX,
+};
 pub use sequencer::reset;

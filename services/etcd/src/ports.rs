@@ -12,6 +12,14 @@ use crate::Result;
 
 /// Maximum size of a request or a response of [`EtcdPeers::call`], in bytes.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 32 << 20;
+/// The limit on the result of a command that shares its message with others, in bytes.
+pub const SMALL_RESULT_BYTES_MAX: usize = 128 << 10;
+
+/// The memory for the response to one request.
+pub trait ResponseMemory: Send + Sync + 'static {
+    /// Waits until there is memory for a response of `bytes`, and keeps it. Returns false if the request cannot wait.
+    fn reserve(&self, bytes: usize) -> BoxFuture<'_, bool>;
+}
 
 /// Delivers commands to the node that runs a keyspace's sequencer.
 pub trait EtcdPeers: Send + Sync + 'static {

@@ -156,10 +156,15 @@ def etcd_unfinished_messages(cluster):
             connection = stack.enter_context(GrpcConnection(cluster, ATTACKER, keyspace=DEFAULT))
             for _ in range(REQUESTS_PER_CONNECTION):
                 connection.begin_message(f"{KV}/Put", len(message) + 1, message)
-        for user, path in [(ATTACKER, "/v3/kv/put"), (None, "/v3/auth/authenticate")]:
-            for _ in range(200):
-                with contextlib.suppress(OSError):
-                    stack.enter_context(JsonConnection(cluster, DEFAULT, user, OTHER_HOST)).post(path, text, withheld=1)
+
+        def post(user, path):
+            with contextlib.suppress(OSError):
+                stack.enter_context(JsonConnection(cluster, DEFAULT, user, OTHER_HOST)).post(path, text, withheld=1)
+
+        # The node reads only a few at a time, so most of these block until their timeout.
+        for request in [(ATTACKER, "/v3/kv/put"), (None, "/v3/auth/authenticate")]:
+            for poster in [in_background(post, *request) for _ in range(200)]:
+                poster.result()
         expect_served(cluster)
 
 

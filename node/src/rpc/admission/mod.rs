@@ -6,10 +6,11 @@
 //! is overloaded, the request then waits in the router's queue ([`Admitted::admit`]).
 //!
 //! An admitted `Kv` request must still be authorized (authorization.rs). Watches and requests that wait have a limit of
-//! their own (waiting.rs).
+//! their own (waiting.rs). Requests of clients that do not retry wait for a slot (queued.rs).
 
 mod authorization;
 mod limiter;
+mod queued;
 mod waiting;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use tonic::{Request, Status};
 
 pub(crate) use self::authorization::{Unauthorized, redact};
 use self::limiter::ConcurrencyLimiter;
+pub(crate) use self::queued::QUEUE_TIMEOUT;
 use self::waiting::WaitingSlot;
 use super::buffers::{BufferLimits, Buffers, ClientMemory, Rpc};
 use super::context::NodeContext;
@@ -179,10 +181,21 @@ impl Admission {
             Method::KeepAlive => self.limiter.acquire_keep_alive(slots),
             _ => self.limiter.acquire_one(slots),
         };
-        let slot = Slot::InFlight { _slot: RequestSlot::new(self, method, acquired.ok_or_else(too_many_requests)?) };
+        let slot = acquired.ok_or_else(too_many_requests)?;
+        Ok(self.admitted(method, request, (principal, router, memory), slot))
+    }
+
+    fn admitted<M>(
+        &self,
+        method: Method,
+        request: &Request<M>,
+        (principal, router, memory): (Principal, Router, ClientMemory),
+        slot: Reservation,
+    ) -> Admitted {
+        let slot = Slot::InFlight { _slot: RequestSlot::new(self, method, slot) };
         let deadline = router.clock().mono() + self.timeout(request.metadata());
         let traceparent = traceparent(request.metadata());
-        Ok(Admitted { router, principal, memory, deadline, traceparent, _slot: Some(slot) })
+        Admitted { router, principal, memory, deadline, traceparent, _slot: Some(slot) }
     }
 
     /// Returns the user's share of the slots for requests in flight.

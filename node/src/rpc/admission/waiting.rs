@@ -52,12 +52,22 @@ impl Admission {
         request: &Request<M>,
         wait: Duration,
     ) -> Result<(Unauthorized, Duration), Status> {
-        let (principal, router) = (Principal::of(request)?, self.kv_router()?);
-        let memory = self.client_memory(request, &principal);
+        let memory = self.client_memory(request, &Principal::of(request)?);
         // The request does some work before it waits, so an overloaded node rejects it like any other.
         if self.limiter.acquire_one(self.slots(&memory)).is_none() {
             return Err(too_many_requests());
         }
+        self.admit_watcher(request, wait)
+    }
+
+    /// Continues [`Self::admit_waiting`] for a request that has found the node not overloaded.
+    pub(super) fn admit_watcher<M>(
+        &self,
+        request: &Request<M>,
+        wait: Duration,
+    ) -> Result<(Unauthorized, Duration), Status> {
+        let (principal, router) = (Principal::of(request)?, self.kv_router()?);
+        let memory = self.client_memory(request, &principal);
         let full = |cause| {
             overloaded(&format!("too many watches and waiting requests, {cause} (--watchers-max)"), RETRY_AFTER)
         };

@@ -4,12 +4,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use flotilla_etcd::ResponseMemory;
 use flotilla_types::budget::{self, Consumer};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::{Buffers, ClientMemory, Reservation};
+use super::{Buffers, ClientMemory, Level, Reservation};
 use crate::rpc::status::overloaded;
 use crate::rpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 
@@ -83,7 +85,7 @@ impl ConnectionMemory {
         let full = |cause| overloaded(&format!("too many open RPCs, {cause}"), RETRY_AFTER);
         let slot = memory.0.rpcs.try_reserve(1).map_err(full)?;
         self.usage.bytes.fetch_add(RPC_BYTES, Ordering::Relaxed);
-        Ok(Arc::new(Rpc { memory, request: Mutex::default(), _slot: slot }))
+        Ok(Arc::new(Rpc { memory, request: Mutex::default(), response: Mutex::default(), _slot: slot }))
     }
 
     /// Returns an estimate of the memory that closing the connection would free, in bytes.
@@ -120,7 +122,48 @@ pub(crate) struct Rpc {
     pub(crate) memory: ClientMemory,
     /// Covers the request. Its decoded fields are slices of one buffer, which a handler may keep until it ends.
     pub(super) request: Mutex<Option<Reservation>>,
+    /// The memory for which the response has waited.
+    response: Mutex<Option<Reservation>>,
     _slot: budget::Reservation,
+}
+
+impl Rpc {
+    /// Returns whether the RPC may wait for others. Large requests that wait must leave a quarter of their user's share of
+    /// `requests` to the results of those that they wait for.
+    pub(in crate::rpc) fn may_wait(&self) -> bool {
+        let share = &self.memory.0.requests;
+        self.request.lock().is_none() || share.held() / 3 <= share.available_within(usize::MAX)
+    }
+
+    /// Waits until there is memory for a response of `bytes`, and keeps it. Returns false if the RPC may not wait.
+    pub(crate) async fn reserve_response(&self, bytes: usize) -> bool {
+        self.release_response_memory();
+        let mut memory = self.memory.reservation();
+        if !memory.try_hold_bulk(bytes) {
+            if !self.may_wait() {
+                return false;
+            }
+            memory = self.memory.wait_for(bytes, Level::Bulk).await;
+        }
+        *self.response.lock() = Some(memory);
+        true
+    }
+
+    pub(crate) fn release_response_memory(&self) {
+        *self.response.lock() = None;
+    }
+
+    /// Returns the memory of [`Self::reserve_response`], or else an empty reservation.
+    pub(crate) fn take_response_memory(&self) -> Reservation {
+        self.response.lock().take().unwrap_or_else(|| self.memory.reservation())
+    }
+}
+
+impl ResponseMemory for Rpc {
+    fn reserve(&self, bytes: usize) -> BoxFuture<'_, bool> {
+        // The size is only an upper bound, which a small share may never reach.
+        Box::pin(self.reserve_response(bytes.min(self.memory.0.network.pool_limit() / 2)))
+    }
 }
 
 impl Drop for Rpc {

@@ -16,7 +16,8 @@
 //! | reservation for | granted while this part of the user's share is unused | otherwise |
 //! |---|---|---|
 //! | a scan chunk, before it is read | 1/2 | the scan reads a small chunk |
-//! | a large result that can be read again | 1/4 | it is dropped, and read again when there is memory |
+//! | a large result of the etcd API | 1/2 | a read is repeated, and a write starts, when there is memory |
+//! | any other large result that can be read again | 1/4 | it is dropped, and read again when there is memory |
 //! | the next message of a watch, before it is read | 1/4 | the watch waits |
 //! | an arriving request, or any other result | its size | the request fails |
 //! | a result of up to 1 KiB | nothing | |
@@ -26,6 +27,7 @@
 
 mod connection;
 mod decoded;
+mod queue;
 mod receive;
 mod reservation;
 mod send;
@@ -44,16 +46,16 @@ use flotilla_types::budget::{Budget, Consumer, MemoryTotal, Share};
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use slab::Slab;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::Status;
 
 use self::connection::Usage;
 pub(crate) use self::connection::{ConnectionMemory, Rpc};
+pub(super) use self::queue::WaitQueue;
 pub(crate) use self::receive::{Decoded, Messages, RequestBody};
 pub(crate) use self::receive::{SharedTranscoder, Transcoder};
+use self::reservation::Level;
 pub(crate) use self::reservation::Reservation;
-use self::reservation::{Level, ReadQueue};
 pub use self::send::RpcResponse;
 pub(crate) use self::send::{Encoded, WholeFrames};
 pub(super) use self::send::{Reserved, Responses};
@@ -64,7 +66,7 @@ use super::status::{error_status, overloaded};
 /// Requests that need up to this much memory are never rejected for it. They are part of the state of their RPC.
 const TINY_REQUEST_BYTES: usize = 4 << 10;
 /// Results above this size are *large*.
-pub(super) const SMALL_BYTES: usize = 64 << 10;
+pub(crate) const SMALL_BYTES: usize = 64 << 10;
 /// The factor by which a shortage of memory shortens the stall timeout.
 const SHORTAGE_DIVISOR: u32 = 30;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -92,12 +94,12 @@ struct Pool {
     network: Budget,
     requests: Budget,
     rpcs: Budget,
-    /// Each user's reads wait in a queue of their own, because one that exceeds its share must not block the others.
-    queues: Mutex<HashMap<Consumer, Weak<ReadQueue>>>,
-    /// The number of reads in all queues.
+    /// The bytes of the large HTTP/1 requests that have been allowed to arrive. Further ones wait in the kernel.
+    uploads: Budget,
+    /// Each user has queues of its own, because one that exceeds its share must not block the others.
+    queues: Mutex<HashMap<Consumer, Weak<Queues>>>,
+    /// The number of results that wait for memory.
     waiting: AtomicUsize,
-    /// Wakes the head of each queue.
-    released: Notify,
     /// When a reservation was last denied.
     denied_at: Mutex<Option<Instant>>,
     abandoned: send::Abandoned,
@@ -107,16 +109,27 @@ struct Pool {
     shortages: Counter,
 }
 
+/// The requests of one user that wait.
+#[derive(Default)]
+struct Queues {
+    /// For memory in `network_buffers`.
+    results: Arc<WaitQueue>,
+    /// For a slot for requests in flight.
+    slots: Arc<WaitQueue>,
+    uploads: Arc<WaitQueue>,
+}
+
 impl Buffers {
     pub(super) fn new(total: &MemoryTotal, limits: BufferLimits) -> Self {
         Self(Arc::new(Pool {
             network: total.child("network_buffers", limits.network_bytes),
             requests: total.child("requests", limits.request_bytes),
             rpcs: Budget::new(limits.rpcs),
+            // The buffer of an incomplete message may have twice its size.
+            uploads: Budget::new(limits.request_bytes / 4),
             limits,
             queues: Mutex::default(),
             waiting: AtomicUsize::new(0),
-            released: Notify::new(),
             denied_at: Mutex::default(),
             abandoned: send::Abandoned::default(),
             connections: Mutex::default(),
@@ -126,8 +139,7 @@ impl Buffers {
         }))
     }
 
-    /// Returns the pool `requests`, for the results and the watchers of the etcd API. Nothing waits for this pool, so a
-    /// reservation can be released without a notification.
+    /// Returns the pool `requests`, for the results and the watchers of the etcd API.
     pub(crate) fn request_budget(&self) -> Budget {
         self.0.requests.clone()
     }
@@ -138,24 +150,31 @@ impl Buffers {
     }
 
     fn client_with(&self, consumer: &Consumer, usage: Arc<Usage>) -> ClientMemory {
-        let mut queues = self.0.queues.lock();
-        let known = queues.get(consumer).and_then(Weak::upgrade);
-        let queue = known.unwrap_or_else(|| {
-            let queue = Arc::<ReadQueue>::default();
-            queues.retain(|_, queue| queue.strong_count() > 0);
-            queues.insert(consumer.clone(), Arc::downgrade(&queue));
-            queue
-        });
-        drop(queues);
+        let queues = shared_by_consumer(&self.0.queues, consumer, Queues::default);
         let [network, requests, rpcs] = [&self.0.network, &self.0.requests, &self.0.rpcs].map(|of| of.share(consumer));
         let request_slots = OnceLock::new();
-        ClientMemory(Arc::new(Client { buffers: self.clone(), network, requests, rpcs, request_slots, queue, usage }))
+        ClientMemory(Arc::new(Client { buffers: self.clone(), network, requests, rpcs, request_slots, queues, usage }))
     }
 
     /// Returns the interval at which streams are checked for stalls.
     fn check_interval(&self) -> Duration {
         self.0.limits.stall_timeout / SHORTAGE_DIVISOR / 2
     }
+}
+
+/// Returns the value that `consumer` has in `map`, after adding `new()` if nobody holds one.
+pub(super) fn shared_by_consumer<T>(
+    map: &Mutex<HashMap<Consumer, Weak<T>>>,
+    consumer: &Consumer,
+    new: impl FnOnce() -> T,
+) -> Arc<T> {
+    let mut map = map.lock();
+    map.get(consumer).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let value = Arc::new(new());
+        map.retain(|_, value| value.strong_count() > 0);
+        map.insert(consumer.clone(), Arc::downgrade(&value));
+        value
+    })
 }
 
 /// One user's shares of the [`Buffers`], as used by one connection. Cloning is cheap.
@@ -168,7 +187,7 @@ struct Client {
     requests: Share,
     rpcs: Share,
     request_slots: OnceLock<Share>,
-    queue: Arc<ReadQueue>,
+    queues: Arc<Queues>,
     usage: Arc<Usage>,
 }
 
@@ -181,6 +200,15 @@ impl ClientMemory {
     /// Returns the user's share of the requests in flight, which is kept here so that a connection looks it up once.
     pub(super) fn request_slots(&self, look_up: impl FnOnce(&Consumer) -> Share) -> &Share {
         self.0.request_slots.get_or_init(|| look_up(self.consumer()))
+    }
+
+    pub(super) fn slot_queue(&self) -> &Arc<WaitQueue> {
+        &self.0.queues.slots
+    }
+
+    /// Returns whether the user holds more of `network_buffers` than a share can be. Small responses can cause that.
+    pub(super) fn is_overdrawn(&self) -> bool {
+        self.0.network.held() > self.0.network.pool_limit() / 5 * 4
     }
 
     /// Returns the interval at which a transfer should be checked for a stall.
@@ -216,7 +244,9 @@ impl ClientMemory {
                 return Ok(message);
             }
             self.pool().shortages.increment(1);
-            Box::pin(tokio::time::timeout(timeout, self.reservation().wait_for(1))).await.map_err(|_| exhausted())?;
+            Box::pin(tokio::time::timeout(timeout, self.wait_for(1, Level::RepeatableResults)))
+                .await
+                .map_err(|_| exhausted())?;
         }
     }
 

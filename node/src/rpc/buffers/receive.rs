@@ -7,7 +7,8 @@
 //! [`Messages`] instead of the `Streaming` that it is given, which is empty.
 //!
 //! A message for which there is no memory fails its RPC. It cannot wait instead: waiting streams would use up the
-//! connection's flow-control window, and block the streams that hold the memory.
+//! connection's flow-control window, and block the streams that hold the memory. HTTP/1 has one request on a
+//! connection, so a large one waits before it is read ([`RequestBody::wait_for_upload`]).
 //!
 //! While a handler does not read its stream, h2 buffers up to one flow-control window of it. The handler must call
 //! [`Messages::pause`] then, which counts that window as soon as any data is waiting.
@@ -24,14 +25,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::progress::PIECE_BYTES;
 use flotilla_proto::reason::Reason;
-use flotilla_types::budget::Consumer;
+use flotilla_types::budget::{self, Consumer};
 use futures::Stream;
-use hyper::Request;
 use hyper::body::{Body as _, Frame, Incoming};
+use hyper::{Request, Version};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -333,6 +335,7 @@ pub(crate) struct RequestBody {
     /// `None` if the handler reads [`Messages`].
     receiver: Option<Receiver>,
     has_message: bool,
+    is_http1: bool,
 }
 
 /// The HTTP extension that carries a stream of requests to its handler. An extension must be `Clone` and `Sync`.
@@ -352,7 +355,22 @@ impl RequestBody {
         } else {
             Some(receiver)
         };
-        Request::from_parts(head, Self { receiver, has_message: false })
+        let is_http1 = head.version < Version::HTTP_2;
+        Request::from_parts(head, Self { receiver, has_message: false, is_http1 })
+    }
+
+    /// Waits until the user has few enough other large HTTP/1 requests, if this is one. Keep the result until the
+    /// request has run. Fails with `OVERLOADED` after `timeout`.
+    pub(crate) async fn wait_for_upload(&mut self, timeout: Duration) -> Result<Option<budget::Reservation>, Status> {
+        let Some(receiver) = self.receiver.as_ref().filter(|_| self.is_http1) else { return Ok(None) };
+        let (client, length) = (receiver.rpc.memory.clone(), receiver.body.size_hint().lower() as usize);
+        if length <= TINY_REQUEST_BYTES || length > 2 * receiver.message_bytes_max {
+            return Ok(None);
+        }
+        let share = client.pool().uploads.share(client.consumer());
+        let bytes = length.min(share.pool_limit() / 2);
+        let acquired = Box::pin(client.0.queues.uploads.wait(move || share.try_reserve(bytes).ok()));
+        tokio::time::timeout(timeout, acquired).await.map(Some).map_err(|_| exhausted())
     }
 
     /// Reads a request that has one message to its end, for a handler that does not use tonic. Returns the message
@@ -371,7 +389,7 @@ impl hyper::body::Body for RequestBody {
     type Error = Status;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { receiver: Some(receiver), has_message } = self.get_mut() else { return Poll::Ready(None) };
+        let Self { receiver: Some(receiver), has_message, .. } = self.get_mut() else { return Poll::Ready(None) };
         let Some(Decoded { message, memory, .. }) = ready!(receiver.poll_message(context)?) else {
             return Poll::Ready(None);
         };

@@ -1,7 +1,6 @@
 //! The memory that one message, or the messages of one stream, have taken from a user's share.
 
-use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +8,7 @@ use flotilla_types::budget;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::queue::Counted;
 use super::{ClientMemory, SHORTAGE_DIVISOR, SMALL_BYTES, TINY_REQUEST_BYTES, exhausted};
 
 /// Results of up to this size are never delayed or rejected.
@@ -19,23 +19,14 @@ const SMALL_CHUNK_BYTES: u64 = 32 << 10;
 const ROW_BYTES_ESTIMATE: u64 = 4 << 10;
 /// A shortage shortens the stall timeout of the users who hold at least the size of the pool divided by this.
 const LARGE_SHARE_DIVISOR: usize = 16;
-/// How often the head of a queue tries again. Other budgets release memory of the total without a notification.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The usage below which a kind of reservation is granted, in quarters of the user's share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
-    ScanChunks = 2,
+    /// Scan chunks, and the large results of the etcd API, which must leave memory for its watches and keepalives.
+    Bulk = 2,
     RepeatableResults = 3,
     Full = 4,
-}
-
-/// The FIFO queue of one user's reads that wait for memory.
-#[derive(Default)]
-pub(super) struct ReadQueue {
-    /// Held by the read at the head.
-    head: tokio::sync::Mutex<()>,
-    waiting: AtomicUsize,
 }
 
 /// Memory that is taken from a pool until this value is dropped.
@@ -50,6 +41,16 @@ impl ClientMemory {
     /// Returns a reservation of no bytes in `network_buffers`, which can grow.
     pub(crate) fn reservation(&self) -> Reservation {
         Reservation { client: self.clone(), memory: self.0.network.reservation(), is_network: true }
+    }
+
+    /// Waits in the user's queue until `bytes` of `network_buffers` are granted at `level`.
+    pub(super) async fn wait_for(&self, bytes: usize, level: Level) -> Reservation {
+        let (client, _counted) = (self.clone(), Counted::new(&self.pool().waiting));
+        let acquire = move || {
+            let mut memory = client.reservation();
+            memory.grow_below(bytes, level).then_some(memory)
+        };
+        self.0.queues.results.wait(acquire).await
     }
 
     /// Reserves `bytes` in the pool `requests`, or returns `None` if the user's share has less.
@@ -73,7 +74,7 @@ impl Reservation {
         self.publish(before);
     }
 
-    /// Reports a change of the size to the metrics, to the connection and to the reads that wait.
+    /// Reports a change of the size to the metrics and to the connection.
     fn publish(&self, before: usize) {
         let (pool, bytes) = (self.client.pool(), self.bytes());
         let gauge = if self.is_network { &pool.network_bytes } else { &pool.request_bytes };
@@ -83,9 +84,6 @@ impl Reservation {
         } else if bytes < before {
             self.client.0.usage.bytes.fetch_sub(before - bytes, Ordering::Relaxed);
             gauge.decrement((before - bytes) as f64);
-            if self.is_network && pool.waiting.load(Ordering::SeqCst) > 0 {
-                pool.released.notify_waiters();
-            }
         }
     }
 
@@ -105,8 +103,7 @@ impl Reservation {
     /// Like [`Self::grow_below`], but records a denial. Except at `Level::Full`, it also fails while reads of the user
     /// are queued for memory, so that it cannot overtake them.
     fn try_grow(&mut self, bytes: usize, level: Level) -> bool {
-        let must_queue =
-            bytes > self.bytes() && level != Level::Full && self.client.0.queue.waiting.load(Ordering::Relaxed) > 0;
+        let must_queue = bytes > self.bytes() && level != Level::Full && !self.client.0.queues.results.is_empty();
         let is_granted = !must_queue && self.grow_below(bytes, level);
         if !is_granted {
             *self.client.pool().denied_at.lock() = Some(Instant::now());
@@ -154,7 +151,7 @@ impl Reservation {
         let expected =
             if rows_max == 0 { bytes_max } else { bytes_max.min(rows_max.saturating_mul(ROW_BYTES_ESTIMATE)) };
         let bytes = usize::try_from(expected).unwrap_or(usize::MAX);
-        if expected <= SMALL_CHUNK_BYTES || self.try_grow(bytes, Level::ScanChunks) {
+        if expected <= SMALL_CHUNK_BYTES || self.try_grow(bytes, Level::Bulk) {
             bytes_max
         } else {
             SMALL_CHUNK_BYTES.max(self.bytes() as u64).min(bytes_max)
@@ -205,22 +202,17 @@ impl Reservation {
                 }
                 bytes
             };
-            tokio::time::timeout(time_left() / 2, Box::pin(self.wait_for(bytes))).await.map_err(|_| exhausted())?;
+            // A waiter that kept memory could block the one before it.
+            self.resize(0);
+            let memory = Box::pin(self.client.wait_for(bytes, Level::RepeatableResults));
+            *self = tokio::time::timeout(time_left() / 2, memory).await.map_err(|_| exhausted())?;
         }
     }
 
-    /// Grows to `bytes` as soon as that is granted.
-    pub(super) async fn wait_for(&mut self, bytes: usize) {
-        let client = self.client.clone();
-        let _waiting = [&client.pool().waiting, &client.0.queue.waiting].map(Waiting::new);
-        let _head = client.0.queue.head.lock().await;
-        loop {
-            let released = pin!(client.pool().released.notified());
-            if self.grow_below(bytes, Level::RepeatableResults) {
-                return;
-            }
-            let _ = tokio::time::timeout(RECHECK_INTERVAL, released).await;
-        }
+    /// Grows to `bytes` for a large result of the etcd API, or returns false if that has to wait. A result that has
+    /// grown since its wait only has to fit.
+    pub(crate) fn try_hold_bulk(&mut self, bytes: usize) -> bool {
+        self.try_grow(bytes, if self.bytes() > 0 { Level::Full } else { Level::Bulk })
     }
 
     /// Keeps this reservation until `value` is dropped. A value in a response is dropped once it has been encoded.
@@ -248,25 +240,10 @@ impl AsRef<[u8]> for ReservedValue {
     }
 }
 
-/// Counts a waiting read until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
-
-impl<'a> Waiting<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::SeqCst);
-        Self(count)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::future::ready;
+    use std::pin::pin;
 
     use flotilla_types::budget::{Consumer, MemoryTotal};
     use futures::poll;
@@ -277,9 +254,9 @@ mod tests {
     #[tokio::test]
     async fn a_waiting_read_gets_the_memory_that_another_budget_releases() {
         let (total, alice) = (MemoryTotal::new(64 << 20), Consumer::user("alice", false));
-        let mut memory = AdmissionConfig::default().buffers(&total).client(&alice).reservation();
+        let memory = AdmissionConfig::default().buffers(&total).client(&alice);
         let other = total.child("other", 64 << 20).share(&alice).try_reserve(48 << 20).unwrap();
-        let mut waiting = pin!(memory.wait_for(8 << 20));
+        let mut waiting = pin!(memory.wait_for(8 << 20, Level::RepeatableResults));
         assert!(poll!(&mut waiting).is_pending());
         drop(other);
         tokio::time::timeout(Duration::from_secs(60), waiting).await.unwrap();

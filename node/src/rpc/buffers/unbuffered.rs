@@ -20,8 +20,8 @@ use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Response, Status};
 
-use super::Reserved;
 use super::receive::PREFIX_BYTES;
+use super::{Reservation, Reserved};
 use crate::rpc::status::internal;
 
 /// The stream type that a service declares for a response from [`unbuffered_response`].
@@ -51,9 +51,19 @@ pub(crate) fn into_http_response<M>(response: Response<Unbuffered<M>>) -> hyper:
 }
 
 /// Builds the response of an RPC that returns one message, for a handler that does not use a tonic server.
-pub(crate) fn single_response(message: &impl Message) -> Result<hyper::Response<Body>, Status> {
-    let frames = stream::iter([Ok(encode(message)?), Err(Status::ok(""))]);
-    Ok(http_response(Body::new(Frames(frames.boxed()))))
+/// `memory` covers the message until it has been sent. Without it, a large one is dropped if the pool is full.
+pub(crate) fn single_response(
+    message: &impl Message,
+    memory: Option<Reservation>,
+) -> Result<hyper::Response<Body>, Status> {
+    let (mut bytes, mut response) = (encode(message)?, http_response(Body::empty()));
+    if let Some(mut memory) = memory {
+        memory.resize(bytes.len());
+        memory.attach_to(Some(&mut bytes));
+        response.extensions_mut().insert(Reserved::UntilDropped);
+    }
+    *response.body_mut() = Body::new(Frames(stream::iter([Ok(bytes), Err(Status::ok(""))]).boxed()));
+    Ok(response)
 }
 
 fn http_response(body: Body) -> hyper::Response<Body> {

@@ -1,33 +1,43 @@
 //! A bounded pool for hashing passwords.
 //!
 //! Hashing a password takes milliseconds of CPU time, and anybody who can connect can trigger it. It therefore runs off
-//! the tokio runtime, on a small share of the cores, so that a flood of logins cannot delay Raft. Requests that do not
-//! fit into their consumer's share of the queue are rejected with a retryable error.
+//! the tokio runtime, on a small share of the cores, so that a flood of logins cannot delay Raft. Consumers take turns,
+//! so that a flood of one delays another by a single job for each thread. Many clients do not repeat a login, so only
+//! one that exceeds its consumer's share of the queue, or has waited for [`QUEUE_TIMEOUT`], is rejected.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_kv::KvError;
 use flotilla_types::budget::{self, Budget, Consumer};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use crate::rpc::QUEUE_TIMEOUT;
+use crate::rpc::buffers::shared_by_consumer;
 use crate::rpc::status::{internal, kv_status};
 
-/// Maximum number of requests of one consumer that wait or run: about a second of work for one thread.
-const QUEUE_MAX: usize = 128;
+/// Maximum number of requests of one consumer that wait or run. It is twice the number of connections that may be
+/// unauthenticated.
+const QUEUE_MAX: usize = 1024;
 const THREADS_MAX: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// Runs jobs on tokio's blocking threads, a few at a time and in the order of arrival.
+/// Runs jobs on tokio's blocking threads, a few at a time. Those of one consumer start in the order of arrival.
 pub(super) struct HashingPool {
     queue: Budget,
     threads: Arc<Semaphore>,
+    thread_count: usize,
+    /// Limits the jobs of each consumer that run or wait for `threads`.
+    turns: Mutex<HashMap<Consumer, Weak<Semaphore>>>,
 }
 
 /// A place in the queue of a [`HashingPool`]. Dropping it frees the place.
 pub(super) struct Reservation {
     place: budget::Reservation,
+    turns: Arc<Semaphore>,
     threads: Arc<Semaphore>,
 }
 
@@ -39,23 +49,29 @@ impl HashingPool {
     }
 
     fn with_limits(threads: usize, queue: usize) -> Self {
-        Self { queue: Budget::new(queue), threads: Arc::new(Semaphore::new(threads)) }
+        let (queue, turns) = (Budget::new(queue), Mutex::default());
+        Self { queue, threads: Arc::new(Semaphore::new(threads)), thread_count: threads, turns }
     }
 
     /// Takes a place in the queue, or fails with `OVERLOADED`.
     pub(super) fn reserve(&self, consumer: &Consumer) -> Result<Reservation, Status> {
-        let full = |_| kv_status(&KvError::Overloaded { queue: "password hashing".into(), retry_after: RETRY_AFTER });
-        let place = self.queue.share(consumer).try_reserve(1).map_err(full)?;
-        Ok(Reservation { place, threads: Arc::clone(&self.threads) })
+        let place = self.queue.share(consumer).try_reserve(1).map_err(|_| overloaded())?;
+        let turns = shared_by_consumer(&self.turns, consumer, || Semaphore::new(self.thread_count));
+        Ok(Reservation { place, turns, threads: Arc::clone(&self.threads) })
     }
+}
+
+fn overloaded() -> Status {
+    kv_status(&KvError::Overloaded { queue: "password hashing".into(), retry_after: RETRY_AFTER })
 }
 
 impl Reservation {
     /// Waits for a thread and runs `job` on it.
     pub(super) async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-        let thread = self.threads.acquire_owned().await.expect("the semaphore is never closed");
+        let acquire = async { (self.turns.acquire_owned().await, self.threads.acquire_owned().await) };
+        let acquired = tokio::time::timeout(QUEUE_TIMEOUT, acquire).await.map_err(|_| overloaded())?;
         // The job owns the permits. Otherwise a client could exceed the limits by cancelling its requests.
-        let permits = (self.place, thread);
+        let permits = (self.place, acquired);
         let result = tokio::task::spawn_blocking(move || {
             let _permits = permits;
             job()
@@ -90,6 +106,21 @@ mod tests {
         finish.send(()).unwrap();
         assert_eq!(second.run(|| 7).await.unwrap(), 7);
         assert_eq!(pool.queue.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn consumers_take_turns() {
+        let (pool, order) = (HashingPool::with_limits(1, 16), Arc::new(Mutex::new(String::new())));
+        // All jobs are queued before the first may start.
+        let (busy, mut jobs) = (pool.threads.acquire().await.unwrap(), Vec::new());
+        for name in ["e", "e", "e", "e", "a"] {
+            let (place, order) = (pool.reserve(&Consumer::user(name, false)).unwrap(), Arc::clone(&order));
+            jobs.push(Box::pin(place.run(move || order.lock().push_str(name))));
+            assert!(futures::poll!(jobs.last_mut().unwrap()).is_pending());
+        }
+        drop(busy);
+        futures::future::try_join_all(jobs).await.unwrap();
+        assert_eq!(*order.lock(), "eaeee");
     }
 
     #[test]

@@ -57,13 +57,13 @@ impl Logins {
         let source = Consumer::user(&format!("{}/{user}", remote_host(remote.ip())), false);
         let reservation = self.pool.reserve(&source)?;
         // A new password must work at once on every node, and an old one must not.
-        let cache = admission.context.catalog();
+        let cache = Arc::clone(admission.context.catalog());
         let _ = tokio::time::timeout(REFRESH_TIMEOUT.min(timeout / 2), cache.refresh()).await;
-        let catalog = Arc::clone(&cache.current());
-        if !catalog.is_loaded() {
+        if !cache.current().is_loaded() {
             return Err(error_status(Reason::NodeNotServing, "node has not read the users yet; retry shortly"));
         }
-        reservation.run(move || self.check_password(&catalog, remote, &user, &password)).await?
+        // The password may change while the login is queued.
+        reservation.run(move || self.check_password(&Arc::clone(&cache.current()), remote, &user, &password)).await?
     }
 
     /// Runs in the pool, so that the attempt is counted and audited even if the client has cancelled it.

@@ -22,8 +22,8 @@ use crate::batcher::Batcher;
 use crate::command::{Command, Operation, Outcome, PeerRequest, PeerResponse, Relay};
 use crate::protocol::Member;
 use crate::records::encode;
-use crate::sequencer::{Host, SMALL_RESULT_BYTES_MAX};
-use crate::{EtcdError, EtcdPeers, PEER_MESSAGE_BYTES_MAX, Result};
+use crate::sequencer::Host;
+use crate::{EtcdError, EtcdPeers, PEER_MESSAGE_BYTES_MAX, Result, SMALL_RESULT_BYTES_MAX};
 
 const MESSAGES_IN_FLIGHT: usize = 3;
 /// For how long commands wait for the response to the previous message before they are sent beside it. The sequencer
@@ -74,16 +74,12 @@ impl Forwarder {
         }
     }
 
-    /// Runs a command on the sequencer, through failovers, and returns an outcome that may be a rejection.
-    pub(super) async fn submit(self: &Arc<Self>, mut command: Command, deadline: Duration) -> Result<Outcome> {
+    /// Runs a command on the sequencer, through failovers, and returns an outcome that may be a rejection or `Large`.
+    pub(super) async fn submit(self: &Arc<Self>, command: &Command, deadline: Duration) -> Result<Outcome> {
         let (log, mut backoff) = (&self.host.log, RETRY_BACKOFF);
         let is_idempotent = command.operation.as_ref().is_some_and(Operation::is_idempotent);
         loop {
             let error = match self.send(command.clone(), deadline).await.unwrap_or_else(Outcome::from) {
-                Outcome::Large(()) if !command.is_large => {
-                    command.is_large = true;
-                    continue;
-                }
                 Outcome::Unavailable(reason) => EtcdError::Unavailable(reason),
                 Outcome::Ambiguous(()) if is_idempotent => EtcdError::Ambiguous,
                 outcome => return Ok(outcome),

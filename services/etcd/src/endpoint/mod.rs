@@ -1,6 +1,7 @@
 //! The entry points: [`Etcd`] for a process, [`Endpoint`] for one of its ports, and [`Session`] for a client.
 
 mod forward;
+mod members;
 mod recipes;
 mod session;
 
@@ -35,8 +36,8 @@ pub const VERSION: &str = "3.6.0";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const HEARTBEAT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
-/// For how long an endpoint stays in the member list after the sequencer has last reported it. A new sequencer does not
-/// know all endpoints at once.
+/// For how long an endpoint without a stored record stays in the member list after the sequencer has last reported it.
+/// A new sequencer does not know all endpoints at once.
 const MEMBER_RETENTION: Duration = Duration::from_secs(10);
 /// Maximum number of an endpoint's commands in flight. Streams send many at a time, and could otherwise fill the
 /// sequencer's queue, which all users share.
@@ -69,15 +70,13 @@ impl Etcd {
     /// The caller must poll [`Endpoint::run`].
     #[must_use]
     pub fn endpoint(&self, keyspace: &KeyspaceName, member_name: String, client_url: String) -> Endpoint {
-        let identity = member_name.bytes().chain([0]).chain(client_url.bytes());
-        let id = identity.fold(0, |hash, byte| stable_hash(hash, byte.into())).max(1);
         let host = self.host(keyspace);
         Endpoint(Arc::new(EndpointState {
             forwarder: Arc::new(Forwarder::new(Arc::clone(&host), Arc::clone(&self.peers))),
             host,
             budget: self.budget.clone(),
             commands: Budget::new(COMMANDS_MAX),
-            member: Member { id, name: member_name, client_ur_ls: vec![client_url], ..Member::default() },
+            member: member(member_name, client_url),
             membership: Mutex::default(),
             acknowledged_revision: AtomicI64::new(0),
         }))
@@ -120,6 +119,12 @@ impl Etcd {
     }
 }
 
+fn member(name: String, client_url: String) -> Member {
+    let identity = name.bytes().chain([0]).chain(client_url.bytes());
+    let id = identity.fold(0, |hash, byte| stable_hash(hash, byte.into())).max(1);
+    Member { id, name, client_ur_ls: vec![client_url], ..Member::default() }
+}
+
 /// Serves one keyspace on one port. To clients it is a member of an etcd cluster. Cloning is cheap.
 #[derive(Clone)]
 pub struct Endpoint(Arc<EndpointState>);
@@ -135,11 +140,13 @@ struct EndpointState {
     acknowledged_revision: AtomicI64,
 }
 
-/// What the heartbeats have found out.
+/// What the heartbeats and [`Etcd::follow_members`] have found out.
 #[derive(Default)]
 struct Membership {
     /// The endpoints, with the monotonic time at which each was last reported.
     members: BTreeMap<u64, (Member, Duration)>,
+    /// The ports of the other nodes, whether or not they are running. `None` until they have been read.
+    stored: Option<Vec<Member>>,
     /// The endpoint that is reported as the leader, and the monotonic time of the heartbeat that named it.
     leader: Option<(u64, Duration)>,
     /// Why the last heartbeat or read of the head has failed.
@@ -216,12 +223,20 @@ impl Endpoint {
         ResponseHeader { revision: header.revision.max(self.0.acknowledged_revision.load(Ordering::Relaxed)), ..header }
     }
 
-    /// Lists the endpoints of the keyspace that were recently running, including this one.
+    /// Returns whether [`Self::member_list`] includes the nodes that are not running.
+    #[must_use]
+    pub fn knows_members(&self) -> bool {
+        self.0.membership.lock().stored.is_some()
+    }
+
+    /// Lists the keyspace's ports on all nodes of the cluster, and on the gateways that were recently running.
     #[must_use]
     pub fn member_list(&self) -> MemberListResponse {
-        let mut members: BTreeMap<_, _> =
-            self.0.membership.lock().members.iter().map(|(id, (member, _))| (*id, member.clone())).collect();
-        members.insert(self.0.member.id, self.0.member.clone());
+        let members: BTreeMap<_, _> = {
+            let membership = self.0.membership.lock();
+            let running = membership.members.values().map(|(member, _)| member).chain([&self.0.member]);
+            running.chain(membership.stored.iter().flatten()).map(|member| (member.id, member.clone())).collect()
+        };
         MemberListResponse { header: Some(self.header()), members: members.into_values().collect() }
     }
 

@@ -21,7 +21,7 @@ use crate::protocol::{
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use crate::watch::{self, StreamContext};
-use crate::{Access, Caller, EtcdError, KeyRange, Result};
+use crate::{Access, Caller, EtcdError, KeyRange, ResponseMemory, Result};
 
 /// A `serializable` read first updates a view that is older than this, but waits only briefly for that.
 const STALENESS_MAX: Duration = Duration::from_millis(50);
@@ -38,6 +38,8 @@ const RESULT_BYTES_MAX: usize = i32::MAX as usize;
 pub struct Session {
     pub(super) endpoint: Endpoint,
     caller: Arc<dyn Caller>,
+    /// See [`Self::queued`].
+    queue: Option<(Arc<dyn ResponseMemory>, Duration)>,
 }
 
 /// Returns the response of a command, or its error.
@@ -53,25 +55,33 @@ macro_rules! run {
 #[allow(clippy::missing_errors_doc, reason = "all methods have the errors that the type describes")]
 impl Session {
     pub(super) fn new(endpoint: Endpoint, caller: Arc<dyn Caller>) -> Self {
-        Self { endpoint, caller }
+        Self { endpoint, caller, queue: None }
+    }
+
+    /// Returns a session for one request. A write with a large result first waits for `memory`, because it cannot be
+    /// repeated if its response does not fit. Waits for other requests may last until `until`, even if that is after
+    /// the request's deadline.
+    #[must_use]
+    pub fn queued(self, memory: Arc<dyn ResponseMemory>, until: Duration) -> Self {
+        Self { queue: Some((memory, until)), ..self }
     }
 
     /// Reads keys. Needs read access to the range.
     pub async fn range(&self, request: &RangeRequest, deadline: Duration) -> Result<RangeResponse> {
         validate::range(request)?;
         self.check(Access::Read, &request.key, &request.range_end)?;
-        let mut retries = Retries::new(self.log(), deadline);
+        let mut read = Read::new(self, is_scan(request), deadline);
         loop {
             let attempt = async {
-                let current = self.read_view(request.serializable, request.revision, deadline).await?;
-                let _scan = self.begin_scan_if(is_scan(request), deadline).await?;
+                let current = self.read_view(request.serializable, request.revision, read.deadline).await?;
+                let (_scan, deadline) = read.begin().await?;
                 let _permit = self.admit_read(&current, &request.key, !is_scan(request), deadline).await?;
                 let response = self.evaluator(&current, deadline).range(request).await?;
                 Ok::<_, EvalError>(RangeResponse { header: Some(self.endpoint.header_of(&current.head)), ..response })
             };
             match attempt.await {
                 Ok(response) => return Ok(response),
-                Err(error) => retries.wait(error.into()).await?,
+                Err(error) => read.retry(error).await?,
             }
         }
     }
@@ -97,11 +107,11 @@ impl Session {
         if writes {
             return run!(self, Txn(request), deadline);
         }
-        let mut retries = Retries::new(self.log(), deadline);
+        let mut read = Read::new(self, scans, deadline);
         loop {
             let attempt = async {
-                let current = self.read_view(is_serializable, 0, deadline).await?;
-                let _scan = self.begin_scan_if(scans, deadline).await?;
+                let current = self.read_view(is_serializable, 0, read.deadline).await?;
+                let (_scan, deadline) = read.begin().await?;
                 let _permit = match first_key(&request) {
                     Some(key) => self.admit_read(&current, key, !scans, deadline).await?,
                     None => None,
@@ -111,7 +121,7 @@ impl Session {
             };
             match Box::pin(attempt).await {
                 Ok(response) => return Ok(response),
-                Err(error) => retries.wait(error.into()).await?,
+                Err(error) => read.retry(error).await?,
             }
         }
     }
@@ -203,12 +213,11 @@ impl Session {
     fn check_txn(&self, request: &TxnRequest) -> Result<TxnKind> {
         let mut txns = Vec::new();
         visit_txns(request, &mut |txn| txns.push(txn));
-        let (mut writes, mut scans, mut reads, mut stale_reads) = (false, false, 0, 0);
+        let (writes, mut scans, mut reads, mut stale_reads) = (!request.is_read_only(), false, 0, 0);
         for txn in txns {
             txn.compare.iter().try_for_each(|compare| self.check(Access::Read, &compare.key, &compare.range_end))?;
             scans |= txn.compare.iter().any(|compare| !compare.range_end.is_empty());
             for operation in operations(txn) {
-                writes |= matches!(operation, Request::RequestPut(_) | Request::RequestDeleteRange(_));
                 match operation {
                     Request::RequestRange(range) => {
                         self.check(Access::Read, &range.key, &range.range_end)?;
@@ -243,8 +252,20 @@ impl Session {
         }
     }
 
-    async fn begin_scan_if(&self, scans: bool, deadline: Duration) -> Result<Option<ScanSlot>> {
-        Ok(if scans { Some(self.log().begin_scan(self.caller.consumer(), deadline).await?) } else { None })
+    /// Returns until when a request with `deadline` may wait for other requests.
+    fn queue_deadline(&self, deadline: Duration) -> Duration {
+        self.queue.as_ref().map_or(deadline, |(_, until)| deadline.max(*until))
+    }
+
+    /// Waits for memory for the result of a large command. Returns its deadline, postponed by that wait.
+    async fn reserve_result(&self, command: &Command, deadline: Duration) -> Result<Duration> {
+        let bytes = command.operation.as_ref().map_or(0, Operation::result_bytes_max);
+        let Some((memory, _)) = self.queue.as_ref().filter(|_| bytes > 0) else { return Ok(deadline) };
+        let (log, began, until) = (self.log(), self.log().mono(), self.queue_deadline(deadline));
+        if log.router().before(until, memory.reserve(bytes)).await != Some(true) {
+            return Err(EtcdError::TOO_MANY_REQUESTS);
+        }
+        Ok(until.min(deadline.saturating_add(log.mono() - began)))
     }
 
     /// Waits while the store of `key` is overloaded, if a read of single keys needs that store. Scans have their own
@@ -285,7 +306,7 @@ impl Session {
         Ok(Rights { user_id: stable_hash(origin.wall, origin.logical.into()), denied })
     }
 
-    async fn submit(&self, operation: Operation, deadline: Duration) -> Result<Outcome> {
+    async fn submit(&self, operation: Operation, mut deadline: Duration) -> Result<Outcome> {
         let state = &self.endpoint.0;
         let _slot =
             state.commands.share(self.caller.consumer()).try_reserve(1).or(Err(EtcdError::TOO_MANY_REQUESTS))?;
@@ -293,7 +314,7 @@ impl Session {
             matches!(operation, Operation::Grant(_) | Operation::Leases(_)) || !operation.used_leases().is_empty();
         let has_rights = concerns_leases && self.log().router().cluster_version() >= ClusterVersion::V0_2;
         let access = if matches!(operation, Operation::TimeToLive(_)) { Access::Read } else { Access::Write };
-        let command = Command {
+        let mut command = Command {
             operation: Some(operation),
             user: self.caller.consumer().name().unwrap_or_default().to_owned(),
             rights: has_rights.then(|| self.rights(access)).transpose()?,
@@ -301,12 +322,64 @@ impl Session {
             trace: TraceContext::encode(current_span().map(|span| span.context())),
             ..Command::default()
         };
-        let mut outcome = state.forwarder.submit(command, deadline).await?;
+        let mut outcome = loop {
+            match state.forwarder.submit(&command, deadline).await? {
+                Outcome::Large(()) if !command.is_large => command.is_large = true,
+                outcome => break outcome,
+            }
+            deadline = Box::pin(self.reserve_result(&command, deadline)).await?;
+        };
         if let Some(Some(header)) = outcome.header_mut() {
             header.member_id = state.member.id;
             state.acknowledged_revision.fetch_max(header.revision, Ordering::Relaxed);
         }
         Ok(outcome)
+    }
+}
+
+/// The attempts of a read.
+struct Read<'a> {
+    session: &'a Session,
+    retries: Retries<'a>,
+    deadline: Duration,
+    is_scan: bool,
+    /// Set once an attempt has run out of memory.
+    is_exclusive: bool,
+}
+
+impl<'a> Read<'a> {
+    fn new(session: &'a Session, is_scan: bool, deadline: Duration) -> Self {
+        Self { session, retries: Retries::new(session.log(), deadline), deadline, is_scan, is_exclusive: false }
+    }
+
+    /// Waits for a scan slot if the attempt needs one, and returns the deadline of its evaluation.
+    async fn begin(&self) -> Result<(Option<ScanSlot>, Duration)> {
+        if !self.is_scan && !self.is_exclusive {
+            return Ok((None, self.deadline));
+        }
+        let (session, deadline) = (self.session, self.session.queue_deadline(self.deadline));
+        Ok((Some(session.log().begin_scan(session.caller.consumer(), self.is_exclusive, deadline).await?), deadline))
+    }
+
+    /// Waits before the next attempt, or returns `error` if there should be none.
+    async fn retry(&mut self, error: EvalError) -> Result<()> {
+        if matches!(error, EvalError::NoMemory) && !std::mem::replace(&mut self.is_exclusive, true) {
+            self.deadline = self.session.queue_deadline(self.deadline);
+            self.retries = Retries::new(self.session.log(), self.deadline);
+        }
+        self.retries.wait(error.into()).await
+    }
+}
+
+impl TxnRequest {
+    /// Returns whether no branch of the transaction writes.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        let mut writes = false;
+        let is_write =
+            |operation: &Request| matches!(operation, Request::RequestPut(_) | Request::RequestDeleteRange(_));
+        visit_txns(self, &mut |txn| writes |= operations(txn).any(is_write));
+        !writes
     }
 }
 

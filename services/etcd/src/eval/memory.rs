@@ -34,7 +34,8 @@ impl ResultMemory {
         self.shared = other.used;
     }
 
-    /// Returns `ResultTooLarge` above the limit of this result, and `ResourceExhausted` above the consumer's share.
+    /// Returns `ResultTooLarge` above the limit of this result. Above the consumer's share, returns `ResourceExhausted`
+    /// if this result alone takes nearly all that a share can be, and otherwise `NoMemory`.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), EvalError> {
         self.used += bytes;
         if self.used > self.bytes_max {
@@ -46,6 +47,10 @@ impl ResultMemory {
         let reservation = self.reservation.get_or_insert_with(|| self.budget.share(&self.consumer).reservation());
         reservation.try_grow(self.used.saturating_sub(self.shared + reservation.amount())).map_err(|cause| {
             let used = self.used;
+            // A share is at most three quarters of the budget, and watchers keep some of it.
+            if used < self.budget.limit() / 3 * 2 {
+                return EvalError::NoMemory;
+            }
             let message = format!(
                 "there is no memory for a result of {used} bytes or more, because {cause}: read the keys in pages with \
                  `limit`, or retry later"

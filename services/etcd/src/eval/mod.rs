@@ -33,6 +33,8 @@ pub(crate) enum EvalError {
     Failed(EtcdError),
     /// The result exceeds the limit of its [`ResultMemory`].
     ResultTooLarge,
+    /// Other requests hold the memory that the result needs.
+    NoMemory,
     /// The changes are too large, unless the request is evaluated directly on a checkpoint.
     NeedsCheckpoint,
 }
@@ -51,6 +53,7 @@ impl From<EvalError> for EtcdError {
                 Code::ResourceExhausted,
                 "the result is too large: set `limit`, omit `prev_kv`, or read the keys in a separate request",
             ),
+            EvalError::NoMemory => Self::unavailable("other requests hold the memory that the result needs"),
             EvalError::NeedsCheckpoint => Self::unavailable("a large write waits for a checkpoint"),
         }
     }

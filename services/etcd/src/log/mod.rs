@@ -116,9 +116,16 @@ impl Log {
     }
 
     /// Waits for one of the [`SCANS_MAX`] slots that limit scans of rows and of the stored log. The caller holds the
-    /// slot while it scans. Fails as `Unavailable` at the deadline.
-    pub(crate) async fn begin_scan(&self, consumer: &Consumer, deadline: Duration) -> Result<ScanSlot> {
-        let slot = self.router().before(deadline, self.0.scans.request(consumer)).await.and_then(Result::ok);
+    /// slot while it scans. An exclusive scan runs without the other scans of its user. Fails as `Unavailable` at the
+    /// deadline.
+    pub(crate) async fn begin_scan(
+        &self,
+        consumer: &Consumer,
+        is_exclusive: bool,
+        deadline: Duration,
+    ) -> Result<ScanSlot> {
+        let slot =
+            self.router().before(deadline, self.0.scans.request(consumer, is_exclusive)).await.and_then(Result::ok);
         slot.ok_or_else(|| EtcdError::unavailable("too many requests are reading ranges of keys"))
     }
 

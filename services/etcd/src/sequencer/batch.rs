@@ -20,13 +20,11 @@ use crate::protocol::{
 };
 use crate::records::{Entry, Head, Lease, Revision, Selection, encode};
 use crate::snapshot::Snapshot;
-use crate::{Code, EtcdError, KeyRange, PEER_MESSAGE_BYTES_MAX, Result};
+use crate::{Code, EtcdError, KeyRange, PEER_MESSAGE_BYTES_MAX, Result, SMALL_RESULT_BYTES_MAX};
 
 /// The shortest and the longest TTL of a lease, in seconds. These are etcd's.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
-/// The limit on the result of a command that shares its message with others, in bytes.
-pub(crate) const SMALL_RESULT_BYTES_MAX: usize = 128 << 10;
 /// The memory of changes and results from which a batch takes no more commands, in bytes.
 const BATCH_BYTES: usize = 2 << 20;
 /// Limits on the ranges that are prefetched for one batch, and on the rows of each.

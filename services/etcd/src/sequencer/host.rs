@@ -124,7 +124,7 @@ impl Host {
     /// that is unavailable.
     async fn read_ahead(&self, work: &Work, deadline: Duration) -> Result<Option<Box<ReadAhead>>> {
         let Work::Command(command) = work else { return Ok(None) };
-        let _scan = self.log.begin_scan(&command.consumer(), deadline).await?;
+        let _scan = self.log.begin_scan(&command.consumer(), false, deadline).await?;
         // Without a view, no sequencer has run here yet.
         let Ok(current) = self.log.current() else { return Ok(None) };
         let mut keys = Vec::new();

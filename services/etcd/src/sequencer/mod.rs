@@ -41,7 +41,6 @@ use futures::future::{BoxFuture, RemoteHandle};
 use futures::{FutureExt, StreamExt};
 use prost::Message;
 
-pub(crate) use self::batch::SMALL_RESULT_BYTES_MAX;
 use self::batch::{Append, Batch, Conditions, Work};
 pub(crate) use self::host::Host;
 use self::large_writes::LargeWrites;

@@ -22,7 +22,7 @@ use futures::{FutureExt, StreamExt};
 use prost::Message;
 
 use self::events::EventBuilder;
-use crate::eval::ResultMemory;
+use crate::eval::{EvalError, ResultMemory};
 use crate::log::{Current, Log};
 use crate::protocol::watch_create_request::FilterType;
 use crate::protocol::watch_request::RequestUnion;
@@ -293,11 +293,14 @@ impl WatchStream {
             // The events of a bulk deletion come from storage, even if its entry is in memory.
             let _scan = match log.recent_entries(&current, from - 1, 1) {
                 Some(first) if first.iter().all(|entry| entry.bulk_deletes().next().is_none()) => None,
-                _ => Some(log.begin_scan(self.context.caller.consumer(), deadline).await?),
+                _ => Some(log.begin_scan(self.context.caller.consumer(), false, deadline).await?),
             };
             let entries = log.entries_from(&current, from, deadline).await?;
             let builder = EventBuilder::new(watcher, &current.snapshot.data, &mut memory, deadline);
-            let built = builder.build(&entries, from).await?;
+            // A watcher has no deadline, so only a small response is worth waiting for.
+            let without_wait =
+                |error| if matches!(error, EvalError::NoMemory) { EvalError::ResultTooLarge } else { error };
+            let built = builder.build(&entries, from).await.map_err(without_wait)?;
             // The check in `on_tick` alone would leak events that were written after the permission was revoked.
             self.context.caller.check(Access::Read, &log.name().grant_span(&watcher.range))?;
             Ok::<_, EtcdError>(built)
