@@ -17,8 +17,8 @@ pub struct ShutdownArgs {
     #[arg(long, env = "FLOTILLA_DRAIN_WAIT", value_name = "TIME")]
     #[arg(default_value = "0s", value_parser = parse_duration, help_heading = "Process")]
     pub drain_wait: Duration,
-    /// How long to keep serving SQL sessions after --drain-wait, while new ones are rejected. Ends when the last one has
-    /// closed. Set it above the maximum lifetime of a connection in the clients' pools.
+    /// How long to keep serving SQL sessions after --drain-wait, while new ones are rejected. Ends when the last one
+    /// has closed. Set it above the maximum lifetime of a connection in the clients' pools.
     #[arg(long, env = "FLOTILLA_DRAIN_CONNECTION_WAIT", value_name = "TIME")]
     #[arg(default_value = "0s", value_parser = parse_duration, help_heading = "Process")]
     pub drain_connection_wait: Duration,

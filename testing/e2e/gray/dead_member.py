@@ -14,7 +14,7 @@ RETENTION_SECONDS = 15
 
 def members(cluster, process):
     with cluster.client(process) as client:
-        return {url.removeprefix("http://") for member in client.cluster.MemberList().members for url in member.clientURLs}
+        return {member.clientURLs[0].removeprefix("http://") for member in client.cluster.MemberList().members}
 
 
 def is_healthy(process):

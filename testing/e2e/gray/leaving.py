@@ -23,7 +23,7 @@ END_SECONDS = 10
 SLOW = {
     "sleep": "SELECT pg_sleep(600)",
     "rows": "SELECT count(*) FROM generate_series(1, 1000000000000)",
-    "one expression": "SELECT repeat('a', 3000000) LIKE '%' || repeat('a', 1000000) || '_b%'",
+    "one expression": "SELECT repeat('a', 5000000) LIKE '%' || repeat('_', 100000) || 'b%'",
 }
 # The first statement holds a lock for which the second waits.
 BLOCKED = {

@@ -108,7 +108,7 @@ def run(_, stores):
             lost = set(pool.committed) - {key for (key,) in rows(connection, "SELECT key FROM items")}
     for error in pool.errors[:5]:
         say(repr(error))
-    print(f"result restarts={len(processes)} committed={len(pool.committed)} failed={len(pool.errors)} lost={len(lost)}")
+    print(f"result committed={len(pool.committed)} failed={len(pool.errors)} lost={len(lost)}")
     return 1 if pool.errors or lost else 0
 
 

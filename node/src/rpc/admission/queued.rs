@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::Priority;
 use flotilla_types::budget::Reservation;
 use tonic::{Request, Status};
 
@@ -46,16 +45,17 @@ impl Admission {
         let slots = self.slots(memory);
         if queue.is_empty()
             && !memory.is_overdrawn()
-            && let Some(slot) = self.limiter.acquire_one(slots, Priority::Normal)
+            && let Some(slot) = self.limiter.acquire_one(slots)
         {
             return Ok(slot);
         }
         if !rpc.may_wait() {
-            return self.limiter.acquire_one(slots, Priority::High).ok_or_else(too_many_requests);
+            // Its memory is released sooner if it overtakes the others.
+            return self.limiter.acquire_one(slots).ok_or_else(too_many_requests);
         }
         metrics::counter!("flotilla_requests_queued_total").increment(1);
         let (limiter, memory, slots) = (Arc::clone(&self.limiter), memory.clone(), slots.clone());
-        let acquire = move || if memory.is_overdrawn() { None } else { limiter.acquire_one(&slots, Priority::Normal) };
+        let acquire = move || if memory.is_overdrawn() { None } else { limiter.acquire_one(&slots) };
         Box::pin(tokio::time::timeout(timeout, queue.wait(acquire))).await.map_err(|_| too_many_requests())
     }
 }

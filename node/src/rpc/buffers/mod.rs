@@ -207,8 +207,13 @@ impl ClientMemory {
     }
 
     /// Returns whether the user holds more of `network_buffers` than a share can be. Small responses can cause that.
+    /// It counts as a shortage, so that those that are not being read are dropped soon.
     pub(super) fn is_overdrawn(&self) -> bool {
-        self.0.network.held() > self.0.network.pool_limit() / 5 * 4
+        let is_overdrawn = self.0.network.held() > self.0.network.pool_limit() / 5 * 4;
+        if is_overdrawn {
+            *self.pool().denied_at.lock() = Some(Instant::now());
+        }
+        is_overdrawn
     }
 
     /// Returns the interval at which a transfer should be checked for a stall.

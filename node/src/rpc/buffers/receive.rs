@@ -474,7 +474,7 @@ mod tests {
 
     fn buffers() -> Buffers {
         AdmissionConfig { in_flight_bytes_max: 32 * MIB, ..AdmissionConfig::default() }
-            .buffers(&flotilla_types::budget::MemoryTotal::default())
+            .buffers(&budget::MemoryTotal::default())
     }
 
     fn receiver(buffers: &Buffers, method: &str, user: &str) -> Receiver<()> {
