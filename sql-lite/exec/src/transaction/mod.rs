@@ -3,6 +3,7 @@
 mod handle;
 mod locks;
 pub(crate) mod owners;
+mod step;
 mod task;
 
 pub use self::handle::{TimeLimits, Transaction, lock_timed_out, statement_timeout};
