@@ -30,6 +30,8 @@ pub enum MissingVoter {
     Joining,
     /// Its node is unreachable, is shutting down, or distrusts its clock.
     Down,
+    /// Its store is running, but out of service.
+    Unhealthy,
     /// It is far behind the leader, or quarantined.
     Lagging,
     /// The range has no live leader that could tell whether the voter is up to date.
@@ -44,6 +46,7 @@ impl fmt::Display for RangeAtRisk {
                 MissingVoter::Stopping => "would stop",
                 MissingVoter::Joining => "would stop and is about to become a voter",
                 MissingVoter::Down => "is down",
+                MissingVoter::Unhealthy => "is unhealthy",
                 MissingVoter::Lagging => "has a lagging or damaged replica",
                 MissingVoter::Unconfirmed => "may be behind (the range has no leader)",
             };
@@ -61,11 +64,14 @@ impl fmt::Display for RangeAtRisk {
 #[must_use]
 pub fn can_stop(snapshot: &ClusterSnapshot, stopping: &BTreeSet<StoreId>) -> Vec<RangeAtRisk> {
     let up = stores(snapshot, is_up);
+    let unhealthy = stores(snapshot, |store| store.state.is_live() && store.health.is_out_of_service);
     let at_risk = |range: &RangeSnapshot| {
         let has_leader = range.leader.is_some_and(|leader| up.contains(&leader));
         let missing = |store: StoreId| {
             if stopping.contains(&store) {
                 Some(MissingVoter::Stopping)
+            } else if unhealthy.contains(&store) {
+                Some(MissingVoter::Unhealthy)
             } else if !up.contains(&store) {
                 Some(MissingVoter::Down)
             } else if range.lagging.contains(&store) {
@@ -217,6 +223,8 @@ mod tests {
         let down = "node 2 would stop, node 3 is down";
         assert_eq!(changed(|snapshot| snapshot.stores[2].state = StoreState::Suspect), down);
         assert_eq!(changed(|snapshot| snapshot.stores[2].health.declines_leadership = true), down);
+        let unhealthy = changed(|snapshot| snapshot.stores[2].health.is_out_of_service = true);
+        assert_eq!(unhealthy, "node 2 would stop, node 3 is unhealthy");
         assert_eq!(changed(|snapshot| snapshot.stores.retain(|store| store.store != StoreId(3))), down);
         assert_eq!(
             changed(|snapshot| snapshot.ranges[0].lagging = vec![StoreId(3)]),

@@ -152,7 +152,7 @@ pub enum StoreState {
     Up,
     /// The store's disk is nearly full. It receives no new replicas, and its own move to stores that have room.
     Full,
-    /// The store is out of service, or syncs its log much more slowly than the others; its health has the cause. It
+    /// The store is unhealthy, or syncs its log much more slowly than the others; its health has the cause. It
     /// gives up its leaders and read leases, and receives replicas only for repairs.
     Slow,
     /// The store gives up its leaders and receives no replicas, on request or because it is shutting down.

@@ -61,6 +61,8 @@ struct Polled {
     /// When the last report arrived that left no changes for a further page.
     complete_at: Option<Duration>,
     slow: Condition,
+    /// Since when the store has reported a problem.
+    unhealthy_since: Option<Duration>,
     short_of_cpu: Condition,
 }
 
@@ -89,6 +91,14 @@ impl Polled {
     fn update_speed(&mut self, health: &StoreHealth, median_sync: Duration, now: Duration) {
         let threshold = SLOW_SYNC.max(median_sync.saturating_mul(SLOW_FACTOR));
         self.slow.update(health.log_sync > if self.slow.holds { threshold / 2 } else { threshold }, now);
+    }
+
+    /// Returns whether the store has reported a problem for so long that other stores would report it too, if they had
+    /// it.
+    fn update_problem(&mut self, health: &StoreHealth, now: Duration) -> bool {
+        let has_problem = health.problem.is_some_and(|problem| problem != HealthProblem::LogSlow);
+        self.unhealthy_since = has_problem.then(|| self.unhealthy_since.unwrap_or(now));
+        self.unhealthy_since.is_some_and(|since| now - since >= CONDITION_STARTS_AFTER)
     }
 
     /// `spare_max` is the most CPU that any store has to spare. If all are busy, as nodes that share their cores are,
@@ -246,6 +256,7 @@ impl Poller {
         let median_sync = syncs.get(syncs.len() / 2).copied().unwrap_or_default();
         let targets = stores.iter().filter(|store| store.is_balance_target());
         let spare_max = targets.filter_map(|store| store.health.spare_cpu_percent).max();
+        let is_any_healthy = responding.iter().any(|store| stores.get(*store).health.problem.is_none());
 
         let mut transitions = Vec::new();
         for store in stores.iter_mut() {
@@ -254,6 +265,8 @@ impl Poller {
                 None => (StoreState::Removed, false),
                 Some(polled) => {
                     polled.update_speed(&store.health, median_sync, now);
+                    // A store that stays in service for the sake of a majority need not lead.
+                    let is_unhealthy = polled.update_problem(&store.health, now) && is_any_healthy;
                     store.health.problem = store.health.problem.or(polled.slow.holds.then_some(HealthProblem::LogSlow));
                     polled.update_cpu(&store.health, spare_max, now);
                     store.is_short_of_cpu = polled.short_of_cpu.holds;
@@ -264,7 +277,7 @@ impl Poller {
                         _ if is_failing && store.state == StoreState::Dead => (StoreState::Dead, false),
                         Some(seen) if !is_failing || now - seen < SUSPECT_AFTER => {
                             let has_settled = polled.recovered_at.is_none_or(|at| now - at >= SETTLING_TIME);
-                            (live_state(store, polled.slow.holds), !is_failing && has_settled)
+                            (live_state(store, polled.slow.holds || is_unhealthy), !is_failing && has_settled)
                         }
                         _ if is_failing && polled.is_dead(unreachable_for, working_stores, dead_after, now) => {
                             (StoreState::Dead, false)

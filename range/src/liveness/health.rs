@@ -20,9 +20,11 @@ use flotilla_types::{HealthProblem, StoreId, Timestamp};
 
 /// A file operation that has made no progress for this long hangs.
 pub const FILE_DELAY_MAX: Duration = Duration::from_secs(4);
-/// The longest normal delays of the process, and of its responses. Those also include the jitter of a WAN.
+/// The longest normal delays of the process, and of its responses.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(30);
 const RESPONSE_DELAY_MAX: Duration = Duration::from_millis(100);
+/// A peer with a longer round trip is behind a WAN, whose jitter says nothing about the peer.
+const NEAR_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
 /// A delay stands out if it is this many times that of the median peer.
 const PEER_FACTOR: u32 = 4;
 /// The period over which delays are averaged.
@@ -54,7 +56,7 @@ pub struct Delays {
 pub struct HealthReport {
     /// The sender's delays.
     pub delays: Delays,
-    /// By how much the receiver's recent responses took longer than its fastest, on average. Distance does not count.
+    /// By how much the receiver's recent responses took longer than its fastest, on average. Zero across a WAN.
     pub observed_delay: Duration,
     /// Whether the sender's node is ready for clients.
     pub is_ready: bool,
@@ -142,9 +144,10 @@ impl HealthWatch {
     }
 
     pub(super) fn report_for(&self, peer: StoreId) -> HealthReport {
+        let round_trips = self.round_trips.get(&peer).filter(|times| times.min() <= NEAR_ROUND_TRIP_MAX);
         HealthReport {
             delays: self.delays,
-            observed_delay: self.round_trips.get(&peer).map(|times| times.mean() - times.min()).unwrap_or_default(),
+            observed_delay: round_trips.map(|times| times.mean() - times.min()).unwrap_or_default(),
             is_ready: self.local.is_ready,
             out_of_service_since: self.out_of_service_since,
         }
@@ -183,6 +186,8 @@ impl HealthWatch {
         self.jitter = (self.jitter + 619) % 1000;
         self.checks = Some((mono, mono + CHECK_INTERVAL + CHECK_INTERVAL * self.jitter / 1000));
         self.lateness.add(mono.saturating_sub(due), mono);
+        // A stalled store sends no reports, so the older ones may be from peers that have stalled at the same time.
+        let age_max = if stall.is_some() { age_max / 3 } else { age_max };
         let reports = peers.iter().filter_map(|peer| self.reports.get(peer));
         let reports: Vec<_> = reports.filter(|(at, _)| mono < *at + age_max).map(|(_, report)| *report).collect();
         self.delays = Delays {

@@ -135,6 +135,9 @@ fn unhealthy_store_returns_to_service_while_a_majority_needs_it() {
     cluster.crash(3, 60 * SECOND);
     cluster.run_for(6 * SECOND);
     assert_eq!((out_of_service(&cluster, 3), cluster.health(1).problem), (vec![], Some(HealthProblem::Starved)));
+    // It need not lead, though.
+    cluster.run_for(10 * SECOND);
+    assert_eq!(cluster.placement().unwrap().0.stores[0].state, StoreState::Slow);
     assert_eq!(cluster.put(2, &key(), "v", 10 * SECOND).unwrap().result, Ok(()));
     assert_eq!(cluster.failures(), [""; 0]);
 }

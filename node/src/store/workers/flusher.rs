@@ -272,7 +272,8 @@ impl Flusher {
     }
 
     fn flush(&self, progress: &mut Progress) -> Result<(), EngineError> {
-        std::thread::sleep(FLUSH_GAP.saturating_sub(progress.flushed_at.elapsed()));
+        // `ThreadWatch` would take frequent sleeps for a hung file operation.
+        std::thread::park_timeout(FLUSH_GAP.saturating_sub(progress.flushed_at.elapsed()));
         // Read the count before the flush starts, because later changes may not be included in it.
         let done = self.marks.checkpoint();
         let started = Instant::now();

@@ -5,7 +5,7 @@
 //! waits for work, for a lock or for a rate limit does so on a futex. One that stays blocked in any other way, and
 //! transfers nothing, waits for a file. A long compaction or scan is no hang, because its bytes keep rising.
 //!
-//! HAZARD: a storage thread must not wait for long with `thread::sleep`, or on a socket. That would count as a hang.
+//! HAZARD: a storage thread must not wait with `thread::sleep`, or on a socket. That would count as a hang.
 
 use std::collections::BTreeMap;
 use std::fs::{read_dir, read_link, read_to_string};
@@ -16,10 +16,25 @@ use flotilla_range::liveness::FILE_DELAY_MAX;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The beginnings of the names of the storage threads. Store liveness tracks the log writer and the raftstore itself.
-const STORAGE_THREADS: [&str; 10] =
-    ["rocksdb:", "flusher", "io-", "read-", "snapshot-out", "hasher", "scrubber", "measurer", "reclaimer", "disk"];
+const STORAGE_THREADS: [&str; 11] = [
+    "rocksdb:",
+    "flusher",
+    "io-",
+    "read-",
+    "snapshot-out",
+    "hasher",
+    "scrubber",
+    "measurer",
+    "reclaimer",
+    "disk",
+    "spill",
+];
 /// A thread that has read or written this much has made progress.
 const PROGRESS_BYTES: u64 = 16 << 10;
+/// So has one that has woken this often between two samples, as in a series of short syncs or deletions. That does not
+/// hold for one of `SLEEPS`, in which a thread waits to retry an operation.
+const PROGRESS_WAKEUPS: u64 = 10;
+const SLEEPS: [libc::c_long; 4] = [libc::SYS_nanosleep, libc::SYS_clock_nanosleep, libc::SYS_ppoll, libc::SYS_pselect6];
 
 /// The samples of the threads of this process.
 #[derive(Default)]
@@ -113,7 +128,7 @@ impl Thread {
         }
     }
 
-    fn next_blocked(&self, dir: &Path, elapsed: Duration) -> Option<(u64, Duration)> {
+    fn next_blocked(&mut self, dir: &Path, elapsed: Duration) -> Option<(u64, Duration)> {
         // The file has the number of the system call and its arguments, -1 during a page fault, or "running".
         let syscall = read_to_string(dir.join("syscall")).ok()?;
         let number = syscall.split(' ').next()?.parse::<libc::c_long>().ok();
@@ -122,7 +137,10 @@ impl Thread {
             return None;
         }
         let bytes = transferred_bytes(dir)?;
-        match (self.blocked.filter(|(before, _)| bytes < before + PROGRESS_BYTES), number) {
+        let earlier = std::mem::replace(&mut self.scheduled, scheduled(dir));
+        let wakeups = self.scheduled.zip(earlier).map_or(0, |((_, runs), (_, before))| runs.saturating_sub(before));
+        let completes_calls = wakeups >= PROGRESS_WAKEUPS && number.is_some_and(|number| !SLEEPS.contains(&number));
+        match (self.blocked.filter(|(before, _)| bytes < before + PROGRESS_BYTES && !completes_calls), number) {
             (blocked, None) => blocked,
             (Some((before, time)), Some(_)) => Some((before, time + elapsed)),
             (None, Some(_)) => Some((bytes, Duration::ZERO)),
@@ -171,11 +189,14 @@ mod tests {
         let handle = std::thread::spawn(run);
         let dir = dirs.recv().unwrap();
         let mut thread = Thread { name: "rocksdb:low".to_owned(), is_named: true, ..Thread::default() };
-        let mut sample_in = |number: libc::c_long, bytes: u64| {
+        let wait_in = |number: libc::c_long, bytes: u64| {
             let is_in_call = || read_to_string(dir.join("syscall")).unwrap().starts_with(&format!("{number} "));
             while transferred_bytes(&dir).unwrap() < bytes || !is_in_call() {
                 std::thread::yield_now();
             }
+        };
+        let mut sample_in = |number, bytes| {
+            wait_in(number, bytes);
             thread.sample(&dir, SAMPLE_INTERVAL);
             thread.blocked_for().as_secs()
         };
@@ -186,6 +207,11 @@ mod tests {
         let bytes = transferred_bytes(&dir).unwrap() + PROGRESS_BYTES;
         writer.write_all(&[0; PROGRESS_BYTES as usize]).unwrap();
         assert_eq!(sample_in(libc::SYS_read, bytes), 0);
+        for count in 1..=PROGRESS_WAKEUPS {
+            writer.write_all(&[0]).unwrap();
+            wait_in(libc::SYS_read, bytes + count);
+        }
+        assert_eq!([(); 2].map(|()| sample_in(libc::SYS_read, 0)), [0, 1], "many short calls are progress");
         drop(writer);
         handle.join().unwrap();
     }

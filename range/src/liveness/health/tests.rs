@@ -112,9 +112,9 @@ fn fault_of_all_stores_takes_none_out_of_service() {
 }
 
 #[test]
-fn distance_and_a_single_pause_are_no_problem() {
+fn wan_and_a_single_pause_are_no_problem() {
     let mut stores = Stores::new(3);
-    stores.faults[0].latency = MS * 600;
+    (stores.faults[0].latency, stores.faults[0].jitter) = (MS * 600, MS * 400);
     assert!(stores.run(30).is_empty());
     stores.faults[0].duty = Some((0, 1));
     stores.run(20);
@@ -138,6 +138,16 @@ fn majority_and_one_ready_node_stay_in_service() {
     (stores.faults[1].is_draining, stores.faults[2].is_draining) = (true, true);
     stores.hang(0);
     assert!(stores.run(30).is_empty(), "the hung store has the last ready node");
+}
+
+#[test]
+fn stalled_raftstore_leaves_only_while_its_peers_keep_reporting() {
+    for (silence, is_out) in [(MS * 200, true), (MS * 1100, false)] {
+        let mut stores = Stores::new(3);
+        let (peers, stall) = ([1, 2].map(StoreId).into(), Some(HealthProblem::RaftStoreStalled));
+        stores.watches[0].check(&peers, stall, MS * 3000, (Timestamp::from_wall(1), stores.mono + silence));
+        assert_eq!(stores.watches[0].verdict(), HealthVerdict { problem: stall, is_out_of_service: is_out });
+    }
 }
 
 #[test]

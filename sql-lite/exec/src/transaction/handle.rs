@@ -914,7 +914,9 @@ impl Transaction {
             let error = SqlError::from(error);
             return Err(if may_be_timeout(&error) { self.convert(error).await } else { error });
         };
-        match self.0.router.outcome(&handle, self.commit_step_deadline()).await {
+        // The lookup includes a commit wait.
+        let deadline = self.commit_step_deadline() + self.0.router.clock().max_offset();
+        match self.0.router.outcome(&handle, deadline).await {
             Ok(Some(Outcome::Committed { at })) => {
                 // The client's next statement must see the writes, so this node's clock has to pass them.
                 let _ = self.0.router.wait_for_token(at, self.now() + REQUEST_TIMEOUT).await;

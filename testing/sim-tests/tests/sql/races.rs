@@ -142,7 +142,7 @@ fn statement_timeout_ends_a_commit() {
             let error = sql.error(&a, "COMMIT");
             let took = sql.cluster.now() - began;
             assert!(error == code || (is_stalled && error == "57014"), "{error} after {took:?}");
-            assert!(took < Duration::from_millis(if is_stalled { 5100 } else { 2500 }), "{error} after {took:?}");
+            assert!(took < Duration::from_millis(if is_stalled { 5400 } else { 2500 }), "{error} after {took:?}");
             sql.cluster.heal();
             sql.cluster.set_backlog(0);
             let count = sql.run(&a, "RESET statement_timeout; SELECT count(*) FROM t").remove(0);
