@@ -6,7 +6,7 @@
 //! In a table that is homed by row, a key is first read in the region of the proposed row. If it is absent there, it is
 //! claimed in all regions (`unique`). The statement keeps what it knows under regionless keys.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use bytes::Bytes;
 use flotilla_sql_functions::context::{Environment, Reservation};
@@ -23,6 +23,7 @@ use super::batch::Batch;
 use super::row::{index_codec, key_values, row_decoder};
 use super::unique::{Claim, claim_in_order, claim_locks, keys_with_lock, needs_claim};
 use crate::exec::ExecContext;
+use crate::exec::regions::get_some_anywhere;
 use crate::spill::KeySet;
 use crate::transaction::{InOrder, KeyLock, Transaction};
 
@@ -228,7 +229,11 @@ impl Conflicts {
     ) -> BoxFuture<'a, Result<Option<()>>> {
         Box::pin(async move {
             let (txn, mut locations) = (clause.context.txn(), Locations::new());
-            for _ in 0..ATTEMPTS_MAX {
+            for attempt in 0..ATTEMPTS_MAX {
+                // A search before the claim costs a new key a round trip, but an existing one needs no other region.
+                if attempt == 1 && txn.router().peers().iter().any(|peer| peer.unreachable_for.is_some()) {
+                    search_regions(clause, &mut locations).await?;
+                }
                 let keys = self.unknown_keys(rows).await?;
                 if keys.is_empty() {
                     return Ok(Some(()));
@@ -342,6 +347,20 @@ impl Conflicts {
         }
         Ok(Read::Found(found))
     }
+}
+
+/// Completes `locations` with the keys that exist in the statement's snapshot.
+async fn search_regions(Clause { target, context, .. }: Clause<'_>, locations: &mut Locations) -> Result<()> {
+    let (keys, mut unknown): (Vec<Key>, VecDeque<_>) =
+        locations.iter_mut().filter(|(_, it)| it.is_none()).map(|(key, it)| (without_region(key), it)).unzip();
+    let txn = context.txn().projected(Some(existence()));
+    while !unknown.is_empty() {
+        let found = get_some_anywhere(&target.table, &keys[keys.len() - unknown.len()..], &txn, &context.env).await?;
+        for (location, entry) in unknown.drain(..found.len()).zip(found) {
+            *location = entry.map(|(key, _)| key);
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether each of `keys` was either found by a read of one region, which has locked nothing, or is locked in

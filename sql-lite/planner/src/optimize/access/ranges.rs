@@ -166,24 +166,37 @@ impl<'a> Matcher<'a> {
     /// Returns a condition that is true whenever `condition` has the value `truth`, and that uses none of the scan's
     /// variables except `var`. `None` stands for the constant true.
     fn implied_for(&self, var: Var, condition: &Expr, truth: bool) -> Option<Expr> {
+        let is_usable = |expr: &Expr| {
+            let uses_others = Node::Expr(expr).free_vars().iter().any(|it| *it != var && self.own.contains(it));
+            !uses_others && expr.is_immediate() && !is_volatile(expr)
+        };
+        let any = |args: &[Expr]| {
+            let implied = args.iter().map(|arg| self.implied_for(var, arg, truth));
+            Some(Expr::new(ExprKind::Or(implied.collect::<Option<_>>()?), Type::BOOL))
+        };
         match &condition.kind {
             ExprKind::Not(operand) => self.implied_for(var, operand, !truth),
-            ExprKind::And(args) | ExprKind::Or(args) => {
-                let implied = args.iter().map(|arg| self.implied_for(var, arg, truth));
-                if matches!(condition.kind, ExprKind::And(_)) == truth {
-                    return Expr::and(implied.flatten().collect());
-                }
-                Some(Expr::new(ExprKind::Or(implied.collect::<Option<_>>()?), Type::BOOL))
+            ExprKind::And(args) | ExprKind::Or(args) if matches!(condition.kind, ExprKind::And(_)) == truth => {
+                Expr::and(args.iter().filter_map(|arg| self.implied_for(var, arg, truth)).collect())
             }
-            _ => {
-                let uses_others =
-                    Node::Expr(condition).free_vars().iter().any(|it| *it != var && self.own.contains(it));
-                if uses_others || !condition.is_immediate() || is_volatile(condition) {
-                    return None;
-                }
+            ExprKind::And(args) | ExprKind::Or(args) => any(args),
+            _ if is_usable(condition) => {
                 let copy = condition.try_clone(self.env).ok()?;
                 Some(if truth { copy } else { copy.negate() })
             }
+            ExprKind::Coalesce(args) => any(args),
+            // `IS TRUE` and `IS FALSE`.
+            ExprKind::IsDistinct { left, right } if !truth => match right.kind {
+                ExprKind::Constant(Datum::Bool(value)) => self.implied_for(var, left, value),
+                _ => None,
+            },
+            ExprKind::Case { branches, otherwise } if branches.iter().all(|(test, _)| is_usable(test)) => {
+                let result = |it| self.implied_for(var, it, truth).unwrap_or_else(|| Expr::constant(true, Type::BOOL));
+                let branches = branches.iter().map(|(test, then)| Some((test.try_clone(self.env).ok()?, result(then))));
+                let (branches, otherwise) = (branches.collect::<Option<_>>()?, Box::new(result(otherwise)));
+                Some(Expr::new(ExprKind::Case { branches, otherwise }, Type::BOOL))
+            }
+            _ => None,
         }
     }
 

@@ -66,6 +66,9 @@ const CONDITIONS: &[&str] = &[
     "region IN ($R, {$R|'mars'}) {|AND id IN (<small>, <small>)}",
     "(region {=|<>|<} $R {OR|AND} {region = $R|id = <small>|a IS NULL}) {|AND id = <small>|AND u IN (<small>, 3)}",
     "NOT (region {=|<>} $R {OR|AND} {a > 1|region LIKE '%u%'|region = NULL})",
+    "(region = $R {AND|OR} a > 1) IS {|NOT} {TRUE|FALSE}",
+    "{|NOT} coalesce(region <> $R AND a > 1, {true|false|region = $R})",
+    "{|NOT} CASE WHEN region = $R THEN {false|a > 1|NULL} ELSE {true|a > 1 AND region = $R} END",
     "(region, id) {|NOT} IN (($R, <small>), ($R, <small>))",
 ];
 

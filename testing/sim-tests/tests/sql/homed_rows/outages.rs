@@ -21,6 +21,10 @@ const CONDITIONS: &[&str] = &[
     "region = gateway_region() OR '$OTHER' = region::varchar(8)",
     "region = ANY (ARRAY['us', '$LOST', '$OTHER']) AND region <> '$LOST'",
     "CASE region WHEN '$LOST' THEN false ELSE true END",
+    "CASE WHEN region = '$LOST' THEN false ELSE v >= 0 END",
+    "coalesce(region <> '$LOST' AND v >= 0, false)",
+    "(region = '$LOST' OR v < 0) IS FALSE",
+    "(region, k / 100) IN (('us', 0), ('$OTHER', 0))",
 ];
 
 /// Statements that look up the row `$K` in another region by a unique key, and return its `k`.
@@ -35,6 +39,7 @@ const LOOKUPS: &[&str] = &[
     "SELECT k FROM t WHERE k = $K FOR UPDATE SKIP LOCKED",
     "UPDATE t SET v = v + 1 WHERE k = $K RETURNING k",
     "UPDATE t SET v = v + 1 WHERE u = $K RETURNING k",
+    "INSERT INTO t VALUES ($K) ON CONFLICT (k) DO UPDATE SET v = 1 RETURNING k",
     "INSERT INTO child (k) VALUES ($K) RETURNING k",
 ];
 
