@@ -3,7 +3,7 @@
 
 First the link between the two leaders of a merge is cut, a little later in each round, until the merge has ended
 before the cut. Both ranges must serve every node while the link is down. Then a node loses its link to the placement
-driver. It must show the placement, be drained, and become ready after a restart.
+driver. It must show the placement, be drained, and serve after a restart.
 """
 
 import argparse
@@ -11,6 +11,8 @@ import itertools
 import json
 import sys
 import time
+import urllib.error
+import urllib.request
 
 from cluster import THREE_DATACENTERS, in_background, layout, require, run_script, wait_for
 from regions.delayed import DelayedCluster
@@ -20,6 +22,17 @@ ROUND_TRIP_MS = 100
 # The driver would undo the splits and the transfers.
 SETTINGS = ["placement.balance_leaders=false", "range.merge_enabled=false"]
 ABORTED_MERGES = "flotilla_range_merges_aborted_total"
+
+
+def why_not_ready(node):
+    """Returns the reason that /readyz gives, or an empty string if the node is ready or does not respond."""
+    try:
+        with urllib.request.urlopen(f"http://{node.http}/readyz", timeout=2):
+            return ""
+    except urllib.error.HTTPError as error:
+        return error.read().decode()
+    except OSError:
+        return ""
 
 
 class Partitions:
@@ -110,10 +123,12 @@ class Partitions:
         require(drained.returncode == 0, f"the drain failed: {drained.stderr}")
         second.stop()
         second.start()
-        wait_for(f"{second.name} to be ready", second.is_serving, 2 * self.arguments.bound)
+        # Its replicas cannot catch up with their leaders, so it must not be ready. Only the driver can tell it that.
+        wait_for("the driver's response", lambda: "to catch up" in why_not_ready(second), 2 * self.arguments.bound)
         self.write_everywhere("az", "restarted")
         print("  a node without a link to the driver shows the placement, drains and restarts", flush=True)
         self.cluster.heal()
+        second.wait_until_serving()
 
     def count_lost(self):
         stored = {row["key"]: row["value"] for row in self.query("kv", "scan")}
