@@ -112,6 +112,20 @@ fn verifier_finds_a_damaged_footer_or_manifest() {
 }
 
 #[test]
+fn damaged_name_of_the_manifest_is_no_disk_fault() {
+    // The first flip spoils the name, and the second changes its number.
+    for at in [(|_| 1) as fn(u64) -> u64, |size| size - 4] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        flip(&dir.path().join("CURRENT"), at);
+        assert_eq!((engine.check_health(), verify(&engine).is_err()), (Ok(()), true));
+        drop(engine);
+        let error = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).err();
+        assert!(matches!(error, Some(EngineError::Corrupt { .. })), "{error:?}");
+    }
+}
+
+#[test]
 fn engine_opens_with_a_damaged_footer_and_reads_the_other_files() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());

@@ -51,7 +51,13 @@ pub(super) fn open(options: &Options, dir: &Path) -> Result<(DB, Damage), Engine
         }
         opened => opened,
     };
-    let db = opened.map_err(|error| engine_error("open the engine", &error))?;
+    let db = opened.map_err(|error| match engine_error("open the engine", &error) {
+        // `CURRENT` has no checksum. If it is damaged, it may name a manifest that does not exist.
+        EngineError::Io { action, cause } if cause.contains("MANIFEST-") && cause.contains("No such file") => {
+            EngineError::Corrupt { action, cause }
+        }
+        error => error,
+    })?;
     let l0_files = db.live_files().map_or(0, |files| files.iter().filter(|file| file.level == 0).count());
     let damage = Damage {
         is_known: cause.is_some().into(),

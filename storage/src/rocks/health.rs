@@ -26,12 +26,15 @@ pub(super) fn check(engine: &RocksEngine) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Returns the paths of the live SSTs and of the manifest.
+/// Returns the paths of the live SSTs, of `CURRENT` and of the manifest.
+///
+/// The manifest is not taken from `CURRENT`, because the running engine does not mind if that file is damaged.
 fn needed_files(engine: &RocksEngine) -> Result<Vec<PathBuf>, EngineError> {
     let (dir, ssts) = (engine.db.path(), engine.db.live_files().map_err(|error| engine_error(ACTION, &error))?);
-    let current = dir.join("CURRENT");
-    let manifest = std::fs::read_to_string(&current)
-        .map_err(|error| EngineError::Io { action: ACTION, cause: format!("{}: {error}", current.display()) })?;
-    let names = ssts.iter().map(|sst| sst.name.trim_start_matches('/')).chain([manifest.trim_end()]);
+    let entries = std::fs::read_dir(dir)
+        .map_err(|error| EngineError::Io { action: ACTION, cause: format!("{}: {error}", dir.display()) })?;
+    let files = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let manifest = files.filter(|name| name.starts_with("MANIFEST-")).max().unwrap_or_else(|| "MANIFEST".to_owned());
+    let names = ssts.iter().map(|sst| sst.name.trim_start_matches('/')).chain(["CURRENT", &manifest]);
     Ok(names.map(|name| dir.join(name)).collect())
 }
