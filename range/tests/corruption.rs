@@ -30,7 +30,8 @@ fn transfer_to(world: &mut World, to: StoreId) {
 fn expect_damage(world: &mut World) {
     world.run_until("the report", |world| !world.damaged.is_empty());
     let store = world.may_damage.unwrap();
-    let unhealthy = [(USER, world.descriptor().unwrap().on_store(store).unwrap().replica)];
+    let descriptor = world.nodes[&store].raftstore.status_of(USER).unwrap().descriptor;
+    let unhealthy = [(USER, descriptor.on_store(store).unwrap().replica)];
     world.run_until("an intact leader lists the replica for replacement", |world| {
         world.nodes.iter().any(|(other, node)| *other != store && node.raftstore.unhealthy_replicas() == unhealthy)
     });

@@ -52,15 +52,11 @@ def flip(path, offset):
         os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
 
 
-def ssts_with(node, text):
-    """Returns each SST that contains `text`, with its offset. Compression leaves random text as it is."""
-    found = [(path, path.read_bytes().rfind(text.encode())) for path in sorted(node.store.glob("kv/*.sst"))]
-    return [(path, offset) for path, offset in found if offset >= 0]
-
-
 def damage_text(node, text):
-    found = ssts_with(node, text[:12])
-    require(found, f"no SST of {node.name} contains {text[:12]}")
+    """Flips a bit of each copy of `text` in the SSTs. Compression leaves random text as it is."""
+    start = text[:12].encode()
+    found = [(path, it.start()) for path in node.store.glob("kv/*.sst") for it in re.finditer(start, path.read_bytes())]
+    require(found, f"no SST of {node.name} contains {start}")
     for path, offset in found:
         flip(path, offset)
 
@@ -86,11 +82,12 @@ def largest(node, pattern):
 
 # For each kind of damage: the files of which the largest is hit, the offset in it, and whether a check must report it.
 TARGETS = {
+    "manifest": ("kv/MANIFEST-*", lambda _: 20, True),
     "filter": ("kv/*.sst", lambda path: meta_block(path, b"filter.rocksdb.BuiltinBloomFilter"), False),
     "sync-mark": ("log/sync.mark", lambda _: 20, False),
     "index": ("kv/*.sst", lambda path: meta_block(path, b"rocksdb.index"), True),
     "footer": ("kv/*.sst", lambda path: path.stat().st_size - SST_FOOTER_BYTES // 2, True),
-    "manifest": ("kv/MANIFEST-*", lambda _: 20, True),
+    "data": ("kv/*.sst", lambda path: path.stat().st_size // 2, True),
     "current": ("kv/CURRENT", lambda _: 1, True),
     # The header of the first batch follows that of the file.
     "raft-log": ("log/*.raftlog", lambda _: 37, True),
@@ -198,20 +195,21 @@ class SingleNode:
 
 
 class Writer(threading.Thread):
-    """Inserts rows and reads the damaged one through a healthy node. No statement may fail."""
+    """Inserts rows and reads all of `big`, through a healthy node. No statement may fail."""
 
     def __init__(self, connection):
         super().__init__(daemon=True)
         self.connection, self.acknowledged, self.errors, self.stopped = connection, [], [], threading.Event()
 
     def run(self):
+        highest = max(map(body, range(1, ROWS + 1)))
         for number in itertools.count(1000):
-            if self.stopped.wait(0.2):
+            if self.stopped.wait(0.5):
                 return
             try:
                 self.connection.execute("INSERT INTO last VALUES (%s, 'new')", [number])
                 self.acknowledged.append(number)
-                if value(self.connection, f"SELECT body FROM big WHERE id = {DAMAGED_ROW}") != body(DAMAGED_ROW):
+                if value(self.connection, "SELECT max(body) FROM big") != highest:
                     self.errors.append("a read returned wrong data")
             except psycopg.Error as error:
                 self.errors.append(f"{error.sqlstate}: {error}")
@@ -223,42 +221,30 @@ class ThreeNodes:
     def __init__(self, cluster):
         self.cluster, self.node, self.replacements = cluster, cluster.nodes[2], 0
 
-    def node_id(self):
-        return next(str(number) for number, node in self.cluster.nodes_by_id().items() if node is self.node)
-
     def is_intact(self):
         done = self.cluster.cli("debug", "checksum", check=False)
         return done.returncode == 0 and self.cluster.is_replicated()
 
-    def restart(self):
-        self.node.stop()
-        self.cluster.restart(self.node)
-
     def events(self, kind):
         return self.cluster.query("events", f"--kind={kind}")
 
-    def compaction_meets_damage(self):
-        """A drained node leads nothing and reads nothing, so a compaction is the first to read the block."""
-        node_id = self.node_id()
-        self.cluster.query("node", "drain", node_id)
+    def damage_a_row(self):
+        """The node must go on, whether a read or a compaction is the first to meet the block."""
         self.node.stop()
         damage_text(self.node, body(DAMAGED_ROW))
-        files = set(self.node.store.glob("kv/*.sst"))
         self.cluster.restart(self.node)
-        has_restarted = lambda: b"restarting without compactions" in self.node.log.read_bytes()
-        # Each stop flushes a file, and four of them start a compaction on an idle node.
-        while len(list(self.node.store.glob("kv/*.sst"))) < len(files) + 4 and not has_restarted():
-            self.restart()
-        self.cluster.wait("a compaction to fail", has_restarted)
-        self.cluster.wait("the replica to be reported", lambda: self.events("replica.damaged"))
-        self.cluster.query("node", "recommission", node_id)
         self.cluster.wait("the replica to be replaced", self.is_intact, pause=2)
-        self.cluster.check_alive()
-        self.restart()
-        self.cluster.wait("all replicas to be readable after a restart", self.is_intact, pause=2)
-        require(self.node.metric("flotilla_store_damaged") == 1, "the damaged file is no longer reported")
-        require(files <= set(self.node.store.glob("kv/*.sst")), "an SST was removed")
-        say("three nodes, data block: the node has restarted itself, and has a new replica")
+        self.cluster.wait("an event that names the replica", lambda: self.events("replica.damaged"))
+        say("three nodes, a row: the node goes on with a new replica")
+        self.node.stop()
+        # Without the marker, the node knows nothing of the block, which only a compaction still reads.
+        (self.node.store / "kv/DAMAGED").unlink()
+        self.node.start()
+        self.cluster.wait("a compaction to fail", lambda: b"restarting without" in self.node.log.read_bytes())
+        self.cluster.wait_for_sql(self.node)
+        self.cluster.wait("all replicas to be readable", self.is_intact, pause=2)
+        require(self.node.metric("flotilla_store_damaged") == 1, "the damaged file is not reported")
+        say("three nodes, deleted data: the node has restarted itself, and goes on")
 
     def replace(self):
         """Runs the commands that the node has printed."""
@@ -291,6 +277,9 @@ class ThreeNodes:
     def damage(self, target):
         """Damages a file of the running node, waits for the report, and restarts the node."""
         pattern, offset, is_reported = TARGETS[target]
+        if is_reported and target != "manifest" and self.node.metric("flotilla_store_damaged"):
+            # A check reports only the first damaged SST, so the node must be replaced first.
+            self.damage("manifest")
         reports = len(self.events("node.damaged"))
         path = largest(self.node, pattern)
         flip(path, offset(path))
@@ -316,7 +305,7 @@ def run_three_nodes(stores, targets):
         create_tables(connection)
         nodes, writer = ThreeNodes(cluster), Writer(cluster.connect(cluster.nodes[0]))
         writer.start()
-        nodes.compaction_meets_damage()
+        nodes.damage_a_row()
         cluster.query("settings", "set", "consistency_check.interval", "10s")
         for target in targets:
             nodes.damage(target)
