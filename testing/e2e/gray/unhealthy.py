@@ -105,7 +105,8 @@ class Scenario:
         self.client.fills = False
 
     def console_health(self):
-        with urllib.request.urlopen(f"http://{self.gateway.http}/api/cluster", timeout=30) as response:
+        request = urllib.request.Request(f"http://{self.gateway.http}/api/cluster", headers={"x-flotilla-console": "1"})
+        with urllib.request.urlopen(request, timeout=30) as response:
             return json.load(response)["health"]["detail"]
 
     def one_node(self, name, slack):
