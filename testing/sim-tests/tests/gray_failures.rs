@@ -7,7 +7,7 @@ use flotilla_placement::{Member, Policy, StoreState};
 use flotilla_sim::{Cluster, Hang};
 use flotilla_system::events::EventLog;
 use flotilla_system::policies;
-use flotilla_types::{HealthProblem, Key, NodeId, keys};
+use flotilla_types::{HealthProblem, Key, NodeId, Write, keys};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MS: Duration = Duration::from_millis(1);
@@ -44,10 +44,14 @@ fn key() -> Key {
 fn load(cluster: &mut Cluster, gateway: u64, time: Duration) -> Duration {
     let (end, mut longest) = (cluster.now() + time, Duration::ZERO);
     while cluster.now() < end {
-        let began = cluster.now();
-        let is_served = cluster.put(gateway, &key(), "v", SECOND).is_some_and(|put| put.result.is_ok())
-            & cluster.get(gateway, &key(), SECOND).is_some_and(|get| get.result.is_ok());
-        longest = longest.max(if is_served { cluster.now() - began } else { Duration::MAX });
+        // A call begins only at the simulator's next event, so it measures its own time.
+        let done = cluster.call(gateway, SECOND, |router, deadline| async move {
+            let began = router.clock().mono();
+            router.write(router.request_id()?, Write::Put { key: key(), value: "v".into() }, deadline).await?;
+            router.get(key(), deadline).await?;
+            Ok(router.clock().mono() - began)
+        });
+        longest = longest.max(done.and_then(|done| done.result.ok()).unwrap_or(Duration::MAX));
         cluster.run_for(200 * MS);
     }
     longest
@@ -61,35 +65,55 @@ fn out_of_service(cluster: &Cluster, stores: u64) -> Vec<u64> {
 fn led_by_store_1() -> Cluster {
     let mut cluster = Cluster::over_regions(0, 3, MS, &[("placement.balance_leaders", "false")]);
     assert!(cluster.transfer(&key(), 1) && cluster.transfer(&keys::SYSTEM, 1));
+    // The driver starts again on its new store.
+    cluster.run_for(5 * SECOND);
     cluster
 }
 
-#[test]
-fn unhealthy_store_gives_up_its_leaders_and_returns() {
-    let hangs = [Hang::Syncs, Hang::Reads, Hang::WriteStall].map(Fault::Hang);
-    for fault in hangs.into_iter().chain([Fault::Starve(20, 300), Fault::Starve(10, 100)]) {
-        let (mut cluster, (problem, within)) = (led_by_store_1(), fault.expected());
-        fault.inject(&mut cluster, 1);
-        load(&mut cluster, 2, within);
-        // The store has no work now, and must not seem to have recovered.
-        for _ in 0..3 {
-            assert!(cluster.leaders().values().all(|leader| *leader != 1), "{fault:?}: {:?}", cluster.leaders());
-            assert_eq!((out_of_service(&cluster, 3), cluster.health(1).problem), (vec![1], Some(problem)), "{fault:?}");
-            let longest = load(&mut cluster, 2, 5 * SECOND);
-            assert!(longest < 30 * MS, "{fault:?}: requests took {longest:?}");
-        }
-        let reported = cluster.placement().unwrap().0.stores.remove(0);
-        if !matches!(fault, Fault::Hang(Hang::WriteStall)) {
-            assert_eq!((reported.state, reported.health.problem), (StoreState::Slow, Some(problem)), "{fault:?}");
-        }
-        assert!(!cluster.transfer(&key(), 1), "{fault:?}: a store that is out of service became a leader");
-        assert!(cluster.check_liveness(&[1]) > 0, "{fault:?}");
-        cluster.heal();
-        cluster.run_for(16 * SECOND);
-        assert_eq!(cluster.health(1).problem, None, "{fault:?}");
-        assert!(cluster.transfer(&key(), 1), "{fault:?}");
-        assert_eq!(cluster.failures(), [""; 0], "{fault:?}");
+fn assert_store_leaves_and_returns(fault: Fault) {
+    let (mut cluster, (problem, within)) = (led_by_store_1(), fault.expected());
+    fault.inject(&mut cluster, 1);
+    load(&mut cluster, 2, within);
+    // The store has no work now, and must not seem to have recovered.
+    for _ in 0..3 {
+        assert!(cluster.leaders().values().all(|leader| *leader != 1), "{fault:?}: {:?}", cluster.leaders());
+        assert_eq!((out_of_service(&cluster, 3), cluster.health(1).problem), (vec![1], Some(problem)), "{fault:?}");
+        let longest = load(&mut cluster, 2, 5 * SECOND);
+        assert!(longest < 30 * MS, "{fault:?}: requests took {longest:?}");
     }
+    // A blocked raftstore makes no report.
+    if !matches!(fault, Fault::Hang(Hang::WriteStall)) {
+        let reported = cluster.placement().unwrap().0.stores.remove(0);
+        assert_eq!((reported.state, reported.health.problem), (StoreState::Slow, Some(problem)), "{fault:?}");
+    }
+    assert!(!cluster.transfer(&key(), 1), "{fault:?}: a store that is out of service became a leader");
+    assert!(cluster.check_liveness(&[1]) > 0, "{fault:?}");
+    cluster.heal();
+    cluster.run_for(16 * SECOND);
+    assert_eq!(cluster.health(1).problem, None, "{fault:?}");
+    assert!(cluster.transfer(&key(), 1), "{fault:?}");
+    assert_eq!(cluster.failures(), [""; 0], "{fault:?}");
+}
+
+#[test]
+fn store_with_hung_syncs_leaves_and_returns() {
+    assert_store_leaves_and_returns(Fault::Hang(Hang::Syncs));
+}
+
+#[test]
+fn store_with_hung_reads_leaves_and_returns() {
+    assert_store_leaves_and_returns(Fault::Hang(Hang::Reads));
+}
+
+#[test]
+fn store_with_a_write_stall_leaves_and_returns() {
+    assert_store_leaves_and_returns(Fault::Hang(Hang::WriteStall));
+}
+
+#[test]
+fn starved_store_leaves_and_returns() {
+    assert_store_leaves_and_returns(Fault::Starve(20, 300));
+    assert_store_leaves_and_returns(Fault::Starve(10, 100));
 }
 
 #[test]

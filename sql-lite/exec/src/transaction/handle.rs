@@ -912,7 +912,9 @@ impl Transaction {
     async fn find_outcome(&self, error: KvError) -> Result<Timestamp> {
         let KvError::CommitUnknown { handle, message } = error else {
             let error = SqlError::from(error);
-            return Err(if may_be_timeout(&error) { self.convert(error).await } else { error });
+            // An overloaded store rejects the commit until its deadline.
+            let may_be_late = may_be_timeout(&error) || error.state == SqlState::INSUFFICIENT_RESOURCES;
+            return Err(if may_be_late { self.convert(error).await } else { error });
         };
         // The lookup includes a commit wait.
         let deadline = self.commit_step_deadline() + self.0.router.clock().max_offset();
