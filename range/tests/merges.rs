@@ -262,13 +262,11 @@ fn range_that_stays_frozen_is_reported_as_stalled() {
     };
     stop_at_barrier(&mut world);
     assert_eq!(causes(&world, RIGHT), [], "a short freeze is normal");
-    // The left range cannot commit its decision.
-    world.cut_ranges.extend(STORES.into_iter().flat_map(|from| STORES.map(|to| (from, to))));
+    world.drops_merge_messages = true;
     world.run_for(Duration::from_secs(15));
-    assert_eq!([causes(&world, USER), causes(&world, RIGHT)], [[StallCause::Replication], [StallCause::Frozen]]);
-    world.cut_ranges.clear();
-    world.held_flushes.clear();
-    world.run_until("the end of the stalls", |world| causes(world, USER).is_empty() && causes(world, RIGHT).is_empty());
+    assert_eq!((causes(&world, USER), causes(&world, RIGHT)), (vec![], vec![StallCause::Frozen]));
+    world.drops_merge_messages = false;
+    world.run_until("the end of the stall", |world| causes(world, RIGHT).is_empty());
 }
 
 #[test]

@@ -9,8 +9,8 @@ use flotilla_range::message::PeerMessage;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{
     Admin, BatchOp, Command, EndKind, Increment, KeySpan, OnePhaseCommit, Origin, Outcome, RangeError, RangeId,
-    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, ScanMany, SplitExpiry, StoreId, Strength,
-    Timestamp, TxnHeader, TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
+    RangeReply, RangeRequest, Read, ReadAt, RefreshSpan, ReplicaId, Reply, ScanMany, SplitExpiry, StallCause, StoreId,
+    Strength, Timestamp, TxnHeader, TxnOp, TxnOpResult, WorkClass, Write, WriteResult,
 };
 
 use crate::world::txns::{end, exec, header, lock_timestamp, meta, new_request_id, now, resolve, txn, write};
@@ -261,6 +261,22 @@ fn deadline_cancels_the_task_and_a_full_pool_is_retryable() {
     }
     world.resume_pool(leader);
     assert_eq!(world.get("cold counter"), None);
+}
+
+#[test]
+fn range_is_stalled_while_all_its_requests_expire() {
+    let (mut world, leader) = stalled(ReadClass::Point);
+    let causes = |world: &World| -> Vec<_> {
+        world.nodes[&leader].raftstore.registry().stalls().iter().map(|stall| stall.cause).collect()
+    };
+    world.pool(leader).cold = Some("cold");
+    for _ in 0..4 {
+        assert_eq!(world.request(leader, get("cold")), Err(RangeError::DeadlineExceeded { range: USER }));
+    }
+    assert_eq!(causes(&world), [StallCause::Queue]);
+    world.get("cached");
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(causes(&world), []);
 }
 
 #[test]

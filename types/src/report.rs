@@ -158,6 +158,10 @@ pub enum StallCause {
     Replication,
     /// All writes are rejected, because the engine of the leader is behind.
     EngineBacklog,
+    /// All writes are rejected, because a disk is nearly full.
+    DiskFull,
+    /// All requests are rejected, because the leader's store distrusts its clock.
+    Suspended,
     /// All requests expire before they are evaluated.
     Queue,
 }
@@ -172,6 +176,8 @@ impl StallCause {
             Self::NoLease => "the leader has no usable lease; check its disk and its links to the followers",
             Self::Replication => "writes do not commit; check the disks of the voters, and their links",
             Self::EngineBacklog => "writes are rejected until the leader's flushes and compactions catch up",
+            Self::DiskFull => "writes are rejected because a disk is nearly full",
+            Self::Suspended => "the leader's node distrusts its clock, and no other voter has taken over",
             Self::Queue => "requests expire in the leader's queues; check its disk and its load",
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, Error, json};
+use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_types::{ClusterId, Key, KeySpan, Timestamp, keys};
 use serde_json::{Value, json};
@@ -30,6 +31,12 @@ async fn availability(client: &Client, status: &v1::StatusResponse, check: bool)
             Ok(_) => return (None, "unknown: the placement driver has not learned all ranges yet".to_owned()),
             Err(_) if status.nodes_live * 2 <= status.nodes => {
                 return (None, "quorum lost: neither the placement driver nor a majority of the nodes responds".into());
+            }
+            Err(
+                Error::Unreachable { .. }
+                | Error::Rejected { reason: Reason::DriverUnavailable | Reason::DeadlineExceeded, .. },
+            ) => {
+                return (None, "no placement driver responds: the system range has probably lost its quorum".into());
             }
             Err(error) => return (None, format!("unknown: {error}")),
         }

@@ -260,7 +260,7 @@ impl Poller {
 
         let mut transitions = Vec::new();
         for store in stores.iter_mut() {
-            let before = (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu);
+            let before = (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu, store.is_stalled);
             (store.state, store.is_stable) = match self.stores.get_mut(&store.id) {
                 None => (StoreState::Removed, false),
                 Some(polled) => {
@@ -287,7 +287,9 @@ impl Poller {
                 }
             };
             store.update_shedding();
-            if before != (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu) {
+            store.is_stalled =
+                matches!(store.health.problem, Some(HealthProblem::LogStalled | HealthProblem::RaftStoreStalled));
+            if before != (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu, store.is_stalled) {
                 let is_state_change = before.0 != store.state && !first_seen.contains(&store.id);
                 transitions.push(Transition { store: store.id, is_state_change });
             }

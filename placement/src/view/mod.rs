@@ -155,7 +155,11 @@ impl View {
         if details.is_diverged {
             return Some("the replicas have diverged");
         }
-        let stalls = || details.stalls.iter().filter(|(store, _)| self.is_live(*store));
+        let runs = |store: StoreId| self.is_live(store) && !self.stores.get(store).is_stalled;
+        if !range.descriptor.is_quorum(|replica| runs(replica.store) && !range.is_unhealthy_on(replica.store)) {
+            return Some("too many voters have a stalled disk or raftstore");
+        }
+        let stalls = || details.stalls.iter().filter(|(store, _)| runs(*store));
         let mut of_leaders = stalls().filter(|(_, it)| it.cause != StallCause::NoLeader && it.term >= range.term);
         if let Some((_, stall)) = of_leaders.next() {
             return Some(stall.cause.describe());
@@ -163,7 +167,7 @@ impl View {
         // A follower that is cut off has no leader either.
         let has_leader = |store: StoreId| {
             let is_leaderless = stalls().any(|(other, it)| *other == store && it.cause == StallCause::NoLeader);
-            self.is_live(store) && !range.is_unhealthy_on(store) && !is_leaderless
+            runs(store) && !range.is_unhealthy_on(store) && !is_leaderless
         };
         let is_leaderless = !details.stalls.is_empty() && !range.descriptor.is_quorum(|it| has_leader(it.store));
         is_leaderless.then(|| StallCause::NoLeader.describe())

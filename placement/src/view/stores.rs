@@ -49,6 +49,8 @@ pub(crate) struct Store {
     pub(crate) sheds_replicas: bool,
     /// Whether the store's node has run out of CPU while another had some to spare, and has not recovered since.
     pub(crate) is_short_of_cpu: bool,
+    /// Whether the store responds to polls, but its log or its raftstore is stalled, so that its replicas do nothing.
+    pub(crate) is_stalled: bool,
     pub(crate) health: StoreHealth,
 }
 
@@ -64,6 +66,7 @@ impl Store {
             is_stable: false,
             sheds_replicas: false,
             is_short_of_cpu: false,
+            is_stalled: false,
             health: StoreHealth::default(),
         }
     }

@@ -95,13 +95,15 @@ impl TryFrom<wire::StoreReport> for StoreReport {
     }
 }
 
-const STALL_CAUSES: [(StallCause, wire::stall::Cause); 6] = [
+const STALL_CAUSES: [(StallCause, wire::stall::Cause); 8] = [
     (StallCause::NoLeader, wire::stall::Cause::NoLeader),
     (StallCause::Frozen, wire::stall::Cause::Frozen),
     (StallCause::NoLease, wire::stall::Cause::NoLease),
     (StallCause::Replication, wire::stall::Cause::Replication),
     (StallCause::EngineBacklog, wire::stall::Cause::EngineBacklog),
     (StallCause::Queue, wire::stall::Cause::Queue),
+    (StallCause::DiskFull, wire::stall::Cause::DiskFull),
+    (StallCause::Suspended, wire::stall::Cause::Suspended),
 ];
 
 fn stall_out(Stall { range, term, cause }: Stall) -> wire::Stall {

@@ -6,9 +6,7 @@
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_types::{
-    Account, Command, FeedRequest, Priority, RangeError, RangeRequest, ReplicaId, StoreId, WorkClass,
-};
+use flotilla_types::{Account, Command, FeedRequest, RangeError, RangeRequest, ReplicaId, StoreId, WorkClass};
 
 use super::{RaftStore, admission};
 use crate::event::{CallerId, Effect, Event, FinishedRead, PooledReads, Waiter};
@@ -46,12 +44,7 @@ impl RaftStore {
     ) {
         let (range, store) = (request.range, self.replicas.store());
         if let Err(error) = admission::check(&self.health, &self.replicas, &request) {
-            if matches!(error, RangeError::Overloaded { .. })
-                && admission::priority(&request.command) != Priority::Low
-                && let Some(replica) = self.replicas.get(range)
-            {
-                self.stalls.record_rejected_write(replica, ctx.mono);
-            }
+            self.record_rejection(&request, &error, ctx.mono);
             return out.effects.push(Effect::Reply { caller, result: Err(error) });
         }
         let (headroom, gc_ttl) = (self.health.disk_headroom(), self.gc.cluster_ttl());
@@ -59,6 +52,7 @@ impl RaftStore {
             if matches!(error, RangeError::DiskFull { over_quota: true, .. }) {
                 out.effects.push(Effect::Count("flotilla_disk_quota_rejections_total", 1));
             }
+            self.record_rejection(&request, &error, ctx.mono);
             return out.effects.push(Effect::Reply { caller, result: Err(error) });
         }
         if let Command::Feed(feed_request) = &request.command {

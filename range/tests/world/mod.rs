@@ -147,6 +147,7 @@ pub struct World {
     pub cut: BTreeSet<(StoreId, StoreId)>,
     /// Links that drop range messages but deliver liveness messages.
     pub cut_ranges: BTreeSet<(StoreId, StoreId)>,
+    pub drops_merge_messages: bool,
     /// Links that drop liveness messages but deliver range messages.
     pub cut_liveness: BTreeSet<(StoreId, StoreId)>,
     /// The one-way delay of links, measured from the sender's clock reading.
@@ -269,6 +270,7 @@ impl World {
             network: VecDeque::new(),
             cut: BTreeSet::new(),
             cut_ranges: BTreeSet::new(),
+            drops_merge_messages: false,
             cut_liveness: BTreeSet::new(),
             latency: BTreeMap::new(),
             ahead: BTreeMap::new(),
@@ -689,6 +691,7 @@ impl World {
                     self.nodes.get_mut(&from).unwrap().events.push(Event::SnapshotSent { id, delivered });
                 }
                 Packet::Range(_) if self.cut_ranges.contains(&(from, to)) => {}
+                Packet::Range(PeerMessage::Merge(_)) if self.drops_merge_messages => {}
                 Packet::Range(message) => node.events.push(Event::Message { from, message }),
                 Packet::Liveness(_) if self.cut_liveness.contains(&(from, to)) => {}
                 Packet::Liveness(message) => self.liveness(to, LivenessEvent::Message { from, sent, message }),

@@ -20,20 +20,21 @@ fn outages(cluster: &mut Cluster, gateway: u64, key: &Key) -> Vec<(&'static str,
     status.outages.into_iter().map(|outage| (outage.cause, outage.examples)).collect()
 }
 
-fn range_of(cluster: &Cluster, key: &Key) -> RangeId {
-    cluster.replicas(key)[0].descriptor.range
+/// Waits until the driver has settled, and returns the range of `key` with its voters.
+fn settled_voters(cluster: &mut Cluster, key: &Key) -> (RangeId, Vec<u64>) {
+    while !cluster.placement().is_some_and(|(status, _)| status.ready && status.settled) {
+        assert!(cluster.now() < 300 * SECOND, "the driver did not settle");
+        cluster.run_for(SECOND);
+    }
+    let descriptor = cluster.replicas(key).into_iter().find(|replica| replica.leads).unwrap().descriptor;
+    (descriptor.range, descriptor.voters_incoming().map(|voter| voter.store.0).collect())
 }
 
 #[test]
 fn range_whose_live_voters_cannot_reach_each_other_is_unavailable() {
     let (mut cluster, key) = (Cluster::with_driver(1, 6, Duration::from_millis(1), &[]), keys::user(b"k"));
-    while !cluster.placement().is_some_and(|(status, _)| status.ready && status.settled) {
-        assert!(cluster.now() < 300 * SECOND, "the driver did not settle");
-        cluster.run_for(SECOND);
-    }
+    let (range, voters) = settled_voters(&mut cluster, &key);
     let (leader, driver) = (cluster.leader(&key).unwrap(), cluster.leader(&keys::SYSTEM).unwrap());
-    let descriptor = cluster.replicas(&key).into_iter().find(|replica| replica.leads).unwrap().descriptor;
-    let voters: Vec<u64> = descriptor.voters_incoming().map(|voter| voter.store.0).collect();
     let follower = *voters.iter().find(|voter| ![leader, driver].contains(voter)).unwrap();
     let cut = |cluster: &mut Cluster, from: u64| {
         for to in voters.iter().filter(|to| **to != from) {
@@ -46,7 +47,7 @@ fn range_whose_live_voters_cannot_reach_each_other_is_unavailable() {
     cut(&mut cluster, leader);
     let found = outages(&mut cluster, leader, &key);
     let is_listed =
-        |(cause, ranges): &(_, Vec<_>)| *cause == StallCause::NoLeader.describe() && ranges.contains(&descriptor.range);
+        |(cause, ranges): &(_, Vec<_>)| *cause == StallCause::NoLeader.describe() && ranges.contains(&range);
     assert!(found.iter().any(is_listed), "{found:?}");
     cluster.heal();
     assert_eq!(outages(&mut cluster, leader, &key), []);
@@ -55,11 +56,23 @@ fn range_whose_live_voters_cannot_reach_each_other_is_unavailable() {
 #[test]
 fn range_that_rejects_all_writes_is_unavailable_and_idle_ones_are_not() {
     let (mut cluster, key) = (Cluster::with_driver(1, 3, Duration::from_millis(1), &[]), keys::user(b"k"));
+    let (range, _) = settled_voters(&mut cluster, &key);
     cluster.set_backlog(80);
-    let range = range_of(&cluster, &key);
     assert_eq!(outages(&mut cluster, 1, &key), [(StallCause::EngineBacklog.describe(), vec![range])]);
     cluster.set_backlog(60);
     assert_eq!(outages(&mut cluster, 1, &key), []);
+    cluster.fill_disks(Some(1 << 30));
+    assert_eq!(outages(&mut cluster, 1, &key), [(StallCause::DiskFull.describe(), vec![range])]);
+}
+
+#[test]
+fn range_with_two_stalled_logs_is_unavailable() {
+    let (mut cluster, key) = (Cluster::with_driver(1, 9, Duration::from_millis(1), &[]), keys::user(b"k"));
+    let (range, voters) = settled_voters(&mut cluster, &key);
+    let driver = cluster.leader(&keys::SYSTEM).unwrap();
+    voters.iter().filter(|voter| **voter != driver).take(2).for_each(|voter| cluster.stall_disk(*voter, 60 * SECOND));
+    let found = outages(&mut cluster, driver, &key);
+    assert!(found.iter().any(|(_, ranges)| ranges.contains(&range)), "{found:?}");
 }
 
 #[test]

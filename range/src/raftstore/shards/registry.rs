@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use flotilla_types::{KeySpan, RangeChanges, RangeId, ReplicaId, ReportCursor, Stall, Timestamp};
+use flotilla_types::{KeySpan, RangeChanges, RangeId, ReplicaId, ReportCursor, Stall, StallCause, Timestamp};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::handover::Arrival;
@@ -206,6 +206,8 @@ impl Registry {
     #[must_use]
     pub fn range_changes(&self, cursor: ReportCursor, unhealthy: Vec<(RangeId, ReplicaId)>) -> RangeChanges {
         let mut stalls = self.stalls();
+        // The driver notices most lost quorums by itself.
+        stalls.sort_by_key(|stall| stall.cause == StallCause::NoLeader);
         stalls.truncate(REPORTED_STALLS_MAX);
         RangeChanges { unhealthy, stalls, ..self.reports.lock().after(cursor) }
     }
