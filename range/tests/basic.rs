@@ -284,6 +284,9 @@ fn writes_are_rejected_before_engine_stalls() {
         assert_eq!(matches!(response, Err(RangeError::Overloaded { .. })), rejected, "{backlog} %: {response:?}");
         assert_eq!(world.get("k").unwrap(), "v", "reads pass");
     }
+    let follower = world.follower();
+    world.nodes.get_mut(&follower).unwrap().events.push(Event::Backlog(100));
+    assert!(matches!(world.request(follower, put_more), Err(RangeError::NotLeaseholder { .. })));
 }
 
 #[test]

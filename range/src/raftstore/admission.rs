@@ -23,7 +23,11 @@ pub(super) fn check(health: &StoreHealth, replicas: &ReplicaTable, request: &Ran
         let reason = "the store is suspended because its clock or disk is not trusted".to_owned();
         return Err(RangeError::StoreNotServing { store: replicas.store(), reason });
     }
-    if health.backlog() >= backlog_max(&request.command) && adds_to_backlog(&request.command) {
+    // A follower lets the request pass, so that the caller is redirected to the leader.
+    if health.backlog() >= backlog_max(&request.command)
+        && adds_to_backlog(&request.command)
+        && replicas.is_leader(request.range)
+    {
         let queue = RangeError::ENGINE_QUEUE.into();
         return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
     }

@@ -24,7 +24,7 @@ const CONDITIONS: &[&str] = &[
     "CASE WHEN region = '$LOST' THEN false ELSE v >= 0 END",
     "coalesce(region <> '$LOST' AND v >= 0, false)",
     "(region = '$LOST' OR v < 0) IS FALSE",
-    "(region, k / 100) IN (('us', 0), ('$OTHER', 0))",
+    "(region, k) IN (('us', 2), ('us', 5), ('us', 8), ('$OTHER', $K), ('$OTHER', $K + 3), ('$OTHER', $K + 6))",
 ];
 
 /// Statements that look up the row `$K` in another region by a unique key, and return its `k`.
