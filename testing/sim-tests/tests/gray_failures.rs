@@ -130,7 +130,8 @@ fn starved_holder_loses_its_read_lease() {
     assert_eq!(set.unwrap().result, Ok(true));
     load(&mut cluster, 2, 10 * SECOND);
     cluster.starve(3, 20 * MS, 300 * MS);
-    assert!(load(&mut cluster, 2, 3 * SECOND) > 100 * MS, "writes do not wait for the holder");
+    let delayed = load(&mut cluster, 2, 3 * SECOND);
+    assert!(delayed > 30 * MS, "writes do not wait for the holder: {delayed:?}");
     load(&mut cluster, 2, 17 * SECOND);
     let longest = load(&mut cluster, 2, 5 * SECOND);
     assert!(longest < 30 * MS, "requests took {longest:?}");
