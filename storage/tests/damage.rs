@@ -61,6 +61,7 @@ fn engine_whose_compaction_meets_damage_works_again_when_reopened() {
     assert!(matches!(engine.check_health(), Err(EngineError::NeedsReopen(_))));
     drop(engine);
     let engine = open(dir.path());
+    assert_eq!((engine.forget_damage(), engine.has_damaged_file()), (Ok(()), true));
     engine.collect(&(key(0), key(KEYS)));
     // This many L0 files would start a compaction, and then stop all writes.
     (0..60).for_each(|_| write(&engine, [0, KEYS - 1].into_iter()).unwrap());
@@ -88,6 +89,8 @@ fn verifier_finds_damage_that_is_cached_or_deleted() {
     assert!(verify_span(0, KEYS), "no read needs the block any more");
     let cause = verify(&engine).unwrap_err().to_string();
     assert_eq!((engine.contain_damage("another error"), engine.has_damaged_file()), (Ok(false), false));
+    let no_descriptor = std::io::Error::from(rustix::io::Errno::MFILE);
+    assert_eq!(engine.contain_damage(&format!("{}: {no_descriptor}", sst.display())), Ok(false));
     assert_eq!((engine.contain_damage(&cause), engine.has_damaged_file()), (Ok(true), true));
 
     flip(&sst, |size| size / 2);

@@ -15,9 +15,12 @@ use rocksdb::{DB, ErrorKind, Options};
 
 use super::{RocksEngine, engine_error};
 use crate::engine::EngineError;
+use crate::os::open_files;
 
 /// The marker, in the engine's directory. It holds the error that has revealed the damage.
 const MARKER: &str = "DAMAGED";
+/// Begins the marker if a compaction has found the damage.
+const BY_COMPACTION: &str = "in a compaction: ";
 /// How many L0 files may be added without a compaction. Every read has to check each of them.
 const UNCOMPACTED_FILES_MAX: u64 = 200;
 
@@ -89,7 +92,7 @@ impl RocksEngine {
     /// Fails if the marker cannot be written.
     pub fn contain_damage(&self, cause: &str) -> Result<bool, EngineError> {
         let files = self.db.live_files().map_err(|error| engine_error("list the SSTs", &error))?;
-        if !files.iter().any(|file| cause.contains(&file.name)) {
+        if open_files::is_exhausted(cause) || !files.iter().any(|file| cause.contains(&file.name)) {
             return Ok(false);
         }
         let mut known = self.damage.cause.lock();
@@ -108,13 +111,14 @@ impl RocksEngine {
     }
 
     /// Resumes compactions. Call this when a [`Verifier`](super::Verifier) has read all files without an error: the
-    /// earlier one was a bad read, or the file has been repaired.
+    /// earlier one was a bad read, or the file has been repaired. Does nothing if a compaction or the open has met the
+    /// damage, so that whatever a verifier misses cannot stop the engine again and again.
     ///
     /// # Errors
     /// Fails if the marker cannot be removed.
     pub fn forget_damage(&self) -> Result<(), EngineError> {
         let mut known = self.damage.cause.lock();
-        if known.take().is_some() {
+        if known.take_if(|cause| !self.damage.has_relaxed_checks && !cause.starts_with(BY_COMPACTION)).is_some() {
             self.damage.is_known_since_open.store(false, Ordering::Relaxed);
             self.set_compactions_suspended(false);
             match fs::remove_file(self.db.path().join(MARKER)) {
@@ -138,7 +142,7 @@ impl RocksEngine {
         match engine_error(action, error) {
             EngineError::Corrupt { cause, .. }
                 if !self.damage.is_known_since_open.load(Ordering::Relaxed)
-                    && self.contain_damage(&cause) == Ok(true) =>
+                    && self.contain_damage(&format!("{BY_COMPACTION}{cause}")) == Ok(true) =>
             {
                 EngineError::NeedsReopen(cause)
             }

@@ -1,12 +1,12 @@
 //! Reads the engine's files from the disk, so that RocksDB verifies their checksums.
 //!
 //! The running database has its manifest, footers and hot blocks in memory, and would not notice their damage before
-//! the next start. A verifier therefore opens a second, read-only instance without a cache. It sees only flushed data.
-//! It does not read the bloom filters, because RocksDB does without a filter that it cannot read.
+//! the next start. A verifier therefore opens a second, read-only instance with an empty cache. It sees only flushed
+//! data. It misses the damage of an unpartitioned bloom filter, because RocksDB then does without the filter.
 
 use std::path::Path;
 
-use rocksdb::{BlockBasedOptions, DB, Options};
+use rocksdb::{BlockBasedOptions, Cache, DB, Options};
 
 use super::{RocksEngine, engine_error, range_options};
 use crate::engine::EngineError;
@@ -89,6 +89,7 @@ impl Verifier<'_> {
             None => self.instance.insert(open(self.dir)?),
         };
         let mut options = range_options(start, end);
+        options.fill_cache(false);
         #[expect(deprecated, reason = "nothing else reads the blocks that a range tombstone hides")]
         options.set_ignore_range_deletions(reads_deleted);
         let (mut iterator, mut bytes) = (db.raw_iterator_opt(options), 0);
@@ -106,7 +107,10 @@ impl Verifier<'_> {
 
 fn open(dir: &Path) -> Result<DB, rocksdb::Error> {
     let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
-    table.disable_cache();
+    // RocksDB reads the partitions of a filter when it opens their file, but only into a cache.
+    table.set_block_cache(&Cache::new_lru_cache(8 << 20));
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_bloom_filter(10.0, false);
     options.set_block_based_table_factory(&table);
     options.set_max_open_files(32);
     options.set_skip_stats_update_on_db_open(true);
