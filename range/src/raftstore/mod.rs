@@ -427,7 +427,7 @@ impl RaftStore {
         }
     }
 
-    /// Handles a follower's heartbeat response and compares its apply checksum. A response never wakes the leader.
+    /// Handles a follower's heartbeat response and compares its apply checksum. Only damage wakes the leader.
     fn handle_heartbeat_response(
         &mut self,
         ctx: &Ctx<'_>,
@@ -450,6 +450,10 @@ impl RaftStore {
         let has_diverged = replica.on_follower_applied(response);
         if replica.is_damaged() {
             // The follower may be the intact replica that this leader waits for.
+            self.scheduler.enqueue(response.range);
+        }
+        if response.damaged && replica.can_repair_peer() {
+            self.sleep.wake(ctx, replica, &mut self.scheduler);
             self.scheduler.enqueue(response.range);
         }
         if response.damaged {
@@ -587,7 +591,7 @@ impl RaftStore {
         }
         replica.leave_joint(ctx);
         replica.quarantine_if_inconsistent(ctx);
-        replica.transfer_if_damaged(ctx);
+        replica.handle_damage(ctx);
         // A suspended store serves nothing, so it returns at once a leadership that it was given as a successor.
         let is_unwanted = !ctx.may_campaign && replica.group().was_elected_while_declining();
         if is_unwanted || self.health.must_transfer_leadership(ctx.mono) {
@@ -750,7 +754,7 @@ impl RaftStore {
         self.rounds.observe(range, replica, ctx.mono);
         self.snapshots.discard_if_rejected(range, out);
         destroy::look_up_if_leaderless(ctx, replica, out);
-        let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, replica);
+        let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, replica) || replica.can_repair_peer();
         if self.sleep.update(ctx, replica, keep_awake, &mut self.scheduler) {
             // An empty log takes no memory, and a sleeping range has no heartbeats that would trigger a truncation.
             self.truncator.truncate(ctx, replica, &mut self.snapshots, out);

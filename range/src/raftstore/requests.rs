@@ -95,7 +95,10 @@ impl RaftStore {
             return;
         }
         let limits = self.reporter.limits(replica);
-        if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono) {
+        // A damaged range is not measured, so the split that would end the backpressure never comes.
+        if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono)
+            && !replica.is_damaged()
+        {
             out.effects.push(Effect::Count("flotilla_range_backpressure_rejections_total", 1));
             return out.effects.push(Effect::Reply { caller, result: Err(error) });
         }

@@ -70,8 +70,12 @@ impl Snapshots {
     /// snapshot matches the applied index in the header. Returns whether other shards may now start more transfers.
     pub(super) fn send_due(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) -> bool {
         for (range, to) in self.outgoing.due(ctx.mono) {
-            // A damaged replica could not finish. Without a report, raft-rs does not ask again in this term.
-            let Some(replica) = replicas.get_mut(range).filter(|replica| !replica.is_damaged()) else { continue };
+            let Some(replica) = replicas.get_mut(range) else { continue };
+            if replica.is_damaged() {
+                // The snapshot could not be read. raft-rs asks again after the next heartbeat, which costs no I/O.
+                replica.group_mut().report_snapshot(ctx, to, false);
+                continue;
+            }
             if replica.split_within(to, SEND_DELAY_AFTER_SPLIT, ctx.mono) {
                 // Report success without sending. After the next heartbeat raft-rs then probes the follower's log above
                 // the snapshot index, and finds out whether the child exists there by now. After a reported failure it

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use flotilla_types::{RangeDescriptor, ReplicaDescriptor, ReplicaId, ReplicaKind};
+use flotilla_storage::os::open_files;
+use flotilla_types::{RangeDescriptor, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId};
 
 /// How long an inconsistent leader tries to transfer leadership before it is quarantined regardless.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);
@@ -24,6 +25,8 @@ struct Damage {
     stops_maintenance: bool,
     /// The other replicas whose latest heartbeat response reported damage.
     peers: Vec<ReplicaId>,
+    /// The one of them that this leader wants replaced next.
+    to_replace: Option<ReplicaId>,
 }
 
 /// The outcome of consistency checks for one replica. The default is healthy.
@@ -75,14 +78,17 @@ impl Health {
         self.damage.as_ref().is_some_and(|damage| damage.own.is_some())
     }
 
+    /// Records a read error, unless it only shows a lack of file descriptors.
     pub(super) fn mark_damaged(&mut self, cause: String) {
-        self.damage.get_or_insert_default().own.get_or_insert(cause);
+        if !open_files::is_exhausted(&cause) {
+            self.damage.get_or_insert_default().own.get_or_insert(cause);
+        }
     }
 
     /// Like `mark_damaged`, for a periodic scan of the leader, which must not be repeated.
     pub(super) fn fail_maintenance(&mut self, cause: String) {
+        self.damage.get_or_insert_default().stops_maintenance |= !open_files::is_exhausted(&cause);
         self.mark_damaged(cause);
-        self.damage.get_or_insert_default().stops_maintenance = true;
     }
 
     pub(super) fn allows_maintenance(&self) -> bool {
@@ -125,16 +131,28 @@ impl Health {
         voters.map(|voter| voter.replica).filter(move |voter| *voter != me && !self.is_peer_damaged(*voter))
     }
 
-    /// Returns the damaged follower that this leader wants replaced next.
+    /// Returns whether this replica could repair a damaged one. If it is damaged too, it cannot send a snapshot.
+    pub(super) fn can_repair_peer(&self, descriptor: &RangeDescriptor) -> bool {
+        let is_member = |peer: &ReplicaId| descriptor.replica(*peer).is_some();
+        self.damage.as_ref().is_some_and(|damage| damage.own.is_none() && damage.peers.iter().any(is_member))
+    }
+
+    /// Chooses the damaged follower that this leader wants replaced next.
     ///
-    /// There is none if the leader is damaged too, because it could not send a snapshot. The placement driver does not
-    /// count a reported replica towards the quorum, so the others must form one.
-    pub(super) fn peer_to_replace(&self, descriptor: &RangeDescriptor) -> Option<ReplicaId> {
-        let damage = self.damage.as_ref().filter(|damage| damage.own.is_none())?;
-        let is_spare = |peer: &&ReplicaDescriptor| descriptor.is_quorum(|voter| voter.replica != peer.replica);
-        let mut damaged = descriptor.replicas.iter().filter(|replica| damage.peers.contains(&replica.replica));
-        // With two voters, the driver first adds a third.
-        damaged.find(is_spare).map(|peer| peer.replica)
+    /// The placement driver does not count a reported replica towards the quorum, so the other live voters must form
+    /// one. Until they do, the driver adds a voter or replaces a dead one, with the damaged replica's vote.
+    pub(super) fn choose_peer_to_replace(&mut self, descriptor: &RangeDescriptor, is_live: impl Fn(StoreId) -> bool) {
+        let Some(damage) = &mut self.damage else { return };
+        let is_spare = |peer: &&ReplicaDescriptor| {
+            damage.peers.contains(&peer.replica)
+                && descriptor.is_quorum(|voter| voter.replica != peer.replica && is_live(voter.store))
+        };
+        let chosen = descriptor.replicas.iter().find(is_spare).map(|peer| peer.replica);
+        damage.to_replace = chosen;
+    }
+
+    pub(super) fn peer_to_replace(&self) -> Option<ReplicaId> {
+        self.damage.as_ref().filter(|damage| damage.own.is_none())?.to_replace
     }
 
     /// Marks the replica's quarantine as reported. Returns `true` on the first call only.

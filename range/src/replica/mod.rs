@@ -655,12 +655,21 @@ impl Replica {
 
     /// Returns the damaged follower that this leader wants replaced next.
     pub(crate) fn damaged_follower(&self) -> Option<ReplicaId> {
-        self.core.health.peer_to_replace(self.descriptor())
+        self.core.health.peer_to_replace()
     }
 
-    /// Transfers the leadership of a damaged replica to an intact one, if there is one that is ready for it.
-    pub(crate) fn transfer_if_damaged(&mut self, ctx: &Ctx<'_>) {
-        if let Some((leader, core)) = self.leading().filter(|(_, core)| core.health.is_damaged()) {
+    /// Returns whether this replica has a damaged peer to repair. A leader then stays awake, and follows liveness.
+    pub(crate) fn can_repair_peer(&self) -> bool {
+        self.core.health.can_repair_peer(self.descriptor())
+    }
+
+    /// Lets a damaged leader transfer leadership to an intact replica, and an intact one choose whom to replace.
+    pub(crate) fn handle_damage(&mut self, ctx: &Ctx<'_>) {
+        let Some((leader, core)) = self.leading() else { return };
+        let own = core.group.store();
+        let is_live = |store: StoreId| store == own || ctx.support.supports(store);
+        core.health.choose_peer_to_replace(&core.state.descriptor, is_live);
+        if core.health.is_damaged() {
             leader.transfer_to_intact(core, ctx);
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, WatchCursor, WatchRequest};
 use flotilla_sim::Cluster;
-use flotilla_types::{Key, KeySpan, Timestamp, keys};
+use flotilla_types::{ConfTarget, Key, KeySpan, StoreId, Timestamp, keys};
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -28,6 +28,18 @@ fn loaded(mut cluster: Cluster) -> Cluster {
 
 fn with_driver(seed: u64) -> Cluster {
     loaded(Cluster::with_driver(seed, 3, Duration::ZERO, &[]))
+}
+
+/// Returns a cluster in which only store 1 has a replica of the keys.
+fn with_one_copy(seed: u64) -> Cluster {
+    let mut cluster = Cluster::new(seed, 3);
+    let target = ConfTarget { voters: [StoreId(1)].into_iter().collect(), learners: Default::default() };
+    let change = cluster.call(1, LONG, |router, deadline| async move {
+        let key = bad();
+        router.change_replicas(&key, target, deadline).await
+    });
+    change.unwrap().result.unwrap();
+    loaded(cluster)
 }
 
 /// Returns the three stores, the leader first.
@@ -97,6 +109,20 @@ fn one_intact_replica_repairs_two_damaged_ones() {
 }
 
 #[test]
+fn damaged_follower_keeps_its_vote_while_another_store_is_down() {
+    let mut cluster = with_driver(8);
+    let [_, damaged, down] = stores(&cluster);
+    cluster.crash(down, Duration::from_secs(40));
+    cluster.run_for(Duration::from_secs(10));
+    cluster.damage(damaged, &bad());
+    cluster.run_for(Duration::from_secs(20));
+    assert!(cluster.count("reports of damaged replicas") > 0);
+    let (status, _) = cluster.placement().expect("a driver");
+    assert_eq!(status.ranges.unavailable, 0);
+    assert_repaired(&mut cluster);
+}
+
+#[test]
 fn range_without_an_intact_copy_serves_its_other_keys() {
     let mut cluster = with_driver(4);
     (1..=3).for_each(|store| cluster.damage(store, &bad()));
@@ -113,7 +139,7 @@ fn range_without_an_intact_copy_serves_its_other_keys() {
 
 #[test]
 fn only_copy_fails_at_once_before_and_after_a_restart() {
-    let mut cluster = loaded(Cluster::new(5, 1));
+    let mut cluster = with_one_copy(5);
     cluster.damage(1, &bad());
     for _ in 0..2 {
         assert_lost(&mut cluster, Duration::from_millis(100));
@@ -132,7 +158,7 @@ fn only_copy_fails_at_once_before_and_after_a_restart() {
 
 #[test]
 fn only_copy_with_a_damaged_log_fails_at_once() {
-    let mut cluster = loaded(Cluster::new(6, 1));
+    let mut cluster = with_one_copy(6);
     assert_eq!(cluster.put(1, &bad(), "unflushed", LONG).unwrap().result, Ok(()));
     assert!(cluster.corrupt_entry(1, &bad()));
     cluster.run_for(Duration::from_secs(10));
