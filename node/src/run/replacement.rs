@@ -41,14 +41,15 @@ pub fn instructions(config: &NodeConfig) -> String {
     let id = id.map_or_else(|| "ID_OF_THE_DEAD_NODE".to_owned(), |id| id.0.to_string());
     let store = std::path::absolute(&config.store).unwrap_or_else(|_| config.store.clone());
     let store = store.components().as_path();
-    // The directory itself may be a mount point, which cannot be moved.
-    let (store, kept) = (quote(store), quote(Path::new(&format!("{}.damaged-{id}", store.display()))));
+    // The directory may be a mount point, and its parent may belong to another user, so the files stay within it.
+    let (store, kept) = (quote(store), quote(&store.join(format!("damaged-{id}"))));
     format!(
         "\n\nThis node must be replaced. Check its disk, and check that no range is unavailable without it:\n\n  \
          {program} placement status {security} --host {hosts}\n\n\
          Then move its data aside, start it as a new node, and remove the old one. Start it with the same environment \
          variables, or through its service manager:\n\n  \
-         mkdir {kept} && mv {store}/* {kept}\n  \
+         mkdir {kept} && find {store}/ -mindepth 1 -maxdepth 1 ! -name 'damaged-*' ! -name lost+found \
+         -exec mv -t {kept} {{}} +\n  \
          {start} &\n  \
          {program} ready --wait {security} --host {host}\n  \
          {program} node decommission {id} {security} --host {host}\n\n\

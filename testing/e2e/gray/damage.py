@@ -263,7 +263,7 @@ class ThreeNodes:
                 require(done.returncode == 0, f"`{command}` failed: {done.stdout} {done.stderr}")
         self.replacements += 1
         require(len(self.cluster.query("node", "ls")) == 3, "the old node is still a member")
-        require(len(list(self.node.store.parent.glob("*.damaged-*/IDENT"))) == self.replacements, "no copy was kept")
+        require(len(list(self.node.store.glob("damaged-*/IDENT"))) == self.replacements, "no copy was kept")
 
     def serves_or_exits(self):
         return self.node.has_exited() or self.is_unless_exited(self.node.is_serving)

@@ -184,10 +184,10 @@ impl StoreDir {
             if contains("FORMAT") || contains("kv") || path.join("log/sync.mark").exists() {
                 return Err(DirError::Missing { dir: path.to_owned(), part: "IDENT" });
             }
-            // The root of a mounted file system contains `lost+found`.
-            if let Some(foreign) =
-                found.iter().find(|name| *name != "LOCK" && *name != "lost+found" && *name != "NEW.tmp")
-            {
+            // The root of a mounted file system contains `lost+found`, and a replaced store is kept in `damaged-ID`.
+            if let Some(foreign) = found.iter().find(|name| {
+                *name != "LOCK" && *name != "lost+found" && *name != "NEW.tmp" && !name.starts_with("damaged-")
+            }) {
                 return Err(DirError::Foreign { dir: path.to_owned(), found: foreign.clone() });
             }
         }

@@ -40,7 +40,7 @@ fn report_damaged_file(is_damaged: bool) {
 pub(crate) struct DamageResponse {
     engine: Arc<RocksEngine>,
     passes: Sender<()>,
-    /// The first replica of each range that has met a damaged SST since the start.
+    /// The first replica of each range that has met a damaged SST since compactions were suspended.
     replicas: Mutex<BTreeMap<RangeId, ReplicaId>>,
 }
 
@@ -71,6 +71,7 @@ impl DamageResponse {
             return Ok(());
         }
         if !was_known {
+            self.replicas.lock().clear();
             report_damaged_file(true);
             self.start_pass();
         }
