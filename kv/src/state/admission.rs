@@ -10,8 +10,7 @@
 //! A [`Permit`] counts against the limit only in the period in which it was granted, and in the next. Work that lasts
 //! longer is waiting for something else than the store, possibly for work in the queue.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -108,15 +107,12 @@ struct Queue {
     is_probing: bool,
     period: u64,
     period_began: Duration,
-    /// The permits of the current and of the previous period.
-    counted: [usize; 2],
+    /// The permits of the current and of the previous period, for each account that has any.
+    counted: Vec<(Account, [usize; 2])>,
     /// The highest sum of `counted` since the last probe.
     peak: usize,
-    /// The number of permits of any age, for each account that has one.
-    holders: Vec<(Account, usize)>,
-    /// Has no empty lists.
-    waiting: BTreeMap<Flow, VecDeque<Waiter>>,
-    last_served: Option<Flow>,
+    /// The flows in the order of their next turns. Has no empty lists.
+    waiting: VecDeque<(Flow, VecDeque<Waiter>)>,
     /// The store and the range of the slowest request to another store since the last probe, or else before it.
     other: Option<(StoreId, RangeId)>,
     other_latency: Duration,
@@ -177,7 +173,10 @@ impl AdmissionQueues {
             (Entry::Admitted(permit), age >= PERIOD && queue.limit != queue.initial_limit)
         } else {
             let (waiter, granted) = oneshot::channel();
-            queue.waiting.entry(flow).or_default().push_back(waiter);
+            match queue.waiting.iter_mut().find(|(waiting, _)| *waiting == flow) {
+                Some((_, waiters)) => waiters.push_back(waiter),
+                None => queue.waiting.push_back((flow, VecDeque::from([waiter]))),
+            }
             (Entry::Queued(granted), true)
         };
         (entry, needs_probe && !std::mem::replace(&mut queue.is_probing, true))
@@ -191,14 +190,14 @@ impl AdmissionQueues {
 
     /// Adapts the limit of a queue to the queueing `delay` that a probe has found.
     pub(crate) fn adjust(&self, id: QueueId, delay: Duration, now: Duration) -> Adjusted {
-        self.update(id, None, |queue| queue.adjust(delay, now))
+        self.update(id, |queue| queue.adjust(delay, now))
     }
 
-    /// Applies `change`, and admits the work that then fits. `released` is the account that has returned a permit.
-    fn update<T>(&self, id: QueueId, released: Option<Account>, change: impl FnOnce(&mut Queue) -> T) -> T {
+    /// Applies `change`, and admits the work that then fits.
+    fn update<T>(&self, id: QueueId, change: impl FnOnce(&mut Queue) -> T) -> T {
         let mut queue = self.0.by_id.entry(id).or_default();
         let result = change(&mut queue);
-        let admitted: SmallVec<[_; 2]> = std::iter::from_fn(|| queue.admit_next(released)).collect();
+        let admitted: SmallVec<[_; 2]> = std::iter::from_fn(|| queue.admit_next()).collect();
         let period = queue.period;
         // A permit whose waiter has just left is dropped here, which locks the queue.
         drop(queue);
@@ -212,60 +211,52 @@ impl AdmissionQueues {
 impl Drop for Permit {
     fn drop(&mut self) {
         let (account, _) = self.flow;
-        self.queues.update(self.queue, Some(account), |queue| queue.release(account, self.period));
+        self.queues.update(self.queue, |queue| queue.release(account, self.period));
     }
 }
 
 impl Queue {
-    const fn running(&self) -> usize {
-        self.counted[0] + self.counted[1]
+    fn running(&self) -> usize {
+        self.counted.iter().map(|(_, [current, previous])| current + previous).sum()
     }
 
-    const fn has_capacity(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.running() < self.limit
     }
 
-    /// Returns whether `account` gets a permit above the limit, because it has none. Another user's long transactions
-    /// could otherwise keep it waiting for two periods.
+    /// Returns whether `account` gets a permit above the limit, because it has none that counts. Another user's long
+    /// transactions could otherwise keep it waiting for two periods.
     fn is_exempt(&self, account: Account) -> bool {
-        self.running() < 2 * self.limit && self.holders.iter().all(|(holder, _)| *holder != account)
+        self.counted.iter().all(|(holder, _)| *holder != account) && self.running() < 2 * self.limit
     }
 
     fn count(&mut self, account: Account) {
-        self.counted[0] += 1;
-        self.peak = self.peak.max(self.running());
-        match self.holders.iter_mut().find(|(holder, _)| *holder == account) {
-            Some((_, permits)) => *permits += 1,
-            None => self.holders.push((account, 1)),
+        match self.counted.iter_mut().find(|(holder, _)| *holder == account) {
+            Some((_, [current, _])) => *current += 1,
+            None => self.counted.push((account, [1, 0])),
         }
+        self.peak = self.peak.max(self.running());
     }
 
     fn release(&mut self, account: Account, period: u64) {
-        if let Some(counted) = self.counted.get_mut((self.period - period) as usize) {
-            *counted -= 1;
-        }
-        self.holders.retain_mut(|(holder, permits)| {
-            *permits -= usize::from(*holder == account);
-            *permits > 0
+        let age = (self.period - period) as usize;
+        self.counted.retain_mut(|(holder, permits)| {
+            if let Some(permits) = permits.get_mut(age).filter(|_| *holder == account) {
+                *permits -= 1;
+            }
+            *permits != [0, 0]
         });
     }
 
     /// Counts a permit for the next waiter, if one may start, and returns that waiter.
-    fn admit_next(&mut self, released: Option<Account>) -> Option<(Flow, Waiter)> {
-        while !self.waiting.is_empty() {
-            let (&flow, _) = if self.has_capacity() {
-                let later = self.last_served.and_then(|last| self.waiting.range((Excluded(last), Unbounded)).next());
-                let next = later.or_else(|| self.waiting.first_key_value())?;
-                self.last_served = Some(*next.0);
-                next
-            } else {
-                let account = released.filter(|account| self.is_exempt(*account))?;
-                self.waiting.range((account, RangeId(0))..=(account, RangeId(u64::MAX))).next()?
-            };
-            let waiters = self.waiting.get_mut(&flow)?;
+    fn admit_next(&mut self) -> Option<(Flow, Waiter)> {
+        while self.running() < 2 * self.limit {
+            let has_capacity = self.has_capacity();
+            let next = self.waiting.iter().position(|((account, _), _)| has_capacity || self.is_exempt(*account))?;
+            let (flow, mut waiters) = self.waiting.remove(next)?;
             let waiter = std::iter::from_fn(|| waiters.pop_front()).find(|waiter| !waiter.is_canceled());
-            if waiters.is_empty() {
-                self.waiting.remove(&flow);
+            if !waiters.is_empty() {
+                self.waiting.push_back((flow, waiters));
             }
             if let Some(waiter) = waiter {
                 self.count(flow.0);
@@ -289,14 +280,18 @@ impl Queue {
         };
         (self.limit, self.adjusted_at) = (limit.max(LIMIT_MIN), Some(now));
         if now >= self.period_began + if is_slow { SLOW_PERIOD } else { PERIOD } {
-            (self.period, self.period_began, self.counted) = (self.period + 1, now, [0, self.counted[0]]);
+            (self.period, self.period_began) = (self.period + 1, now);
+            self.counted.retain_mut(|(_, permits)| {
+                *permits = [0, permits[0]];
+                *permits != [0, 0]
+            });
         }
         (self.peak, self.other_latency) = (self.running(), Duration::ZERO);
-        self.waiting.retain(|_, waiters| {
+        self.waiting.retain_mut(|(_, waiters)| {
             waiters.retain(|waiter| !waiter.is_canceled());
             !waiters.is_empty()
         });
-        let waiting = self.waiting.values().map(VecDeque::len).sum();
+        let waiting = self.waiting.iter().map(|(_, waiters)| waiters.len()).sum();
         let longest = self.waiting.iter().max_by_key(|(_, waiters)| waiters.len()).map(|((_, range), _)| *range);
         self.is_probing = longest.is_some();
         Adjusted { limit: self.limit, waiting, longest }
@@ -386,5 +381,18 @@ mod tests {
         assert_eq!(clients.admitted(), [(2, 1)], "a user without a permit is exempt");
         clients.running.drain(..4);
         assert_eq!(clients.admitted(), [(1, 1), (1, 2), (2, 1)]);
+    }
+
+    #[test]
+    fn more_users_than_permits_are_all_served() {
+        let (mut clients, users) = (Clients::default(), 5 * LIMIT_INITIAL as u64);
+        (1..=users).for_each(|user| clients.enter(1, user, 1));
+        for user in 1..=users {
+            let ((account, _), permit) = clients.running.pop_front().unwrap();
+            assert_eq!(account, Account(user));
+            drop(permit);
+            clients.admitted();
+            clients.enter(1, user, 1);
+        }
     }
 }

@@ -7,6 +7,9 @@ use flotilla_types::{Key, Priority};
 use super::{AsOf, Txn};
 use crate::{FirstAccess, KvError};
 
+/// Replaces the time until the deadline for a transaction of low priority, which thus waits for half as long.
+const LOW_PRIORITY_TIMEOUT: Duration = Duration::from_millis(500);
+
 impl Txn {
     /// Returns whether [`Self::admit`] might wait. A transaction with locks never does, because others wait for it.
     #[must_use]
@@ -24,7 +27,8 @@ impl Txn {
     /// the wait adds no conflicts. The caller must check its guards, as after any step.
     ///
     /// # Errors
-    /// Returns `Overloaded` if too little time would be left until `deadline`. That fails the transaction.
+    /// Returns `Overloaded` if too little time would be left until `deadline`, or after a short wait at low priority.
+    /// That fails the transaction.
     pub async fn admit(&mut self, key: &Key, locks: bool, deadline: Duration) -> Result<bool, KvError> {
         if !self.needs_admission() {
             return Ok(false);
@@ -35,7 +39,11 @@ impl Txn {
             Some(AsOf::MaxStaleness(bound)) => FirstAccess::Read(Some(self.router.clock().physical().minus(bound))),
             None => FirstAccess::Read(None),
         };
-        let admitted = self.router.admit_and_report(key, access, deadline).await;
+        let wait_deadline = match self.options.priority {
+            Priority::Low => deadline.min(self.router.clock().mono() + LOW_PRIORITY_TIMEOUT),
+            Priority::Normal | Priority::High => deadline,
+        };
+        let admitted = self.router.admit_and_report(key, access, wait_deadline).await;
         let (permit, has_waited) = admitted.inspect_err(|error| self.fail(error))?;
         (self.router.admitted, self.permit) = (Some(permit.source()), Some(permit));
         let may_move = self.options.as_of.is_none() && !self.timestamps.has_fixed_snapshot() && self.reads.is_empty();

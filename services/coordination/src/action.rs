@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::Txn;
+use flotilla_kv::{FirstAccess, Txn};
 use flotilla_types::{Fence, Key, Purpose, RequestId, Timestamp};
 
 use crate::error::check_range;
@@ -81,7 +81,7 @@ pub struct Executed {
 
 impl Coordinator {
     /// Executes actions in one transaction, at most once per `id`, if all `fences` hold. A retry of a request that has
-    /// committed returns the same result.
+    /// committed returns the same result. A request that adds data first waits while its store is overloaded.
     ///
     /// # Errors
     /// Returns the error of the first action that fails, or `Kv(Fenced)`.
@@ -94,7 +94,12 @@ impl Coordinator {
     ) -> Result<Executed> {
         let first = actions.first().ok_or_else(|| CoordinationError::Invalid("the request is empty".to_owned()))?;
         let (anchor, tasks) = (first.anchor(), task_ids(id, actions)?);
-        let (ids, this) = (&tasks, self.for_purpose(purpose_of(actions)));
+        let purpose = purpose_of(actions);
+        let _permit = match purpose {
+            Purpose::Data => Some(self.router.admit(&anchor, FirstAccess::Write, deadline).await?),
+            _ => None,
+        };
+        let (ids, this) = (&tasks, self.for_purpose(purpose));
         let executed = this.apply_once(id, &anchor, deadline, |mut txn| async move {
             fences.iter().try_for_each(|fence| txn.fence(fence.clone()))?;
             self.run(&mut Rows::new(&mut txn, deadline), actions, ids).await?;

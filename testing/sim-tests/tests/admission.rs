@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_coordination::{Action, Coordinator, Name, NewTask};
 use flotilla_etcd::protocol::{PutRequest, RangeRequest};
 use flotilla_etcd::{KeyspaceName, REQUEST_TIMEOUT};
 use flotilla_kv::{FirstAccess, KvError, Router, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
-use flotilla_types::{Key, Strength, Wait, Write, keys};
+use flotilla_types::{Key, Priority, Strength, Wait, Write, keys};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -177,14 +178,50 @@ fn transactions_that_begin_on_an_idle_store_keep_their_throughput() {
     ]));
 }
 
+fn put_client(sql: &mut SqlCluster, node: u64) -> Operation {
+    let router = sql.cluster.router(node).unwrap();
+    Box::new(move |number| {
+        let put = put(router.clone(), key(number), router.clock().mono() + SETTLE);
+        put.map(|done| done.map_err(|error| error.to_string())).boxed()
+    })
+}
+
 #[test]
 fn puts_keep_their_throughput() {
+    assert_flat(put_client);
+}
+
+#[test]
+fn enqueues_keep_their_throughput() {
     assert_flat(|sql, node| {
         let router = sql.cluster.router(node).unwrap();
         Box::new(move |number| {
-            let put = put(router.clone(), key(number), router.clock().mono() + SETTLE);
-            put.map(|done| done.map_err(|error| error.to_string())).boxed()
+            let (id, deadline) = (router.request_id().unwrap(), router.clock().mono() + TIMEOUT);
+            let task = NewTask { payload: Bytes::new(), delay: Duration::ZERO, attempts_max: 1 };
+            let actions = [Action::Enqueue(Name::new(&number.to_string()).unwrap(), vec![task])];
+            let coordinator = Coordinator::new(router.clone());
+            Box::pin(async move {
+                coordinator.execute(id, &actions, &[], deadline).await.map(drop).map_err(|error| error.to_string())
+            })
         })
+    });
+}
+
+#[test]
+fn transactions_of_low_priority_are_rejected_first() {
+    with_stack(|| {
+        let mut sql = cluster();
+        let load = Load::new(&mut sql, put_client);
+        sql.cluster.set_service_time(SERVICE_TIME * 4);
+        load.measure(&mut sql.cluster, MANY_CLIENTS, 1);
+        let [low, normal] = [Priority::Low, Priority::Normal].map(|priority| {
+            let admitted = sql.cluster.call(3, TIMEOUT, move |router, deadline| async move {
+                let (mut txn, key) = (router.begin(TxnOptions { priority, ..TxnOptions::default() })?, key(0));
+                txn.admit(&key, true, deadline).await
+            });
+            admitted.unwrap().result
+        });
+        assert!(matches!((&low, &normal), (Err(KvError::Overloaded { .. }), Ok(true))), "{low:?} {normal:?}");
     });
 }
 

@@ -3,11 +3,8 @@
 //! A request that gets no slot is rejected before any work is done for it. The slots are a [`Budget`], so each user has
 //! a share of them.
 
-use flotilla_types::Priority;
 use flotilla_types::budget::{Budget, Consumer, Reservation, Share};
 
-/// The maximum divided by this is the number of slots that a user may hold at any priority.
-const EXEMPT_DIVISOR: usize = 64;
 /// Extra slots for keepalives, so that sessions do not expire because their node is overloaded.
 const KEEP_ALIVE_SLOTS: usize = 256;
 /// Extra slots for `Admin` RPCs, so that an operator can reach an overloaded node.
@@ -66,14 +63,6 @@ impl ConcurrencyLimiter {
     pub(super) fn spare(&self, share: &Share) -> usize {
         share.available_within(self.max / 4 * 3)
     }
-
-    /// Returns whether a transaction that already holds a slot may begin at `priority`. Low priority gets half of the
-    /// slots, except for a user who holds only a few.
-    pub(super) fn would_admit(&self, consumer: &Consumer, priority: Priority) -> bool {
-        priority != Priority::Low
-            || self.slots.used() <= self.max / 2
-            || self.slots.share(consumer).held() < self.max / EXEMPT_DIVISOR
-    }
 }
 
 #[cfg(test)]
@@ -86,8 +75,6 @@ mod tests {
         let users = ["alice", "bob"].map(|user| Consumer::user(user, false));
         let [mut greedy, mut other] = users.each_ref().map(|user| limiter.reservation(user));
         assert_eq!(limiter.acquire(&mut greedy, 5000), 3072);
-        assert_eq!(users.each_ref().map(|user| limiter.would_admit(user, Priority::Low)), [false, true]);
-        assert!(limiter.would_admit(&users[0], Priority::Normal));
         assert!(limiter.acquire_admin(greedy.share()).is_some() && limiter.spare(greedy.share()) == 0);
         assert_eq!(limiter.acquire(&mut other, 64), 64);
     }

@@ -23,7 +23,7 @@ use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::{self, RangeLeader};
 use flotilla_system::versions::Versions;
 use flotilla_types::budget::{Budget, Consumer, MemoryTotal, Reservation, Share};
-use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, Priority, RequestId, TraceParent, keys};
+use flotilla_types::{BatchOp, Key, KeySpan, Limits, NodeId, RequestId, TraceParent, keys};
 use metrics::{Counter, Gauge, Histogram};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
@@ -207,11 +207,6 @@ impl Admission {
     fn client_memory<M>(&self, request: &Request<M>, principal: &Principal) -> ClientMemory {
         let rpc = request.extensions().get::<Arc<Rpc>>();
         rpc.map_or_else(|| self.buffers.client(&principal.consumer()), |rpc| rpc.memory.clone())
-    }
-
-    /// Checks that the current load allows an already admitted transaction to begin at `priority`.
-    pub(crate) fn check_txn_priority(&self, admitted: &Admitted, priority: Priority) -> Result<(), Status> {
-        if self.limiter.would_admit(admitted.memory.consumer(), priority) { Ok(()) } else { Err(too_many_requests()) }
     }
 
     /// Returns the KV router, or an error that explains why the node is not serving.

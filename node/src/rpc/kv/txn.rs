@@ -364,7 +364,6 @@ impl Session {
             unbuffered: begin.unbuffered,
             long_lived: false,
         };
-        self.admission.check_txn_priority(admitted, options.priority)?;
         let id = admitted.router.request_id()?;
         let mut txn = admitted.router.begin_with_id(admitted.principal.scoped_id(id), options)?;
         txn.charge_to(admitted.memory.consumer());
