@@ -191,6 +191,8 @@ pub enum Event {
     /// The engine's flush and compaction backlog, in percent of the level at which it stalls writes (see
     /// `Engine::backlog`).
     Backlog(u8),
+    /// A check of all files has found no damage, so earlier read errors were transient.
+    FilesIntact,
     /// The node became CPU-bound, so that requests queue for the CPU (`true`), or is no longer CPU-bound (`false`).
     Busy(bool),
     /// The store was suspended because its clock is not trusted (`true`), or resumed (`false`) (docs/design/leases.md,

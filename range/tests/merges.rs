@@ -260,6 +260,10 @@ fn range_that_stays_frozen_is_reported_as_stalled() {
         let stalls = world.nodes.values().flat_map(|node| node.raftstore.registry().stalls());
         stalls.filter(|stall| stall.range == range).map(|stall| stall.cause).collect()
     };
+    // Messages within a store are never dropped.
+    let (to, from) = (world.follower(), world.leader(RIGHT).unwrap());
+    let transfer = world.submit_to(from, RIGHT, Command::Admin(Admin::TransferLeader { to }));
+    response(&mut world, transfer).unwrap();
     stop_at_barrier(&mut world);
     assert_eq!(causes(&world, RIGHT), [], "a short freeze is normal");
     world.drops_merge_messages = true;

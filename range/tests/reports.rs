@@ -185,12 +185,19 @@ fn successors_lagging_replicas_and_unhealthy_replicas_are_reported() {
     assert_eq!(cluster.report(USER).lagging, []);
 
     let replica = cluster.report(USER).descriptor.on_store(follower).unwrap().replica;
-    cluster.world.may_quarantine = Some(follower);
+    cluster.world.may_damage = Some(follower);
     let damaged = Event::Damaged { range: USER, replica, reason: "injected".to_owned() };
     cluster.world.nodes.get_mut(&follower).unwrap().push(damaged);
     cluster.run(2);
-    let raftstore = &mut cluster.world.nodes.get_mut(&follower).unwrap().raftstore;
-    assert_eq!(raftstore.range_changes(cluster.cursors[&follower], cluster.world.time).unhealthy, [(USER, replica)]);
+    let leader = cluster.leader();
+    let raftstore = &mut cluster.world.nodes.get_mut(&leader).unwrap().raftstore;
+    assert_eq!(raftstore.range_changes(cluster.cursors[&leader], cluster.world.time).unhealthy, [(USER, replica)]);
+
+    cluster.world.nodes.get_mut(&follower).unwrap().push(Event::FilesIntact);
+    cluster.world.write(1, put("wake", "1")).unwrap();
+    cluster.world.run_until("the replica counts as intact", |world| {
+        world.nodes[&leader].raftstore.unhealthy_replicas().is_empty()
+    });
 }
 
 #[test]

@@ -63,12 +63,21 @@ pub enum HealthProblem {
     Starved,
     /// All peers observe that the store's responses are often late.
     LateResponses,
+    /// The engine's flushes or compactions are so far behind that it rejects writes, and those of its peers are not.
+    EngineBacklog,
 }
 
 impl HealthProblem {
     /// All problems.
-    pub const ALL: [Self; 6] =
-        [Self::LogStalled, Self::LogSlow, Self::RaftStoreStalled, Self::FileHung, Self::Starved, Self::LateResponses];
+    pub const ALL: [Self; 7] = [
+        Self::LogStalled,
+        Self::LogSlow,
+        Self::RaftStoreStalled,
+        Self::FileHung,
+        Self::Starved,
+        Self::LateResponses,
+        Self::EngineBacklog,
+    ];
 
     /// Returns the name in metrics and in messages between nodes.
     #[must_use]
@@ -80,6 +89,7 @@ impl HealthProblem {
             Self::FileHung => "file_hung",
             Self::Starved => "starved",
             Self::LateResponses => "late_responses",
+            Self::EngineBacklog => "engine_backlog",
         }
     }
 }
@@ -93,6 +103,7 @@ impl fmt::Display for HealthProblem {
             Self::FileHung => "a file operation hangs",
             Self::Starved => "its process is starved of CPU",
             Self::LateResponses => "all its peers get late responses from it",
+            Self::EngineBacklog => "its flushes or compactions are far behind, unlike those of other nodes",
         })
     }
 }

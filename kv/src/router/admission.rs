@@ -130,8 +130,10 @@ impl Router {
             FirstAccess::Read(_) => !self.has_holder_nearer_than(descriptor.range, *leader),
         };
         let stores = descriptor.replicas.iter().map(|replica| replica.store);
-        let store = replicas.leader(descriptor.range).map_or(current, |leader| Some(leader).filter(needs_leader));
-        (or_local(store.or_else(|| stores.min_by_key(|store| transport.distance(*store)))), descriptor.range)
+        let leader = replicas.leader(descriptor.range);
+        let nearest = || stores.min_by_key(|store| (transport.distance(*store), Some(*store) != leader));
+        let store = leader.map_or(current, |leader| Some(leader).filter(needs_leader));
+        (or_local(store.or_else(nearest)), descriptor.range)
     }
 
     fn enter(&self, queue: QueueId, flow @ (_, range): Flow, now: Duration) -> Entry {

@@ -104,6 +104,8 @@ struct Queue {
     adjusted_at: Option<Duration>,
     /// The highest recent delay, at most [`TARGET_DELAY`]. It decays, because one probe can miss a store's backlog.
     delay: Duration,
+    /// Whether the store was slow even at the lowest limit. Frequent probes would then only add to its load.
+    is_saturated: bool,
     is_probing: bool,
     period: u64,
     period_began: Duration,
@@ -165,7 +167,7 @@ impl AdmissionQueues {
             let longest = round_trip(id.store).max(queue.other.map_or(Duration::ZERO, |(other, _)| round_trip(other)));
             queue.initial_limit = LIMIT_INITIAL + longest.div_duration_f64(ROUND_TRIP_PER_PERMIT) as usize;
             (queue.limit, queue.delay, queue.adjusted_at) = (queue.initial_limit, Duration::ZERO, Some(now));
-            queue.other_latency = Duration::ZERO;
+            (queue.other_latency, queue.is_saturated) = (Duration::ZERO, false);
         }
         let (entry, needs_probe) = if (queue.waiting.is_empty() && queue.has_capacity()) || queue.is_exempt(account) {
             queue.count(account);
@@ -184,7 +186,8 @@ impl AdmissionQueues {
 
     /// Returns the monotonic time of the next probe for a queue. It follows the requests of the work just admitted.
     pub(crate) fn next_probe(&self, id: QueueId, now: Duration) -> Duration {
-        let due = self.0.by_id.get(&id).and_then(|queue| Some(queue.adjusted_at? + queue.delay * PROBE_PAUSE_FACTOR));
+        let pause = |queue: &Queue| if queue.is_saturated { PERIOD } else { queue.delay * PROBE_PAUSE_FACTOR };
+        let due = self.0.by_id.get(&id).and_then(|queue| Some(queue.adjusted_at? + pause(&queue)));
         due.unwrap_or_default().max(now + PROBE_PAUSE_MIN)
     }
 
@@ -268,6 +271,7 @@ impl Queue {
 
     fn adjust(&mut self, delay: Duration, now: Duration) -> Adjusted {
         let is_slow = delay > TARGET_DELAY;
+        self.is_saturated = is_slow && self.limit == LIMIT_MIN;
         self.delay = delay.min(TARGET_DELAY).max(self.delay * 3 / 4);
         let limit = if is_slow {
             // The delay is proportional to the work in progress.

@@ -48,7 +48,8 @@ pub(super) async fn keep_alive(call: Call) -> CallResult {
         let renewals = requests.map(move |request| client.clone().keep_alive(request));
         renewals.buffered(KEEP_ALIVES_IN_FLIGHT).boxed()
     })?;
-    respond(&call, admitted, responses)
+    // The responses are tiny, and leases would expire while they waited for memory.
+    Ok(into_http_response(call.port.admission.interruptible_stream(admitted, EtcdStream, responses)))
 }
 
 pub(super) async fn observe(mut call: Call) -> CallResult {
@@ -63,7 +64,11 @@ fn respond<R: Message + 'static>(
     admitted: Admitted,
     responses: impl Stream<Item = Result<R, Status>> + Send + 'static,
 ) -> CallResult {
-    Ok(into_http_response(call.port.admission.stream(admitted, EtcdStream, responses)))
+    // etcd's clients reopen a stream only after `UNAVAILABLE`.
+    let no_memory =
+        || Status::unavailable("etcdserver: this user's memory for responses is used up (--request-memory)");
+    let responses = call.port.admission.while_memory_lasts(&admitted, responses, no_memory);
+    Ok(into_http_response(call.port.admission.interruptible_stream(admitted, EtcdStream, responses)))
 }
 
 /// The client of one stream.

@@ -34,6 +34,8 @@ const UNAUTHENTICATED_MAX: usize = 512;
 const BACKLOG: u32 = 4096;
 /// Pause after `accept` has failed for lack of a resource, such as kernel memory or the system's file table.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The time for a handshake on a SQL port that is closing. A client that gets 57P03 tries its next host.
+const SQL_HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 /// A write may stay blocked for this many handshake timeouts.
 const WRITE_TIMEOUT_FACTOR: u32 = 3;
 /// The first byte of the HTTP/2 preface. It distinguishes gRPC from Raft on a plaintext peer port.
@@ -171,6 +173,9 @@ impl Acceptor {
         };
         let abandon_handshake = async {
             let timed_out = timeout(self.handshake_timeout, self.closing.cancelled()).await.is_err();
+            if !timed_out && self.port == Port::Sql {
+                sleep(SQL_HANDSHAKE_GRACE).await;
+            }
             if handshake_done.load(Ordering::Acquire) {
                 std::future::pending::<()>().await;
             }

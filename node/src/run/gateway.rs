@@ -163,8 +163,8 @@ impl Gateway {
     /// Returns the error that stopped the gateway, if it had already failed.
     pub async fn stop(mut self) -> Result<(), NodeError> {
         self.context.set_stopping();
-        if self.context.identity().is_some() && !self.failed.is_cancelled() {
-            self.servers.drain(self.drain_wait).await;
+        if self.context.identity().is_some() {
+            self.failed.run_until_cancelled(self.servers.drain(self.drain_wait)).await;
         }
         self.servers.close_sql().await;
         self.servers.stop().await;

@@ -408,8 +408,12 @@ impl Node {
         self.context.set_stopping();
         // A node that has no store never had clients, and one that has failed must not continue to serve them.
         let is_member = matches!(*self.progress.borrow(), Progress::Member(_));
-        if is_member && !self.lifecycle.is_finished() {
-            self.servers.drain(self.drain_wait).await;
+        if let Some(store) = self.context.store().filter(|_| is_member && !self.lifecycle.is_finished()) {
+            store.announce_stop();
+            tokio::select! {
+                () = self.servers.drain(self.drain_wait) => {}
+                _ = self.progress.wait_for(|progress| matches!(progress, Progress::Ended(_))) => {}
+            }
         }
         self.peers.announce_shutdown();
         // The SQL sessions end before the event log closes, because their schema changes record events.

@@ -399,10 +399,15 @@ impl StoreHandle {
         by_range(self.query_shards(STATUS_ATTEMPTS, Query::Diverged).await)
     }
 
+    /// Makes the store report that it is about to stop, so that no other node is judged safe to stop as well.
+    pub fn announce_stop(&self) {
+        self.shared.draining.store(true, Ordering::Relaxed);
+    }
+
     /// Transfers all leaderships to other stores. Returns true when no transferable leadership is left, or false if
     /// `deadline`, a monotonic time, passes first.
     pub async fn drain(&self, deadline: Duration) -> bool {
-        self.shared.draining.store(true, Ordering::Relaxed);
+        self.announce_stop();
         let drained = self.query_shards(usize::MAX, Query::Drain);
         let remaining = deadline.saturating_sub(self.shared.clock.mono());
         tokio::time::timeout(remaining, drained).await.is_ok_and(|drained| drained.is_some())

@@ -265,6 +265,7 @@ impl LivenessLoop {
             self.liveness.set_local_health(LocalHealth {
                 file_delay: threads.file_delay(),
                 run_queue_delay: threads.run_queue_delay(),
+                backlog: self.totals.backlog(),
                 is_ready: self.is_ready.load(Ordering::Relaxed),
             });
             scheduling_delay.set(self.liveness.delays().scheduling);

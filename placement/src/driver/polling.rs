@@ -289,7 +289,12 @@ impl Poller {
             store.update_shedding();
             store.is_stalled =
                 matches!(store.health.problem, Some(HealthProblem::LogStalled | HealthProblem::RaftStoreStalled));
-            if before != (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu, store.is_stalled) {
+            let peers = self.stores.get(&store.id).into_iter().flat_map(|polled| &polled.unreachable);
+            let cut_off = peers.filter(|(peer, time)| *time >= SUSPECT_AFTER && responding.binary_search(peer).is_ok());
+            let was_unreachable = std::mem::replace(&mut store.unreachable, cut_off.map(|(peer, _)| *peer).collect());
+            if before != (store.state, store.is_stable, store.sheds_replicas, store.is_short_of_cpu, store.is_stalled)
+                || was_unreachable != store.unreachable
+            {
                 let is_state_change = before.0 != store.state && !first_seen.contains(&store.id);
                 transitions.push(Transition { store: store.id, is_state_change });
             }

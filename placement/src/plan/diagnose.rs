@@ -35,9 +35,9 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     let (voters, learners) = (range.voters(), range.learners());
     let (voter_locations, learner_locations) = (view.locate(&voters), view.locate(&learners));
     let fit = rules.fit(&voter_locations);
-    let working = |stores: &[StoreId]| {
-        stores.iter().filter(|store| view.is_live(**store) && !range.is_unhealthy_on(**store)).count()
-    };
+    let cut_off = range.leader.map_or(&[][..], |leader| &view.stores.get(leader).unreachable);
+    let is_working = |store: StoreId| view.is_live(store) && !range.is_unhealthy_on(store) && !cut_off.contains(&store);
+    let working = |stores: &[StoreId]| stores.iter().filter(|store| is_working(**store)).count();
     let non_voters = rules.non_voters(&voter_locations);
     let non_voters_violate =
         rules.may_need_non_voters() && rules.non_voter_fit(&voter_locations, &learner_locations).violations > 0;

@@ -183,7 +183,10 @@ pub(crate) fn should_merge(view: &View, settings: &Settings, now: Duration, left
 /// Returns whether all replicas of the range can take part in a merge, and none is about to leave.
 fn is_ready(cx: &Context<'_>, slot: Slot) -> bool {
     let range = cx.view.range(slot);
-    let stays = |store: StoreId| cx.view.is_live(store) && !cx.view.stores.get(store).is_leaving();
+    let stays = |id: StoreId| {
+        let store = cx.view.stores.get(id);
+        cx.view.is_live(id) && !store.is_leaving() && store.health.problem.is_none()
+    };
     cx.is_in_good_order(slot, range)
         && !cx.history.is_backing_off(slot, Aspect::Merge, cx.now)
         && !range.details().is_offline

@@ -51,6 +51,8 @@ pub(crate) struct Store {
     pub(crate) is_short_of_cpu: bool,
     /// Whether the store responds to polls, but its log or its raftstore is stalled, so that its replicas do nothing.
     pub(crate) is_stalled: bool,
+    /// The stores that respond to polls, but that this one has been unable to reach for a while.
+    pub(crate) unreachable: Vec<StoreId>,
     pub(crate) health: StoreHealth,
 }
 
@@ -67,6 +69,7 @@ impl Store {
             sheds_replicas: false,
             is_short_of_cpu: false,
             is_stalled: false,
+            unreachable: Vec::new(),
             health: StoreHealth::default(),
         }
     }

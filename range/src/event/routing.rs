@@ -72,6 +72,7 @@ impl Event {
             | Self::Settings(_)
             | Self::DiskHeadroom(_)
             | Self::Backlog(_)
+            | Self::FilesIntact
             | Self::Busy(_)
             | Self::Suspended(_)
             | Self::Drain => Destination::All,

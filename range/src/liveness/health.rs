@@ -2,6 +2,7 @@
 //!
 //! Each store measures three [`Delays`], and sends them to its peers with its liveness heartbeats. A delay is a problem
 //! if it is long, and also much longer than that of the median peer. A load that slows all stores is therefore none.
+//! Likewise, the engine's backlog is a problem if it makes the store reject writes, and no peer has a large one.
 //!
 //! ```text
 //!           a delay stands out              a healthy majority remains
@@ -23,13 +24,16 @@ pub const FILE_DELAY_MAX: Duration = Duration::from_secs(4);
 /// The longest normal delays of the process, and of its responses.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(30);
 const RESPONSE_DELAY_MAX: Duration = Duration::from_millis(100);
-/// A peer with a longer round trip is behind a WAN, whose jitter says nothing about the peer.
+/// The engine backlog, in percent, at which a store rejects ordinary writes, and the one at which it is large.
+const BACKLOG_MAX: u8 = 75;
+const BACKLOG_LARGE: u8 = 50;
+/// A peer whose fastest round trip is longer is behind a WAN, whose jitter says nothing about the peer.
 const NEAR_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
 /// A delay stands out if it is this many times that of the median peer.
 const PEER_FACTOR: u32 = 4;
 /// The period over which delays are averaged.
 const WINDOW: Duration = Duration::from_secs(4);
-/// For how long an average must stand out. A single pause, or a step in a link's latency, leaves the window earlier.
+/// For how long an average must stand out. A single pause leaves the window earlier.
 const SLOW_FOR: Duration = Duration::from_secs(8);
 /// How long a store stays unhealthy after its problem has ended. It may look healthy only because it has no work, so
 /// the time doubles whenever a problem returns within `RELAPSE_TIME`.
@@ -47,7 +51,7 @@ pub struct Delays {
     pub file: Duration,
     /// How late the process runs after it has become runnable, on average.
     pub scheduling: Duration,
-    /// The lowest [`HealthReport::observed_delay`] from any peer. One bad link or one slow peer does not raise it.
+    /// The lowest [`HealthReport::observed_delay`] of at least two peers, so one bad link or peer does not raise it.
     pub response: Duration,
 }
 
@@ -56,8 +60,10 @@ pub struct Delays {
 pub struct HealthReport {
     /// The sender's delays.
     pub delays: Delays,
-    /// By how much the receiver's recent responses took longer than its fastest, on average. Zero across a WAN.
-    pub observed_delay: Duration,
+    /// By how much the receiver's recent responses took longer than its fastest, on average. `None` across a WAN.
+    pub observed_delay: Option<Duration>,
+    /// See [`LocalHealth::backlog`].
+    pub backlog: u8,
     /// Whether the sender's node is ready for clients.
     pub is_ready: bool,
     /// When the sender went out of service, if it is.
@@ -71,6 +77,8 @@ pub struct LocalHealth {
     pub file_delay: Duration,
     /// The mean time for which a raftstore thread has recently waited for a CPU before it ran.
     pub run_queue_delay: Duration,
+    /// The engine's backlog, in percent of the level at which it stalls writes. A slow disk raises it without a hang.
+    pub backlog: u8,
     /// Whether the node is ready for clients.
     pub is_ready: bool,
 }
@@ -100,10 +108,14 @@ impl Samples {
         let sum: Duration = self.0.iter().map(|(_, sample)| *sample).sum();
         sum / u32::try_from(self.0.len().max(1)).unwrap_or(u32::MAX)
     }
+}
 
-    fn min(&self) -> Duration {
-        self.0.iter().map(|(_, sample)| *sample).min().unwrap_or_default()
-    }
+/// The round trips to one process of a peer. The next one may run in another place.
+#[derive(Debug)]
+struct RoundTrips {
+    boot: u64,
+    fastest: Duration,
+    recent: Samples,
 }
 
 /// The health of one store, and what it knows of the health of its peers. Durations are monotonic times.
@@ -112,7 +124,7 @@ pub(super) struct HealthWatch {
     pub(super) local: LocalHealth,
     /// The latest report of each peer, and when it arrived. A peer of release 0.1 sends none.
     reports: BTreeMap<StoreId, (Duration, HealthReport)>,
-    round_trips: BTreeMap<StoreId, Samples>,
+    round_trips: BTreeMap<StoreId, RoundTrips>,
     /// When the last check ran and when the next is due, or `None` before the first.
     checks: Option<(Duration, Duration)>,
     /// The variable part of the interval between checks, in thousandths of `CHECK_INTERVAL`.
@@ -132,7 +144,10 @@ pub(super) struct HealthWatch {
 }
 
 impl HealthWatch {
-    pub(super) fn record_report(&mut self, from: StoreId, report: Option<HealthReport>, mono: Duration) {
+    pub(super) fn record_report(&mut self, from: StoreId, boot: u64, report: Option<HealthReport>, mono: Duration) {
+        if self.round_trips.get(&from).is_none_or(|times| times.boot < boot) {
+            self.round_trips.insert(from, RoundTrips { boot, fastest: Duration::MAX, recent: Samples::default() });
+        }
         match report {
             Some(report) => self.reports.insert(from, (mono, report)),
             None => self.reports.remove(&from),
@@ -140,14 +155,18 @@ impl HealthWatch {
     }
 
     pub(super) fn record_round_trip(&mut self, peer: StoreId, round_trip: Duration, mono: Duration) {
-        self.round_trips.entry(peer).or_default().add(round_trip, mono);
+        if let Some(times) = self.round_trips.get_mut(&peer) {
+            times.fastest = times.fastest.min(round_trip);
+            times.recent.add(round_trip, mono);
+        }
     }
 
     pub(super) fn report_for(&self, peer: StoreId) -> HealthReport {
-        let round_trips = self.round_trips.get(&peer).filter(|times| times.min() <= NEAR_ROUND_TRIP_MAX);
+        let round_trips = self.round_trips.get(&peer).filter(|times| times.fastest <= NEAR_ROUND_TRIP_MAX);
         HealthReport {
             delays: self.delays,
-            observed_delay: round_trips.map(|times| times.mean() - times.min()).unwrap_or_default(),
+            observed_delay: round_trips.map(|times| times.recent.mean() - times.fastest),
+            backlog: self.local.backlog,
             is_ready: self.local.is_ready,
             out_of_service_since: self.out_of_service_since,
         }
@@ -190,11 +209,12 @@ impl HealthWatch {
         let age_max = if stall.is_some() { age_max / 3 } else { age_max };
         let reports = peers.iter().filter_map(|peer| self.reports.get(peer));
         let reports: Vec<_> = reports.filter(|(at, _)| mono < *at + age_max).map(|(_, report)| *report).collect();
+        let observed: Vec<_> = reports.iter().filter_map(|report| report.observed_delay).collect();
         self.delays = Delays {
             file: self.local.file_delay,
             // On equally loaded CPUs, a busy raftstore thread waits several times as long as a peer's idle one.
             scheduling: self.lateness.mean().max(self.local.run_queue_delay / PEER_FACTOR),
-            response: reports.iter().map(|report| report.observed_delay).min().unwrap_or_default(),
+            response: observed.iter().copied().min().filter(|_| observed.len() >= 2).unwrap_or_default(),
         };
         // A pause of the process is one event, however long it lasts.
         self.update_outlier(&reports, mono.saturating_sub(last).min(CHECK_INTERVAL * 4), mono);
@@ -218,8 +238,12 @@ impl HealthWatch {
             others.get(others.len() / 2).is_some_and(|median| own >= limit.max(median.saturating_mul(PEER_FACTOR)))
         };
         let hang = stands_out(|delays| delays.file, FILE_DELAY_MAX).then_some(HealthProblem::FileHung);
+        let backlog_max = if self.outlier.is_some() { BACKLOG_LARGE } else { BACKLOG_MAX };
+        let peer_backlog = peers.iter().map(|peer| peer.backlog).max();
         let slow = if stands_out(|delays| delays.scheduling, SCHEDULING_DELAY_MAX) {
             Some(HealthProblem::Starved)
+        } else if self.local.backlog >= backlog_max && peer_backlog.is_some_and(|highest| highest < BACKLOG_LARGE) {
+            Some(HealthProblem::EngineBacklog)
         } else {
             stands_out(|delays| delays.response, RESPONSE_DELAY_MAX).then_some(HealthProblem::LateResponses)
         };

@@ -610,7 +610,7 @@ impl Liveness {
         let hints = known.cloned().unwrap_or_else(|| heartbeat.support_hints.as_slice().into());
         self.hints.insert(from, (now.hlc, hints));
         self.failures_are_stale |= hint_changed;
-        self.health.record_report(from, heartbeat.health.map(|report| *report), now.mono);
+        self.health.record_report(from, heartbeat.epoch >> 32, heartbeat.health.map(|report| *report), now.mono);
         if heartbeat.is_active {
             self.pace.record_active_peer(now.mono);
         }

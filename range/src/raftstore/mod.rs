@@ -239,6 +239,12 @@ impl RaftStore {
         self.health.last_client_request()
     }
 
+    /// Returns the value of the last [`Event::Backlog`].
+    #[must_use]
+    pub const fn engine_backlog(&self) -> u8 {
+        self.health.backlog()
+    }
+
     /// Returns whether the caller should step as soon as another log append is durable. Otherwise the
     /// [`Event::Persisted`] can wait for the next iteration.
     #[must_use]
@@ -356,6 +362,7 @@ impl RaftStore {
             }
             Event::DiskHeadroom(headroom) => self.health.set_disk_headroom(headroom),
             Event::Backlog(percent) => self.health.set_backlog(percent),
+            Event::FilesIntact => self.replicas.iter_mut().for_each(Replica::forget_damage),
             Event::HandOver { range, to } => self.shard.request_move(range, to),
             Event::Busy(busy) => self.rounds.set_busy(busy),
         }

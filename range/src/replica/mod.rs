@@ -648,6 +648,10 @@ impl Replica {
         self.core.health.report_damage_again();
     }
 
+    pub(crate) fn forget_damage(&mut self) {
+        self.core.health.forget_damage();
+    }
+
     /// Returns the cause of the replica's damage, once.
     pub(crate) fn take_new_damage(&mut self) -> Option<String> {
         self.core.health.take_new_damage()

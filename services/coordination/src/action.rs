@@ -123,6 +123,9 @@ impl Coordinator {
         actions: &[Action],
         deadline: Duration,
     ) -> Result<Vec<TaskId>> {
+        if let Some(first) = actions.first().filter(|_| purpose_of(actions) == Purpose::Data) {
+            txn.admit(&first.anchor(), true, deadline).await?;
+        }
         let (tasks, savepoint) = (task_ids(self.router.request_id()?, actions)?, txn.savepoint()?);
         txn.set_purpose(purpose_of(actions));
         let result = self.run(&mut Rows { txn, deadline, scheduled: Some(scheduled) }, actions, &tasks).await;

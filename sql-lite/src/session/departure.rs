@@ -20,7 +20,7 @@ use flotilla_types::nanoseconds;
 use super::CancelHandle;
 
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(1);
-/// The lock timeout. It is not zero, because a transaction releases its locks only after its end has been reported.
+/// The lock timeout, in addition to three round trips. A transaction releases its locks only after it has ended.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// The age from which a request for a lock counts as waiting, in addition to two round trips to the farthest node.
 const LOCK_REQUEST_TIME_MAX: Duration = Duration::from_millis(250);
@@ -64,10 +64,7 @@ impl Departure {
         let clock = self.router.clock();
         let left_at = *self.left_at.get_or_init(|| clock.mono());
         let began = Duration::from_nanos(self.message_began.load(Ordering::Relaxed));
-        let is_waiting = |since| {
-            let round_trip = self.router.peers().iter().filter_map(|peer| peer.round_trip).max().unwrap_or_default();
-            clock.physical().since(since) >= LOCK_REQUEST_TIME_MAX + 2 * round_trip
-        };
+        let is_waiting = |since| clock.physical().since(since) >= LOCK_REQUEST_TIME_MAX + 2 * self.longest_round_trip();
         if clock.mono().saturating_sub(began) >= MESSAGE_TIME_MAX
             || (began <= left_at && self.locks.requested_since().is_some_and(is_waiting))
         {
@@ -77,7 +74,12 @@ impl Departure {
 
     /// Returns the lock timeout of a statement whose setting `lock_timeout` is `setting`.
     pub(super) fn lock_timeout(&self, setting: Option<Duration>) -> Option<Duration> {
-        if self.has_left() { Some(setting.unwrap_or(LOCK_TIMEOUT).min(LOCK_TIMEOUT)) } else { setting }
+        let limit = self.has_left().then(|| LOCK_TIMEOUT + 3 * self.longest_round_trip());
+        setting.into_iter().chain(limit).min()
+    }
+
+    fn longest_round_trip(&self) -> Duration {
+        self.router.peers().iter().filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
     /// Keeps later messages from running after one has waited for a lock. They would commit if it were released.

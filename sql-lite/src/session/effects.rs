@@ -71,8 +71,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             let sequence = find_sequence(id, needed, env)?;
             check_may_advance(sequence, "nextval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
-            let (expected, deadline) = (context.listed_rows, context.txn().deadline());
-            let next = session.sequences.lock().await.next_value(sequence, &env.snapshot, expected, deadline).await?;
+            let (expected, txn) = (context.listed_rows, context.txn());
+            let next = session.sequences.lock().await.next_value(sequence, &env.snapshot, expected, txn).await?;
             Ok(next.use_in(&context.catalog).await?.into())
         }
         (Effect::CurrVal, [id]) => {
@@ -90,8 +90,8 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             let sequence = find_sequence(id, &[Privilege::Update], env)?;
             check_may_advance(sequence, "setval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
-            let (is_called, deadline) = (rest.first().is_none_or(Datum::is_true), context.txn().deadline());
-            let set = session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, deadline).await?;
+            let (is_called, txn) = (rest.first().is_none_or(Datum::is_true), context.txn());
+            let set = session.sequences.lock().await.set_value(sequence, value.as_int()?, is_called, txn).await?;
             Ok(set.use_in(&context.catalog).await?.into())
         }
         (Effect::AdvisoryLock { shared, transactional, wait }, key) => {

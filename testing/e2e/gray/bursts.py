@@ -93,6 +93,26 @@ def watches(client, count):
         return [*map(confirm, streams), *gets.result()]
 
 
+def lease_beside_lists(client):
+    """Renews a short lease while lists of 60 MB take all the memory that they may. The lease must survive."""
+    for first in range(60):
+        client.kv.Put(key=b"huge/%02d" % first, value=bytes(1_000_000))
+    lists = [server_pb2.RangeRequest(key=b"huge/", range_end=prefix_end(b"huge/"))] * 60
+    grant = client.channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")
+    granted = grant(server_pb2.LeaseGrantRequest(TTL=5).SerializeToString(), TIMEOUT_SECONDS)
+    renewal = server_pb2.LeaseKeepAliveRequest(ID=server_pb2.LeaseGrantResponse.FromString(granted).ID)
+    with concurrent.futures.ThreadPoolExecutor(1) as thread:
+        listed = thread.submit(call_at_once, client, "KV/Range", lists)
+
+        def renewals():
+            while not concurrent.futures.wait([listed], 0.5).done:
+                yield renewal.SerializeToString()
+
+        responses = client.channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")(renewals())
+        ttls = [server_pb2.LeaseKeepAliveResponse.FromString(response).TTL for response in responses]
+        return [*listed.result(), *(None if ttl > 0 else "the lease has expired" for ttl in ttls)]
+
+
 def request_bursts(client):
     ranges, puts, txns = server_pb2.RangeRequest, server_pb2.PutRequest, server_pb2.TxnRequest
     json_list = f'{{"key":"{encode(LIST["key"])}","range_end":"{encode(LIST["range_end"])}"}}'
@@ -116,6 +136,7 @@ def request_bursts(client):
         "json_puts": lambda: run_at_once(250, lambda: post("/v3/kv/put", json_put)),
         "txns": lambda: call_at_once(client, "KV/Txn", [create(b"txn/%d" % n) for n in range(4000)]),
         "grants": lambda: call_at_once(client, "Lease/LeaseGrant", [server_pb2.LeaseGrantRequest(TTL=600)] * 4000),
+        "lease": lambda: lease_beside_lists(client),
         "watches": lambda: watches(client, 1000),
     }
 

@@ -93,6 +93,7 @@ fn cluster() -> SqlCluster {
     let mut sql = SqlCluster::new(1);
     let admin = sql.connect(1);
     sql.run(&admin, "CREATE TABLE t (k bigint PRIMARY KEY, v bigint)");
+    sql.run(&admin, "CREATE SEQUENCE ids");
     assert!(sql.cluster.transfer(&keys::SQL_TABLES, 1));
     sql.run(&admin, "ALTER TABLE t SPLIT AT VALUES (0)");
     sql.cluster.run_for(SETTLE);
@@ -156,6 +157,11 @@ const DISTANT_UPSERT: &str = "INSERT INTO t VALUES (-$, 1) ON CONFLICT (k) DO UP
 #[test]
 fn upserts_keep_their_throughput() {
     assert_flat(sql_client(&[UPSERT]));
+}
+
+#[test]
+fn inserts_that_begin_with_a_sequence_keep_their_throughput() {
+    assert_flat(sql_client(&["INSERT INTO t VALUES (nextval('ids'), $)"]));
 }
 
 #[test]

@@ -3,9 +3,13 @@
 
 use std::time::Duration;
 
+use flotilla_etcd::protocol::PutRequest;
+use flotilla_etcd::{Code, EtcdConfig, EtcdError, KeyspaceName};
 use flotilla_kv::{KvError, WatchCursor, WatchRequest};
 use flotilla_sim::Cluster;
 use flotilla_types::{ConfTarget, Key, KeySpan, StoreId, Timestamp, keys};
+
+use crate::etcd::harness as etcd;
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -154,6 +158,22 @@ fn only_copy_fails_at_once_before_and_after_a_restart() {
     let watched = watched.expect("a response").result;
     assert!(matches!(watched, Err(KvError::DataLoss { .. })), "{watched:?}");
     assert_eq!(cluster.failures(), Vec::<String>::new());
+}
+
+#[test]
+fn etcd_writes_fail_at_once_when_they_need_a_checkpoint_of_damaged_data() {
+    let mut cluster = Cluster::new(8, 1);
+    cluster.configure_etcd(EtcdConfig { backlog_bytes: 16 << 10, ..EtcdConfig::default() });
+    etcd::put(&mut cluster, 1, "key", "value");
+    cluster.run_for(Duration::from_secs(5));
+    cluster.damage(1, &keys::etcd(KeyspaceName::default().as_str(), &[keys::ETCD_DATA, b"applied"]));
+    let error = (0..100).find_map(|number| {
+        cluster.run_for(Duration::from_millis(200));
+        let request =
+            PutRequest { key: format!("key{number}").into(), value: vec![0; 1000].into(), ..Default::default() };
+        etcd::call(&mut cluster, 1, |session, deadline| async move { session.put(request, deadline).await }).err()
+    });
+    assert_eq!(error.as_ref().map(EtcdError::code), Some(Code::DataLoss), "{error:?}");
 }
 
 #[test]

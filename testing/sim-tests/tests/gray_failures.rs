@@ -17,6 +17,8 @@ enum Fault {
     Hang(Hang),
     /// The process runs for the first number of milliseconds in each period of the second.
     Starve(u32, u32),
+    /// The disk is so slow that the engine's backlog stays at this percentage.
+    Backlog(u8),
 }
 
 impl Fault {
@@ -24,6 +26,7 @@ impl Fault {
         match self {
             Self::Hang(hang) => cluster.hang_files(store, hang),
             Self::Starve(runs, period) => cluster.starve(store, MS * runs, MS * period),
+            Self::Backlog(percent) => cluster.set_backlog_of(store, percent),
         }
     }
 
@@ -32,6 +35,7 @@ impl Fault {
         match self {
             Self::Hang(_) => (HealthProblem::FileHung, Duration::from_secs(10)),
             Self::Starve(..) => (HealthProblem::Starved, Duration::from_secs(20)),
+            Self::Backlog(_) => (HealthProblem::EngineBacklog, Duration::from_secs(12)),
         }
     }
 }
@@ -89,6 +93,7 @@ fn assert_store_leaves_and_returns(fault: Fault) {
     assert!(!cluster.transfer(&key(), 1), "{fault:?}: a store that is out of service became a leader");
     assert!(cluster.check_liveness(&[1]) > 0, "{fault:?}");
     cluster.heal();
+    cluster.set_backlog(0);
     cluster.run_for(16 * SECOND);
     assert_eq!(cluster.health(1).problem, None, "{fault:?}");
     assert!(cluster.transfer(&key(), 1), "{fault:?}");
@@ -117,6 +122,22 @@ fn starved_store_leaves_and_returns() {
 }
 
 #[test]
+fn store_with_a_slow_disk_leaves_and_returns() {
+    assert_store_leaves_and_returns(Fault::Backlog(85));
+}
+
+#[test]
+fn no_range_is_frozen_for_a_merge_that_a_hung_store_would_block() {
+    let mut cluster = led_by_store_1();
+    assert!(cluster.split(&key()));
+    cluster.hang_files(3, Hang::Syncs);
+    load(&mut cluster, 2, 10 * SECOND);
+    cluster.start(1, 20 * SECOND, |router, deadline| async move { router.merge(&key(), deadline).await });
+    let longest = load(&mut cluster, 2, 10 * SECOND);
+    assert!(longest < 30 * MS, "requests took {longest:?}");
+}
+
+#[test]
 fn starved_holder_loses_its_read_lease() {
     let mut cluster = led_by_store_1();
     let stores = cluster.placement().unwrap().0.stores.into_iter();
@@ -140,7 +161,7 @@ fn starved_holder_loses_its_read_lease() {
 
 #[test]
 fn fault_of_all_stores_moves_nothing() {
-    for fault in [Fault::Hang(Hang::Syncs), Fault::Starve(50, 150)] {
+    for fault in [Fault::Hang(Hang::Syncs), Fault::Starve(50, 150), Fault::Backlog(85)] {
         let mut cluster = led_by_store_1();
         let leaders = cluster.leaders();
         (1..=3).for_each(|store| fault.inject(&mut cluster, store));

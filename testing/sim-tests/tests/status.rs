@@ -44,6 +44,7 @@ fn range_whose_live_voters_cannot_reach_each_other_is_unavailable() {
     };
     cut(&mut cluster, follower);
     assert_eq!(outages(&mut cluster, leader, &key), [], "one follower without a leader is no outage");
+    assert!(cluster.placement().unwrap().0.ranges.under_replicated > 0);
     cut(&mut cluster, leader);
     let found = outages(&mut cluster, leader, &key);
     let is_listed =

@@ -554,8 +554,13 @@ impl Cluster {
     /// Tells every running store that its engine's backlog is at `percent` of the level at which it stalls writes.
     pub fn set_backlog(&mut self, percent: u8) {
         for store in self.world.up() {
-            self.world.send_event(store, flotilla_range::event::Event::Backlog(percent));
+            self.set_backlog_of(store.0, percent);
         }
+    }
+
+    /// Like [`Cluster::set_backlog`], for one store.
+    pub fn set_backlog_of(&mut self, store: u64, percent: u8) {
+        self.world.send_event(StoreId(store), flotilla_range::event::Event::Backlog(percent));
     }
 
     /// Drops all messages from store `from` to store `to`. The opposite direction is not affected.

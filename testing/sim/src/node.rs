@@ -873,6 +873,7 @@ impl Host {
             node.liveness.set_local_health(LocalHealth {
                 file_delay: node.hung.first().map_or(Duration::ZERO, |(since, _)| env.time - *since),
                 run_queue_delay: Duration::ZERO,
+                backlog: node.raftstore[ShardId(0)].engine_backlog(),
                 is_ready: !node.view.health().is_out_of_service,
             });
             node.liveness.set_has_many_requests(node.raftstore[ShardId(0)].has_many_requests(env.time));

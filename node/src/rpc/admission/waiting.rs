@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Admission, Admitted, Slot, Unauthorized, client_timeout, not_serving, too_many_requests};
 use crate::auth::{Operation, Principal};
-use crate::rpc::buffers::{Unbuffered, unbuffered_response};
+use crate::rpc::buffers::{Unbuffered, exhausted, unbuffered_response};
 use crate::rpc::status::{denial_status, overloaded};
 use crate::rpc::trace::traceparent;
 
@@ -107,15 +107,40 @@ impl Admission {
         Ok(result)
     }
 
-    /// Builds a response that streams `messages`, and polls them only while there is memory to send one. The stream
-    /// fails when the user may no longer execute `operation`, and when the node shuts down or begins to drain.
+    /// Combines [`Self::while_memory_lasts`] and [`Self::interruptible_stream`].
     pub(crate) fn stream<M: Message + 'static>(
         &self,
         admitted: Admitted,
         operation: impl Operation + Send + 'static,
         messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> Response<Unbuffered<M>> {
-        let (stop, memory) = (self.stop.child_token(), admitted.memory.clone());
+        let messages = self.while_memory_lasts(&admitted, messages, exhausted);
+        self.interruptible_stream(admitted, operation, messages)
+    }
+
+    /// Polls `messages` only while there is memory to send one. Fails with `no_memory` after a request's timeout.
+    pub(crate) fn while_memory_lasts<M, S: Stream<Item = Result<M, Status>>>(
+        &self,
+        admitted: &Admitted,
+        messages: S,
+        no_memory: fn() -> Status,
+    ) -> impl Stream<Item = Result<M, Status>> + use<M, S> {
+        let timeout = self.config.timeout;
+        stream::try_unfold((Box::pin(messages), admitted.memory.clone()), move |(mut messages, memory)| async move {
+            let message = memory.when_available(messages.next(), timeout).await.ok_or_else(no_memory)?.transpose()?;
+            Ok(message.map(|message| (message, (messages, memory))))
+        })
+    }
+
+    /// Builds a response that streams `messages`. It fails when the user may no longer execute `operation`, and when
+    /// the node shuts down or begins to drain.
+    pub(crate) fn interruptible_stream<M: Message + 'static>(
+        &self,
+        admitted: Admitted,
+        operation: impl Operation + Send + 'static,
+        messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+    ) -> Response<Unbuffered<M>> {
+        let stop = self.stop.child_token();
         let draining = self.context.lifecycle().map(|lifecycle| lifecycle.watch_draining());
         let interrupted = Box::pin(async move {
             let status = tokio::select! {
@@ -128,15 +153,15 @@ impl Admission {
             drop(admitted);
             status
         });
-        let (start, memory_timeout) = ((Box::pin(messages), interrupted, memory), self.config.timeout);
-        unbuffered_response(stream::try_unfold(start, move |(mut messages, mut interrupted, memory)| async move {
+        let start = (Box::pin(messages), interrupted);
+        unbuffered_response(stream::try_unfold(start, |(mut messages, mut interrupted)| async move {
             let message = tokio::select! {
                 // No message is sent after a revocation.
                 biased;
                 status = &mut interrupted => return Err(status),
-                message = memory.when_available(messages.next(), memory_timeout) => message?.transpose()?,
+                message = messages.next() => message.transpose()?,
             };
-            Ok(message.map(|message| (message, (messages, interrupted, memory))))
+            Ok(message.map(|message| (message, (messages, interrupted))))
         }))
     }
 }

@@ -15,8 +15,8 @@
 //!
 //! | reservation for | granted while this part of the user's share is unused | otherwise |
 //! |---|---|---|
-//! | a scan chunk, before it is read | 1/2 | the scan reads a small chunk |
-//! | a large result of the etcd API | 1/2 | a read is repeated, and a write starts, when there is memory |
+//! | a scan chunk, before it is read | 1/2, and 1/4 with the chunk | the scan reads a small chunk |
+//! | a large result of the etcd API | the same | a read is repeated, and a write starts, when there is memory |
 //! | any other large result that can be read again | 1/4 | it is dropped, and read again when there is memory |
 //! | the next message of a watch, before it is read | 1/4 | the watch waits |
 //! | an arriving request, or any other result | its size | the request fails |
@@ -114,6 +114,8 @@ struct Pool {
 struct Queues {
     /// For memory in `network_buffers`.
     results: Arc<WaitQueue>,
+    /// The same for the next messages of streams, which must not wait for a burst of large results.
+    streams: Arc<WaitQueue>,
     /// For a slot for requests in flight.
     slots: Arc<WaitQueue>,
     uploads: Arc<WaitQueue>,
@@ -225,33 +227,40 @@ impl ClientMemory {
         &self.0.buffers.0
     }
 
-    /// Returns whether the user holds less of its share of `network_buffers` than `level` allows, apart from `own`
-    /// bytes.
-    fn is_below(&self, level: Level, own: usize) -> bool {
+    /// Returns whether `level` lets a reservation in `network_buffers` grow from `own` bytes to `wanted`.
+    fn allows(&self, level: Level, own: usize, wanted: usize) -> bool {
         let held = self.0.network.held();
-        held <= own || held - own < (held + self.0.network.available_within(usize::MAX)) / 4 * level as usize
+        let (others, quarter) = (held.saturating_sub(own), (held + self.0.network.available_within(usize::MAX)) / 4);
+        let is_below = others == 0 || others < quarter * level as usize;
+        match level {
+            Level::Full => true,
+            Level::RepeatableResults => is_below,
+            // A result that cannot leave a quarter free is granted once the user holds almost nothing else.
+            Level::Bulk => {
+                is_below && (others + wanted < quarter * 3 || others <= quarter / 4) && self.0.queues.streams.is_empty()
+            }
+        }
     }
 
     /// Waits for `message`, but polls it only while the user has memory for a repeatable result. The caller must pass
     /// the message to its connection without waiting, which counts it. Any number of streams then exceed that level by
-    /// at most one message per thread. Fails with `OVERLOADED` after waiting `timeout` for memory.
+    /// at most one message per thread. Returns `None` after waiting `timeout` for memory.
     pub(super) async fn when_available<T>(
         &self,
         mut message: impl Future<Output = T> + Unpin,
         timeout: Duration,
-    ) -> Result<T, Status> {
+    ) -> Option<T> {
         loop {
             let polled = poll_fn(|context| {
-                let has_memory = self.is_below(Level::RepeatableResults, 0);
+                let has_memory = self.allows(Level::RepeatableResults, 0, 0);
                 if has_memory { Pin::new(&mut message).poll(context).map(Some) } else { Poll::Ready(None) }
             });
             if let Some(message) = polled.await {
-                return Ok(message);
+                return Some(message);
             }
             self.pool().shortages.increment(1);
-            Box::pin(tokio::time::timeout(timeout, self.wait_for(1, Level::RepeatableResults)))
-                .await
-                .map_err(|_| exhausted())?;
+            let memory = self.wait_in(&self.0.queues.streams, 1, Level::RepeatableResults);
+            Box::pin(tokio::time::timeout(timeout, memory)).await.ok()?;
         }
     }
 

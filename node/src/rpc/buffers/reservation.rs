@@ -1,5 +1,6 @@
 //! The memory that one message, or the messages of one stream, have taken from a user's share.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use flotilla_types::budget;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::queue::Counted;
+use super::queue::{Counted, WaitQueue};
 use super::{ClientMemory, SHORTAGE_DIVISOR, SMALL_BYTES, TINY_REQUEST_BYTES, exhausted};
 
 /// Results of up to this size are never delayed or rejected.
@@ -45,12 +46,16 @@ impl ClientMemory {
 
     /// Waits in the user's queue until `bytes` of `network_buffers` are granted at `level`.
     pub(super) async fn wait_for(&self, bytes: usize, level: Level) -> Reservation {
+        self.wait_in(&self.0.queues.results, bytes, level).await
+    }
+
+    pub(super) async fn wait_in(&self, queue: &Arc<WaitQueue>, bytes: usize, level: Level) -> Reservation {
         let (client, _counted) = (self.clone(), Counted::new(&self.pool().waiting));
         let acquire = move || {
             let mut memory = client.reservation();
             memory.grow_below(bytes, level).then_some(memory)
         };
-        self.0.queues.results.wait(acquire).await
+        queue.wait(acquire).await
     }
 
     /// Reserves `bytes` in the pool `requests`, or returns `None` if the user's share has less.
@@ -91,8 +96,8 @@ impl Reservation {
     fn grow_below(&mut self, bytes: usize, level: Level) -> bool {
         let before = self.bytes();
         if bytes > before {
-            let is_below = level == Level::Full || self.client.is_below(level, before);
-            if !is_below || self.memory.try_grow(bytes - before).is_err() {
+            let is_allowed = level == Level::Full || self.client.allows(level, before, bytes);
+            if !is_allowed || self.memory.try_grow(bytes - before).is_err() {
                 return false;
             }
             self.publish(before);
@@ -260,6 +265,20 @@ mod tests {
         assert!(poll!(&mut waiting).is_pending());
         drop(other);
         tokio::time::timeout(Duration::from_secs(60), waiting).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn large_results_leave_memory_for_streams() {
+        let memory = AdmissionConfig::default().buffers(&MemoryTotal::default()).client(&Consumer::user("ann", false));
+        let (mut first, mut second) = (memory.reservation(), pin!(memory.wait_for(80 << 20, Level::Bulk)));
+        assert!(first.try_hold_bulk(80 << 20) && poll!(&mut second).is_pending());
+        assert!(poll!(pin!(memory.when_available(ready(()), Duration::MAX))).is_ready());
+        // A stream that has had to wait goes before the results in the queue.
+        first.resize(160 << 20);
+        let mut stream = pin!(memory.when_available(ready(()), Duration::MAX));
+        assert!(poll!(&mut stream).is_pending());
+        first.resize(80 << 20);
+        assert_eq!(tokio::time::timeout(Duration::from_secs(60), stream).await, Ok(Some(())));
     }
 
     #[tokio::test]

@@ -21,13 +21,14 @@ pub(super) async fn get(admission: &Admission, admitted: &Admitted, get: v1::Get
     let key = admission.user_key(&get.key)?;
     admitted.wait_for_token(get.causality_token).await?;
     let (router, deadline, at) = (&admitted.router, admitted.deadline, get.at);
-    let _permit = admitted.admit(&key, FirstAccess::Read(at.map(Into::into))).await?;
+    let permit = &admitted.admit(&key, FirstAccess::Read(at.map(Into::into))).await?;
     let read = || {
         let key = key.clone();
         async move {
             let result = match at {
                 None => router.get(key, deadline).await,
-                Some(at) => router.get_at(key, at.into(), deadline).await,
+                // The near replica may have to refer the read to the leader.
+                Some(at) => router.admitted_with(permit).get_at(key, at.into(), deadline).await,
             };
             result.map_err(|error| kv_status(&error))
         }

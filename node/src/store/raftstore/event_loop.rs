@@ -235,6 +235,7 @@ impl RaftStoreLoop {
             state.backlog_at = started;
             self.point_reader.release_if_idle();
             let backlog = self.engine.backlog();
+            self.totals.set_backlog(backlog);
             self.metrics.backlog.set(f64::from(backlog));
             let reports = std::iter::once(Event::Backlog(backlog)).chain(state.busy_changed().map(Event::Busy));
             events.splice(internal..internal, reports);

@@ -1,6 +1,6 @@
 //! Combines the progress and the statistics of the raftstore's threads into those of the store.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_range::event::ShardId;
@@ -18,6 +18,8 @@ pub(crate) struct Totals {
     rounds: AtomicU64,
     /// See [`RaftStore::last_client_request`].
     last_client_request: Mutex<Option<Duration>>,
+    /// The engine's backlog. Reading it from the engine takes a lock, which the liveness thread must not wait for.
+    backlog: AtomicU8,
     stats: Mutex<Vec<ShardStats>>,
 }
 
@@ -39,6 +41,7 @@ impl Totals {
             all_shards: (1 << shards) - 1,
             rounds: AtomicU64::new(0),
             last_client_request: Mutex::default(),
+            backlog: AtomicU8::new(0),
             stats: Mutex::new(vec![ShardStats::default(); shards]),
         }
     }
@@ -63,6 +66,14 @@ impl Totals {
 
     pub(crate) fn last_client_request(&self) -> Option<Duration> {
         *self.last_client_request.lock()
+    }
+
+    pub(super) fn set_backlog(&self, percent: u8) {
+        self.backlog.store(percent, Ordering::Relaxed);
+    }
+
+    pub(crate) fn backlog(&self) -> u8 {
+        self.backlog.load(Ordering::Relaxed)
     }
 
     /// Records the current figures of one shard, and sets the store's gauges.

@@ -106,9 +106,12 @@ impl Scrubber {
             let description = read_description(&self.dir).err().map(|error| error.to_string());
             let log = self.confirmed(|| self.log.verify_files(&mut |bytes| self.pace(bytes)));
             let mut found: Vec<_> = [description, log, self.verify_engine()?].into_iter().flatten().collect();
-            self.verify_entries();
+            let are_entries_intact = self.verify_entries();
             if !self.pace(0) {
                 break;
+            }
+            if are_entries_intact && found.is_empty() && !self.engine.has_damaged_file() {
+                self.mailbox.push_event(Event::FilesIntact);
             }
             found.retain(|cause| !open_files::is_exhausted(cause));
             found
@@ -169,18 +172,21 @@ impl Scrubber {
         Ok(Some(cause))
     }
 
-    /// Reports the replicas whose logs have an unreadable entry.
-    fn verify_entries(&self) {
+    /// Reports the replicas whose logs have an unreadable entry, and returns whether there is none.
+    fn verify_entries(&self) -> bool {
+        let mut is_intact = true;
         for (range, head) in self.log.heads() {
             let Err(first) = self.read_entries(range, &head) else { continue };
             // The entry may have been truncated or overwritten since the heads were listed.
-            let current = if self.sleep(CONFIRM_DELAY) { self.log.heads() } else { return };
+            let current = if self.sleep(CONFIRM_DELAY) { self.log.heads() } else { return false };
             if let Some((_, head)) = current.iter().find(|(other, _)| *other == range)
                 && self.read_entries(range, head).as_ref() == Err(&first)
             {
                 self.report_replica(range, head.replica, first);
+                is_intact = false;
             }
         }
+        is_intact
     }
 
     fn read_entries(&self, range: RangeId, head: &LogHead) -> Result<(), String> {

@@ -14,6 +14,7 @@ struct Faults {
     /// Added to every round trip, and to every other one.
     latency: Duration,
     jitter: Duration,
+    backlog: u8,
 }
 
 /// Stores that exchange a report and a round trip every 150 ms.
@@ -25,8 +26,12 @@ struct Stores {
 
 impl Stores {
     fn new(count: usize) -> Self {
-        let watches = (0..count).map(|_| HealthWatch::default()).collect();
-        let mut stores = Self { watches, faults: vec![Faults::default(); count], mono: Duration::ZERO };
+        Self::with(vec![Faults::default(); count])
+    }
+
+    fn with(faults: Vec<Faults>) -> Self {
+        let watches = faults.iter().map(|_| HealthWatch::default()).collect();
+        let mut stores = Self { watches, faults, mono: Duration::ZERO };
         stores.run(5);
         stores
     }
@@ -39,6 +44,7 @@ impl Stores {
             let others = (0..count).filter(|other| *other != index);
             let watch = &mut self.watches[index];
             watch.local.file_delay = faults.hung_since.map_or(Duration::ZERO, |since| mono - since);
+            watch.local.backlog = faults.backlog;
             watch.local.is_ready = !faults.is_draining && !watch.verdict().is_out_of_service;
             if faults.duty.is_none_or(|(runs, period)| millis % period < runs) && mono >= watch.next_check() {
                 let now = Timestamp::from_wall(millis as u64 * 100 + index as u64);
@@ -47,7 +53,7 @@ impl Stores {
             for other in others.filter(|_| millis % 150 == 0) {
                 let link = |faults: &Faults| faults.latency + faults.jitter * u32::from(millis % 300 == 0);
                 let report = self.watches[index].report_for(id(other));
-                self.watches[other].record_report(id(index), Some(report), mono);
+                self.watches[other].record_report(id(index), 1, Some(report), mono);
                 self.watches[other].record_round_trip(id(index), link(faults) + link(&self.faults[other]), mono);
             }
         }
@@ -79,6 +85,8 @@ fn store_with_a_fault_leaves_and_returns() {
     let cases = [
         (Faults { hung_since: Some(MS * 5000), ..healthy }, HealthProblem::FileHung, 5),
         (Faults { jitter: MS * 400, ..healthy }, HealthProblem::LateResponses, 15),
+        (Faults { latency: MS * 200, ..healthy }, HealthProblem::LateResponses, 15),
+        (Faults { backlog: 85, ..healthy }, HealthProblem::EngineBacklog, 10),
         starved((20, 300)),
         starved((10, 150)),
         starved((10, 100)),
@@ -102,7 +110,7 @@ fn store_with_a_fault_leaves_and_returns() {
 fn fault_of_all_stores_takes_none_out_of_service() {
     for count in [1, 2, 3, 5] {
         let mut stores = Stores::new(count);
-        stores.faults.fill(Faults { duty: Some((20, 300)), jitter: MS * 400, ..Faults::default() });
+        stores.faults.fill(Faults { duty: Some((20, 300)), jitter: MS * 400, backlog: 85, ..Faults::default() });
         assert!(stores.run(60).is_empty());
         assert_eq!(stores.watches[0].verdict().problem, None);
         (0..count).for_each(|index| stores.hang(index));
@@ -113,13 +121,24 @@ fn fault_of_all_stores_takes_none_out_of_service() {
 
 #[test]
 fn wan_and_a_single_pause_are_no_problem() {
-    let mut stores = Stores::new(3);
-    (stores.faults[0].latency, stores.faults[0].jitter) = (MS * 600, MS * 400);
+    let distant = Faults { latency: MS * 600, jitter: MS * 400, ..Faults::default() };
+    let mut stores = Stores::with(vec![distant, Faults::default(), Faults::default()]);
     assert!(stores.run(30).is_empty());
     stores.faults[0].duty = Some((0, 1));
     stores.run(20);
     stores.faults[0].duty = None;
     assert!(stores.run(30).is_empty());
+}
+
+#[test]
+fn late_responses_need_two_near_peers() {
+    for (near, late) in [(2, vec![]), (3, vec![0])] {
+        let latency = |index| if index < near { Duration::ZERO } else { MS * 50 };
+        let mut stores =
+            Stores::with((0..5).map(|index| Faults { latency: latency(index), ..Faults::default() }).collect());
+        stores.faults[0].latency = MS * 200;
+        assert_eq!(stores.run(30), late);
+    }
 }
 
 #[test]

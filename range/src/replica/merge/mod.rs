@@ -67,7 +67,8 @@ impl Replica {
         let is_as_named = state.descriptor == *named;
         let is_eligible = is_as_named && state.can_join_merge() && self.is_trusted();
         match request {
-            MergeRequest::Probe { gc } if is_eligible => {
+            // A store that is out of service may be unable to flush, which would keep the range frozen until the abort.
+            MergeRequest::Probe { gc } if is_eligible && !ctx.support.is_out_of_service() => {
                 let (own, history_start) = (state.thresholds.gc, state.replacements().history_start);
                 if let Some(leader) = self.leader.as_mut().filter(|_| own < gc) {
                     leader.request_gc_threshold(gc, ctx.mono);

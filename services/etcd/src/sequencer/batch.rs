@@ -45,10 +45,12 @@ pub(super) enum Work {
 
 /// What restricts the commands of a batch.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Conditions {
+pub(super) struct Conditions<'a> {
     /// See [`Context::may_be_large`].
     pub(super) may_be_large: bool,
     pub(super) is_disk_full: bool,
+    /// The damage that keeps checkpoints from completing. Writes that would have to wait for one fail with it.
+    pub(super) checkpoint_loss: Option<&'a EtcdError>,
 }
 
 pub(super) struct Batch<'a> {
@@ -56,7 +58,7 @@ pub(super) struct Batch<'a> {
     current: &'a Current,
     leases: &'a Leases,
     budget: &'a Budget,
-    conditions: Conditions,
+    conditions: Conditions<'a>,
     /// The bytes that each user has written since the backlog became full.
     excess: &'a mut BTreeMap<String, usize>,
     head: Head,
@@ -88,7 +90,7 @@ impl<'a> Batch<'a> {
         current: &'a Current,
         leases: &'a Leases,
         budget: &'a Budget,
-        conditions: Conditions,
+        conditions: Conditions<'a>,
         excess: &'a mut BTreeMap<String, usize>,
     ) -> Self {
         if current.snapshot.overlay.memory_bytes() < log.config().backlog_bytes {
@@ -269,7 +271,8 @@ impl<'a> Batch<'a> {
         }
         let own = self.excess.get(user).copied().unwrap_or_default() + written.memory_bytes();
         if own > limit / USER_EXCESS_DIVISOR || self.excess.values().sum::<usize>() > limit / EXCESS_DIVISOR {
-            return Err(EtcdError::unavailable("its checkpoints are behind the log"));
+            let loss = self.conditions.checkpoint_loss.cloned();
+            return Err(loss.unwrap_or_else(|| EtcdError::unavailable("its checkpoints are behind the log")));
         }
         self.excess.insert(user.to_owned(), own);
         Ok(())

@@ -84,6 +84,8 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 const NODE_LOSS_WINDOW: Duration = Duration::from_secs(1);
 /// The time after which the expiry of a lease is repeated if its keys could not be read.
 const EXPIRY_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The pause after a checkpoint has met damaged data. A replica with an intact copy may still return.
+const DAMAGE_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Work with the client that waits for it.
 struct Pending {
@@ -163,6 +165,8 @@ struct Checkpoints {
     is_own: bool,
     /// The monotonic time before which only a large backlog starts another one.
     not_before: Duration,
+    /// The error of the last attempt, if that has met damaged data.
+    loss: Option<EtcdError>,
 }
 
 struct Sequencer<'a> {
@@ -236,6 +240,7 @@ impl<'a> Sequencer<'a> {
                 newest: head.checkpoint,
                 is_own: false,
                 not_before: Duration::ZERO,
+                loss: None,
             },
             pace: Pace::new(),
             maintenance: Maintenance::default(),
@@ -362,7 +367,8 @@ impl<'a> Sequencer<'a> {
         };
         let now = self.log.mono();
         self.leases.tick(now, false);
-        let conditions = Conditions { may_be_large, is_disk_full: now < self.disk_full_until };
+        let checkpoint_loss = self.checkpoints.loss.as_ref();
+        let conditions = Conditions { may_be_large, is_disk_full: now < self.disk_full_until, checkpoint_loss };
         let mut evaluation =
             Batch::new(self.log, &current, &self.leases, &self.host.budget, conditions, &mut self.backlog_excess);
         if let Some(revision) = self.maintenance.compact_to.take() {
@@ -400,7 +406,10 @@ impl<'a> Sequencer<'a> {
                 Work::Command(_) => began + LARGE_COMMAND_TIMEOUT,
             };
             let bytes_before = evaluation.bytes();
-            let result = evaluation.evaluate(&pending, deadline).await;
+            let result = match (evaluation.evaluate(&pending, deadline).await, checkpoint_loss) {
+                (Err(EvalError::NeedsCheckpoint), Some(loss)) => Err(EvalError::Failed(loss.clone())),
+                (result, _) => result,
+            };
             if let (Work::Expire(id), Err(error)) = (&pending.work, &result)
                 && (self.large_writes.is_full_for(&pending.user) || !matches!(error, EvalError::NeedsCheckpoint))
             {
@@ -528,10 +537,14 @@ impl<'a> Sequencer<'a> {
     }
 
     fn finish_checkpoint(&mut self, result: Result<Checkpoint>) {
-        let not_before = self.log.mono() + self.log.config().checkpoint_interval;
+        let loss = result.as_ref().err().filter(|error| error.code() == Code::DataLoss).cloned();
+        let pause = if loss.is_some() { DAMAGE_RETRY_DELAY } else { self.log.config().checkpoint_interval };
+        let not_before = self.log.mono() + pause;
         let label = if result.is_ok() { "ok" } else { "failed" };
         metrics::counter!("flotilla_etcd_checkpoints_total", "result" => label).increment(1);
-        if let Err(error) = &result {
+        if let Some(error) = loss.as_ref().filter(|_| self.checkpoints.loss.is_none()) {
+            tracing::error!(keyspace = %self.log.name(), %error, "cannot checkpoint a damaged etcd keyspace");
+        } else if let Err(error) = &result {
             tracing::debug!(keyspace = %self.log.name(), %error, "cannot checkpoint an etcd keyspace; retrying");
         }
         if result.is_ok() {
@@ -539,6 +552,6 @@ impl<'a> Sequencer<'a> {
         }
         self.pace.end_checkpoint(result.is_ok(), self.log.mono());
         let (is_own, newest) = (result.is_ok(), result.unwrap_or(self.checkpoints.newest));
-        self.checkpoints = Checkpoints { running: None, newest, is_own, not_before };
+        self.checkpoints = Checkpoints { running: None, newest, is_own, not_before, loss };
     }
 }

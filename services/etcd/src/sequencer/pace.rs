@@ -88,7 +88,9 @@ impl Pace {
         self.has_failed = !has_succeeded;
         let Some((began, changes)) = self.running.take().filter(|_| has_succeeded) else { return };
         let time = now.saturating_sub(began);
-        self.base_time = if changes <= LIMIT_MIN { time } else { time.min(self.base_time) };
+        // One batch can exceed even the lowest limit.
+        let is_small = changes <= LIMIT_MIN || self.limit == LIMIT_MIN;
+        self.base_time = if is_small { time } else { time.min(self.base_time) };
         let ratio = TARGET_TIME.max(self.base_time).div_duration_f64(time - self.base_time);
         let fitting = (changes as f64 * ratio.min(2.0)) as usize;
         // A checkpoint far below the limit was slow for another reason, or says nothing about a larger one.

@@ -167,14 +167,14 @@ impl Sequences {
         sequence: &Sequence,
         snapshot: &Snapshot,
         expected: usize,
-        deadline: Duration,
+        txn: &Transaction,
     ) -> Result<Allocated<i64>> {
         let (id, placement) = (sequence.header.id, Placement::of(sequence, snapshot));
         loop {
             let (counter, written_at) = if placement.is_cached_per_node {
-                self.next_counter_of_node(sequence, placement, snapshot, deadline).await?
+                self.next_counter_of_node(sequence, placement, snapshot, txn.deadline()).await?
             } else {
-                self.next_counter(sequence, placement, expected, deadline).await?
+                self.next_counter(sequence, placement, expected, txn).await?
             };
             let value = i64::try_from(value_of(sequence, counter)).ok();
             if let Some(value) = value.filter(|value| (sequence.min..=sequence.max).contains(value)) {
@@ -201,7 +201,7 @@ impl Sequences {
             }
             // If this fails, another session has moved the counter past the limit too, and resets it instead.
             let new = counter_of(sequence, i128::from(restart) - i128::from(sequence.increment))?;
-            self.swap(counter_key(sequence), end, new, deadline).await?;
+            self.swap(counter_key(sequence), end, new, txn.deadline()).await?;
         }
     }
 
@@ -210,7 +210,7 @@ impl Sequences {
         sequence: &Sequence,
         placement: Placement,
         expected: usize,
-        deadline: Duration,
+        txn: &Transaction,
     ) -> Result<(i64, Timestamp)> {
         let (key, started) = (counter_key(sequence), self.catalog.router().clock().mono());
         let (mut taken, mut is_fast) = (0, placement.has_regions);
@@ -225,7 +225,8 @@ impl Sequences {
         let left = i64::try_from(expected).unwrap_or(0) - taken;
         let wanted = if left > 0 { left } else { taken / 2 };
         let size = if is_fast { sequence.cache.max(wanted.min(BLOCK_MAX)) } else { sequence.cache };
-        let mut block = self.allocate(sequence, placement, size, deadline).await?;
+        Box::pin(txn.admit_write(&key)).await?;
+        let mut block = self.allocate(sequence, placement, size, txn.deadline()).await?;
         let (now, first) = (self.catalog.router().clock().mono(), (block.used, block.written_at));
         let value_time = SLOW_VALUE_TIME + now.saturating_sub(started) * SLOW_VALUE_ROUND_TRIPS;
         let size = u32::try_from(block.taken).unwrap_or(u32::MAX);
@@ -341,7 +342,7 @@ impl Sequences {
         sequence: &Sequence,
         value: i64,
         is_called: bool,
-        deadline: Duration,
+        txn: &Transaction,
     ) -> Result<Allocated<i64>> {
         let Sequence { header, min, max, increment, .. } = sequence;
         if !(min..=max).contains(&&value) {
@@ -352,6 +353,8 @@ impl Sequences {
             ));
         }
         let counter = counter_of(sequence, i128::from(value) - i128::from(if is_called { 0 } else { *increment }))?;
+        txn.admit_write(&counter_key(sequence)).await?;
+        let deadline = txn.deadline();
         self.blocks.remove(&header.id);
         let put = Write::Put { key: counter_key(sequence), value: encode(counter) };
         let (_, counter_at) = self.write(put, deadline).await?;

@@ -189,6 +189,11 @@ impl Transaction {
         }
     }
 
+    /// Admits the transaction before a write to `key` that is not part of it, such as that of a sequence.
+    pub(crate) async fn admit_write(&self, key: &Key) -> Result<()> {
+        self.admit(&mut *self.0.state.lock().await, Some((key, true))).await
+    }
+
     async fn renew_guards(&self, txn: &mut Txn, guards: Option<Arc<dyn ConditionCache>>) -> Result<()> {
         if let Some((guards, read)) = guards.zip(txn.read_timestamp()) {
             for (owner, condition, valid_until) in guards.valid_at(read).await {

@@ -11,7 +11,7 @@ use super::final_checks::recovery::within;
 use super::range_changes::Kind;
 use super::{Plan, Run};
 use crate::checks::liveness::{POLL_INTERVAL, Probes};
-use crate::faults::{self, LastingFault};
+use crate::faults::{self, Fault, LastingFault};
 use crate::runtime::time::MAX_OFFSET;
 use crate::workload::sql::SqlWorkload;
 use crate::world::World;
@@ -23,8 +23,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause before each round of probes, in milliseconds. The second round often comes after the driver has
 /// declared a store dead.
 const PAUSES_MS: [u64; 2] = [500, 8000];
+/// An additional pause before the second round, in which a store with hung files or too little CPU goes out of service.
+const DETECTION_TIME: Duration = Duration::from_secs(12);
 /// Longer than these pauses and the bounds of both rounds.
-const FAULT_TIME_MAX: Duration = Duration::from_secs(120);
+const FAULT_TIME_MAX: Duration = Duration::from_secs(130);
 
 impl Run {
     /// Ends the random faults, checks liveness during one lasting fault, and lets the random faults continue.
@@ -38,12 +40,14 @@ impl Run {
         let targets = self.start_change_and_aim();
         let LastingFault { faults, unhealthy } = faults::draw_lasting(&mut self.world, targets);
         self.world.trace.count("lasting faults");
+        let is_gray = faults.iter().any(|fault| matches!(fault, Fault::Hang(..) | Fault::Starve(..)));
+        let pauses_min = [Duration::ZERO, DETECTION_TIME * u32::from(is_gray)];
         for fault in faults {
             self.world.inject(&fault, FAULT_TIME_MAX);
             self.plan(FAULT_TIME_MAX, Plan::EndFault(fault));
         }
-        for pause_ms in PAUSES_MS {
-            let pause = Duration::from_millis(self.world.random.random_range(0..pause_ms));
+        for (pause_min, pause_ms) in pauses_min.into_iter().zip(PAUSES_MS) {
+            let pause = pause_min + Duration::from_millis(self.world.random.random_range(0..pause_ms));
             self.run_until(self.world.now() + pause);
             let mut probes = Probes::start(&mut self.world, &unhealthy, self.sql.as_ref().and_then(SqlWorkload::probe));
             while !probes.poll(&mut self.world) && self.world.failures.is_empty() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_coordination::{Candidate, Coordinator, Name};
-use flotilla_etcd::protocol::{DeleteRangeRequest, RangeRequest};
+use flotilla_etcd::protocol::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest};
 use flotilla_etcd::{KeyspaceName, Session};
 use flotilla_kv::{Router, TxnOptions, WatchRequest};
 use flotilla_sql_lite::{ConnectOptions, Engine};
@@ -20,6 +20,7 @@ const BOUND: Duration = Duration::from_secs(20);
 const LOCK_EXPIRY_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const SESSION_TTL: Duration = Duration::from_secs(5);
+const LEASE_TTL_SECONDS: i64 = 5;
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
 
@@ -36,7 +37,7 @@ pub(super) enum Request {
     Lock,
     /// Logs in, and runs the statements.
     Sql(&'static str),
-    /// Sends a deletion to the sequencer of the keyspace, and a linearizable read to its log.
+    /// Grants and revokes a lease, which writes to the log of the keyspace without a revision, and reads that log.
     Etcd(KeyspaceName),
 }
 
@@ -141,7 +142,8 @@ impl Client {
             }
             Request::Etcd(_) => {
                 let (session, key) = (self.etcd.as_ref().ok_or("no endpoint")?, Bytes::from_static(b"\x01probe"));
-                session.delete_range(DeleteRangeRequest { key: key.clone(), ..Default::default() }, deadline).await?;
+                let id = session.lease_grant(LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, id: 0 }, deadline).await?.id;
+                session.lease_revoke(LeaseRevokeRequest { id }, deadline).await?;
                 session.range(&RangeRequest { key, ..RangeRequest::default() }, deadline).await?;
             }
         }
