@@ -53,7 +53,9 @@ impl From<EvalError> for EtcdError {
                 Code::ResourceExhausted,
                 "the result is too large: set `limit`, omit `prev_kv`, or read the keys in a separate request",
             ),
-            EvalError::NoMemory => Self::unavailable("other requests hold the memory that the result needs"),
+            EvalError::NoMemory => Self::unavailable(
+                "other requests hold the memory that the result needs: retry, or read the keys in pages with `limit`",
+            ),
             EvalError::NeedsCheckpoint => Self::unavailable("a large write waits for a checkpoint"),
         }
     }
