@@ -60,7 +60,8 @@ pub struct Delays {
 pub struct HealthReport {
     /// The sender's delays.
     pub delays: Delays,
-    /// By how much the receiver's recent responses took longer than its fastest, on average. `None` across a WAN.
+    /// By how much the receiver's recent responses took longer than its fastest, on average. `None` across a WAN,
+    /// and while the sender is late itself.
     pub observed_delay: Option<Duration>,
     /// See [`LocalHealth::backlog`].
     pub backlog: u8,
@@ -162,7 +163,10 @@ impl HealthWatch {
     }
 
     pub(super) fn report_for(&self, peer: StoreId) -> HealthReport {
-        let round_trips = self.round_trips.get(&peer).filter(|times| times.fastest <= NEAR_ROUND_TRIP_MAX);
+        // The round trips of a process that runs late include its own delays.
+        let is_on_time = self.delays.scheduling < SCHEDULING_DELAY_MAX / 2;
+        let round_trips =
+            self.round_trips.get(&peer).filter(|times| is_on_time && times.fastest <= NEAR_ROUND_TRIP_MAX);
         HealthReport {
             delays: self.delays,
             observed_delay: round_trips.map(|times| times.recent.mean() - times.fastest),

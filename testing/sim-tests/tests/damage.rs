@@ -162,11 +162,12 @@ fn only_copy_fails_at_once_before_and_after_a_restart() {
 
 #[test]
 fn etcd_writes_fail_at_once_when_they_need_a_checkpoint_of_damaged_data() {
-    let mut cluster = Cluster::new(8, 1);
+    let mut cluster = Cluster::new(8, 3);
     cluster.configure_etcd(EtcdConfig { backlog_bytes: 16 << 10, ..EtcdConfig::default() });
     etcd::put(&mut cluster, 1, "key", "value");
     cluster.run_for(Duration::from_secs(5));
-    cluster.damage(1, &keys::etcd(KeyspaceName::default().as_str(), &[keys::ETCD_DATA, b"applied"]));
+    let row = keys::etcd(KeyspaceName::default().as_str(), &[keys::ETCD_DATA, b"applied"]);
+    (1..=3).for_each(|store| cluster.damage(store, &row));
     let error = (0..100).find_map(|number| {
         cluster.run_for(Duration::from_millis(200));
         let request =

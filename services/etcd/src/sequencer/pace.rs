@@ -3,7 +3,8 @@
 //! An append costs the stores little for each write, and its checkpoint costs much more. Many clients could therefore
 //! make a checkpoint so large that it occupies the stores for seconds. The changes for one checkpoint have a limit,
 //! which follows the duration of the earlier ones. At that limit the checkpoint starts, and further writes wait while
-//! the previous one is still running.
+//! the previous one is still running. If that takes unusually long, writes go on at half of the estimated capacity: one
+//! of its ranges may be unavailable, but an unlimited rate would make each checkpoint larger than the last.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,15 +17,21 @@ const LIMIT_INITIAL: usize = 128;
 const LIMIT_MIN: usize = 16;
 /// The time that the changes may add to a checkpoint, unless a small one takes even longer.
 const TARGET_TIME: Duration = Duration::from_millis(200);
-/// No write waits for a checkpoint that is older than this, because one of its ranges may be unavailable.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The changes that one checkpoint stores.
+#[derive(Clone, Copy, Default)]
+struct Changes {
+    total: usize,
+    /// Those of the largest command. No limit makes the checkpoint smaller than that.
+    of_one_command: usize,
+}
 
 pub(super) struct Pace {
     limit: usize,
     /// The changes since the last checkpoint began.
-    changes: usize,
+    changes: Changes,
     /// The monotonic time at which the running checkpoint began, and its changes.
-    running: Option<(Duration, usize)>,
+    running: Option<(Duration, Changes)>,
     /// The duration of a checkpoint with few changes, which is mostly that of its round trips.
     base_time: Duration,
     has_failed: bool,
@@ -33,12 +40,12 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) const fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             limit: LIMIT_INITIAL,
-            changes: 0,
+            changes: Changes::default(),
             running: None,
-            base_time: Duration::MAX,
+            base_time: Duration::ZERO,
             has_failed: false,
             held: Vec::new(),
         }
@@ -46,12 +53,20 @@ impl Pace {
 
     /// Returns how many more changes may be appended now.
     fn remaining(&self, now: Duration) -> usize {
-        let is_stuck = self.has_failed || self.running.is_some_and(|(began, _)| now >= began + WAIT_MAX);
-        if is_stuck { usize::MAX } else { self.limit.saturating_sub(self.changes) }
+        if self.has_failed {
+            return usize::MAX;
+        }
+        let age = self.running.map_or(Duration::ZERO, |(began, _)| now.saturating_sub(began));
+        let periods = age.div_duration_f64(2 * (self.base_time + self.time_for_changes())).max(1.0);
+        ((self.limit as f64 * periods) as usize).saturating_sub(self.changes.total)
+    }
+
+    fn time_for_changes(&self) -> Duration {
+        TARGET_TIME.max(self.base_time)
     }
 
     pub(super) const fn needs_checkpoint(&self) -> bool {
-        self.changes >= self.limit && !self.has_failed
+        self.changes.total >= self.limit && !self.has_failed
     }
 
     /// Removes the clients' writes above the limit from `batch`. Keepalives and expiries stay.
@@ -63,7 +78,10 @@ impl Pace {
                     self.held.push(pending);
                     continue;
                 }
-                pending.work.visit_reads(&mut |_| remaining = remaining.saturating_sub(1));
+                let mut changes = 0;
+                pending.work.visit_reads(&mut |_| changes += 1);
+                remaining = remaining.saturating_sub(changes);
+                self.changes.of_one_command = self.changes.of_one_command.max(changes);
             }
             batch.push_back(pending);
         }
@@ -77,7 +95,7 @@ impl Pace {
     }
 
     pub(super) const fn record_append(&mut self, changes: usize) {
-        self.changes += changes;
+        self.changes.total += changes;
     }
 
     pub(super) fn begin_checkpoint(&mut self, now: Duration) {
@@ -88,10 +106,10 @@ impl Pace {
         self.has_failed = !has_succeeded;
         let Some((began, changes)) = self.running.take().filter(|_| has_succeeded) else { return };
         let time = now.saturating_sub(began);
-        // One batch can exceed even the lowest limit.
-        let is_small = changes <= LIMIT_MIN || self.limit == LIMIT_MIN;
-        self.base_time = if is_small { time } else { time.min(self.base_time) };
-        let ratio = TARGET_TIME.max(self.base_time).div_duration_f64(time - self.base_time);
+        let (few, changes) = (changes.of_one_command.max(LIMIT_MIN), changes.total);
+        // A small checkpoint takes no longer than this one, and at least its proportional part.
+        self.base_time = self.base_time.max(time.mul_f64(few as f64 / changes.max(few) as f64)).min(time);
+        let ratio = self.time_for_changes().div_duration_f64(time - self.base_time);
         let fitting = (changes as f64 * ratio.min(2.0)) as usize;
         // A checkpoint far below the limit was slow for another reason, or says nothing about a larger one.
         if changes >= self.limit / 2 {
