@@ -25,9 +25,9 @@ use flotilla_types::{
 };
 use parking_lot::Mutex;
 
-use crate::checks::liveness::{self, Probes};
 use crate::node::LIVENESS;
 use crate::run::final_checks::recovery;
+use crate::run::liveness::{self, Probes};
 use crate::runtime::disk::{Disk, Hang};
 use crate::runtime::network::Traffic;
 use crate::setup::Setup;

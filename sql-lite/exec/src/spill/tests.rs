@@ -133,7 +133,7 @@ fn a_damaged_block_is_detected() {
     sorter.push(b"key", b"value").unwrap();
     block_on(sorter.flush()).unwrap();
     block_on(env.spill.write(3, vec![0])).unwrap();
-    assert_eq!(block_on(sorter.finish()).err().map(|error| error.state.code()), Some("58030"));
+    assert_eq!(block_on(sorter.finish()).err().map(|error| error.state.code()), Some("XX001"));
 }
 
 #[test]

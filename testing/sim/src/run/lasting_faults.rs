@@ -8,9 +8,9 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::final_checks::recovery::within;
+use super::liveness::{POLL_INTERVAL, Probes};
 use super::range_changes::Kind;
 use super::{Plan, Run};
-use crate::checks::liveness::{POLL_INTERVAL, Probes};
 use crate::faults::{self, Fault, LastingFault};
 use crate::runtime::time::MAX_OFFSET;
 use crate::workload::sql::SqlWorkload;

@@ -7,6 +7,7 @@
 
 pub(crate) mod final_checks;
 mod lasting_faults;
+pub(crate) mod liveness;
 mod range_changes;
 mod read_leases;
 
