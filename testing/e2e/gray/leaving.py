@@ -23,7 +23,9 @@ END_SECONDS = 10
 SLOW = {
     "sleep": "SELECT pg_sleep(600)",
     "rows": "SELECT count(*) FROM generate_series(1, 1000000000000)",
-    "one expression": "SELECT repeat('a', 5000000) LIKE '%' || repeat('_', 100000) || 'b%'",
+    # Each of these stays below the limit on the steps of a LIKE.
+    "one expression": "SELECT "
+    + " OR ".join(f"repeat('a', {50000 + n}) LIKE '%' || repeat('_', 1000) || 'b%'" for n in range(200)),
 }
 # The first statement holds a lock for which the second waits.
 BLOCKED = {

@@ -14,7 +14,7 @@ import time
 import urllib.error
 import urllib.request
 
-from cluster import THREE_DATACENTERS, in_background, layout, require, run_script, wait_for
+from cluster import THREE_DATACENTERS, TimedOut, in_background, layout, require, run_script, wait_for
 from regions.delayed import DelayedCluster
 
 # The steps of a merge must be long enough to hit each of them.
@@ -58,7 +58,10 @@ class Partitions:
             done = self.attempt(node, *command, "--json")
             return done.returncode == 0
 
-        wait_for(f"`flotilla {' '.join(command)}` on {node.name}", succeeds, self.arguments.bound, 0.2)
+        try:
+            wait_for(f"`flotilla {' '.join(command)}` on {node.name}", succeeds, self.arguments.bound, 0.2)
+        except TimedOut as error:
+            raise TimedOut(f"{error}: {done.stderr}") from None
         return [json.loads(line) for line in done.stdout.splitlines()]
 
     def lead(self, range_id, node):

@@ -101,7 +101,7 @@ def run(_, stores):
         with cluster.connect(node) as session:
             cluster.cli("node", "drain", str(number), "--no-wait")
             check_draining(cluster, node, session)
-        cluster.cli("node", "undrain", str(number))
+        cluster.cli("node", "recommission", str(number))
         cluster.wait_for_sql(node)
         pool.close()
         with cluster.connect(node) as connection:
