@@ -134,7 +134,7 @@ class Partitions:
         second.wait_until_serving()
 
     def count_lost(self):
-        stored = {row["key"]: row["value"] for row in self.query("kv", "scan")}
+        stored = {row["key"]: row["value"] for row in self.query("kv", "scan", "--limit", "0")}
         return sum(stored.get(key) != value for key, value in self.acknowledged.items())
 
 
