@@ -460,7 +460,7 @@ async fn losing_synced_log_batches_fences_the_store() {
     drop(file);
     let error = start_error(dir.path()).await;
     assert!(matches!(error, StartError::Fenced { store: StoreId(1), .. }), "{error}");
-    assert!(error.to_string().contains("join again"));
+    assert!(error.to_string().contains("is fenced"));
     assert_eq!(error.exit_code(), 3);
 }
 

@@ -46,6 +46,8 @@ pub struct StoreHealth {
     pub problem: Option<HealthProblem>,
     /// Whether the store leaves its work to its peers because of `problem`.
     pub is_out_of_service: bool,
+    /// Whether one of the store's files is known to be damaged. The store goes on serving, but must be replaced.
+    pub is_damaged: bool,
 }
 
 /// Why a store that is running is unhealthy (docs/design/cluster.md, "Unhealthy stores").

@@ -20,28 +20,38 @@ use crate::output::{Output, counted};
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(2);
 const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the number of unavailable ranges if the placement driver knows it, and a description of their state. With
-/// `check`, waits for a driver that has just started.
-async fn availability(client: &Client, status: &v1::StatusResponse, check: bool) -> (Option<u64>, String) {
-    let deadline = Instant::now() + if check { client.timeout() } else { client.timeout().min(DRIVER_TIMEOUT) };
-    let placement = loop {
+/// Returns the status of the placement driver, or else what its absence says about the ranges. With `check`, waits for
+/// a driver that has just started, unless most nodes are down.
+async fn driver_status(
+    client: &Client,
+    status: &v1::StatusResponse,
+    check: bool,
+) -> Result<v1::PlacementStatusResponse, String> {
+    let has_majority = status.nodes_live * 2 > status.nodes;
+    let timeout = if check && has_majority { client.timeout() } else { client.timeout().min(DRIVER_TIMEOUT) };
+    let deadline = Instant::now() + timeout;
+    loop {
         match client.with_timeout(deadline.saturating_duration_since(Instant::now())).placement_status().await {
-            Ok(placement) if placement.ready => break placement,
+            Ok(placement) if placement.ready => return Ok(placement),
             Ok(_) if check && Instant::now() + 2 * DRIVER_POLL_INTERVAL < deadline => {}
-            Ok(_) => return (None, "unknown: the placement driver has not learned all ranges yet".to_owned()),
-            Err(_) if status.nodes_live * 2 <= status.nodes => {
-                return (None, "quorum lost: neither the placement driver nor a majority of the nodes responds".into());
+            Ok(_) => return Err("unknown: the placement driver has not learned all ranges yet".to_owned()),
+            Err(_) if !has_majority => {
+                return Err("quorum lost: neither the placement driver nor a majority of the nodes responds".into());
             }
             Err(
                 Error::Unreachable { .. }
                 | Error::Rejected { reason: Reason::DriverUnavailable | Reason::DeadlineExceeded, .. },
             ) => {
-                return (None, "no placement driver responds: the system range has probably lost its quorum".into());
+                return Err("no placement driver responds: the system range has probably lost its quorum".into());
             }
-            Err(error) => return (None, format!("unknown: {error}")),
+            Err(error) => return Err(format!("unknown: {error}")),
         }
         tokio::time::sleep(DRIVER_POLL_INTERVAL).await;
-    };
+    }
+}
+
+/// Returns the number of unavailable ranges, and a description of their state.
+fn availability(placement: &v1::PlacementStatusResponse) -> (Option<u64>, String) {
     let v1::RangeCounts { total, unavailable, .. } = placement.ranges.unwrap_or_default();
     if unavailable == 0 {
         return (Some(0), "all available".to_owned());
@@ -57,8 +67,13 @@ pub(crate) async fn status(client: &Client, check: bool, output: &mut Output<'_>
         let node = || format!("node {}", status.node_id);
         warn_of_minority_view(&status.gateway_address.as_ref().map_or_else(node, |at| format!("gateway {at}")));
     }
-    let (unavailable, ranges) =
-        if id.is_some() { availability(client, &status, check).await } else { (None, "not initialized".to_owned()) };
+    let placement =
+        if id.is_some() { driver_status(client, &status, check).await } else { Err("not initialized".to_owned()) };
+    let (unavailable, ranges) = placement.as_ref().map_or_else(|reason| (None, reason.clone()), availability);
+    let unhealthy: Vec<_> = placement.iter().flat_map(|it| &it.nodes).filter(|node| !node.problem.is_empty()).collect();
+    let problems =
+        unhealthy.iter().map(|node| format!("\n          node {} is unhealthy: {}", node.node_id, node.problem));
+    let problems: String = problems.collect();
     let result = json!({
         "cluster_id": id,
         "version": status.version,
@@ -66,6 +81,7 @@ pub(crate) async fn status(client: &Client, check: bool, output: &mut Output<'_>
         "gateway_address": status.gateway_address,
         "nodes": status.nodes,
         "nodes_live": status.nodes_live,
+        "nodes_unhealthy": unhealthy.iter().map(|node| node.node_id).collect::<Vec<_>>(),
         "ranges_unavailable": unavailable,
         "availability": ranges.split_whitespace().collect::<Vec<_>>().join(" "),
         "replicas": status.replicas,
@@ -76,12 +92,12 @@ pub(crate) async fn status(client: &Client, check: bool, output: &mut Output<'_>
         (None, None) => format!("version {}, not initialized: run `flotilla init`", status.version),
         (None, Some(_)) => format!("version {}, a gateway that has not found a cluster yet", status.version),
         (Some(id), Some(address)) => format!(
-            "cluster   {id}\nnodes     {} of {} live\nranges    {ranges}\n\
+            "cluster   {id}\nnodes     {} of {} live{problems}\nranges    {ranges}\n\
              gateway   {address} (not a node), version {}",
             status.nodes_live, status.nodes, status.version
         ),
         (Some(id), None) => format!(
-            "cluster   {id}\nnodes     {} of {} live\nranges    {ranges}\n\
+            "cluster   {id}\nnodes     {} of {} live{problems}\nranges    {ranges}\n\
              gateway   node {}, version {}\nreplicas  {} on this node, {}",
             status.nodes_live,
             status.nodes,
@@ -91,7 +107,7 @@ pub(crate) async fn status(client: &Client, check: bool, output: &mut Output<'_>
             counted(status.leaders, "leader")
         ),
     })?;
-    Ok(Outcome::of(!check || unavailable == Some(0)))
+    Ok(Outcome::of(!check || (unavailable == Some(0) && unhealthy.iter().all(|node| !node.damaged))))
 }
 
 pub(crate) async fn range(

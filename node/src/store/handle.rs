@@ -31,6 +31,7 @@ use super::raftstore::totals::Totals;
 use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
 use super::workers::hash_results::HashResults;
+use super::workers::scrubber::DamageFlag;
 use super::workers::throttle::Rates;
 use crate::clock::NodeClock;
 use crate::responses;
@@ -75,6 +76,7 @@ pub(crate) struct Shared {
     pub(crate) stalled: Arc<AtomicBool>,
     /// See [`StoreHandle::set_ready`].
     pub(crate) is_ready: Arc<AtomicBool>,
+    pub(crate) damage_flag: DamageFlag,
     /// Whether [`StoreHandle::drain`] has been called.
     pub(crate) draining: AtomicBool,
     /// Admits incoming snapshots. Cleared when the store closes, so that a handle does not keep the engine open.
@@ -299,6 +301,7 @@ impl StoreHandle {
                 || is_out_of_service,
             problem,
             is_out_of_service,
+            is_damaged: shared.damage_flag.is_set(),
         }
     }
 

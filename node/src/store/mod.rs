@@ -147,6 +147,7 @@ impl Store {
             mailbox: Arc::clone(&wiring.mailbox),
             range_tasks: Arc::clone(&wiring.ports.range_tasks),
             passes,
+            flag: shared.damage_flag.clone(),
             stop: workers.stop_signal(),
         };
         let failure = on_failure.clone();
@@ -178,7 +179,7 @@ impl Store {
             outgoing,
             reclaim,
             hashes,
-            damage: Arc::new(DamageResponse::new(booted.rocks, file_checks)),
+            damage: Arc::new(DamageResponse::new(booted.rocks, file_checks, shared.damage_flag.clone())),
             measurements,
             reads,
             protections_wanted: Arc::clone(&wiring.protections_wanted),

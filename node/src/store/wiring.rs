@@ -35,6 +35,7 @@ use super::workers::flusher::{FlushRequests, Flusher};
 use super::workers::hash_results::HashResults;
 use super::workers::io::IoQueue;
 use super::workers::reclaim::Reclaim;
+use super::workers::scrubber::DamageFlag;
 use super::workers::throttle::Rates;
 use crate::ports::Ports;
 use crate::responses::Wakeups;
@@ -171,6 +172,7 @@ impl Wiring {
             write_timer: Arc::clone(&self.write_timer),
             suspended: Arc::clone(&self.suspended),
             stalled: Arc::clone(&self.stalled),
+            damage_flag: DamageFlag::default(),
             is_ready: Arc::clone(&self.is_ready),
             totals: Arc::clone(&self.totals),
             draining: AtomicBool::new(false),

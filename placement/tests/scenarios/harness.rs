@@ -20,6 +20,7 @@ pub(crate) const HEALTH: StoreHealth = StoreHealth {
     declines_leadership: false,
     problem: None,
     is_out_of_service: false,
+    is_damaged: false,
 };
 
 pub(crate) const fn minutes(count: u64) -> Duration {

@@ -47,6 +47,7 @@ impl From<StoreReport> for wire::StoreReport {
                 declines_leadership: health.declines_leadership,
                 problem: health.problem.map(HealthProblem::name).unwrap_or_default().to_owned(),
                 is_out_of_service: health.is_out_of_service,
+                is_damaged: health.is_damaged,
             }),
             peers: peers.into_iter().map(peer).collect(),
             cursor: Some(changes.cursor.into()),
@@ -82,6 +83,7 @@ impl TryFrom<wire::StoreReport> for StoreReport {
                 declines_leadership: health.declines_leadership,
                 problem: HealthProblem::ALL.into_iter().find(|problem| problem.name() == health.problem),
                 is_out_of_service: health.is_out_of_service,
+                is_damaged: health.is_damaged,
             },
             peers: report.peers.into_iter().map(peer).collect(),
             changes: RangeChanges {
@@ -227,6 +229,7 @@ mod tests {
                 declines_leadership: false,
                 problem: Some(HealthProblem::Starved),
                 is_out_of_service: true,
+                is_damaged: true,
             },
             peers: vec![PeerStatus { store: StoreId(3), unreachable_for: Some(Duration::ZERO), round_trip: None }],
             changes: RangeChanges {

@@ -172,6 +172,8 @@ class SingleNode:
         require(body("kv-4") in self.kv("get", "key-4").stdout, "another key cannot be read")
         times.append(must_fail_at_once("an etcd get", lambda: self.etcd_call("range", key="key-2") == 15))
         require(self.node.metric("flotilla_store_damaged") == 1, "the damage is not reported")
+        status = lambda: flotilla("status", "--check", "--insecure", "--host", self.node.listen, check=False)
+        wait_for("`status --check` to fail", lambda: (it := status()).returncode == 1 and "damaged file" in it.stdout)
         return max(times)
 
     def run(self):

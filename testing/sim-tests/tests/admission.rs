@@ -255,6 +255,11 @@ fn etcd_puts_keep_their_throughput() {
 }
 
 #[test]
+fn upserts_of_one_row_keep_their_throughput() {
+    assert_flat(sql_client(&["INSERT INTO t VALUES (1, $) ON CONFLICT (k) DO UPDATE SET v = t.v + 1"]));
+}
+
+#[test]
 fn etcd_gets_keep_their_throughput() {
     assert_flat(etcd_client(false));
 }

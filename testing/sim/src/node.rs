@@ -348,6 +348,7 @@ impl Host {
                 || self.node.as_ref().is_some_and(|node| node.clock.is_suspended()),
             problem: verdict.problem,
             is_out_of_service: verdict.is_out_of_service,
+            is_damaged: false,
         }
     }
 

@@ -64,15 +64,35 @@ pub(crate) struct Batch {
     pub(crate) locking: LockOptions,
     /// Whether the transaction does not rely on the locks, and only releases them.
     pub(crate) is_best_effort: bool,
+    /// Whether the transaction does not rely on the rows that it finds, so that no refresh has to cover them.
+    pub(crate) rereads_rows: bool,
     /// The batch stops early once the rows found exceed this size.
     pub(crate) bytes_max: u64,
     pub(crate) wait: Wait,
     pub(crate) deadline: Duration,
 }
 
+/// The results of a read on which the transaction relies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reliance {
+    All,
+    /// See [`Batch::is_best_effort`].
+    NotOnLocks,
+    /// See [`Batch::rereads_rows`].
+    NotOnRows,
+}
+
 impl Batch {
     pub(crate) fn new(lock: Option<Strength>, bytes_max: u64, wait: Wait, deadline: Duration) -> Self {
-        Self { lock, locking: LockOptions::default(), is_best_effort: false, bytes_max, wait, deadline }
+        Self {
+            lock,
+            locking: LockOptions::default(),
+            is_best_effort: false,
+            rereads_rows: false,
+            bytes_max,
+            wait,
+            deadline,
+        }
     }
 
     /// Returns the options for one of several concurrent `requests`, which share the size limit.
@@ -105,7 +125,7 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        self.get_many_with(request, LockOptions::default(), false, wait, deadline).await
+        self.get_many_with(request, LockOptions::default(), Reliance::All, wait, deadline).await
     }
 
     /// Locks rows as PostgreSQL does. This differs from [`Self::get_many`] in five ways:
@@ -125,7 +145,7 @@ impl Txn {
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let locking = self.held.lock_if(LockIf::Present);
-        self.get_many_with(request, locking, false, wait, deadline).await
+        self.get_many_with(request, locking, Reliance::All, wait, deadline).await
     }
 
     /// Locks the absent keys, as for an insert into a unique index, and returns the rows of the others without locking
@@ -141,7 +161,23 @@ impl Txn {
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
         let locking = self.held.lock_if(LockIf::Absent);
-        self.get_many_with(request, locking, false, wait, deadline).await
+        self.get_many_with(request, locking, Reliance::All, wait, deadline).await
+    }
+
+    /// Like [`Self::lock_absent`], for a caller that goes on with [`Self::lock_rows`] for the keys that exist, and uses
+    /// nothing else of their rows. These do not count as read. The wait for the lock of a contended row would otherwise
+    /// end with a refresh, during which the next waiter changes the row again.
+    ///
+    /// # Errors
+    /// See [`Self::lock_rows`].
+    pub async fn lock_absent_before_rows(
+        &mut self,
+        request: GetManyRequest,
+        wait: Wait,
+        deadline: Duration,
+    ) -> Result<Vec<Option<Row>>, KvError> {
+        let locking = self.held.lock_if(LockIf::Absent);
+        self.get_many_with(request, locking, Reliance::NotOnRows, wait, deadline).await
     }
 
     /// Like [`Self::lock_absent`], but below SERIALIZABLE the commit does not validate the locks, which saves it a
@@ -156,20 +192,21 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Vec<Option<Row>>, KvError> {
-        let (locking, is_best_effort) = (self.held.lock_if(LockIf::Absent), !self.is_serializable());
-        self.get_many_with(request, locking, is_best_effort, wait, deadline).await
+        let reliance = if self.is_serializable() { Reliance::All } else { Reliance::NotOnLocks };
+        self.get_many_with(request, self.held.lock_if(LockIf::Absent), reliance, wait, deadline).await
     }
 
     fn get_many_with(
         &mut self,
         GetManyRequest { keys, lock, bytes_max }: GetManyRequest,
         locking: LockOptions,
-        is_best_effort: bool,
+        reliance: Reliance,
         wait: Wait,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Vec<Option<Row>>, KvError>> {
         let locking = if lock.is_some() { locking } else { LockOptions::default() };
-        let batch = Batch { lock, locking, is_best_effort, bytes_max, wait, deadline };
+        let (is_best_effort, rereads_rows) = (reliance == Reliance::NotOnLocks, reliance == Reliance::NotOnRows);
+        let batch = Batch { lock, locking, is_best_effort, rereads_rows, bytes_max, wait, deadline };
         crate::pin_in_place(move || async move {
             let mut sorted = Cow::Borrowed(&keys[..]);
             if !keys.is_sorted_by(|a, b| a < b) {
@@ -243,7 +280,7 @@ impl Txn {
                 KeyRead::Absent => None,
                 KeyRead::Skipped => return None,
             };
-            if batch.is_snapshot_read() {
+            if batch.is_snapshot_read() && !(batch.rereads_rows && row.is_some()) {
                 self.reads.record(KeySpan::point(key.clone()));
             }
             row

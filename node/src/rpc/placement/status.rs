@@ -3,7 +3,7 @@
 use flotilla_client::json::field::key_span;
 use flotilla_placement::{HotRange, RangeCounts, Status, Totals};
 use flotilla_proto::v1::{self, SplitFinding};
-use flotilla_types::{Key, NodeId, SplitAdvice, StoreId, milliseconds};
+use flotilla_types::{Key, NodeId, SplitAdvice, StoreHealth, StoreId, milliseconds};
 
 pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusResponse {
     let RangeCounts { total, unavailable, under_replicated, over_replicated, violating } = status.ranges;
@@ -20,7 +20,8 @@ pub(crate) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusRes
         totals: Some(totals(store.totals)),
         capacity_bytes: store.health.capacity_bytes,
         available_bytes: store.health.available_bytes,
-        problem: store.health.problem.map(|problem| problem.to_string()).unwrap_or_default(),
+        problem: describe_problems(&store.health),
+        damaged: store.health.is_damaged,
     });
     let operators = status.operators.into_iter().map(|operator| v1::Operator {
         range_id: operator.range.0,
@@ -103,4 +104,10 @@ pub(crate) fn hot_range(range: HotRange) -> v1::HotRange {
 pub(crate) fn hide_row_values(range: &mut v1::HotRange) {
     range.span = range.span.as_ref().map(|span| key_span(span).without_row_values().into());
     range.key = range.key.take().map(|key| Key::new(key).without_row_values().into_bytes());
+}
+
+fn describe_problems(health: &StoreHealth) -> String {
+    let damage = "it has a damaged file, and data without another copy may be lost; replace the node";
+    let problems = health.problem.map(|problem| problem.to_string()).into_iter();
+    problems.chain(health.is_damaged.then(|| damage.to_owned())).collect::<Vec<_>>().join("; ")
 }

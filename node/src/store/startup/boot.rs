@@ -32,8 +32,7 @@ pub enum StartError {
     /// The Raft log has lost batches that were synced.
     #[error(
         "{store} is fenced: its log ends at batch {found:?} although batch {synced:?} was synced, so it may have \
-         lost votes and acknowledged writes. Replace the node: start it with an empty directory so that it can \
-         join again. Keep this directory until all ranges are fully replicated"
+         lost votes and acknowledged writes; keep this directory"
     )]
     Fenced {
         /// The store's id.
@@ -44,25 +43,25 @@ pub enum StartError {
         synced: LogSeq,
     },
     /// The Raft log is corrupt, or the disk failed.
-    #[error("{0}; keep this directory, check the disk, and start the node with an empty directory to join again")]
+    #[error("{0}; keep this directory, and check the disk")]
     Log(LogFatal),
     /// The KV engine is corrupt, or the disk failed.
-    #[error("{0}; keep this directory, check the disk, and start the node with an empty directory to join again")]
+    #[error("{0}; keep this directory, and check the disk")]
     Engine(EngineError),
     /// The disk is full. Holds the path of the store directory.
     #[error("the disk that holds {0} is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull(String),
-    /// The Raft log and the KV engine are inconsistent with each other.
-    #[error("the Raft log and the engine are inconsistent: {0}; start the node with an empty directory to join again")]
+    /// The records of the replicas are unreadable, or inconsistent with the Raft log.
+    #[error("cannot load the replicas: {0}; keep this directory")]
     Inconsistent(#[from] BootError),
     /// A staged recovery plan cannot be applied, because it or a replica's state is corrupt.
     #[error("cannot apply the recovery plan: {0}; keep this directory, and plan a recovery that removes this node too")]
     Recovery(RecoveryError),
     /// A store liveness record is corrupt.
-    #[error("{0}; start the node with an empty directory to join again")]
+    #[error("{0}; keep this directory")]
     Liveness(#[from] RestoreError),
     /// A store-local record, such as the boot count, is corrupt.
-    #[error("{0}; start the node with an empty directory to join again")]
+    #[error("{0}; keep this directory")]
     Record(#[from] RecordError),
     /// A thread could not be spawned, the free disk space could not be read, or no file descriptor was left.
     #[error("{action}: {source}")]

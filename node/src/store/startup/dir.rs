@@ -60,10 +60,7 @@ pub enum DirError {
         found: String,
     },
     /// A required file or subdirectory is missing.
-    #[error(
-        "the store in {dir} cannot start because '{part}' is missing; restore it, or start the node with an empty \
-         directory to join again"
-    )]
+    #[error("the store in {dir} cannot start because '{part}' is missing; restore it if you can")]
     Missing {
         /// The directory.
         dir: PathBuf,
@@ -97,7 +94,7 @@ pub enum DirError {
     /// A copy of the identity is corrupt, or belongs to another store.
     #[error(
         "{dir}: the identity in '{part}' is invalid ({reason}). The directory is corrupt or mixes files from several \
-         stores; restore its original files, or start the node with an empty directory to join again"
+         stores; restore its original files if you can"
     )]
     Identity {
         /// The directory.

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -32,23 +33,35 @@ const ENTRY_BYTES: usize = 1 << 20;
 /// Time before an error of the log is confirmed, in which the write or the truncation that may have caused it ends.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 
-fn report_damaged_file(is_damaged: bool) {
-    metrics::gauge!("flotilla_store_damaged").set(f64::from(is_damaged));
+/// Whether the store is known to have a damaged file, for its reports and its metrics. Clones share the value.
+#[derive(Clone, Default)]
+pub(crate) struct DamageFlag(Arc<AtomicBool>);
+
+impl DamageFlag {
+    fn set(&self, is_damaged: bool) {
+        self.0.store(is_damaged, Ordering::Relaxed);
+        metrics::gauge!("flotilla_store_damaged").set(f64::from(is_damaged));
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// Responds to the read errors of replicas.
 pub(crate) struct DamageResponse {
     engine: Arc<RocksEngine>,
     passes: Sender<()>,
+    flag: DamageFlag,
     /// The first replica of each range that has met a damaged SST since compactions were suspended.
     replicas: Mutex<BTreeMap<RangeId, ReplicaId>>,
 }
 
 impl DamageResponse {
     /// `passes` starts the scrubber. That happens at once if the engine is known to be damaged.
-    pub(crate) fn new(engine: Arc<RocksEngine>, passes: Sender<()>) -> Self {
-        let response = Self { engine, passes, replicas: Mutex::default() };
-        report_damaged_file(response.engine.has_damaged_file());
+    pub(crate) fn new(engine: Arc<RocksEngine>, passes: Sender<()>, flag: DamageFlag) -> Self {
+        let response = Self { engine, passes, flag, replicas: Mutex::default() };
+        response.flag.set(response.engine.has_damaged_file());
         if response.engine.has_damaged_file() {
             response.start_pass();
         }
@@ -72,7 +85,7 @@ impl DamageResponse {
         }
         if !was_known {
             self.replicas.lock().clear();
-            report_damaged_file(true);
+            self.flag.set(true);
             self.start_pass();
         }
         if *self.replicas.lock().entry(range).or_insert(replica) == replica {
@@ -91,6 +104,7 @@ pub(crate) struct Scrubber {
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) range_tasks: Arc<dyn RangeTasks>,
     pub(crate) passes: Receiver<()>,
+    pub(crate) flag: DamageFlag,
     /// Disconnects when the store stops.
     pub(crate) stop: Receiver<()>,
 }
@@ -118,7 +132,7 @@ impl Scrubber {
                 .iter()
                 .filter(|cause| !reported.contains(*cause))
                 .for_each(|cause| self.range_tasks.damaged(None, cause));
-            report_damaged_file(!found.is_empty() || self.engine.has_damaged_file());
+            self.flag.set(!found.is_empty() || self.engine.has_damaged_file());
             metrics::counter!("flotilla_file_checks_total").increment(1);
             reported = found;
         }
@@ -157,7 +171,7 @@ impl Scrubber {
         };
         // Without its manifest no replica can be verified, and the running engine does not need it.
         if self.engine.contain_damage(&cause)? {
-            report_damaged_file(true);
+            self.flag.set(true);
             // The list comes first, so that the verifier sees the snapshot of each replica in it.
             let (replicas, mut verifier) = (boot::replicas(self.engine.as_ref()), self.engine.verifier());
             for (descriptor, replica) in replicas {

@@ -26,6 +26,9 @@ pub enum KeyLock {
     Absent,
     /// Like `Absent`, but the result may end after the first key that has a row.
     AbsentUpToRow,
+    /// Like `Absent`, if the keys that have a row are then read again with `Present`; see
+    /// [`flotilla_kv::Txn::lock_absent_before_rows`].
+    AbsentBeforeRows,
     /// Like `Absent`, but the transaction may commit although it has lost the locks; see
     /// [`flotilla_kv::Txn::lock_absent_best_effort`].
     AbsentBestEffort,

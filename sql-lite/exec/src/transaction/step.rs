@@ -68,6 +68,7 @@ impl Step<'_> {
                 let rows = match (*only, *lock, wait) {
                     (Some(KeyLock::Present(_)), ..) => txn.lock_rows(request, wait, deadline).await,
                     (Some(KeyLock::AbsentBestEffort), ..) => txn.lock_absent_best_effort(request, wait, deadline).await,
+                    (Some(KeyLock::AbsentBeforeRows), ..) => txn.lock_absent_before_rows(request, wait, deadline).await,
                     (Some(_), ..) => txn.lock_absent(request, wait, deadline).await,
                     (None, None, Wait::Skip) => Box::pin(txn.get_candidates(&request, 1, deadline)).await,
                     _ => txn.get_many(request, wait, deadline).await,

@@ -307,7 +307,15 @@ impl Conflicts {
         let claims: Vec<Claim> = keys.iter().map(claim_of).collect();
         // Only the row that an entry belongs to is used, so an update of its columns must not invalidate this read.
         let txn = context.txn().projected(Some(existence()));
-        let Some(entries) = take_claims(&txn, &claims, may_divide, wait).await? else { return Ok(Read::TooLarge) };
+        // An entry of the primary index is the row itself, which `DO UPDATE` locks and reads again below.
+        let are_rows = claims.iter().zip(keys).all(|(claim, (position, key))| *position == 0 && claim.is_only(key));
+        let entries = if lock.is_some() && are_rows {
+            let keys = keys.iter().map(|(_, key)| key.clone()).collect();
+            lock_all(&txn, keys, KeyLock::AbsentBeforeRows, may_divide, wait).await?
+        } else {
+            take_claims(&txn, &claims, may_divide, wait).await?
+        };
+        let Some(entries) = entries else { return Ok(Read::TooLarge) };
         if target.table.homing.is_some() && !is_located(target, keys, &claims, &entries, locations) {
             return Ok(Read::Changed);
         }

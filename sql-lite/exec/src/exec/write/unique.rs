@@ -61,6 +61,10 @@ impl Claim {
         Self { keys: vec![key.clone()], written: None }
     }
 
+    pub(super) fn is_only(&self, key: &Key) -> bool {
+        self.written.is_none() && self.keys == std::slice::from_ref(key)
+    }
+
     /// Returns the claim with which `txn` may write `key`, and no other of the claim's keys.
     pub(super) fn everywhere(table: &Table, key: &Key, txn: &Transaction) -> Self {
         // An index build adds entries without claims, so only a validated lock keeps it from adding a duplicate.

@@ -30,11 +30,18 @@ struct Observed {
 }
 
 /// Checks that the driver settles with a correct view, that all ranges conform to their policies, and that all drains
-/// and decommissions end.
+/// and decommissions end. The time limit starts again whenever fewer ranges than ever are under-replicated, because the
+/// lowest limit on snapshots allows one repair per second.
 pub(crate) fn driver_settles(run: &mut Run) {
-    let began = run.world.now();
+    let (mut began, mut fewest) = (run.world.now(), u64::MAX);
     while run.world.failures.is_empty() {
-        let problem = match observe(run).and_then(|observed| check(&run.world, &observed).map(|()| observed)) {
+        let observed = observe(run);
+        if let Ok(Observed { status, .. }) = &observed
+            && (1..fewest).contains(&status.ranges.under_replicated)
+        {
+            (began, fewest) = (run.world.now(), status.ranges.under_replicated);
+        }
+        let problem = match observed.and_then(|observed| check(&run.world, &observed).map(|()| observed)) {
             Ok(observed) => return count_jobs(&mut run.world, &observed.jobs),
             Err(problem) => problem,
         };
