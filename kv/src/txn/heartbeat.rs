@@ -18,6 +18,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How much later the first heartbeat is sent during a one-phase commit. It is due just when a failover ends, and the
 /// commit would have to wait at the new leader until the record is replicated.
 const COMMIT_DELAY: Duration = Duration::from_millis(500);
+/// For how long a transaction that waits for its first lock sends no heartbeat. Nobody pushes it, and a push counts the
+/// grant of the lock as a sign of life. The heartbeats of a long queue could otherwise use up the capacity of a store.
+/// The record must still be created well within the minute after which its range would reject that.
+const FIRST_LOCK_SILENCE: Duration = Duration::from_secs(20);
 /// Time limit for a heartbeat. It is short, so that a store that has failed cannot use up the transaction's time.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit after a failure. The range may be slow, and would then reject every heartbeat with the short one.
@@ -52,9 +56,13 @@ impl Heartbeat {
 
     async fn run(&self, router: &Router, meta: &TxnMeta) {
         let (mut pause, mut timeout, mut is_first) = (INTERVAL, TIMEOUT, true);
+        let silent_until = router.shared.clock.mono() + FIRST_LOCK_SILENCE;
         loop {
             if let Either::Left(_) = select(pin!(self.stopped()), router.shared.clock.sleep(pause)).await {
                 return;
+            }
+            if is_first && self.awaits_first_lock() && router.shared.clock.mono() < silent_until {
+                continue;
             }
             if std::mem::take(&mut is_first) && self.is_committing() {
                 pause = COMMIT_DELAY;

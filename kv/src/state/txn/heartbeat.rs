@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use flotilla_types::{Key, TxnMeta};
@@ -28,6 +28,8 @@ pub(crate) struct Heartbeat {
     sent: AtomicBool,
     /// Set before a one-phase commit is sent.
     committing: AtomicBool,
+    /// Set while the transaction has no lock, and requests one on a single key.
+    awaits_first_lock: AtomicBool,
     /// See [`crate::TxnOptions::long_lived`].
     long_lived: AtomicBool,
     /// The number of heartbeats that the record has accepted.
@@ -38,7 +40,25 @@ pub(crate) struct Heartbeat {
     meta: OnceLock<TxnMeta>,
 }
 
+/// Marks a transaction as waiting for its first lock, until it is dropped.
+pub(crate) struct FirstLockWait(Arc<Heartbeat>);
+
+impl Drop for FirstLockWait {
+    fn drop(&mut self) {
+        self.0.awaits_first_lock.store(false, Ordering::Release);
+    }
+}
+
 impl Heartbeat {
+    pub(crate) fn begin_first_lock_wait(self: &Arc<Self>) -> FirstLockWait {
+        self.awaits_first_lock.store(true, Ordering::Release);
+        FirstLockWait(Arc::clone(self))
+    }
+
+    pub(crate) fn awaits_first_lock(&self) -> bool {
+        self.awaits_first_lock.load(Ordering::Acquire)
+    }
+
     pub(crate) fn is_aborted(&self) -> bool {
         self.aborted.load(Ordering::Acquire)
     }

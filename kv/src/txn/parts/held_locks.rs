@@ -199,6 +199,15 @@ impl HeldLocks {
         self.by_key.keys().all(|locked| locked == key) && !self.has_intents(&[])
     }
 
+    /// Returns whether no lock has been granted, and none has been requested on another key than `key`.
+    pub(crate) fn would_be_first(&self, key: &Key, writes: &WriteSet) -> bool {
+        let has_requested_other = {
+            let all = self.all();
+            all.count() > usize::from(all.keys().contains(key))
+        };
+        !has_requested_other && !self.holds(key, Strength::KeyShared, writes)
+    }
+
     /// Returns the sorted keys on which a SERIALIZABLE transaction has an unreplicated lock of exactly `strength`.
     pub(crate) fn unreplicated(&self, strength: Strength) -> Vec<Key> {
         self.unreplicated.iter().filter(|(_, held)| **held == strength).map(|(key, _)| key.clone()).collect()

@@ -259,6 +259,9 @@ impl Txn {
         let (at, mut results) = (self.timestamps()?.write, Results::new());
         if let Some(first) = stored.first() {
             self.writes.next_seq();
+            let is_first_lock =
+                batch.lock.is_some() && stored.len() == 1 && self.held.would_be_first(first, &self.writes);
+            let _wait = is_first_lock.then(|| self.record.heartbeat().begin_first_lock_wait());
             if batch.lock.is_some() {
                 // Track the keys before sending, because a lock may be acquired even if the response is lost.
                 self.require_record(first)?;

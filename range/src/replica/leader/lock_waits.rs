@@ -43,6 +43,10 @@ const ROW_LOCK_PUSH_PAUSES_MS: [u64; 2] = [100, 250];
 /// A push is not postponed beyond this time after the previous one. A waiter may also be blocked on other keys, and
 /// the list of lock waits that operators see is built from pushes.
 const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
+/// Behind this many others in a queue, a waiter pushes only once the key has had the same holders for the time after
+/// which PostgreSQL looks for a deadlock. The pushes of a long queue could otherwise use up the capacity of the store.
+const FRONT_WAITERS: usize = 4;
+const FAR_BACK_PUSH_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause while the gateway of a holder has failed or is about to, so that its locks expire promptly.
 const FAILURE_PUSH_PAUSE: Duration = Duration::from_millis(40);
 /// Longest wait for the result of a push before it is repeated.
@@ -597,7 +601,13 @@ impl LockWaits {
             return false;
         };
         let first_pause = Duration::from_millis(push_pauses_ms(&waiter.pending)[0]);
-        let push_at = (queue.holders_since + first_pause).min(waiter.pushed_at + MAX_PUSH_PAUSE);
+        let is_far_back = queue.waiting.range(..arrival).nth(FRONT_WAITERS - 1).is_some()
+            && waiter.blockers.iter().all(|blocker| Some(&blocker.key) == waiter.pending.lock_wait.queue.as_ref());
+        let push_at = if is_far_back {
+            queue.holders_since + FAR_BACK_PUSH_PAUSE
+        } else {
+            (queue.holders_since + first_pause).min(waiter.pushed_at + MAX_PUSH_PAUSE)
+        };
         if push_at <= mono {
             return false;
         }
