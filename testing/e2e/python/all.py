@@ -39,7 +39,7 @@ from load import is_replicated
 HERE = pathlib.Path(__file__).parent
 PACKAGE = ROOT / "client" / "python"
 FORMS = ("asyncio", "blocking")
-STAGES = ("lint", "guide", "api", "traces", "faults", "replacement")
+STAGES = ("lint", "guide", "api", "workers", "traces", "faults", "replacement")
 COLLECTOR = reserve_address()
 PASSWORD = "correct horse battery staple"
 SPLITS = ("load/bank/5", "load/counter", "load/log/m")
@@ -74,6 +74,8 @@ def write_programs(directory):
             (directory / form / name).write_text(source)
         for name in ("interrupts.py", "lifecycle.py", "replacement.py"):
             shutil.copy(HERE / name, directory / form)
+    for name in ("application.py", "workers.py"):
+        shutil.copy(HERE / name, directory / "blocking")
     # A block that begins with an import begins a program. The others continue it.
     programs, outputs = [], []
     for language, text in re.findall(
@@ -129,6 +131,7 @@ def environment(cluster, form):
         SDK_FORM=form,
         SDK_HTTP_ADDRESS=cluster.nodes[0].http,
         SDK_PASSWORD=PASSWORD,
+        SDK_SQL_ADDRESS=cluster.nodes[0].sql,
         SDK_PEER_ADDRESS=cluster.nodes[0].settings["FLOTILLA_PEER_LISTEN"],
     )
 
@@ -143,6 +146,16 @@ def run_api(cluster, directory, names):
             print(f"{form} {program}.py:", *output.split(), flush=True)
             passed += len(output.split())
     return passed
+
+
+def run_workers(cluster, directory, names):
+    """Repeats the blocking checks under gevent, and runs the workers of Gunicorn and Celery."""
+    programs = directory / "blocking"
+    variables = environment(cluster, "blocking") | {"PYTHONPATH": str(programs), "SDK_RUN": "gevent"}
+    output = execute("api.py under gevent", "-m", "gevent.monkey", programs / "api.py", *names, env=variables)
+    output += execute("workers.py", programs / "workers.py", env=variables)
+    print("workers:", *output.split(), flush=True)
+    return len(output.split())
 
 
 def run_traces(cluster, directory):
@@ -309,7 +322,7 @@ def run(arguments, stores):
         lint(directory, guide)
     exporter = {"FLOTILLA_OTLP_ENDPOINT": f"http://{COLLECTOR}", "OTEL_BSP_SCHEDULE_DELAY": "100"}
     with Cluster(
-        stores, variables=[own | exporter for own in layout(THREE_DATACENTERS)], tls_users=["root"]
+        stores, variables=[own | exporter for own in layout(THREE_DATACENTERS, sql=True)], tls_users=["root"]
     ) as cluster:
         create_certificates(cluster.stores / "foreign", ["root"])
         password = cluster.stores / "password"
@@ -321,6 +334,8 @@ def run(arguments, stores):
             figures["guide_programs"] = run_guide(cluster, guide)
         if "api" in stages:
             figures["checks"] = run_api(cluster, directory, arguments.check)
+        if "workers" in stages:
+            figures["worker_checks"] = run_workers(cluster, directory, arguments.check)
         if "traces" in stages:
             figures["trace_checks"] = run_traces(cluster, directory)
         if "faults" in stages:

@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import decimal
 import inspect
 import os
 import pathlib
@@ -16,10 +17,10 @@ from typing import Any
 import grpc
 
 import flotilla
-from flotilla import Isolation, RowLock, SessionState, Wait, aio
+from flotilla import Delete, Get, Increment, Isolation, Put, RowLock, SessionState, Wait, aio
 from flotilla.aio._tasks import Deadline
 from proxy import Proxy
-from support import ADDRESSES, CERTS, FORM, PASSWORD, TIMEOUT, cli, connect, equal, eventually, raises
+from support import ADDRESSES, CERTS, FORM, PASSWORD, RUN, TIMEOUT, cli, connect, equal, eventually, raises, sql
 
 Client = flotilla.aio.Client
 Transaction = flotilla.aio.Transaction
@@ -265,6 +266,79 @@ async def watches(client: Client, key: str) -> None:
         await anext(client.watch(key, after=flotilla.Cursor(written, cluster=1)))
     cursor = flotilla.Cursor(written, b"a/\xff\xff\xff\0\1", 2**64 - 1)
     equal(flotilla.Cursor.parse(str(cursor)), cursor)
+
+
+@check
+async def conditional_transactions(client: Client, key: str) -> None:
+    taken = await client.transact(compare={key: None}, success=[Put(key, "ada"), Increment(key + "n", -2), Get(key)])
+    equal((bool(taken), taken.results), (True, [None, -2, b"ada"]))
+    late = await client.transact(compare={key: None}, success=[Put(key, "bob")], failure=[Get(key), Get(key + "x")])
+    equal((bool(late), late.results), (False, [b"ada", None]))
+    equal((await client.transact(compare={key: "ada"})).results, [])
+    async with client.session() as session:
+        await client.owned_by(session).transact(success=[Put(key + "owned", ""), Delete(key)])
+        with raises(ValueError, "cannot own"):
+            await client.owned_by(session).transact(success=[Increment(key + "n")])
+        async with session.lock(key) as lock:
+            pass
+        with raises(flotilla.FencedError):
+            await client.fenced(lock.fence).transact(success=[Put(key, "late")])
+    equal(await client.get_many([key, key + "owned"]), [None, None])
+    text: Any = key
+    with raises(TypeError, "flotilla.Get"):
+        await client.transact(success=text)
+
+    proxy = Proxy(ADDRESSES[0])
+    async with connect([proxy.address]) as proxied:
+        await proxied.put(key, "")
+        proxy.lose_responses()
+        equal((await proxied.transact(success=[Increment(key + "n")])).results, None)
+        equal(await client.increment(key + "n", 0), -1)
+        proxy.lose_responses()
+        equal((await proxied.transact(success=[Get(key)])).results, [b""])
+        proxy.lose_responses()
+        with raises(flotilla.AmbiguousError):
+            await proxied.transact(compare={key: None}, success=[Put(key, "1")])
+
+
+@check
+async def table_watches(client: Client, name: str) -> None:
+    async def next_rows(watch: flotilla.aio.TableWatch) -> flotilla.TableChanges:
+        while not (changes := await anext(watch)).lines:
+            pass
+        return changes
+
+    table, proxy = f'"{name}"', Proxy(ADDRESSES[0])
+    sql(f"CREATE TABLE {table} (id int PRIMARY KEY, price numeric, note text)")
+    async with connect([proxy.address]) as proxied, proxied.watch_table(table, previous_values=True) as watch:
+        sql(f"INSERT INTO {table} VALUES (1, 0.100000000000000000001, NULL)")
+        first = await next_rows(watch)
+        row = {"id": 1, "price": decimal.Decimal("0.100000000000000000001"), "note": None}
+        equal([(each["op"], each["before"], each["after"]) for each in first.rows()], [("insert", None, row)])
+        proxy.lose_responses()
+        # JSON needs six bytes for this character, so the line is divided among responses.
+        sql(f"UPDATE {table} SET note = repeat(chr(1), 3000000) || 'ü'")
+        assert [each["after"]["note"] for each in (await next_rows(watch)).rows()] == ["\1" * 3000000 + "ü"]
+    async with client.watch_table(table, database="flotilla", after=flotilla.Cursor.parse(str(first.cursor))) as watch:
+        equal([each["op"] for each in (await next_rows(watch)).rows()], ["upsert"])
+    with raises(flotilla.InvalidRequestError, "does not exist"):
+        await anext(client.watch_table("missing"))
+
+
+@check
+async def groups(client: Client, name: str) -> None:
+    async with client.session() as first, client.observe_group(name) as observer:
+        equal(await anext(observer), [])
+        await first.join_group(name, "b", "host-b:80")
+        equal(await anext(observer), [flotilla.Member("b", b"host-b:80", first.id)])
+        async with client.session() as second:
+            with raises(flotilla.KeyExistsError):
+                await second.join_group(name, "b")
+            await second.join_group(name, "a")
+            equal([member.name for member in await anext(observer)], ["a", "b"])
+        equal([member.name for member in await anext(observer)], ["b"])
+        await first.leave_group(name, "b")
+        equal((await anext(observer), await client.group_members(name)), ([], []))
 
 
 @check
@@ -679,7 +753,7 @@ async def main() -> None:
     async with connect() as client:
         for function in CHECKS:
             if function.__name__ in sys.argv[1:] or not sys.argv[1:]:
-                await function(client, f"api/{FORM}/{function.__name__}/")
+                await function(client, f"api/{RUN}/{function.__name__}/")
                 print(function.__name__, flush=True)
     assert "opentelemetry" not in sys.modules, "the SDK must work without OpenTelemetry"
 

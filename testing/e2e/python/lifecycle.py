@@ -5,6 +5,8 @@ Each check runs in a process of its own, because it must be the first to use gRP
 
 import asyncio
 import gc
+import importlib
+import logging
 import os
 import signal
 import subprocess
@@ -56,6 +58,44 @@ def fork_after_use() -> None:
 
     asyncio.run(use())
     in_child(fail_to_use)
+
+
+def fork_after_close() -> None:
+    """A client that was used and closed is no obstacle, even if it and its objects still exist."""
+
+    def use() -> None:
+        with connect() as client, client.session() as session, session.lock(KEY), client.watch(KEY) as watch:
+            client.run(lambda txn: txn.put(KEY, ""))
+            open_watch, txn = client.watch(KEY), client.transaction().__enter__()
+            next(open_watch)
+            txn.get(KEY)
+            with raises(flotilla.InvalidRequestError):
+                client.leader("")
+            survivors.extend([client, session, watch, open_watch, txn])
+
+    async def use_asyncio() -> None:
+        async with flotilla.aio.Client(["127.0.0.1:1", *ADDRESSES], certs_dir=CERTS, user="root") as client:
+            survivors.append(client)
+            await asyncio.gather(*(client.get(KEY) for _ in range(8)))
+
+    def use_and_fork() -> None:
+        use()
+        in_child(lambda: asyncio.run(use_asyncio()))
+
+    for _ in range(5):
+        use()
+        in_child(use_and_fork)
+        asyncio.run(use_asyncio())
+        in_child(use)
+
+
+def eventlet() -> None:
+    # eventlet complains about the locks of modules that were imported before it.
+    logging.disable()
+    warnings.simplefilter("ignore")
+    importlib.import_module("eventlet").monkey_patch()
+    with raises(RuntimeError, "eventlet"):
+        connect().get(KEY)
 
 
 def unclosed_client() -> None:
@@ -115,7 +155,7 @@ def interpreter_exit() -> None:
     survivors.extend([application, generator])
 
 
-CHECKS = [fork_before_use, fork_after_use, unclosed_client, client_thread, interpreter_exit]
+CHECKS = [fork_before_use, fork_after_use, fork_after_close, eventlet, unclosed_client, client_thread, interpreter_exit]
 if sys.argv[1:]:
     warnings.filterwarnings("ignore", "This process .* is multi-threaded")
     globals()[sys.argv[1]]()

@@ -13,6 +13,8 @@ import flotilla
 ADDRESSES = os.environ["SDK_ADDRESSES"].split(",")
 CERTS = os.environ["SDK_CERTS"]
 FORM = os.environ["SDK_FORM"]
+# Keeps the keys of several runs apart.
+RUN = os.environ.get("SDK_RUN", FORM)
 PASSWORD = os.environ["SDK_PASSWORD"]
 TIMEOUT = 60
 
@@ -24,6 +26,12 @@ def connect(addresses: list[str] = ADDRESSES, **options: Any) -> flotilla.aio.Cl
 def cli(*arguments: str) -> str:
     command = [os.environ["SDK_FLOTILLA"], *arguments, "--host", ADDRESSES[0], "--certs-dir", CERTS]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT).stdout
+
+
+def sql(statement: str) -> None:
+    command = [os.environ["SDK_FLOTILLA"], "sql", "--host", os.environ["SDK_SQL_ADDRESS"], "--certs-dir", CERTS]
+    done = subprocess.run([*command, "-e", statement], capture_output=True, text=True, timeout=TIMEOUT)
+    assert done.returncode == 0, done.stderr
 
 
 def equal(actual: object, expected: object) -> None:

@@ -19,8 +19,10 @@ from flotilla._types import (
     Discovery,
     Fence,
     Leader,
+    Member,
     Row,
     SessionState,
+    TableChanges,
     Timestamp,
     TransactionOptions,
 )
@@ -115,6 +117,14 @@ class Scan(Results[Row]):
 
 class Watch(Results[Changes]):
     __doc__ = aio.Watch.__doc__
+
+
+class TableWatch(Results[TableChanges]):
+    __doc__ = aio.TableWatch.__doc__
+
+
+class GroupObserver(Results[list[Member]]):
+    __doc__ = aio.GroupObserver.__doc__
 
 
 class Observer(Results[Leader | None]):
@@ -233,6 +243,8 @@ class Session(_Wrapper[aio.Session]):
     wait_unconfirmed = _blocking(aio.Session.wait_unconfirmed)
     lock = _factory(aio.Session.lock, Lock._wrap)
     campaign = _factory(aio.Session.campaign, Lock._wrap)
+    join_group = _blocking(aio.Session.join_group)
+    leave_group = _blocking(aio.Session.leave_group)
     double_barrier = _factory(aio.Session.double_barrier, DoubleBarrier._wrap)
 
 
@@ -321,7 +333,7 @@ class Client(_Wrapper[aio.Client]):
         return self._wrap(self._inner.fenced(fence))
 
     def owned_by(self, session: Session) -> "Self":
-        """Returns a view whose `put`, `compare_and_swap` and `batch` write keys that end with `session`."""
+        """Returns a view whose `put`, `compare_and_swap`, `batch` and `transact` write keys that end with `session`."""
         check_type(session, Session, "an open session from `client.session()`")
         return self._wrap(self._inner.owned_by(session._inner))
 
@@ -361,14 +373,18 @@ class Client(_Wrapper[aio.Client]):
     compare_and_swap = _blocking(aio.Client.compare_and_swap)
     increment = _blocking(aio.Client.increment)
     batch = _blocking(aio.Client.batch)
+    transact = _blocking(aio.Client.transact)
     delete_range = _blocking(aio.Client.delete_range)
     scan = _factory(aio.Client.scan, Scan._wrap)
     watch = _factory(aio.Client.watch, Watch._wrap)
+    watch_table = _factory(aio.Client.watch_table, TableWatch._wrap)
     transaction = _factory(aio.Client.transaction, Transaction._wrap)
     outcome = _blocking(aio.Client.outcome)
     session = _factory(aio.Client.session, Session._wrap)
     leader = _blocking(aio.Client.leader)
     observe_leader = _factory(aio.Client.observe_leader, Observer._wrap)
+    group_members = _blocking(aio.Client.group_members)
+    observe_group = _factory(aio.Client.observe_group, GroupObserver._wrap)
     queue = _factory(aio.Client.queue, Queue._wrap)
     topic = _factory(aio.Client.topic, Topic._wrap)
     barrier = _factory(aio.Client.barrier, Barrier._wrap)

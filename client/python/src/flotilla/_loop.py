@@ -1,31 +1,102 @@
-"""Runs coroutines for blocking callers, on one thread that all blocking clients of the process share."""
+"""Runs coroutines for blocking callers, on one thread that all blocking clients of the process share.
+
+Under gevent, that thread is a greenlet, and a caller that waits for it lets other greenlets run.
+"""
 
 import asyncio
+import contextlib
+import os
+import selectors
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
-from flotilla.aio._tasks import check_not_forked, is_forked
+from flotilla.aio._process import check_usable, prepare_fork, uses_gevent
 
 T = TypeVar("T")
+
+# Seconds for which a fork waits for the thread to pause.
+_PAUSE_TIMEOUT = 1.0
 
 _starting = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 _thread: threading.Thread | None = None
+# Each of these ends the pause for one fork.
+_resumptions: list[threading.Event] = []
+
+
+@contextlib.contextmanager
+def _hidden_loop() -> Iterator[None]:
+    """Hides the running event loop during a wait.
+
+    All greenlets of a thread see the same running loop, and Django refuses to use its database where it finds one.
+    """
+    loop = asyncio.get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
+
+
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    if not uses_gevent():
+        return asyncio.new_event_loop()
+
+    # gevent replaces the base class, possibly after this module was imported.
+    class Selector(selectors.DefaultSelector):
+        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+            with _hidden_loop():
+                return super().select(timeout)
+
+    return asyncio.SelectorEventLoop(Selector())
 
 
 def _event_loop() -> asyncio.AbstractEventLoop:
     global _loop, _thread
-    check_not_forked()
-    if _loop is None:
-        with _starting:
-            if _loop is None:
-                loop = asyncio.new_event_loop()
-                _thread = threading.Thread(target=loop.run_forever, name="flotilla", daemon=True)
-                _thread.start()
-                _loop = loop
-    return _loop
+    check_usable()
+    if _loop:
+        return _loop
+    with _starting:
+        if _loop:
+            return _loop
+        loop = _loop = _new_event_loop()
+        thread = _thread = threading.Thread(target=loop.run_forever, name="flotilla", daemon=True)
+    # This switches greenlets, and the lock may be older than gevent's patches. It would then block all of them.
+    thread.start()
+    return loop
+
+
+def _before_fork() -> None:
+    """Pauses the thread, so that it is not inside gRPC. A greenlet would otherwise also run on in the child."""
+    # The thread is needed to end the calls of closed clients.
+    prepare_fork()
+    paused, resumed = threading.Event(), threading.Event()
+    _resumptions.append(resumed)
+
+    def pause() -> None:
+        with _hidden_loop():
+            paused.set()
+            resumed.wait()
+
+    if _loop and _can_wait():
+        _loop.call_soon_threadsafe(pause)
+        paused.wait(_PAUSE_TIMEOUT)
+
+
+def _after_fork_in_parent() -> None:
+    _resumptions.pop(0).set()
+
+
+def _after_fork_in_child() -> None:
+    global _loop, _starting, _thread
+    _loop, _starting, _thread = None, threading.Lock(), None
+    _resumptions.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
 
 
 def _can_wait() -> bool:
@@ -83,7 +154,7 @@ def call(function: Callable[[], Coroutine[Any, Any, T]], undo: Callable[[], None
 
 def call_soon(function: Callable[[], None]) -> None:
     """Schedules a function on the thread without waiting, as a destructor must."""
-    if _loop and not is_forked() and not sys.is_finalizing():
+    if _loop and not sys.is_finalizing():
         _loop.call_soon_threadsafe(function)
 
 

@@ -1,10 +1,12 @@
 """The values that both forms of the client accept and return."""
 
 import base64
+import decimal
 import enum
+import json
 import re
 from dataclasses import dataclass
-from typing import Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypeAlias, TypedDict
 
 from flotilla.v1 import kv_pb2
 
@@ -56,6 +58,55 @@ class Swap:
 
     def __bool__(self) -> bool:
         return self.swapped
+
+
+@dataclass(frozen=True, slots=True)
+class Get:
+    """An operation of `Client.transact` that reads a key. Its result is the value, or None."""
+
+    key: Data
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """An operation of `Client.transact` that sets a key. Its result is None."""
+
+    key: Data
+    value: Data
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """An operation of `Client.transact` that deletes a key. Its result is None."""
+
+    key: Data
+
+
+@dataclass(frozen=True, slots=True)
+class Increment:
+    """An operation of `Client.transact` that adds to a counter. Its result is the new value, as an `int`."""
+
+    key: Data
+    by: int = 1
+
+
+Operation: TypeAlias = Get | Put | Delete | Increment
+
+
+@dataclass(frozen=True, slots=True)
+class Transacted:
+    """The result of a conditional transaction, which is true if all its comparisons have held.
+
+    `results` has one item for each operation of the branch that has run. It is None if that branch has written, and
+    either its first response was lost or its results exceed the size of a response.
+    """
+
+    succeeded: bool
+    results: list[bytes | int | None] | None
+    timestamp: Timestamp
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 class Isolation(enum.Enum):
@@ -159,6 +210,18 @@ class Changes:
     cursor: Cursor
 
 
+@dataclass(frozen=True, slots=True)
+class TableChanges:
+    """The next changed rows of a table, each as a line of JSON (docs/reference/sql.md), and the position after them."""
+
+    lines: list[str]
+    cursor: Cursor
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Parses the lines. A number with a fraction becomes a `Decimal`, so that a `numeric` loses no digit."""
+        return [json.loads(line, parse_float=decimal.Decimal) for line in self.lines]
+
+
 class SessionState(enum.Enum):
     """What a client knows about its session."""
 
@@ -195,6 +258,15 @@ class Leader:
 
     value: bytes
     fence: Fence
+    session: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member of a group: its name, its latest value, and the id of its session."""
+
+    name: str
+    value: bytes
     session: bytes
 
 

@@ -4,7 +4,7 @@ from flotilla.aio._barrier import Barrier, DoubleBarrier
 from flotilla.aio._client import Client
 from flotilla.aio._queue import Queue
 from flotilla.aio._session import Lock, Session
-from flotilla.aio._streams import Observer, Results, Scan, Watch
+from flotilla.aio._streams import GroupObserver, Observer, Results, Scan, TableWatch, Watch
 from flotilla.aio._topic import Subscription, Topic
 from flotilla.aio._transaction import Transaction
 
@@ -12,6 +12,7 @@ __all__ = [
     "Barrier",
     "Client",
     "DoubleBarrier",
+    "GroupObserver",
     "Lock",
     "Observer",
     "Queue",
@@ -19,6 +20,7 @@ __all__ = [
     "Scan",
     "Session",
     "Subscription",
+    "TableWatch",
     "Topic",
     "Transaction",
     "Watch",

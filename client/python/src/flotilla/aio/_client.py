@@ -25,14 +25,38 @@ from flotilla._convert import (
     to_timestamp,
     value_of,
 )
-from flotilla._types import Cursor, Data, Discovery, Fence, Leader, Row, Swap, Timestamp, TransactionOptions
+from flotilla._types import (
+    Cursor,
+    Data,
+    Discovery,
+    Fence,
+    Leader,
+    Member,
+    Operation,
+    Row,
+    Swap,
+    Timestamp,
+    Transacted,
+    TransactionOptions,
+)
 from flotilla.aio._barrier import Barrier
 from flotilla.aio._connection import Certificates, Rpc
 from flotilla.aio._context import Context, TransportOwner
 from flotilla.aio._queue import Queue
 from flotilla.aio._session import Session
-from flotilla.aio._streams import Observer, Scan, Watch, from_lock_state, rows_max
+from flotilla.aio._streams import (
+    GroupObserver,
+    Observer,
+    Scan,
+    TableWatch,
+    Watch,
+    from_group_state,
+    from_lock_state,
+    rows_max,
+    to_cursor,
+)
 from flotilla.aio._topic import Topic
+from flotilla.aio._transact import TRANSACT, transact
 from flotilla.aio._transaction import Attempts, Transaction, outcome
 from flotilla.aio._transport import Password, Transport
 from flotilla.v1 import coordination_pb2, kv_pb2, watch_pb2
@@ -49,7 +73,7 @@ _DELETE_RANGE = Rpc("Kv/DeleteRange", kv_pb2.DeleteRangeResponse)
 _COMPARE_AND_SWAP = Rpc("Kv/CompareAndSwap", kv_pb2.CompareAndSwapResponse)
 _BATCH = Rpc("Kv/Batch", kv_pb2.BatchResponse)
 _INCREMENT = Rpc("Kv/Increment", kv_pb2.IncrementResponse)
-_TRANSACT = Rpc("Kv/Transact", kv_pb2.TransactResponse)
+_GET_GROUP = Rpc("Groups/Get", coordination_pb2.GroupState)
 _GET_LOCK = Rpc("Locks/Get", coordination_pb2.LockState)
 # The number of keys that one request of `delete_range` deletes.
 _DELETE_PAGE = 10_000
@@ -141,7 +165,7 @@ class Client:
         return self._view(fences=(*self._context.fences, message))
 
     def owned_by(self, session: Session) -> "Self":
-        """Returns a view whose `put`, `compare_and_swap` and `batch` write keys that end with `session`."""
+        """Returns a view whose `put`, `compare_and_swap`, `batch` and `transact` write keys that end with `session`."""
         check_type(session, Session, "an open session from `client.session()`")
         return self._view(session=session.id)
 
@@ -180,7 +204,7 @@ class Client:
         """Returns the values of up to 4,096 keys at one timestamp, in the same order."""
         gets = [kv_pb2.TransactOp(get=key) for key in to_bytes_list(keys)]
         request = kv_pb2.TransactRequest(success=gets, causality_token=self._context.causality_token)
-        return [value_of(result) for result in (await self._context.read(_TRANSACT, request)).results] if gets else []
+        return [value_of(result) for result in (await self._context.read(TRANSACT, request)).results] if gets else []
 
     async def put(self, key: Data, value: Data) -> Timestamp:
         """Sets the value of a key, and returns the commit timestamp."""
@@ -229,6 +253,19 @@ class Client:
         fields = self._write_fields(ops=to_batch(writes), session=self._context.session)
         response = await self._context.write(_BATCH, lambda id: kv_pb2.BatchRequest(request_id=id, **fields))
         return from_timestamp(response.timestamp)
+
+    async def transact(
+        self,
+        *,
+        compare: Mapping[KeyT, Data | None] | None = None,
+        success: Iterable[Operation] = (),
+        failure: Iterable[Operation] = (),
+    ) -> Transacted:
+        """Atomically runs `success` if each key in `compare` has its value there, and otherwise `failure`.
+
+        None stands for a key that does not exist. This takes one request, and the node retries it after conflicts.
+        """
+        return await transact(self._context, {} if compare is None else compare, success, failure)
 
     async def delete_range(
         self, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
@@ -295,9 +332,6 @@ class Client:
         Raises `UnavailableError` if no node serves it for about the client's timeout. Iterate again to resume.
         """
         self._context.reject_views("a watch, which has its own argument `after`,", "after")
-        if not isinstance(after, Cursor | Timestamp | None):
-            kind = type(after).__name__
-            raise TypeError(f"after must be a Cursor or a Timestamp, not {kind}: use flotilla.Cursor.parse for text")
         if (key, prefix, start, end) == (None, None, None, None):
             raise ValueError('give a key, a prefix, or start and end or one of them; prefix="" watches all keys')
         if key is not None:
@@ -305,17 +339,34 @@ class Client:
                 raise ValueError("give either a key or a span to watch")
             start, end = key, to_bytes(key) + b"\0"
         first, last = to_span(prefix, start, end)
-        cursor = after if after is None or isinstance(after, Cursor) else Cursor(after)
         request = watch_pb2.WatchRequest(
             start=first,
             end=last,
+            after=to_cursor(after),
             previous_values=previous_values,
             progress_interval_ms=to_milliseconds("progress_interval", progress_interval),
         )
-        if cursor:
-            timestamp = to_timestamp(cursor.timestamp)
-            request.after.CopyFrom(watch_pb2.WatchCursor(timestamp=timestamp, key=cursor.key, cluster=cursor.cluster))
         return Watch(self._context, request)
+
+    def watch_table(
+        self,
+        table: str,
+        *,
+        database: str | None = None,
+        after: Cursor | Timestamp | None = None,
+        previous_values: bool = False,
+        progress_interval: float = 5,
+    ) -> TableWatch:
+        """Like `watch`, for the rows of a SQL table. `table` is written as in SQL, optionally with its schema."""
+        self._context.reject_views("a watch, which has its own argument `after`,", "after")
+        request = watch_pb2.WatchTableRequest(
+            database=database,
+            table=table,
+            after=to_cursor(after),
+            previous_values=previous_values,
+            progress_interval_ms=to_milliseconds("progress_interval", progress_interval),
+        )
+        return TableWatch(self._context, request)
 
     def transaction(self, **options: "Unpack[TransactionOptions]") -> Transaction:
         """Returns a transaction for a `with` statement. The timeout applies to each step.
@@ -360,6 +411,14 @@ class Client:
     def observe_leader(self, name: str) -> Observer:
         """Iterates over the results of `leader`: the current one, and each change. Brief states may be skipped."""
         return Observer(self._context, name)
+
+    async def group_members(self, group: str) -> list[Member]:
+        """Returns the members of a group, ordered by name. Sessions add them with `Session.join_group`."""
+        return from_group_state(await self._context.read(_GET_GROUP, coordination_pb2.GetGroupRequest(group=group)))
+
+    def observe_group(self, group: str) -> GroupObserver:
+        """Iterates over the results of `group_members`: the current one, and each change. It may skip brief states."""
+        return GroupObserver(self._context, group)
 
     def queue(self, name: str) -> Queue:
         """Returns a work queue, which needs no creation."""

@@ -11,6 +11,7 @@ import math
 import pathlib
 import sys
 import time
+import weakref
 from collections.abc import AsyncIterable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar, cast
@@ -19,6 +20,7 @@ import grpc
 from google.protobuf.message import Message
 
 from flotilla import errors
+from flotilla.aio import _gevent, _process
 from flotilla.aio._failure import Failure, Retry, from_status, no_response, not_connected
 from flotilla.aio._tasks import Deadline, SingleFlight, Tasks, as_coroutine
 
@@ -74,13 +76,13 @@ class Connection:
 
     def __init__(self, address: str, certificates: Certificates | None, tasks: Tasks) -> None:
         self.address = address
-        if certificates:
-            self._channel = grpc.aio.secure_channel(address, certificates.load(), _OPTIONS)
-        else:
-            self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
+        self._channel: grpc.aio.Channel | None = _create_channel(address, certificates.load() if certificates else None)
+        _process.track(self._channel)
+        _process.set_in_use(self._channel, True)
         self._uses_tls = certificates is not None
         self._tasks = tasks
         self._calls: set[grpc.aio.Call] = set()
+        self._streams: weakref.WeakSet[Stream[Any]] = weakref.WeakSet()
         self._checks: SingleFlight[bool] = SingleFlight(tasks)
         # When the last response arrived, on the monotonic clock.
         self._heard_at = -math.inf
@@ -89,12 +91,12 @@ class Connection:
 
     def _open_channel(self) -> grpc.aio.Channel:
         # Another request may have retired the connection since this one picked it.
-        if self._closed:
+        if self._closed or self._channel is None:
             raise Failure(errors.UnavailableError(f"the connection to {self.address} has failed"), Retry.OTHER_NODE)
         return self._channel
 
     def is_connecting(self) -> bool:
-        return not self._closed and self._channel.get_state() is grpc.ChannelConnectivity.CONNECTING
+        return not self._closed and self._open_channel().get_state() is grpc.ChannelConnectivity.CONNECTING
 
     async def establish(self, timeout: float, silence: float) -> None:
         """Makes sure that the node responds, so that a request to a node that is down does not become ambiguous."""
@@ -205,6 +207,7 @@ class Connection:
         return Stream(self, call)
 
     def _track(self, call: grpc.aio.Call) -> None:
+        _process.track(call)
         self._calls.add(call)
         call.add_done_callback(self._call_ended)
 
@@ -225,7 +228,23 @@ class Connection:
         self._closed = True
         for call in list(self._calls):
             call.cancel()
-        await self._channel.close()
+        # The application may keep a closed client, which must not keep gRPC's threads running.
+        channel, self._channel = self._channel, None
+        self._calls.clear()
+        self._checks = SingleFlight(self._tasks)
+        for stream in self._streams:
+            stream._call = None
+        if channel:
+            _process.set_in_use(channel, False)
+            await channel.close()
+
+
+def _create_channel(address: str, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
+    if _process.uses_gevent():
+        return cast(grpc.aio.Channel, _gevent.Channel(address, credentials, _OPTIONS))
+    if credentials:
+        return grpc.aio.secure_channel(address, credentials, _OPTIONS)
+    return grpc.aio.insecure_channel(address, _OPTIONS)
 
 
 def _serialize(message: Message) -> bytes:
@@ -254,7 +273,9 @@ class Stream(Generic[M]):
         call: "grpc.aio.UnaryStreamCall[Message, M] | grpc.aio.StreamStreamCall[Message, M]",
     ) -> None:
         self.connection = connection
-        self._call = call
+        # None once the connection is closed.
+        self._call: grpc.aio.UnaryStreamCall[Message, M] | grpc.aio.StreamStreamCall[Message, M] | None = call
+        connection._streams.add(self)
         self._loop = asyncio.get_running_loop()
         self._cancelled = False
 
@@ -267,19 +288,21 @@ class Stream(Generic[M]):
             raise
 
     async def _exchange(self, request: Message | None) -> M:
+        if (call := self._call) is None:
+            raise no_response(f"the connection to {self.connection.address} has failed")
         if request is not None:
             # If the stream has ended, the read reports why.
             with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
-                await cast("grpc.aio.StreamStreamCall[Message, M]", self._call).write(request)
-        response = await self._call.read()
+                await cast("grpc.aio.StreamStreamCall[Message, M]", call).write(request)
+        response = await call.read()
         if not isinstance(response, Message):
             raise no_response(f"{self.connection.address} has ended the stream", Retry.LATER)
         return cast(M, response)
 
     def cancel(self) -> None:
-        self._call.cancel()
-        if not self._cancelled:
+        if self._call and not self._cancelled:
             self._cancelled = True
+            self._call.cancel()
             # The client or its event loop may have closed.
             with contextlib.suppress(errors.ClosedError, RuntimeError):
                 self.connection._tasks.spawn(self._end_interceptors())
@@ -290,13 +313,14 @@ class Stream(Generic[M]):
         With OpenTelemetry's instrumentation, gRPC would leak the task that waits for requests, and the RPC's span would
         not be exported before the stream is garbage-collected.
         """
-        if isinstance(self._call, grpc.aio.StreamStreamCall):
-            await self._call.done_writing()
-        while isinstance(await self._call.read(), Message):
+        call = self._call
+        if isinstance(call, grpc.aio.StreamStreamCall):
+            await call.done_writing()
+        while call and isinstance(await call.read(), Message):
             pass
 
     def __del__(self) -> None:
         # The garbage collector may run on any thread, and after the event loop has closed.
-        if not self._call.done():
+        if self._call and not self._call.done():
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._call.cancel)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from flotilla import errors
 from flotilla._convert import check_seconds, from_timestamp, to_bytes, to_milliseconds, to_timestamp
-from flotilla._types import Data, Fence, SessionState
+from flotilla._types import Data, Fence, SessionState, Timestamp
 from flotilla.aio._barrier import DoubleBarrier
 from flotilla.aio._connection import Rpc
 from flotilla.aio._context import Context
@@ -32,6 +32,8 @@ _CLOSE = Rpc("Sessions/Close", pb.CloseSessionResponse)
 _ACQUIRE = Rpc("Locks/Acquire", pb.AcquireResponse)
 _RELEASE = Rpc("Locks/Release", pb.ReleaseResponse)
 _PROCLAIM = Rpc("Locks/Proclaim", pb.ProclaimResponse)
+_JOIN = Rpc("Groups/Join", pb.JoinGroupResponse)
+_LEAVE = Rpc("Groups/Leave", pb.LeaveGroupResponse)
 # Seconds. After an outage, the cluster gives sessions only five seconds to renew, whatever their TTL.
 _FAILOVER_MAX = 1.0
 # The shortest TTL in seconds that a node accepts.
@@ -127,6 +129,23 @@ class Session:
     def campaign(self, name: str, value: Data, *, timeout: float | None = None) -> "Lock":
         """Like `lock`, for an election. Observers see the leader's `value` of up to 1 KiB, such as its address."""
         return Lock(self, name, to_bytes(value), timeout)
+
+    async def join_group(self, group: str, member: str, value: Data = b"") -> Timestamp:
+        """Adds a member with a value of up to 4 KiB until the session ends, or replaces its value.
+
+        Returns the commit timestamp. Raises `KeyExistsError` if another session uses the member's name.
+        """
+        joining = pb.GroupMember(name=member, session=self.id, value=to_bytes(value))
+        joined = await self._context.write(
+            _JOIN, lambda id: pb.JoinGroupRequest(group=group, member=joining, request_id=id)
+        )
+        return from_timestamp(joined.timestamp)
+
+    async def leave_group(self, group: str, member: str) -> None:
+        """Removes a member of this session from a group, if there is one."""
+        await self._context.write(
+            _LEAVE, lambda id: pb.LeaveGroupRequest(group=group, member=member, session=self.id, request_id=id)
+        )
 
     def double_barrier(self, name: str, participants: int) -> DoubleBarrier:
         """Returns a double barrier for 1 to 4,096 sessions, which must all give the same number."""

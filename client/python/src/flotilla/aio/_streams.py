@@ -1,16 +1,16 @@
-"""Iterators over scans, watches and elections. Each continues from its last position when its stream fails."""
+"""Iterators over scans, watches, elections and groups. Each continues from its last position when its stream fails."""
 
 import abc
 import asyncio
 import collections
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
 from flotilla import errors
-from flotilla._convert import from_row, from_timestamp
-from flotilla._types import Changes, Cursor, Event, Fence, Leader, Row, Timestamp
+from flotilla._convert import from_row, from_timestamp, to_timestamp
+from flotilla._types import Changes, Cursor, Event, Fence, Leader, Member, Row, TableChanges, Timestamp
 from flotilla.aio._connection import M, Rpc, Stream
 from flotilla.aio._context import Context
 from flotilla.aio._failure import Failure
@@ -25,7 +25,9 @@ T = TypeVar("T")
 
 _SCAN = Rpc("Kv/Scan", kv_pb2.ScanResponse)
 _WATCH = Rpc("Watches/Watch", watch_pb2.WatchResponse)
+_WATCH_TABLE = Rpc("Watches/WatchTable", watch_pb2.WatchTableResponse)
 _OBSERVE = Rpc("Locks/Observe", coordination_pb2.LockState)
+_OBSERVE_GROUP = Rpc("Groups/Observe", coordination_pb2.GroupState)
 # An observer's stream has no progress reports, so reopening it after this many seconds bounds how stale it can be.
 _OBSERVER_IDLE_MAX = 60.0
 
@@ -179,6 +181,45 @@ class Scan(Results[Row]):
         self._stream.close()
 
 
+def to_cursor(after: Cursor | Timestamp | None) -> watch_pb2.WatchCursor | None:
+    if not isinstance(after, Cursor | Timestamp | None):
+        kind = type(after).__name__
+        raise TypeError(f"after must be a Cursor or a Timestamp, not {kind}: use flotilla.Cursor.parse for text")
+    if after is None:
+        return None
+    cursor = after if isinstance(after, Cursor) else Cursor(after)
+    return watch_pb2.WatchCursor(timestamp=to_timestamp(cursor.timestamp), key=cursor.key, cluster=cursor.cluster)
+
+
+class _ChangeStream(ResumingStream[M]):
+    """The responses of a watch of keys or of a table."""
+
+    def __init__(
+        self, context: Context, rpc: Rpc[M], request: watch_pb2.WatchRequest | watch_pb2.WatchTableRequest
+    ) -> None:
+        super().__init__(context, rpc, request, 2 * request.progress_interval_ms / 1000 + ATTEMPT_TIMEOUT, endless=True)
+        self._watch = request
+        self._stall: Deadline | None = None
+        self._stall_max = ATTEMPT_TIMEOUT
+
+    def advance(self, cursor: watch_pb2.WatchCursor, *, has_data: bool = False) -> Cursor:
+        """Moves to the cursor of a response. Leaves a node that keeps repeating it, because it may be cut off."""
+        if has_data or cursor != self._watch.after:
+            self._stall, self._stall_max = None, ATTEMPT_TIMEOUT
+        elif self._stall is None:
+            self._stall = Deadline(self._stall_max)
+        elif not self._stall.left():
+            self.leave_node()
+            # The time doubles, so that a long catch-up can finish.
+            self._stall, self._stall_max = None, self._stall_max * 2
+        self._watch.after.CopyFrom(cursor)
+        return Cursor(
+            from_timestamp(cursor.timestamp),
+            cursor.key if cursor.HasField("key") else None,
+            cursor.cluster if cursor.HasField("cluster") else None,
+        )
+
+
 class Watch(Results[Changes]):
     """The changes of a span, each exactly once and in commit order. Created by `Client.watch`.
 
@@ -187,33 +228,38 @@ class Watch(Results[Changes]):
 
     def __init__(self, context: Context, request: watch_pb2.WatchRequest) -> None:
         super().__init__(context.transport.tasks)
-        self._request = request
-        idle_max = 2 * request.progress_interval_ms / 1000 + ATTEMPT_TIMEOUT
-        self._stream = ResumingStream(context, _WATCH, request, idle_max, endless=True)
-        self._stall: Deadline | None = None
-        self._stall_max = ATTEMPT_TIMEOUT
+        self._stream = _ChangeStream(context, _WATCH, request)
 
     async def _fetch(self) -> None:
         response = await self._stream.next()
-        self._record_progress(response.cursor != self._request.after)
-        self._request.after.CopyFrom(response.cursor)
-        cursor = Cursor(
-            from_timestamp(response.cursor.timestamp),
-            response.cursor.key if response.cursor.HasField("key") else None,
-            response.cursor.cluster if response.cursor.HasField("cluster") else None,
-        )
+        cursor = self._stream.advance(response.cursor)
         self._items.append(Changes([_from_event(event) for event in response.events], cursor))
 
-    def _record_progress(self, has_advanced: bool) -> None:
-        """Leaves a node that keeps repeating the cursor, because it may be cut off from the cluster."""
-        if has_advanced:
-            self._stall, self._stall_max = None, ATTEMPT_TIMEOUT
-        elif self._stall is None:
-            self._stall = Deadline(self._stall_max)
-        elif not self._stall.left():
-            self._stream.leave_node()
-            # The time doubles, so that a long catch-up can finish.
-            self._stall, self._stall_max = None, self._stall_max * 2
+    def close(self) -> None:
+        super().close()
+        self._stream.close()
+
+
+class TableWatch(Results[TableChanges]):
+    """The changed rows of a SQL table, each exactly once and in commit order. Created by `Client.watch_table`.
+
+    The first item has no rows, and gives the cursor at which the watch starts.
+    """
+
+    def __init__(self, context: Context, request: watch_pb2.WatchTableRequest) -> None:
+        super().__init__(context.transport.tasks)
+        self._stream = _ChangeStream(context, _WATCH_TABLE, request)
+        # The beginning of a line that is too long for one response.
+        self._incomplete = ""
+
+    async def _fetch(self) -> None:
+        response = await self._stream.next()
+        lines = list(response.changes)
+        if lines:
+            # A new stream sends the line again from its beginning.
+            lines[0] = self._incomplete + lines[0] if response.line_offset else lines[0]
+            self._incomplete = lines.pop() if response.incomplete else ""
+        self._items.append(TableChanges(lines, self._stream.advance(response.cursor, has_data=response.incomplete)))
 
     def close(self) -> None:
         super().close()
@@ -232,26 +278,44 @@ def from_lock_state(name: str, state: coordination_pb2.LockState) -> Leader | No
     return Leader(holder.value, fence, holder.session) if state.HasField("holder") else None
 
 
-class Observer(Results[Leader | None]):
-    """The current leader, and then each change of the leader or its value. Created by `Client.observe_leader`."""
+def from_group_state(state: coordination_pb2.GroupState) -> list[Member]:
+    return [Member(member.name, member.value, member.session) for member in state.members]
 
-    def __init__(self, context: Context, name: str) -> None:
+
+class _States(Results[T]):
+    """The current state of an object, and then each change. `convert` returns the state in a response."""
+
+    def __init__(self, context: Context, rpc: Rpc[M], request: Message, convert: Callable[[M], T]) -> None:
         super().__init__(context.transport.tasks)
-        self._name = name
-        request = coordination_pb2.GetLockRequest(name=name)
-        self._stream = ResumingStream(context, _OBSERVE, request, _OBSERVER_IDLE_MAX, endless=True)
-        self._last: Leader | None = None
+        self._stream: ResumingStream[Any] = ResumingStream(context, rpc, request, _OBSERVER_IDLE_MAX, endless=True)
+        self._convert: Callable[[Any], T] = convert
+        self._last: Message | None = None
 
     async def _fetch(self) -> None:
-        leader = from_lock_state(self._name, await self._stream.next())
+        last, self._last = self._last, await self._stream.next()
         # A new stream begins with the current state, which may not be a change.
-        if leader != self._last or not self._started:
-            self._items.append(leader)
-        self._last = leader
+        state = self._convert(self._last)
+        if last is None or state != self._convert(last):
+            self._items.append(state)
 
     def close(self) -> None:
         super().close()
         self._stream.close()
+
+
+class Observer(_States[Leader | None]):
+    """The current leader, and then each change of the leader or its value. Created by `Client.observe_leader`."""
+
+    def __init__(self, context: Context, name: str) -> None:
+        request = coordination_pb2.GetLockRequest(name=name)
+        super().__init__(context, _OBSERVE, request, lambda state: from_lock_state(name, state))
+
+
+class GroupObserver(_States[list[Member]]):
+    """The current members of a group, and then all of them after each change. Created by `Client.observe_group`."""
+
+    def __init__(self, context: Context, group: str) -> None:
+        super().__init__(context, _OBSERVE_GROUP, coordination_pb2.GetGroupRequest(group=group), from_group_state)
 
 
 class Pages(Results[T]):

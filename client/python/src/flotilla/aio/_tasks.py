@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import contextvars
 import math
-import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -12,27 +11,9 @@ from typing import Any, Generic, TypeVar
 
 from flotilla import errors
 from flotilla._convert import check_seconds
+from flotilla.aio._process import check_usable, has_inherited_grpc
 
 T = TypeVar("T")
-
-# The process that has sent the first request.
-_pid: int | None = None
-
-
-def is_forked() -> bool:
-    """Returns whether this process was forked after a client had been used."""
-    return _pid not in (None, os.getpid())
-
-
-def check_not_forked() -> None:
-    """Records that this process uses gRPC. Raises `RuntimeError` if its parent had, because gRPC could then crash."""
-    global _pid
-    if is_forked():
-        raise RuntimeError(
-            "the process was forked after a Flotilla client had been used, and gRPC's threads do not survive that: "
-            "fork before the first request, or use the start method 'spawn' of multiprocessing"
-        )
-    _pid = _pid or os.getpid()
 
 
 class Deadline:
@@ -77,7 +58,7 @@ class Tasks:
     def check_open(self) -> None:
         if self._closed:
             raise errors.ClosedError("the client is closed")
-        check_not_forked()
+        check_usable()
         loop = asyncio.get_running_loop()
         self._loop = self._loop or loop
         if loop is not self._loop:
@@ -103,14 +84,15 @@ class Tasks:
             with contextlib.suppress(errors.ClosedError):
                 self.spawn(function(), background=True)
 
-        if self._loop and not is_forked():
+        if self._loop and not has_inherited_grpc():
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(spawn)
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
-        # The caller that wanted the result may have been cancelled. asyncio would then log the exception.
-        if not task.cancelled():
+        # The caller that wanted the result may have been cancelled. asyncio would then log the exception. A cancelled
+        # task also keeps its frames, and with them gRPC's objects, until this call.
+        with contextlib.suppress(asyncio.CancelledError):
             task.exception()
 
     async def close(self) -> None:
