@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import subprocess
 from collections.abc import Callable
 from typing import Any
 
@@ -39,6 +40,8 @@ def web(request: dict[str, Any], start_response: Callable[..., object]) -> list[
     if request["PATH_INFO"] == "/wait":
         client.put(PREFIX + "waiting", "")
         client.barrier(PREFIX).wait()
+    elif request["PATH_INFO"] == "/program":
+        subprocess.run(["true"], check=True)
     else:
         count()
     start_response("200 OK", [])

@@ -64,7 +64,7 @@ def gunicorn(kind: str, *options: str) -> None:
             barrier.raise_()
             waiting = pool.submit(get, "/wait")
             eventually("the wait", lambda: client.get(env["SDK_PREFIX"] + "waiting") is not None)
-            list(pool.map(get, ["/"] * REQUESTS))
+            list(pool.map(get, ["/", "/program"] * REQUESTS))
             barrier.lower()
             waiting.result()
 

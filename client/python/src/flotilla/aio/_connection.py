@@ -240,6 +240,7 @@ class Connection:
 
 
 def _create_channel(address: str, credentials: grpc.ChannelCredentials | None) -> grpc.aio.Channel:
+    _process.configure_grpc()
     if _process.uses_gevent():
         return cast(grpc.aio.Channel, _gevent.Channel(address, credentials, _OPTIONS))
     if credentials:

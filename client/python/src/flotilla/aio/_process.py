@@ -70,6 +70,14 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=prepare_fork, after_in_child=_after_fork_in_child)
 
 
+def configure_grpc() -> None:
+    """Has an effect only before the first channel of the process is created."""
+    # With gevent, `subprocess` forks, and gRPC's own fork handlers can crash the child before it runs its program.
+    # A parent may have imported gevent for its workers, and they inherit the handlers.
+    if "gevent" in sys.modules:
+        os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+
 def has_inherited_grpc() -> bool:
     return _has_inherited_grpc
 
