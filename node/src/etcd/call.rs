@@ -13,7 +13,6 @@ use flotilla_etcd::protocol::alarm_request::AlarmAction;
 use flotilla_etcd::protocol::{AlarmRequest, AlarmResponse, AuthenticateRequest, AuthenticateResponse};
 use flotilla_etcd::{Endpoint, EtcdError, REQUEST_TIMEOUT, SMALL_RESULT_BYTES_MAX, Session};
 use flotilla_proto::v1::LoginRequest;
-use flotilla_proto::v1::auth_server::Auth as _;
 use flotilla_types::budget::Reservation;
 use hyper::Response;
 use prost::Message;
@@ -190,7 +189,7 @@ impl Call {
             return Err(etcd_status(EtcdError::rejected(FailedPrecondition, text)));
         }
         let header = Some(self.endpoint()?.header());
-        let login = self.port.auth.login(self.head.map(|()| LoginRequest { user: name, password })).await;
+        let login = self.port.auth.log_in_to_etcd(self.head.map(|()| LoginRequest { user: name, password })).await;
         let login = login.map_err(|status| match status.code() {
             Code::Unauthenticated | Code::InvalidArgument => {
                 let text = "etcdserver: authentication failed, invalid user ID or password";
@@ -198,7 +197,7 @@ impl Call {
             }
             _ => status,
         })?;
-        single_response(&AuthenticateResponse { header, token: login.into_inner().token }, None)
+        single_response(&AuthenticateResponse { header, token: login.token }, None)
     }
 }
 

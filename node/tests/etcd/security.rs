@@ -8,8 +8,8 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 
 use super::{assert_fails, keys, next_response, next_revisions, port, wait_until_serving};
-use crate::test_node::TIMEOUT;
 use crate::test_node::secure::{PASSWORD, SecureNode};
+use crate::test_node::{TIMEOUT, eventually};
 
 const DENIED: &str = "etcdserver: permission denied";
 
@@ -91,6 +91,18 @@ async fn passwords_are_exchanged_for_tokens() {
 
     cluster.root.set_password("alice", Some(&Password::new("another long password").unwrap())).await.unwrap();
     assert_fails(alice.get("app/key", None).await, Code::Unauthenticated, "etcdserver: invalid auth token");
+}
+
+#[tokio::test]
+async fn use_does_not_extend_the_lifetime_of_a_token() {
+    let cluster = start().await;
+    cluster.log_in("alice").await;
+    let mut earlier = connect(&cluster, "a", None, Some(("alice", PASSWORD))).await.unwrap();
+    cluster.root.set_setting("etcd.token_lifetime", "2s").await.unwrap();
+    let alice = connect(&cluster, "a", None, Some(("alice", PASSWORD))).await.unwrap();
+    let error = eventually("the token to expire", async || alice.clone().get("app/key", None).await.err()).await;
+    assert_fails(Err::<(), _>(error), Code::Unauthenticated, "etcdserver: invalid auth token");
+    earlier.get("app/key", None).await.unwrap();
 }
 
 #[tokio::test]

@@ -2,7 +2,8 @@
 """Imports a real etcd into a secure cluster whose endpoints are running, and compares all keys and leases.
 
 Before the import that succeeds, others meet a writer, Ctrl-C, SIGKILL and a second importer. The scenario then imports
-over TLS and with a password, and drops a keyspace while a client writes to it, with a SIGKILL in the middle.
+over TLS and with a password, and drops a keyspace while a client writes to it, with a SIGKILL in the middle. Finally it
+exports a keyspace into a new etcd, more slowly than one of its leases lasts.
 """
 
 import argparse
@@ -26,6 +27,7 @@ COPY = "copy"
 TIMEOUT_SECONDS = 180
 PUTS_PER_TXN = 100
 LEASE_TTLS = {1: 3600, 0x7FFFFFFFFFFFFFFF: 7200, -5: 86400, 77: 1800}
+SHORT_LEASE, SHORT_TTL = 99, 4
 # The sizes around the limit for values in the row of their key, and the largest one.
 VALUE_SIZES = [0, 1, 256, 257, 100_000, 8 * MIB]
 
@@ -231,7 +233,7 @@ class Scenario:
         password = self.cluster.stores / "password"
         password.touch(0o600)
         arguments = ["import", "--keyspace", COPY, "--from", f"https://{tls_address}", f"--from-cacert={certs}/ca.crt"]
-        self.run(2, "cannot read the source", *arguments)
+        self.run(2, "a request to the source", *arguments)
         arguments += [f"--from-cert={certs}/client.metrics.crt", f"--from-key={certs}/client.metrics.key"]
         arguments += ["--from-user=root", f"--from-password-file={password}"]
         password.write_text("wrong")
@@ -240,6 +242,50 @@ class Scenario:
         say("over TLS: " + self.run(0, "imported", *arguments))
         self.compare(expected, COPY)
         return expected
+
+    def export(self, etcd):
+        node, certs = self.cluster.nodes[0], self.cluster.certs
+        arguments = ["export", "--from", f"https://{node.etcd[COPY]}", f"--from-cacert={certs}/ca.crt"]
+        arguments += [f"--from-cert={certs}/client.root.crt", f"--from-key={certs}/client.root.key"]
+        stopped = threading.Event()
+
+        def without_revisions(client):
+            keys = {pair.key: (pair.value, pair.lease) for pair in client.list(timeout=TIMEOUT_SECONDS)}
+            return keys | {item: value for item, value in contents(client).items() if item[0] == "lease"}
+
+        def renew(client):
+            with client.lease.LeaseKeepAlive(10 * TIMEOUT_SECONDS) as stream:
+                while not stopped.wait(0.5):
+                    stream.send(ID=SHORT_LEASE)
+                    stream.receive()
+
+        with self.cluster.client(node, COPY) as source, etcd.client() as target:
+            source.lease.LeaseGrant(ID=SHORT_LEASE, TTL=SHORT_TTL)
+            renewing = in_background(renew, source)
+            try:
+                source.kv.Put(key=b"\0short", lease=SHORT_LEASE)
+                with Relay(etcd.address, 3000) as relay, self.running(*arguments, "--to", relay.url) as exporter:
+                    self.cluster.wait("the export to write keys", lambda: relay.is_holding.is_set() or exporter.poll())
+                    source.kv.Put(key=b"/later", value=b"1")
+                    relay.release()
+                    self.expect(exporter, 2, "the source has changed")
+                self.run(2, "the target already has", *arguments, "--to", etcd.url)
+                target.kv.DeleteRange(TIMEOUT_SECONDS, key=b"\0", range_end=b"\0")
+                expected = without_revisions(source)
+                slow = Relay(node.etcd[COPY], 300_000)
+                arguments[2] = slow.url.replace("http:", "https:")
+                with slow, self.running(*arguments, "--to", etcd.url) as exporter:
+                    self.cluster.wait("the export to read keys", lambda: slow.is_holding.is_set() or exporter.poll())
+                    time.sleep(2 * SHORT_TTL)
+                    slow.release()
+                    say(self.expect(exporter, 0, "exported"))
+                renewing_target = in_background(renew, target)
+                found = without_revisions(target)
+            finally:
+                stopped.set()
+            renewing.result(), renewing_target.result()
+        different = [item for item in expected.keys() | found.keys() if expected.get(item) != found.get(item)]
+        self.compared, self.lost = self.compared + len(expected), self.lost + len(different)
 
     def drop_under_load(self):
         old, stopped = self.status(), threading.Event()
@@ -288,6 +334,8 @@ def run(arguments, stores):
             copied = scenario.import_with_credentials(tls_address)
         scenario.drop_under_load()
         scenario.compare(copied, COPY)
+        with RealEtcd(stores, f"--max-request-bytes={10 * MIB}", name="target") as target:
+            scenario.export(target)
         print(cluster.cli("etcd", "ls").stdout, end="")
         cluster.check_alive()
         return report(keys=arguments.keys, compared=scenario.compared, lost=scenario.lost)

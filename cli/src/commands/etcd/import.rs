@@ -16,7 +16,8 @@ use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use super::source::{Cursor, Snapshot, Source};
+use super::connection::Connection;
+use super::source::{Cursor, Snapshot, Source, batches, size_bytes};
 use super::{deleted, is_denial};
 use crate::args::EtcdImportArgs;
 use crate::commands::coordination::child::Signals;
@@ -24,9 +25,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{Output, counted, print_stderr, size};
 use crate::progress;
 
-/// Limits on one batch. A larger key gets a batch of its own.
 const BATCH_ITEMS_MAX: usize = 1000;
-const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT: usize = 8;
 
 pub(super) async fn run(
@@ -35,7 +34,7 @@ pub(super) async fn run(
     timeout: Duration,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
-    let (source, name) = (Source::new(args, timeout)?, &args.keyspace);
+    let (source, name) = (Source(Connection::new(&args.from.access(), timeout)?), &args.keyspace);
     let snapshot = source.snapshot().await?;
     if super::find(client, name).await?.is_some_and(|keyspace| keyspace.id == snapshot.cluster_id) {
         return Err(Failure::Usage(format!("--from is the etcd keyspace {name} itself: give the URL of the source")));
@@ -118,7 +117,7 @@ async fn copy(source: &Source, snapshot: &Snapshot, import: &EtcdImport, bar: &P
         for key in keys.iter_mut().filter(|key| key.lease != 0 && !leases.contains(&key.lease)) {
             (key.lease, detached) = (0, detached + 1);
         }
-        for batch in batches(keys) {
+        for batch in batches(keys, BATCH_ITEMS_MAX) {
             writes.start(Vec::new(), batch).await?;
         }
         cursor = next;
@@ -132,25 +131,6 @@ async fn copy(source: &Source, snapshot: &Snapshot, import: &EtcdImport, bar: &P
         )));
     }
     Ok(Totals { keys: writes.keys, leases: leases.len() as u64, bytes: writes.bytes, detached })
-}
-
-fn size_bytes(key: &v1::EtcdKey) -> usize {
-    key.key.len() + key.value.len()
-}
-
-fn batches(keys: Vec<v1::EtcdKey>) -> Vec<Vec<v1::EtcdKey>> {
-    let (mut batches, mut bytes) = (Vec::<Vec<_>>::new(), 0);
-    for key in keys {
-        bytes += size_bytes(&key);
-        match batches.last_mut() {
-            Some(batch) if batch.len() < BATCH_ITEMS_MAX && bytes <= BATCH_BYTES_MAX => batch.push(key),
-            _ => {
-                bytes = size_bytes(&key);
-                batches.push(vec![key]);
-            }
-        }
-    }
-    batches
 }
 
 /// The batches in flight. They are tasks, so that they continue while the next page is read.
@@ -184,20 +164,5 @@ impl Writes<'_> {
             self.bar.set_message(format!("{} of {total}, {}", self.keys, size(self.bytes)));
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn batches_are_limited_by_keys_and_by_bytes() {
-        let lengths = |values: &[usize]| -> Vec<usize> {
-            let key = |bytes: &usize| v1::EtcdKey { value: vec![0; *bytes].into(), ..v1::EtcdKey::default() };
-            batches(values.iter().map(key).collect()).iter().map(Vec::len).collect()
-        };
-        assert_eq!(lengths(&[1; BATCH_ITEMS_MAX + 1]), [BATCH_ITEMS_MAX, 1]);
-        assert_eq!(lengths(&[1, 2 * BATCH_BYTES_MAX, 1, BATCH_BYTES_MAX - 1, 1]), [1, 1, 2, 1]);
     }
 }

@@ -1,5 +1,7 @@
-//! `flotilla etcd`: lists, drops and imports the keyspaces of the etcd API.
+//! `flotilla etcd`: lists, drops, imports and exports the keyspaces of the etcd API.
 
+mod connection;
+mod export;
 mod import;
 mod source;
 
@@ -16,7 +18,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{Output, counted, print_stderr, size};
 use crate::progress;
 
-/// Runs `flotilla etcd`. `timeout` applies to each request to the source of an import.
+/// Runs `flotilla etcd`. `timeout` applies to each request to the source or the target of a copy.
 pub(crate) async fn run(
     client: &Client,
     command: EtcdCommand,
@@ -27,6 +29,7 @@ pub(crate) async fn run(
         EtcdCommand::Ls => list(client, output).await,
         EtcdCommand::Drop { keyspace, .. } => drop_keyspace(client, &keyspace, output).await,
         EtcdCommand::Import(args) => import::run(client, &args, timeout, output).await,
+        EtcdCommand::Export(args) => export::run(&args, timeout, output).await,
     }
 }
 

@@ -119,7 +119,7 @@ pub(crate) async fn token(client: &Client, command: TokenCommand, output: &mut O
     let TokenCommand::RotateKey { grace } = command;
     client.rotate_token_key(grace).await?;
     let effect = match grace {
-        None => "stay valid until they expire".to_owned(),
+        None => "stay valid for at most 1h".to_owned(),
         Some(grace) if grace.as_secs() == 0 => "are revoked".to_owned(),
         Some(grace) => format!("stay valid for at most {}", humantime::format_duration(grace)),
     };

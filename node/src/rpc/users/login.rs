@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_security::password::Password;
-use flotilla_system::auth::{Catalog, NAME_BYTES_MAX, TOKEN_LIFETIME};
+use flotilla_system::auth::{Catalog, NAME_BYTES_MAX};
 use flotilla_types::budget::Consumer;
 use flotilla_types::milliseconds;
 use parking_lot::Mutex;
@@ -36,7 +36,8 @@ impl Logins {
         Arc::new(Self { pool: HashingPool::new(), throttle })
     }
 
-    /// Checks the password that the client at `remote` sent for `user`, in a request with `timeout`.
+    /// Checks the password that the client at `remote` sent for `user`, in a request with `timeout`. The token is
+    /// valid for at most `lifetime`.
     ///
     /// A login takes no admission slot, so that clients without credentials cannot use up those of the others.
     pub(super) async fn log_in(
@@ -46,6 +47,7 @@ impl Logins {
         user: String,
         password: Password,
         timeout: Duration,
+        lifetime: Duration,
     ) -> Result<v1::LoginResponse, Status> {
         if user.len() > NAME_BYTES_MAX {
             return Err(error_status(Reason::Invalid, &format!("a user name has at most {NAME_BYTES_MAX} bytes")));
@@ -63,7 +65,8 @@ impl Logins {
             return Err(error_status(Reason::NodeNotServing, "node has not read the users yet; retry shortly"));
         }
         // The password may change while the login is queued.
-        reservation.run(move || self.check_password(&Arc::clone(&cache.current()), remote, &user, &password)).await?
+        let check = move || self.check_password(&Arc::clone(&cache.current()), remote, &user, &password, lifetime);
+        reservation.run(check).await?
     }
 
     /// Runs in the pool, so that the attempt is counted and audited even if the client has cancelled it.
@@ -73,6 +76,7 @@ impl Logins {
         remote: SocketAddr,
         user: &str,
         password: &Password,
+        lifetime: Duration,
     ) -> Result<v1::LoginResponse, Status> {
         let source = Source::new(remote.ip(), user);
         // Attempts that were sent concurrently may have failed while this one was queued.
@@ -80,9 +84,9 @@ impl Logins {
         let now = SystemTime::now();
         let has_expired = catalog.has_expired_password(user, now);
         // A token does not outlive the password.
-        let lifetime = catalog.roles().get(user).and_then(|role| role.valid_until).map_or(TOKEN_LIFETIME, |micros| {
+        let lifetime = catalog.roles().get(user).and_then(|role| role.valid_until).map_or(lifetime, |micros| {
             let end = Duration::from_micros(u64::try_from(micros).unwrap_or(0));
-            end.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default()).min(TOKEN_LIFETIME)
+            end.saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default()).min(lifetime)
         });
         if let Some(token) = catalog.log_in(user, password, now + lifetime).filter(|_| !has_expired) {
             self.throttle.lock().record_success(&source);

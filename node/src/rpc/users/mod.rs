@@ -15,7 +15,7 @@ use flotilla_proto::v1::{self, auth_server};
 use flotilla_security::password::{Password, Verifier};
 use flotilla_system::auth::{self, Access, Actor, Change, Grant, Membership, Role, SpanSet};
 use flotilla_types::budget::Consumer;
-use flotilla_types::keys;
+use flotilla_types::{ClusterVersion, keys};
 use tonic::{Request, Response, Status};
 
 use self::hashing::HashingPool;
@@ -45,6 +45,31 @@ impl AuthService {
     pub(crate) fn new(admission: Admission) -> Self {
         let logins = Logins::new(Arc::clone(admission.context.login_throttle()));
         Self { admission, logins, hashing: HashingPool::new() }
+    }
+
+    async fn log_in(
+        &self,
+        request: Request<v1::LoginRequest>,
+        lifetime: Duration,
+    ) -> Result<v1::LoginResponse, Status> {
+        let (remote, password) = (connection(&request)?.remote, parse_password(&request, &request.get_ref().password)?);
+        let (timeout, user) = (self.admission.timeout(request.metadata()), request.into_inner().user);
+        Arc::clone(&self.logins).log_in(&self.admission, remote, user, password, timeout, lifetime).await
+    }
+
+    /// Like `Login`, with the lifetime of the setting `etcd.token_lifetime`.
+    pub(crate) async fn log_in_to_etcd(&self, request: Request<v1::LoginRequest>) -> Result<v1::LoginResponse, Status> {
+        let system = self.admission.context.system();
+        let system = system.ok_or_else(|| error_status(Reason::NodeNotServing, "node is starting"))?;
+        // A client that never logs in again would keep a token with the default lifetime.
+        let settings = system.wait_for_settings(|_| true);
+        let settings = tokio::time::timeout(self.admission.timeout(request.metadata()), settings).await;
+        let settings =
+            settings.map_err(|_| error_status(Reason::NodeNotServing, "node has not read the settings yet"))?;
+        // A node of release 0.1 ignores the logout of a token with a longer lifetime.
+        let is_upgraded = system.router.cluster_version() >= ClusterVersion::V0_2;
+        let lifetime_max = if is_upgraded { auth::TOKEN_LIFETIME_MAX } else { auth::TOKEN_LIFETIME };
+        self.log_in(request, settings.etcd_token_lifetime.min(lifetime_max)).await
     }
 
     /// Derives the verifier of the new password that `request` contains, if any.
@@ -146,9 +171,7 @@ impl AuthService {
 #[tonic::async_trait]
 impl auth_server::Auth for AuthService {
     async fn login(&self, request: Request<v1::LoginRequest>) -> RpcResult<v1::LoginResponse> {
-        let (remote, password) = (connection(&request)?.remote, parse_password(&request, &request.get_ref().password)?);
-        let (timeout, user) = (self.admission.timeout(request.metadata()), request.into_inner().user);
-        Arc::clone(&self.logins).log_in(&self.admission, remote, user, password, timeout).await.map(Response::new)
+        self.log_in(request, auth::TOKEN_LIFETIME).await.map(Response::new)
     }
 
     async fn logout(&self, request: Request<v1::LogoutRequest>) -> RpcResult<v1::AuthChange> {
@@ -196,7 +219,9 @@ impl auth_server::Auth for AuthService {
         let (user, remote) = (admitted.principal.user().to_owned(), connection(&request)?.remote);
         let current = parse_password(&request, current_password)?;
         let timeout = self.admission.timeout(request.metadata());
-        let login = Arc::clone(&self.logins).log_in(&self.admission, remote, user.clone(), current, timeout).await?;
+        let login = Arc::clone(&self.logins)
+            .log_in(&self.admission, remote, user.clone(), current, timeout, auth::TOKEN_LIFETIME)
+            .await?;
         // The token names the password that was proved, which must still be the current one when the change commits.
         let claims = self.admission.context.catalog().current().verify_token(&login.token, SystemTime::now());
         let claims = claims.map_err(|error| error_status(Reason::Unauthenticated, &error.to_string()))?;

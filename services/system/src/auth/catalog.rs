@@ -160,6 +160,10 @@ impl Catalog {
     /// See [`TokenError`]. `Invalid` and `Revoked` can also mean that the token is more recent than this catalog.
     pub fn verify_token(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
         let claims = self.record.tokens.verify(token, now)?;
+        // `VALID UNTIL` may have been set since the login.
+        if self.has_expired_password(&claims.user, now) {
+            return Err(TokenError::Expired);
+        }
         self.check_claims(&claims, now)?;
         Ok(claims)
     }

@@ -14,7 +14,7 @@ use super::role::{
     ADMIN, Attribute, Role, Roles, StoredPassword, builtin_roles, is_builtin, may_assume, with_memberships,
 };
 use super::spans::SpanSet;
-use super::tokens::{TOKEN_LIFETIME, Tokens};
+use super::tokens::{Logout, TOKEN_LIFETIME, Tokens};
 use crate::SystemError;
 use crate::events::Event;
 use crate::records::Transaction;
@@ -286,13 +286,23 @@ impl Record {
             // Any user can log out at will, so a logout must not displace the events or request IDs of others. It needs
             // neither: it is audited, and repeating it changes nothing.
             Change::LogOut { claims, now } => {
-                self.version += u64::from(self.tokens.log_out(claims, *now));
+                self.log_out(claims, *now);
                 None
             }
             Change::RotateTokenKey { grace, now } => Some(self.rotate_token_key(*grace, *now)?),
         };
         self.version += u64::from(event.is_some());
         Ok(event)
+    }
+
+    fn log_out(&mut self, claims: &Claims, now: SystemTime) {
+        let logout = self.tokens.log_out(claims, now);
+        self.version += u64::from(logout != Logout::Unchanged);
+        if let Logout::Evicted(user) = logout
+            && let Some(password) = self.roles.get_mut(&user).and_then(|role| role.password.as_mut())
+        {
+            password.generation = self.version;
+        }
     }
 
     fn create(
@@ -358,7 +368,7 @@ impl Record {
     fn rotate_token_key(&mut self, grace: Duration, now: SystemTime) -> Result<Event, SystemError> {
         if grace > TOKEN_LIFETIME {
             return Err(SystemError::Invalid(format!(
-                "the grace period of {grace:?} is longer than the lifetime of a token: use at most {TOKEN_LIFETIME:?}"
+                "the grace period of {grace:?} is too long: use at most {TOKEN_LIFETIME:?}"
             )));
         }
         self.tokens.rotate_key(now, grace);

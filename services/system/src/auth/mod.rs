@@ -47,7 +47,7 @@ pub use self::role::{
 };
 pub use self::spans::SpanSet;
 pub use self::statement::Statement;
-pub use self::tokens::TOKEN_LIFETIME;
+pub use self::tokens::{TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};
 use crate::events::EventLog;
 use crate::{SystemError, records};
 

@@ -253,6 +253,32 @@ fn logout_and_key_rotation_revoke_tokens_on_other_nodes() {
 }
 
 #[test]
+fn long_lived_tokens_end_like_others() {
+    let (mut record, now) = (Record::default(), UNIX_EPOCH);
+    let catalog = apply(&mut record, &[create("ann", true, &[]), set_password("ann", "secret")]);
+    let log_in = |catalog: &Catalog, lifetime| catalog.log_in("ann", &password("secret"), now + lifetime).unwrap();
+    let [first, other] = [(); 2].map(|()| log_in(&catalog, TOKEN_LIFETIME_MAX));
+    let mut claims = catalog.verify_token(first.expose(), now).unwrap();
+    let catalog = apply(&mut record, &[Change::LogOut { claims: claims.clone(), now }]);
+    assert_eq!(catalog.verify_token(first.expose(), now), Err(TokenError::Revoked));
+    assert!(catalog.verify_token(other.expose(), now).is_ok());
+
+    // More logouts than can be stored revoke the user's earlier tokens, but no later ones.
+    for _ in 0..1024 {
+        claims.token.nonce = claims.token.nonce.wrapping_add(1);
+        record.apply(next_request(&record), &Change::LogOut { claims: claims.clone(), now }).unwrap();
+    }
+    let catalog = apply(&mut record, &[]);
+    assert_eq!(catalog.verify_token(first.expose(), now), Err(TokenError::Revoked));
+    let later = log_in(&catalog, TOKEN_LIFETIME);
+    assert!(catalog.verify_token(later.expose(), now).is_ok());
+
+    record.roles.get_mut("ann").unwrap().valid_until = Some(1_000_000);
+    let result = apply(&mut record, &[]).verify_token(later.expose(), now + Duration::from_secs(2));
+    assert_eq!(result, Err(TokenError::Expired));
+}
+
+#[test]
 fn a_creator_controls_a_role_only_while_that_leads_to_no_further_access() {
     let run = |record: &Record, change: &Change| {
         let (catalog, actor) = (Arc::new(Catalog::new(record.clone())), Actor { user: "boss", generation: None });

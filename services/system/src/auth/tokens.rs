@@ -8,10 +8,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use flotilla_security::token::{Claims, TokenError, TokenKey};
 use serde::{Deserialize, Serialize};
 
-/// How long a token is valid.
+/// How long a token is valid, unless it is from an etcd port.
 ///
 /// HAZARD: expiry is checked on the wall clock of each node, so a token's lifetime varies by the offset between clocks.
 pub const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+/// The highest value of the setting `etcd.token_lifetime`.
+pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(3650 * 86_400);
 /// Maximum number of replaced keys that are still accepted. An invalid token costs one HMAC for each.
 const RETIRED_KEYS_MAX: usize = 8;
 /// Maximum number of tokens that are revoked individually. That many entries take about 35 KiB.
@@ -40,6 +42,15 @@ struct Logouts {
     all_until: u64,
 }
 
+/// The result of [`Tokens::log_out`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Logout {
+    Unchanged,
+    Recorded,
+    /// The logout is recorded, but those of this user are forgotten. The caller must revoke all of the user's tokens.
+    Evicted(String),
+}
+
 impl Tokens {
     pub(super) const fn signing_key(&self) -> Option<&TokenKey> {
         self.signing_key.as_ref()
@@ -63,15 +74,10 @@ impl Tokens {
         }
     }
 
-    /// Revokes the token of `claims`, and returns true. Returns false if `claims` has no token, or if the token was
-    /// already logged out, or if it expires later than any token that a node has issued.
-    pub(super) fn log_out(&mut self, claims: &Claims, now: SystemTime) -> bool {
+    /// Revokes the token of `claims`, unless it was already logged out.
+    pub(super) fn log_out(&mut self, claims: &Claims, now: SystemTime) -> Logout {
         if self.is_logged_out(claims) {
-            return false;
-        }
-        // Such a token was forged with a stolen key. As `all_until`, its expiry would lock the user out for ever.
-        if seconds(claims.expires) > seconds(now) + TOKEN_LIFETIME.as_secs() + CLOCK_MARGIN_SECONDS {
-            return false;
+            return Logout::Unchanged;
         }
         let (horizon, nonce) = (seconds(now).saturating_sub(CLOCK_MARGIN_SECONDS), claims.token.nonce);
         self.logouts.retain(|_, logouts| {
@@ -82,12 +88,17 @@ impl Tokens {
         // A logout must not fail or be forgotten for lack of space. Revoking more tokens than requested is safe, so the
         // user with the most entries has the oldest one replaced by `all_until`.
         if self.logouts.values().map(|logouts| logouts.tokens.len()).sum::<usize>() > LOGOUTS_MAX
-            && let Some(largest) = self.logouts.values_mut().max_by_key(|logouts| logouts.tokens.len())
+            && let Some((user, largest)) = self.logouts.iter_mut().max_by_key(|(_, logouts)| logouts.tokens.len())
             && let Some((expires, _)) = largest.tokens.pop_first()
         {
+            // As `all_until`, a distant expiry would also reject the user's future tokens.
+            if expires > seconds(now) + TOKEN_LIFETIME.as_secs() + CLOCK_MARGIN_SECONDS {
+                largest.tokens.clear();
+                return Logout::Evicted(user.clone());
+            }
             largest.all_until = largest.all_until.max(expires);
         }
-        true
+        Logout::Recorded
     }
 
     /// Checks the signature and the expiry of `token`. The caller must also call [`Self::check`], which rejects
@@ -186,9 +197,9 @@ mod tests {
     fn logouts_are_bounded_but_never_forgotten_early() {
         let mut tokens = with_key();
         let (ann, anns_other) = (log_in(&tokens, "ann", 1000), log_in(&tokens, "ann", 1000));
-        assert!(tokens.log_out(&ann, at(0)) && !tokens.log_out(&ann, at(0)));
+        assert_eq!([(); 2].map(|()| tokens.log_out(&ann, at(0))), [Logout::Recorded, Logout::Unchanged]);
         let flood: Vec<_> = (0..LOGOUTS_MAX as u64 + 10).map(|index| log_in(&tokens, "eve", 1000 + index)).collect();
-        assert!(flood.iter().all(|claims| tokens.log_out(claims, at(0))));
+        assert!(flood.iter().all(|claims| tokens.log_out(claims, at(0)) == Logout::Recorded));
         let stored = |tokens: &Tokens| tokens.logouts.values().map(|logouts| logouts.tokens.len()).sum::<usize>();
         assert_eq!(stored(&tokens), LOGOUTS_MAX);
         assert!(flood.iter().chain([&ann]).all(|claims| tokens.check(claims, at(0)) == Err(TokenError::Revoked)));

@@ -8,6 +8,7 @@ use flotilla_types::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 
 use super::value::{self, Value};
 use crate::SystemError;
+use crate::auth::{TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};
 
 /// The definition of one setting.
 #[derive(Debug)]
@@ -78,6 +79,10 @@ settings! {
 
     /// The amount of data per second that each node reads at most for consistency checks. A busy node reads less.
     "consistency_check.max_rate" => consistency_check_max_rate: ByteSize = ByteSize::mib(32), Some(STORE_RATES);
+
+    /// How long the token of a login on an etcd port is valid. A change applies to new tokens.
+    "etcd.token_lifetime" => etcd_token_lifetime: Duration = TOKEN_LIFETIME,
+        Some(Duration::from_secs(1)..=TOKEN_LIFETIME_MAX);
 
     /// The number of events above which the oldest ones of the most frequent kinds are deleted from the event log.
     "events.max_count" => events_max_count: u32 = 20_000, Some(100..=100_000);
