@@ -18,10 +18,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How much later the first heartbeat is sent during a one-phase commit. It is due just when a failover ends, and the
 /// commit would have to wait at the new leader until the record is replicated.
 const COMMIT_DELAY: Duration = Duration::from_millis(500);
-/// For how long a transaction that waits for its first lock sends no heartbeat. Nobody pushes it, and a push counts the
-/// grant of the lock as a sign of life. The heartbeats of a long queue could otherwise use up the capacity of a store.
-/// The record must still be created well within the minute after which its range would reject that.
-const FIRST_LOCK_SILENCE: Duration = Duration::from_secs(20);
+/// The interval while a transaction waits for its first lock, so that a long queue leaves its store some capacity. It
+/// must stay below the expiry, and below the age from which a busy range creates no record. Both are five seconds.
+const FIRST_LOCK_INTERVAL: Duration = Duration::from_secs(3);
 /// Time limit for a heartbeat. It is short, so that a store that has failed cannot use up the transaction's time.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit after a failure. The range may be slow, and would then reject every heartbeat with the short one.
@@ -56,12 +55,15 @@ impl Heartbeat {
 
     async fn run(&self, router: &Router, meta: &TxnMeta) {
         let (mut pause, mut timeout, mut is_first) = (INTERVAL, TIMEOUT, true);
-        let silent_until = router.shared.clock.mono() + FIRST_LOCK_SILENCE;
+        let mut last_sent = router.shared.clock.mono();
         loop {
             if let Either::Left(_) = select(pin!(self.stopped()), router.shared.clock.sleep(pause)).await {
                 return;
             }
-            if is_first && self.awaits_first_lock() && router.shared.clock.mono() < silent_until {
+            if self.awaits_first_lock()
+                && router.shared.clock.mono() < last_sent + FIRST_LOCK_INTERVAL
+                && timeout == TIMEOUT
+            {
                 continue;
             }
             if std::mem::take(&mut is_first) && self.is_committing() {
@@ -75,6 +77,7 @@ impl Heartbeat {
             let began = router.shared.clock.mono();
             let op = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: self.locks().spans() };
             self.mark_sent();
+            last_sent = began;
             (pause, timeout) = match router.send_to_record(op, began + timeout).await {
                 Ok(Reply::Ended(Outcome::Aborted)) => return self.mark_aborted(),
                 Ok(Reply::Ended(_)) => return,

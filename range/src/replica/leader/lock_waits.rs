@@ -40,10 +40,10 @@ const LIVENESS_PUSH_PAUSES_MS: [u64; 3] = [20, 80, 250];
 /// The same for a row lock of SQL that waits in a queue. Applications order those locks, so deadlocks are rare, while a
 /// holder that has to reach its client first usually outlasts the other pauses. PostgreSQL checks after a second.
 const ROW_LOCK_PUSH_PAUSES_MS: [u64; 2] = [100, 250];
-/// A push is not postponed beyond this time after the previous one. A waiter may also be blocked on other keys, and
-/// the list of lock waits that operators see is built from pushes.
+/// Other waiters than those below push at least this often. One may also be blocked on other keys, and the list of lock
+/// waits that operators see is built from pushes.
 const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
-/// Behind this many others in a queue, a waiter pushes only once the key has had the same holders for the time after
+/// Behind this many others in a queue, a waiter pushes only once a holder may have kept the key for the time after
 /// which PostgreSQL looks for a deadlock. The pushes of a long queue could otherwise use up the capacity of the store.
 const FRONT_WAITERS: usize = 4;
 const FAR_BACK_PUSH_PAUSE: Duration = Duration::from_secs(1);
@@ -107,6 +107,8 @@ struct KeyQueue {
     holders: Vec<Blocker>,
     /// When the set of holders last changed.
     holders_since: Duration,
+    /// When it last changed to one without any of the earlier holders. No current holder is older.
+    all_replaced_at: Duration,
     /// The waiters that may hold other locks and have pushed the current holders, so that their pauses have grown.
     backed_off: BTreeSet<Arrival>,
 }
@@ -314,6 +316,9 @@ impl LockWaits {
             return;
         }
         queue.holders_since = mono;
+        if !queue.holders.iter().any(|holder| previous.iter().any(|earlier| earlier.txn.id == holder.txn.id)) {
+            queue.all_replaced_at = mono;
+        }
         let holders = &queue.holders;
         let is_unblocked = |waiter: &Waiter| {
             let (Some(txn), Some(strength)) = (txn_of(&waiter.pending), waiter.overtaking_strength(key, holders))
@@ -602,9 +607,10 @@ impl LockWaits {
         };
         let first_pause = Duration::from_millis(push_pauses_ms(&waiter.pending)[0]);
         let is_far_back = queue.waiting.range(..arrival).nth(FRONT_WAITERS - 1).is_some()
+            && txn_of(&waiter.pending).is_none_or(|txn| queue.holders.iter().all(|it| txn.priority <= it.txn.priority))
             && waiter.blockers.iter().all(|blocker| Some(&blocker.key) == waiter.pending.lock_wait.queue.as_ref());
         let push_at = if is_far_back {
-            queue.holders_since + FAR_BACK_PUSH_PAUSE
+            queue.all_replaced_at + FAR_BACK_PUSH_PAUSE
         } else {
             (queue.holders_since + first_pause).min(waiter.pushed_at + MAX_PUSH_PAUSE)
         };

@@ -22,6 +22,8 @@ const TARGET_TIME: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Default)]
 struct Changes {
     total: usize,
+    /// Like `total`, with at most the limit for each append. A large one would otherwise hold back writes for long.
+    counted: usize,
     /// Those of the largest command. No limit makes the checkpoint smaller than that.
     of_one_command: usize,
 }
@@ -58,7 +60,7 @@ impl Pace {
         }
         let age = self.running.map_or(Duration::ZERO, |(began, _)| now.saturating_sub(began));
         let periods = age.div_duration_f64(2 * (self.base_time + self.time_for_changes())).max(1.0);
-        ((self.limit as f64 * periods) as usize).saturating_sub(self.changes.total)
+        ((self.limit as f64 * periods) as usize).saturating_sub(self.changes.counted)
     }
 
     fn time_for_changes(&self) -> Duration {
@@ -94,8 +96,9 @@ impl Pace {
         }
     }
 
-    pub(super) const fn record_append(&mut self, changes: usize) {
+    pub(super) fn record_append(&mut self, changes: usize) {
         self.changes.total += changes;
+        self.changes.counted += changes.min(self.limit);
     }
 
     pub(super) fn begin_checkpoint(&mut self, now: Duration) {

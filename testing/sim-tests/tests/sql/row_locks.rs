@@ -253,6 +253,28 @@ fn a_deadlock_fails_one_transaction_with_40p01() {
 }
 
 #[test]
+fn a_deadlock_is_found_far_back_in_a_queue_whose_other_holders_keep_changing() {
+    const SHARE: &str = "BEGIN; SELECT FROM parent WHERE id = 1 FOR SHARE";
+    const UPDATE: &str = "SELECT FROM parent WHERE id = 1 FOR UPDATE";
+    with_stack(|| {
+        let (mut sql, a, b) = setup();
+        sql.run(&a, SHARE);
+        sql.run(&b, "BEGIN; UPDATE parent SET n = 1 WHERE id = 2");
+        let others = [(); 6].map(|()| sql.connect_read_committed(3));
+        let (sharers, waiters) = others.split_at(2);
+        let _waiting: Vec<_> = waiters.iter().map(|it| sql.start_and_pause(it, UPDATE)).collect();
+        let statements = [(&b, UPDATE), (&a, "UPDATE parent SET n = 1 WHERE id = 2")];
+        let pending = statements.map(|(session, text)| sql.start(session, text, Recorder::default()));
+        let victim = (0..30).find_map(|round| {
+            sql.run(&sharers[round % 2], &format!("COMMIT; {SHARE}"));
+            sql.cluster.run_for(Duration::from_millis(200));
+            pending.iter().find_map(|it| it.take()?.result.unwrap().err())
+        });
+        assert_eq!(victim.map(|error| error.state.code()), Some("40P01"));
+    });
+}
+
+#[test]
 fn a_deadlock_victim_continues_from_its_savepoint() {
     with_stack(|| {
         let update = |id: u32| format!("UPDATE parent SET n = n + 1 WHERE id = {id}");
