@@ -134,7 +134,7 @@ fn waiters_push_only_a_holder_that_keeps_the_lock() {
     (0..30).for_each(|n| queue.abort(n));
     assert_eq!(pushes(&queue), 0);
     (0..6).for_each(|_| queue.world.tick());
-    assert_eq!(pushes(&queue), 9, "each remaining waiter pushes the last holder");
+    assert_eq!(pushes(&queue), 4, "only the first of the remaining waiters push the last holder at once");
 }
 
 #[test]

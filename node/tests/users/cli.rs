@@ -26,7 +26,7 @@ const STEPS: &[(&str, &str, i32, &str)] = &[
     ("role ls", "", 0, "[/user/cart/, /user/cart/0),[/user/cart/5, /user/cart0)"),
     ("role revoke shop --from web", "", 0, "revoked shop from web"),
     ("token rotate-key", "", 0, "earlier tokens stay valid for at most 1h"),
-    ("token rotate-key --grace 2h", "", 2, "longer than the lifetime of a token"),
+    ("token rotate-key --grace 2h", "", 2, "is too long"),
     ("token rotate-key --grace 0s --user web", "two", 3, "admin"),
     ("user drop web", "", 0, "dropped user web"),
     ("user drop web", "", 2, "does not exist"),

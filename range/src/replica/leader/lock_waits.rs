@@ -47,6 +47,7 @@ const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
 /// which PostgreSQL looks for a deadlock. The pushes of a long queue could otherwise use up the capacity of the store.
 const FRONT_WAITERS: usize = 4;
 const FAR_BACK_PUSH_PAUSE: Duration = Duration::from_secs(1);
+const FAR_BACK_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest pause while the gateway of a holder has failed or is about to, so that its locks expire promptly.
 const FAILURE_PUSH_PAUSE: Duration = Duration::from_millis(40);
 /// Longest wait for the result of a push before it is repeated.
@@ -610,7 +611,9 @@ impl LockWaits {
             && txn_of(&waiter.pending).is_none_or(|txn| queue.holders.iter().all(|it| txn.priority <= it.txn.priority))
             && waiter.blockers.iter().all(|blocker| Some(&blocker.key) == waiter.pending.lock_wait.queue.as_ref());
         let push_at = if is_far_back {
-            queue.all_replaced_at + FAR_BACK_PUSH_PAUSE
+            // The waiter may reach the front before then, and its pauses count from there.
+            waiter.pushed_at = mono;
+            (queue.all_replaced_at + FAR_BACK_PUSH_PAUSE).min(mono + first_pause.max(FAR_BACK_CHECK_INTERVAL))
         } else {
             (queue.holders_since + first_pause).min(waiter.pushed_at + MAX_PUSH_PAUSE)
         };

@@ -259,14 +259,15 @@ fn long_lived_tokens_end_like_others() {
     let log_in = |catalog: &Catalog, lifetime| catalog.log_in("ann", &password("secret"), now + lifetime).unwrap();
     let [first, other] = [(); 2].map(|()| log_in(&catalog, TOKEN_LIFETIME_MAX));
     let mut claims = catalog.verify_token(first.expose(), now).unwrap();
-    let catalog = apply(&mut record, &[Change::LogOut { claims: claims.clone(), now }]);
+    record.apply(next_request(&record), &Change::LogOut { claims: claims.clone(), now }).unwrap();
+    let catalog = apply(&mut record, &[]);
     assert_eq!(catalog.verify_token(first.expose(), now), Err(TokenError::Revoked));
     assert!(catalog.verify_token(other.expose(), now).is_ok());
 
     // More logouts than can be stored revoke the user's earlier tokens, but no later ones.
     for _ in 0..1024 {
         claims.token.nonce = claims.token.nonce.wrapping_add(1);
-        record.apply(next_request(&record), &Change::LogOut { claims: claims.clone(), now }).unwrap();
+        record.apply(RequestId([0; 16]), &Change::LogOut { claims: claims.clone(), now }).unwrap();
     }
     let catalog = apply(&mut record, &[]);
     assert_eq!(catalog.verify_token(first.expose(), now), Err(TokenError::Revoked));
