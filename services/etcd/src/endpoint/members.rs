@@ -32,7 +32,9 @@ impl Etcd {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "cannot read or store the etcd ports of the nodes; retrying"),
             }
-            self.router.clock().sleep(if result.is_ok() { POLL_INTERVAL } else { RETRY_INTERVAL }).await;
+            // A new node learns the cluster version only after its first attempt, and may stop soon afterwards.
+            let pause = if matches!(result, Ok(true)) { POLL_INTERVAL } else { RETRY_INTERVAL };
+            self.router.clock().sleep(pause).await;
         }
     }
 
